@@ -216,15 +216,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = settings::single_node(dir.path());
         settings.raw.storage.memtables = ByteSize::mib(48);
-        let identity = Identity {
-            format: 1,
-            cluster: settings.cluster.clone(),
-            region: settings.raw.region.name.clone(),
-            region_id: settings.region.0,
-            node: settings.node.0,
-            incarnation: "first".into(),
-            log_begun: false,
-        };
+        let identity = Identity::default();
         let data = DataDir::open(&settings.raw.node.data_dir, &identity, &SystemDisk).unwrap();
         let engines = SystemStorage.engines(&settings, &data, &SystemClock::shared()).unwrap();
         assert_eq!(engines.write_memory().1, 48 << 20);

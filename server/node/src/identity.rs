@@ -1,14 +1,14 @@
 //! Ownership of the data directory: a lock admits one process, and an identity file binds it to one node permanently.
 //!
 //! ```text
-//! identity.json := { format, cluster, region, region_id, node, incarnation, log_begun }
+//! identity.json := { format, cluster, region, region_id, node, zone, catalog_id, incarnation, log_begun }
 //! ```
 //! `incarnation` is a random id created with the directory. Other nodes reject a node that returns with its old id but
 //! another incarnation. `log_begun` is set durably before any node can rely on the Raft log. From then on a directory
 //! without a log is rejected, because an empty log would revoke the node's votes and acknowledgements.
 //!
-//! A directory of another node or cluster is rejected: starting with another node's log or vote would break Raft's
-//! guarantees for both.
+//! A joining node writes the file with node 0 before it asks for an ID, so that it asks with the same incarnation after
+//! a crash.
 
 use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
@@ -16,13 +16,14 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
+use tidemark_catalog::REJOIN_ACTION;
 use tidemark_consensus::LogDisk;
 use tidemark_runtime::fs::{replace_file, temporary_path};
 
 const IDENTITY_FILE: &str = "identity.json";
 
 /// The content of `identity.json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The directory's format version; currently 1.
     pub format: u32,
@@ -32,19 +33,16 @@ pub struct Identity {
     pub region: String,
     /// Region ID.
     pub region_id: u16,
-    /// Node ID.
+    /// Node ID; 0 until the node has joined.
     pub node: u64,
+    /// The zone at the last start.
+    pub zone: String,
+    /// The catalog that the node has joined; `None` for a seed.
+    pub catalog_id: Option<String>,
     /// A random id of this directory: 32 hex digits.
     pub incarnation: String,
     /// Whether the Raft log has been created.
     pub log_begun: bool,
-}
-
-impl Identity {
-    fn has_same_owner(&self, other: &Identity) -> bool {
-        let owner = |i: &Identity| (i.format, i.cluster.clone(), i.region.clone(), i.region_id, i.node);
-        owner(self) == owner(other)
-    }
 }
 
 /// A locked data directory. The lock is released when the process ends, even by a crash.
@@ -56,8 +54,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Creates or opens the directory, locks it, and checks that it belongs to `identity` and still has its log. A new
-    /// directory adopts `identity`'s incarnation; an existing one keeps its own.
+    /// Creates or opens the directory, locks it, and checks that it still has its log. A new directory adopts
+    /// `identity`; an existing one keeps its own.
     pub fn open(root: &Path, identity: &Identity, log: &dyn LogDisk) -> Result<DataDir> {
         fs::create_dir_all(root).with_context(|| format!("cannot create the data directory {}", root.display()))?;
         let lock_path = root.join("LOCK");
@@ -84,24 +82,38 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// The directory's incarnation.
-    pub fn incarnation(&self) -> String {
-        self.identity.lock().incarnation.clone()
+    /// The content of the identity file.
+    pub fn identity(&self) -> Identity {
+        self.identity.lock().clone()
     }
 
-    /// Durably sets `log_begun`, if it is not set yet. Call this after the log exists on disk and before any Raft group
-    /// runs.
-    pub fn mark_log_begun(&self) -> Result<()> {
+    /// Changes the identity file durably.
+    pub fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<()> {
         let mut identity = self.identity.lock();
-        if !identity.log_begun {
-            let begun = Identity {
-                log_begun: true,
-                ..identity.clone()
-            };
-            self.write_identity(&begun)?;
-            *identity = begun;
+        let mut changed = identity.clone();
+        change(&mut changed);
+        if changed != *identity {
+            self.write_identity(&changed)?;
+            *identity = changed;
         }
         Ok(())
+    }
+
+    /// Durably sets `log_begun`. Call this after the log exists on disk and before any Raft group runs.
+    pub fn mark_log_begun(&self) -> Result<()> {
+        self.update(|identity| identity.log_begun = true)
+    }
+
+    /// The steps that replace this node if its directory is unusable.
+    pub fn rejoin_advice(&self) -> String {
+        let (root, identity) = (self.root.display(), self.identity());
+        format!(
+            "To rejoin as a new node, which copies its replicas from the others:\n  \
+             1. mv {root} {root}.damaged   (keep it until tidemark cluster health reports no problem)\n  \
+             2. remove node.id from the settings, and start with: --zone {} --join ADDRESS_OF_A_RUNNING_NODE\n  \
+             3. tidemark node decommission {} --yes",
+            identity.zone, identity.node
+        )
     }
 
     /// The path of an entry in the directory.
@@ -116,25 +128,13 @@ impl DataDir {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return self.initialize(identity),
             Err(e) => return Err(e).with_context(|| format!("cannot read {}", path.display())),
         };
-        let found: Identity = serde_json::from_slice(&found).with_context(|| {
-            format!(
-                "{} is corrupt; restore it or start this node with an empty directory under a new id",
-                path.display()
-            )
-        })?;
-        if !found.has_same_owner(identity) {
+        let found: Identity = serde_json::from_slice(&found)
+            .map_err(|error| anyhow!("{} is corrupt ({error}); {REJOIN_ACTION}", path.display()))?;
+        if found.format != identity.format {
             bail!(
-                "the data directory {} belongs to node {} of cluster {:?} (region {}, ID {}), not to node {} of \
-                 cluster {:?} (region {}, ID {}); point --data-dir at the right one",
-                self.root.display(),
-                found.node,
-                found.cluster,
-                found.region,
-                found.region_id,
-                identity.node,
-                identity.cluster,
-                identity.region,
-                identity.region_id
+                "{} has format {}: another release wrote it",
+                path.display(),
+                found.format
             );
         }
         *self.identity.lock() = found;
@@ -156,9 +156,9 @@ impl DataDir {
         };
         if segments == 0 {
             bail!(
-                "the Raft log of this node is gone: {} has no segment. Acknowledged writes and its vote may be lost; \
-                 restore the log, or start with an empty directory under a new node.id",
-                log.display()
+                "the Raft log of this node is gone: {} has no segment. Put it back if it is intact. {}",
+                log.display(),
+                self.rejoin_advice()
             );
         }
         Ok(())
@@ -168,7 +168,7 @@ impl DataDir {
         let temporary = temporary_path(Path::new(IDENTITY_FILE));
         let foreign = fs::read_dir(&self.root)?
             .filter_map(|e| e.ok())
-            .any(|e| e.file_name() != "LOCK" && e.file_name() != temporary);
+            .any(|e| e.file_name() != "LOCK" && e.file_name() != "lost+found" && e.file_name() != temporary);
         if foreign {
             bail!(
                 "the directory {} is not empty and has no identity.json: it is not a Tidemark data directory; use an \
@@ -199,7 +199,7 @@ mod tests {
             region_id: 1,
             node,
             incarnation: "first".into(),
-            log_begun: false,
+            ..Identity::default()
         }
     }
 
@@ -210,7 +210,12 @@ mod tests {
             incarnation: "later".into(),
             ..identity(1)
         };
-        let open = |identity: &Identity| DataDir::open(root.path(), identity, &SystemDisk).unwrap().incarnation();
+        let open = |identity: &Identity| {
+            DataDir::open(root.path(), identity, &SystemDisk)
+                .unwrap()
+                .identity()
+                .incarnation
+        };
         assert_eq!((open(&identity(1)), open(&later)), ("first".into(), "first".into()));
         // A crash while the first identity file was being written.
         let path = root.path().join(IDENTITY_FILE);
@@ -232,7 +237,7 @@ mod tests {
         dir.mark_log_begun().unwrap();
         dir.mark_log_begun().unwrap();
         drop(dir);
-        assert_eq!(open().unwrap().incarnation(), "first");
+        assert_eq!(open().unwrap().identity().incarnation, "first");
         for lose in [
             |segment: &Path| fs::remove_file(segment),
             |segment: &Path| fs::remove_dir(segment.parent().unwrap()),
@@ -247,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn one_process_one_owner() {
+    fn one_process_at_a_time() {
         let root = tempfile::tempdir().unwrap();
         let held = DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap();
         // flock locks belong to the open file, so a second open in this process fails like one in another process.
@@ -258,12 +263,6 @@ mod tests {
                 .contains("in use")
         );
         drop(held);
-        assert!(
-            DataDir::open(root.path(), &identity(2), &SystemDisk)
-                .unwrap_err()
-                .to_string()
-                .contains("belongs to node 1")
-        );
         DataDir::open(root.path(), &identity(1), &SystemDisk).unwrap();
     }
 

@@ -9,7 +9,7 @@
 //! | [`serve`], `wiring` | the node's lifecycle; constructing the layers and spawning their tasks |
 //! | [`mod@env`] | external dependencies: clock, randomness, network, storage |
 //! | [`identity`] | the data directory's lock and identity file |
-//! | `registration` | registering this node in the catalog |
+//! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
 //! | [`health`] | free disk space, readiness and the status page |
 //! | [`logging`], `open_files` | log output; the open file limit |
@@ -20,6 +20,7 @@ pub mod config;
 pub mod env;
 pub mod health;
 pub mod identity;
+mod join;
 pub mod logging;
 mod open_files;
 mod registration;

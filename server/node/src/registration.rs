@@ -1,20 +1,26 @@
-//! Registers this node in the catalog at startup.
+//! Registers this node in the catalog at startup, and reacts to the removal of nodes.
 
 use crate::health::status::NodeStatus;
+use crate::settings::Settings;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::Reason;
-use tidemark_catalog::{Catalog, Command};
+use tidemark_base::{NodeId, Reason};
+use tidemark_catalog::{Catalog, Command, LeaderCache};
 use tidemark_runtime::{CancellationToken, RngSource};
+use tidemark_services::internode::join::{self, JoinRequest};
 use tidemark_services::{NodeClients, NodeIdentity};
-use tracing::info;
+use tracing::{debug, info, warn};
 
 /// Delay between registration attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Delay before each round of registering through other nodes.
+const CONTACT_DELAY: Duration = Duration::from_secs(2);
+/// Such rounds between two warnings.
+const WARN_ROUNDS: u64 = 15;
 
 /// Bootstraps the catalog if it is new, and registers this node. This happens at every start, because the address, zone
-/// or version may have changed. Retries until it succeeds or the node id turns out to belong to another incarnation.
-/// The node is not ready until it has registered.
+/// or version may have changed. Retries until it succeeds or the region rejects the node permanently. The node is not
+/// ready until it has registered.
 pub(crate) async fn register(
     status: Arc<NodeStatus>,
     catalog: Catalog,
@@ -24,36 +30,94 @@ pub(crate) async fn register(
     shutdown: CancellationToken,
 ) {
     let settings = status.settings();
-    loop {
-        let step = async {
-            // Only seeds bootstrap. A node that joins later sees the catalog after it has registered.
-            if settings.seeds.contains_key(&settings.node) && catalog.view().cluster_id.is_none() {
-                let cluster_id = format!("{:016x}{:016x}", rng_source.next_u64(), rng_source.next_u64());
-                catalog.execute(Command::Bootstrap { cluster_id }).await?;
-            }
-            catalog
-                .execute(Command::RegisterNode {
-                    id: settings.node,
-                    address: settings.advertise.clone(),
-                    zone: settings.raw.node.zone.clone(),
-                    version: env!("CARGO_PKG_VERSION").to_owned(),
-                    now_ms: status.now_ms(),
-                    incarnation: identity.incarnation.clone(),
-                })
-                .await
-        };
-        match step.await {
-            Ok(_) => {
-                status.set_registered();
-                info!(node = settings.node.0, "registered in the catalog");
-                return;
-            }
-            Err(e) if e.reason() == Reason::NodeIdInUse => return peers.note_rejection(&e),
-            Err(e) => tracing::debug!(error = %e, "cannot register yet"),
+    let step = || async {
+        // Only seeds bootstrap. A node that joins later sees the catalog after it has registered.
+        if settings.is_seed() && catalog.id().is_none() {
+            let cluster_id = format!("{:016x}{:016x}", rng_source.next_u64(), rng_source.next_u64());
+            catalog.execute(Command::Bootstrap { cluster_id }).await?;
         }
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(RETRY_DELAY) => {}
+        let command = Command::RegisterNode {
+            id: settings.node,
+            address: settings.advertise.clone(),
+            zone: settings.raw.node.zone.clone(),
+            version: identity.version.clone(),
+            now_ms: status.now_ms(),
+            incarnation: identity.incarnation.clone(),
+        };
+        catalog.execute(command).await
+    };
+    let directly = async {
+        while let Err(error) = step().await {
+            if [Reason::NodeIdInUse, Reason::NodeRemoved].contains(&error.reason()) {
+                return peers.note_rejection(&error);
+            }
+            debug!(%error, "cannot register yet");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        status.set_registered();
+        info!(node = settings.node.0, "registered in the catalog");
+    };
+    tokio::select! {
+        biased;
+        () = shutdown.cancelled() => {}
+        () = directly => {}
+        () = register_through_contacts(settings, &catalog, &peers, &identity) => {}
+    }
+}
+
+/// Asks the nodes in the settings to register this one. It may have a new address, and have missed the replacement of
+/// every voter that it knows. The catalog's leader then reaches it, and the direct registration succeeds.
+async fn register_through_contacts(
+    settings: &Settings,
+    catalog: &Catalog,
+    peers: &NodeClients,
+    identity: &NodeIdentity,
+) {
+    for round in 1u64.. {
+        tokio::time::sleep(CONTACT_DELAY).await;
+        if catalog.id().is_none() && catalog.voters().is_empty() {
+            continue;
+        }
+        let request = JoinRequest {
+            catalog_id: catalog.id().unwrap_or_default(),
+            is_restart: true,
+            ..crate::join::request(settings, &identity.incarnation)
+        };
+        for address in settings.contacts() {
+            match join::send(peers.dialer(), &address, request.clone()).await {
+                Ok(_) => break,
+                Err(error) => peers.note_rejection(&error),
+            }
+        }
+        if round.is_multiple_of(WARN_ROUNDS) {
+            warn!("cannot register in the catalog; if the region is running, restart with --join and one of its nodes");
         }
     }
+}
+
+/// Forgets the nodes that are removed, and stops this one if it is among them (INV-57).
+pub(crate) async fn follow_removals(
+    node: NodeId,
+    catalog: Catalog,
+    peers: Arc<NodeClients>,
+    leaders: LeaderCache,
+    shutdown: CancellationToken,
+) {
+    let following = async {
+        let (mut changes, mut known) = (catalog.watch(), 0);
+        loop {
+            let view = catalog.view();
+            if let Err(removed) = view.check_not_removed(node) {
+                peers.note_rejection(&removed);
+            }
+            if std::mem::replace(&mut known, view.removed.len()) != view.removed.len() {
+                peers.forget(&view.removed);
+                view.removed.iter().for_each(|node| leaders.invalidate(*node));
+            }
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    shutdown.run_until_cancelled(following).await;
 }

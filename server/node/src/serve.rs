@@ -1,7 +1,7 @@
 //! The node's lifecycle: startup, signal handling and graceful shutdown.
 //!
 //! ```text
-//! start: lock the data directory -> Raft log -> Raft host -> catalog -> tablets -> replication -> gRPC + HTTP
+//! start: lock the data directory -> join -> Raft log -> Raft host -> catalog -> tablets -> replication -> gRPC + HTTP
 //! stop:  report not ready -> transfer leaders -> drain requests -> flush and close tablets -> close the log
 //! ```
 
@@ -9,7 +9,8 @@ use crate::config::args::Options;
 use crate::env::Env;
 use crate::health::disk::DiskGauge;
 use crate::health::status::NodeStatus;
-use crate::identity::{DataDir, Identity};
+use crate::identity::DataDir;
+use crate::join;
 use crate::logging;
 use crate::open_files;
 use crate::saved_time;
@@ -18,15 +19,14 @@ use crate::wiring::{Layers, SharedDeps, spawn_tasks};
 use anyhow::{Context, Result, anyhow};
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::Reason;
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, Host};
 use tidemark_control::TabletRegistry;
 use tidemark_replication::Replicator;
-use tidemark_runtime::{
-    CancellationToken, ClockAnchor, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
-};
+use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, Metrics, SharedClock, Tasks, TimeKind};
 use tidemark_services::NodeClients;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 /// The time limit of a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -100,8 +100,9 @@ impl Node {
         Node::start_in(settings, env).await
     }
 
-    /// Like [`Node::start`], in the given environment.
-    pub async fn start_in(settings: Settings, env: Env) -> Result<Node> {
+    /// Like [`Node::start`], in the given environment. A new node that is not a seed first joins its region, which it
+    /// tries for up to five minutes.
+    pub async fn start_in(mut settings: Settings, env: Env) -> Result<Node> {
         let Env {
             clock,
             rng_source,
@@ -112,11 +113,10 @@ impl Node {
         let log_disk = storage.log_disk();
         let data = DataDir::open(
             &settings.raw.node.data_dir,
-            &identity(&settings, &rng_source),
+            &join::new_identity(&settings, &rng_source),
             &*log_disk,
         )?;
         let data = Arc::new(data);
-        log_start(&settings);
         let clock_verdict = check_clock(clock, &data);
         let fatal = CancellationToken::new();
         let fatal_hook = fatal.clone();
@@ -140,6 +140,8 @@ impl Node {
             .listen_admin(settings.admin)
             .await
             .with_context(|| format!("cannot listen on {}", settings.admin))?;
+        join::establish(&mut settings, &data, &shared.dialer).await?;
+        log_start(&settings);
         let layers = Layers::build(&settings, &data, &shared).await?;
         let status = Arc::new(NodeStatus::new(
             settings.clone(),
@@ -193,11 +195,19 @@ impl Node {
             () = self.fatal.cancelled() => "an essential task failed".into(),
             rejected = self.peers.fatal_rejection() => {
                 let why = format!("{}; {}", rejected.message(), rejected.next_action());
-                error!(reason = %rejected.reason(), "{why}");
+                match rejected.reason() {
+                    Reason::NodeRemoved => warn!(reason = %rejected.reason(), "{why}"),
+                    reason => error!(%reason, "{why}"),
+                }
                 self.fatal.cancel();
                 why
             }
         }
+    }
+
+    /// The node's ID, which may have been assigned when it joined.
+    pub fn id(&self) -> tidemark_base::NodeId {
+        self.status.settings().node
     }
 
     /// The node's health and status.
@@ -269,19 +279,6 @@ fn check_clock(wall: SharedClock, data: &DataDir) -> Arc<ClockVerdict> {
     verdict
 }
 
-/// The identity of a new data directory.
-fn identity(settings: &Settings, rng_source: &RngSource) -> Identity {
-    Identity {
-        format: 1,
-        cluster: settings.cluster.clone(),
-        region: settings.raw.region.name.clone(),
-        region_id: settings.region.0,
-        node: settings.node.0,
-        incarnation: format!("{:016x}{:016x}", rng_source.next_u64(), rng_source.next_u64()),
-        log_begun: false,
-    }
-}
-
 /// Logs one line with the effective settings.
 fn log_start(settings: &Settings) {
     let effective = serde_json::to_string(&settings.raw).unwrap_or_default();
@@ -308,7 +305,7 @@ mod tests {
         let settings = settings::single_node(root.path());
         let dir = settings.raw.node.data_dir.clone();
         let env = Env::system(&settings);
-        let new = identity(&settings, &env.rng_source);
+        let new = join::new_identity(&settings, &env.rng_source);
         drop(DataDir::open(&dir, &new, &*env.storage.log_disk()).unwrap());
         // Makes every further write of the identity file fail.
         std::fs::create_dir(dir.join("identity.json.tmp")).unwrap();

@@ -29,7 +29,7 @@ macro_rules! sections {
         #[serde(deny_unknown_fields)]
         pub struct RawSettings {
             $(#[doc = concat!("`[", stringify!($section), "]`")] pub $section: $name,)*
-            /// The catalog's initial voters, which joining nodes also contact. Empty means this node alone.
+            /// The nodes that bootstrap the region. Empty means this node alone, unless it joins.
             pub seeds: Vec<SeedSection>,
         }
 
@@ -57,8 +57,14 @@ macro_rules! sections {
 
 sections! {
     node: NodeSection {
-        /// ID of this node in its region: 1 or more, never reused.
-        id: u64 = 1,
+        /// ID of this node in its region, never reused. 0 means the data directory's; for an empty directory, an
+        /// assigned ID, or that of the seed with this node's address.
+        id: u64 = 0,
+        /// Addresses of any nodes of the region to join. A node that has them never bootstraps a region.
+        join: Vec<String> = Vec::new(),
+        /// How long a seed with an empty directory listens for nodes of an existing region before it bootstraps one.
+        #[serde(with = "duration")]
+        bootstrap_delay: Duration = Duration::from_secs(2),
         /// Availability zone. The replicas of a tablet are placed in different zones.
         zone: String = "a".into(),
         /// Directory of this node's data. Created with mode 0700 if missing, and bound to this node permanently.
@@ -194,7 +200,7 @@ mod duration {
 pub struct Settings {
     /// All values as configured.
     pub raw: RawSettings,
-    /// This node.
+    /// This node; 0 if it is to be assigned. At startup, the data directory supplies this and the region.
     pub node: NodeId,
     /// This region.
     pub region: RegionId,
@@ -206,10 +212,23 @@ pub struct Settings {
     pub admin: SocketAddr,
     /// The address at which others reach this node.
     pub advertise: String,
-    /// The seeds' addresses. Never empty; includes this node if it is a seed.
+    /// The configured seeds' addresses.
     pub seeds: BTreeMap<NodeId, String>,
     /// The origin of each value by its dotted name, for `config check`.
     pub origins: BTreeMap<String, String>,
+}
+
+impl Settings {
+    /// True if a node with these settings and an empty directory takes part in bootstrapping a region.
+    pub fn is_seed(&self) -> bool {
+        self.raw.node.join.is_empty() && (self.seeds.is_empty() || self.seeds.contains_key(&self.node))
+    }
+
+    /// The configured addresses of other nodes.
+    pub fn contacts(&self) -> Vec<String> {
+        let all = self.raw.node.join.iter().chain(self.seeds.values());
+        all.filter(|address| **address != self.advertise).cloned().collect()
+    }
 }
 
 /// Whether a variable, without its `TIDEMARK_` prefix, is a setting. The CLI and the tests use the prefix too.
@@ -298,7 +317,6 @@ fn origins(
 
 /// Validates the settings. `origins` is only used for display.
 pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Settings> {
-    ensure!(raw.node.id >= 1, "node.id must be at least 1");
     ensure!(
         (1..RegionId::REPAIR.0).contains(&raw.region.id),
         "region.id must be between 1 and 65534"
@@ -319,25 +337,9 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
     } else {
         raw.listen.advertise.clone()
     };
-    let node = NodeId(raw.node.id);
-    let mut seeds = BTreeMap::new();
-    for seed in &raw.seeds {
-        ensure!(seed.id >= 1, "the id of a seed must be at least 1");
-        if seeds.insert(NodeId(seed.id), seed.address.clone()).is_some() {
-            bail!("two seeds have the id {}", seed.id);
-        }
-    }
-    if seeds.is_empty() {
-        seeds.insert(node, advertise.clone());
-    }
-    if let Some(address) = seeds.get(&node) {
-        ensure!(
-            *address == advertise,
-            "this node (id {}) advertises {advertise}, but its entry in seeds is {address}; make them agree",
-            raw.node.id
-        );
-    }
+    let (node, seeds) = check_seeds(&raw, &advertise)?;
     check_durations(&raw)?;
+    check_cluster(&raw.cluster)?;
     ensure!(
         matches!(raw.log.format.as_str(), "text" | "json"),
         "log.format must be text or json"
@@ -372,6 +374,45 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
         seeds,
         origins,
     })
+}
+
+/// This node's ID if its directory is empty, and the seeds' addresses.
+fn check_seeds(raw: &RawSettings, advertise: &str) -> Result<(NodeId, BTreeMap<NodeId, String>)> {
+    let mut seeds = BTreeMap::new();
+    for seed in &raw.seeds {
+        ensure!(seed.id >= 1, "the id of a seed must be at least 1");
+        if seeds.insert(NodeId(seed.id), seed.address.clone()).is_some() {
+            bail!("two seeds have the id {}", seed.id);
+        }
+    }
+    for address in &raw.node.join {
+        tidemark_catalog::check_address(address).map_err(|e| anyhow!("node.join: {e}"))?;
+    }
+    let own_entry = raw.seeds.iter().find(|seed| seed.address == advertise);
+    let node = NodeId(match raw.node.id {
+        0 if !raw.node.join.is_empty() => 0,
+        0 if seeds.is_empty() => 1,
+        0 => own_entry.map_or(0, |seed| seed.id),
+        id => id,
+    });
+    if let Some(address) = seeds.get(&node) {
+        ensure!(
+            address == advertise,
+            "this node (id {}) advertises {advertise}, but its entry in seeds is {address}; make them agree",
+            node.0
+        );
+    }
+    Ok((node, seeds))
+}
+
+fn check_cluster(cluster: &ClusterSection) -> Result<()> {
+    let timeout = cluster.dead_node_timeout;
+    ensure!(
+        timeout >= Duration::from_secs(1),
+        "cluster.dead_node_timeout is {timeout:?}; it must be at least 1s"
+    );
+    ensure!(cluster.moves_per_node >= 1, "cluster.moves_per_node must be at least 1");
+    Ok(())
 }
 
 fn check_durations(raw: &RawSettings) -> Result<()> {
@@ -424,6 +465,7 @@ fn listener(name: &str, text: &str, insecure: bool) -> Result<SocketAddr> {
 pub(crate) fn single_node(dir: &Path) -> Settings {
     let mut raw = RawSettings::default();
     raw.node.data_dir = dir.join("node");
+    raw.node.bootstrap_delay = Duration::ZERO;
     raw.listen.grpc = "127.0.0.1:0".into();
     raw.listen.admin = "127.0.0.1:0".into();
     raw.listen.advertise = "unused.invalid:1".into();
@@ -448,7 +490,7 @@ mod tests {
             (s.node, s.region, s.cluster.as_str()),
             (NodeId(1), RegionId(1), "local")
         );
-        assert!(s.grpc.ip().is_loopback() && s.seeds.len() == 1);
+        assert!(s.grpc.ip().is_loopback() && s.is_seed());
     }
 
     #[test]
@@ -499,7 +541,16 @@ mod tests {
             ("[storage]\ngc_interval = \"0s\"\n", "storage.gc_interval"),
             ("[consensus]\nheartbeat_ms = 150\n", "unknown field"),
             ("[region]\nnumber = 1\n", "unknown field"),
-            ("[[seeds]]\nid = 1\naddress = \"127.0.0.1:9\"\n", "make them agree"),
+            (
+                "[node]\nid = 1\n[[seeds]]\nid = 1\naddress = \"127.0.0.1:9\"\n",
+                "make them agree",
+            ),
+            ("[node]\njoin = [\"no-port\"]\n", "node.join"),
+            (
+                "[cluster]\ndead_node_timeout = \"500ms\"\n",
+                "cluster.dead_node_timeout",
+            ),
+            ("[cluster]\nmoves_per_node = 0\n", "cluster.moves_per_node"),
         ] {
             let (_dir, path) = file(text);
             let error = load(Some(&path), &BTreeMap::new()).unwrap_err().to_string();

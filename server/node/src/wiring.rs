@@ -13,9 +13,9 @@ use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{GroupId, NodeId};
+use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
-use tidemark_consensus::{FileLog, Host, HostOptions, LogStore};
+use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
 use tidemark_control::{Controller, Liveness, Pong, RegionState, TabletDeps, TabletRegistry, schema_delivery};
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
@@ -67,7 +67,7 @@ impl Layers {
             node: settings.node,
             address: settings.advertise.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            incarnation: data.incarnation(),
+            incarnation: data.identity().incarnation,
         };
         let peers = NodeClients::new(identity.clone(), settings.seeds.clone(), shared.dialer.clone());
         let log = open_log(settings, data, shared).await?;
@@ -194,6 +194,9 @@ pub(crate) fn spawn_tasks(
         stop(),
     );
     tasks.spawn("registration", registering);
+    let (catalog, peers, leaders) = (layers.catalog.clone(), layers.peers.clone(), layers.leaders.clone());
+    let removals = registration::follow_removals(layers.identity.node, catalog, peers, leaders, stop());
+    tasks.spawn("removals", removals);
 }
 
 /// Spawns the loops of `tidemark-control`.
@@ -245,8 +248,10 @@ fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Op
 /// Opens the Raft log and creates it on disk before any group runs. The catalog's group votes as soon as it starts, and
 /// no vote may be sent unless the next start would notice its loss.
 async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Arc<FileLog>> {
-    let log = FileLog::open(&data.join("log"), shared.storage.log_options(settings))
-        .map_err(|e| anyhow!("cannot open the Raft log: {e}"))?;
+    let log = FileLog::open(&data.join("log"), shared.storage.log_options(settings)).map_err(|e| match e {
+        LogError::Corrupt { .. } => anyhow!("cannot open the Raft log: {e}. {}", data.rejoin_advice()),
+        _ => anyhow!("cannot open the Raft log: {e}"),
+    })?;
     create_log(data, &log).await?;
     Ok(log)
 }
@@ -276,7 +281,13 @@ async fn start_catalog(
     rng_source: &RngSource,
     peers: &Arc<NodeClients>,
 ) -> Result<Catalog> {
-    let voters: BTreeSet<NodeId> = settings.seeds.keys().copied().collect();
+    let joined = data.identity().catalog_id;
+    let mut voters = BTreeSet::new();
+    if joined.is_none() {
+        voters.extend(settings.seeds.keys().copied());
+        voters.remove(&settings.node);
+        voters.extend(settings.is_seed().then_some(settings.node));
+    }
     Catalog::start(CatalogOptions {
         host: host.clone(),
         dir: data.join("catalog"),
@@ -288,7 +299,12 @@ async fn start_catalog(
         rng_source: rng_source.fork(),
         forward: peers.clone(),
         initial_voters: voters,
+        bootstrap_delay: settings.raw.node.bootstrap_delay,
+        joined,
     })
     .await
-    .map_err(|e| anyhow!("cannot start the catalog: {e}"))
+    .map_err(|e| match e.reason() {
+        Reason::CatalogCorrupt => anyhow!("cannot start the catalog: {}. {}", e.message(), data.rejoin_advice()),
+        _ => anyhow!("cannot start the catalog: {e}"),
+    })
 }

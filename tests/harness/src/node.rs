@@ -14,7 +14,7 @@ pub struct NodeSpec {
     pub region: String,
     /// Region ID.
     pub region_id: u16,
-    /// Node ID.
+    /// Node ID. For a node that joins, the ID that it is expected to be assigned.
     pub id: u64,
     /// Zone name.
     pub zone: String,
@@ -24,6 +24,8 @@ pub struct NodeSpec {
     pub admin: String,
     /// The seed nodes, as (ID, address).
     pub seeds: Vec<(u64, String)>,
+    /// Addresses to join through. If there are any, the file has neither the node ID nor the region.
+    pub join: Vec<String>,
     /// Additional TOML, appended verbatim.
     pub extra: String,
 }
@@ -73,21 +75,38 @@ impl NodeProcess {
 
     fn config(&self) -> String {
         let s = &self.spec;
-        let mut out = format!(
-            "[node]\nid = {}\nzone = \"{}\"\ndata_dir = {:?}\n\n[region]\nname = \"{}\"\nid = {}\n\n[listen]\ngrpc = \
-             \"{}\"\nadmin = \"{}\"\n\n",
-            s.id,
-            s.zone,
-            self.data_dir(),
-            s.region,
-            s.region_id,
-            s.grpc,
-            s.admin
-        );
+        let (zone, data_dir) = (&s.zone, self.data_dir());
+        let mut out = format!("[node]\nzone = {zone:?}\ndata_dir = {data_dir:?}\nbootstrap_delay = \"0s\"\n");
+        out += &match s.join.is_empty() {
+            true => format!(
+                "id = {}\n\n[region]\nname = {:?}\nid = {}\n\n",
+                s.id, s.region, s.region_id
+            ),
+            false => format!("join = {:?}\n\n", s.join),
+        };
+        out += &format!("[listen]\ngrpc = {:?}\nadmin = {:?}\n\n", s.grpc, s.admin);
         for (id, address) in &s.seeds {
             out += &format!("[[seeds]]\nid = {id}\naddress = \"{address}\"\n\n");
         }
         out + &s.extra
+    }
+
+    /// Replaces the configuration, from the next start on.
+    pub fn reconfigure(&mut self, spec: NodeSpec) -> Result<()> {
+        self.spec = spec;
+        Ok(fs::write(self.config_path(), self.config())?)
+    }
+
+    /// Kills the process, deletes its data, and configures it to join through `join` as the new node `id`, at the same
+    /// address. Does not start it.
+    pub fn replace(&mut self, id: u64, join: Vec<String>) -> Result<()> {
+        self.kill()?;
+        self.wipe()?;
+        self.reconfigure(NodeSpec {
+            id,
+            join,
+            ..self.spec.clone()
+        })
     }
 
     /// The node's configuration.

@@ -64,7 +64,7 @@ pub struct RegionHandle {
     pub name: String,
     /// Region ID.
     pub id: u16,
-    /// The nodes; node `id` is at index `id - 1`.
+    /// The nodes, in the order of their addresses.
     pub nodes: Vec<NodeProcess>,
 }
 
@@ -157,6 +157,7 @@ impl World {
                     grpc: address(id, 7311),
                     admin: address(id, 7312),
                     seeds: seeds.clone(),
+                    join: Vec::new(),
                     extra: options.extra_config.clone(),
                 };
                 nodes.push(NodeProcess::new(
@@ -202,7 +203,7 @@ impl RegionHandle {
     /// Configures an additional node that is not a seed, without starting it. Returns its ID.
     pub fn add_node(&mut self, dir: &Path) -> Result<u64> {
         let last = self.nodes.last().context("the region has no nodes")?.spec().clone();
-        let id = last.id + 1;
+        let id = self.next_id();
         let next_address = |address: &str| -> Result<String> {
             let address: std::net::SocketAddrV4 = address.parse()?;
             let [a, b, c, d] = address.ip().octets();
@@ -222,6 +223,42 @@ impl RegionHandle {
         )?;
         self.nodes.push(node);
         Ok(id)
+    }
+
+    /// Starts a node that knows only its zone and the addresses of the running nodes, and waits until it is ready.
+    /// Returns its ID.
+    pub async fn join_node(&mut self, dir: &Path, zone: &str, limit: Duration) -> Result<u64> {
+        let (join, id) = (self.running_addresses(), self.add_node(dir)?);
+        let node = self.node(id)?;
+        node.reconfigure(NodeSpec {
+            zone: zone.to_owned(),
+            seeds: Vec::new(),
+            join,
+            ..node.spec().clone()
+        })?;
+        node.start()?;
+        self.wait_ready(limit).await?;
+        Ok(id)
+    }
+
+    /// Kills and wipes a node, and starts it at the same address as a new one that joins. Returns the new ID.
+    pub fn replace_node(&mut self, id: u64) -> Result<u64> {
+        self.node(id)?.kill()?;
+        let (new, join) = (self.next_id(), self.running_addresses());
+        let node = self.node(id)?;
+        node.replace(new, join)?;
+        node.start()?;
+        Ok(new)
+    }
+
+    /// gRPC addresses of the nodes that are running.
+    pub fn running_addresses(&self) -> Vec<String> {
+        let running = self.nodes.iter().filter(|node| node.pid().is_some());
+        running.map(|node| node.spec().grpc.clone()).collect()
+    }
+
+    fn next_id(&self) -> u64 {
+        self.nodes.iter().map(|node| node.spec().id).max().unwrap_or(0) + 1
     }
 
     /// Starts every node that is not running.
@@ -267,8 +304,8 @@ impl RegionHandle {
 
     /// Looks up a node by ID.
     pub fn node(&mut self, id: u64) -> Result<&mut NodeProcess> {
-        let index = usize::try_from(id)?.checked_sub(1).context("node IDs start at 1")?;
-        self.nodes.get_mut(index).with_context(|| format!("no node {id}"))
+        let node = self.nodes.iter_mut().find(|node| node.spec().id == id);
+        node.with_context(|| format!("no node {id}"))
     }
 
     /// Waits until every running node reports ready. Fails immediately if the awaited node exits.

@@ -200,6 +200,7 @@ impl Cluster {
             grpc: addresses[index].clone(),
             admin: self.admins[at.region][index].clone(),
             seeds: (1..).zip(addresses.iter().cloned()).collect(),
+            join: Vec::new(),
             extra: format!(
                 "{}[consensus]\nheartbeat_interval = \"{}ms\"\nelection_timeout_min = \"{}ms\"\n\
                  election_timeout_max = \"{}ms\"\n",

@@ -23,6 +23,7 @@ const EXAMPLES: &str = "\
 Examples:
   tidemarkd --dev                              run a single-node region, with data in ./tidemark-dev
   tidemarkd --config /etc/tidemark.toml        run a node from a configuration file
+  tidemarkd --zone b --join 10.0.0.1:7311      add a node to the region of the node at that address
   tidemarkd config check --config FILE         validate the file and show where each value comes from
   TIDEMARK_NODE__ID=2 tidemarkd --config FILE  the environment overrides the file; flags override both";
 
@@ -57,7 +58,10 @@ pub struct Options {
     /// Directory of this node's data.
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// ID of this node in its region.
+    /// Join the region of the nodes at these comma-separated addresses, if the data directory is empty.
+    #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
+    pub join: Vec<String>,
+    /// ID of this node in its region. Optional: a joining node is assigned one.
     #[arg(long, global = true, value_name = "N")]
     pub node_id: Option<u64>,
     /// Availability zone.
@@ -100,6 +104,7 @@ impl Options {
         if self.dev {
             out.insert("node.data_dir".to_owned(), Value::from("tidemark-dev"));
             out.insert("storage.disk_reserve".to_owned(), Value::from("64MiB"));
+            out.insert("node.bootstrap_delay".to_owned(), Value::from("0s"));
         }
         let mut set = |name: &str, value: Option<Value>| {
             if let Some(value) = value {
@@ -111,6 +116,10 @@ impl Options {
             self.data_dir.as_ref().map(|p| Value::from(p.display().to_string())),
         );
         set("node.id", self.node_id.map(Value::from));
+        set(
+            "node.join",
+            (!self.join.is_empty()).then(|| Value::from(self.join.clone())),
+        );
         set("node.zone", self.zone.as_deref().map(Value::from));
         set("region.name", self.region.as_deref().map(Value::from));
         set("region.id", self.region_id.map(Value::from));

@@ -19,9 +19,11 @@ pub fn check(options: &Options) -> Result<()> {
     for (node, address) in &settings.seeds {
         writeln!(out, "{:<40} {address}", format!("seed {}", node.0))?;
     }
-    eprintln!(
-        "ok: node {} of region {} (ID {})",
-        settings.node.0, settings.raw.region.name, settings.region.0
-    );
+    if settings.is_seed() {
+        let (node, region) = (settings.node.0, &settings.raw.region);
+        eprintln!("ok: node {node} of region {} (ID {})", region.name, region.id);
+    } else {
+        eprintln!("ok: joins the region at {}", settings.contacts().join(","));
+    }
     Ok(())
 }

@@ -31,8 +31,8 @@ const SEEDS: &str = r#"
 ## Seeds
 
 `seeds` (`TIDEMARK_SEEDS`) lists the nodes that bootstrap the region, each with its `node.id` and advertised address.
-They become the catalog's voters at the first start, and nodes that join later contact them. Use the same list on every
-node. The default is this node alone.
+They are the catalog's first voters, so use the same list on each of them. The default is this node alone. Later, the
+list only supplies addresses: a node that is not in it joins through them, and entries of removed nodes are ignored.
 
 ```toml
 [[seeds]]
@@ -74,6 +74,7 @@ fn unit(rust_type: &str) -> &'static str {
         "Duration" => "duration",
         "PathBuf" => "path",
         "String" => "text",
+        "Vec<String>" => "list of texts",
         "bool" => "boolean",
         "u16" | "u64" | "usize" => "integer",
         other => panic!("no unit is defined for settings of type {other}"),

@@ -1,0 +1,226 @@
+//! Determines which node of which region this process is: from its data directory, its settings, or a `Join` request.
+//!
+//! ```text
+//! empty directory, a seed      -> the ID and region of the settings; the catalog then bootstraps
+//! empty directory, not a seed  -> store a new incarnation -> Join at any contact -> store the ID and region
+//! otherwise                    -> the directory's; a setting that is given must agree with it
+//! ```
+
+use crate::identity::{DataDir, Identity};
+use crate::settings::{RawSettings, Settings};
+use anyhow::{Result, bail, ensure};
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, NodeId, RegionId};
+use tidemark_proto::Dialer;
+use tidemark_runtime::RngSource;
+use tidemark_services::internode::join::{self, JoinRequest, JoinResponse};
+use tracing::{info, warn};
+
+/// How long a new node tries to join before it exits.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Delay between two rounds over the contacts.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Rounds between two warnings.
+const WARN_ROUNDS: usize = 20;
+
+/// The identity of a new data directory.
+pub(crate) fn new_identity(settings: &Settings, rng_source: &RngSource) -> Identity {
+    Identity {
+        format: 1,
+        cluster: settings.cluster.clone(),
+        region: settings.raw.region.name.clone(),
+        region_id: settings.region.0,
+        node: if settings.is_seed() { settings.node.0 } else { 0 },
+        zone: settings.raw.node.zone.clone(),
+        catalog_id: None,
+        incarnation: format!("{:016x}{:016x}", rng_source.next_u64(), rng_source.next_u64()),
+        log_begun: false,
+    }
+}
+
+/// Joins a region if the directory belongs to none yet, and completes the settings from the directory.
+pub(crate) async fn establish(settings: &mut Settings, data: &DataDir, dialer: &Dialer) -> Result<()> {
+    if data.identity().node == 0 {
+        let joined = join_region(settings, &data.identity(), dialer).await?;
+        let region_id = u16::try_from(joined.region)?;
+        info!(node = joined.node, region = joined.region_name, "joined the region");
+        data.update(|identity| {
+            (identity.cluster, identity.region, identity.region_id) = (joined.cluster, joined.region_name, region_id);
+            (identity.node, identity.catalog_id) = (joined.node, Some(joined.catalog_id));
+        })?;
+    }
+    adopt(settings, &data.identity())?;
+    data.update(|identity| identity.zone.clone_from(&settings.raw.node.zone))
+}
+
+/// A request that registers this node, with the identity that the settings give explicitly.
+pub(crate) fn request(settings: &Settings, incarnation: &str) -> JoinRequest {
+    let (raw, default) = (&settings.raw, RawSettings::default());
+    let has_name = is_given(settings, "region.name", raw.region.name != default.region.name);
+    let has_id = is_given(settings, "region.id", raw.region.id != default.region.id);
+    JoinRequest {
+        cluster: raw.region.cluster.clone(),
+        region_name: if has_name {
+            raw.region.name.clone()
+        } else {
+            String::new()
+        },
+        region: if has_id { raw.region.id.into() } else { 0 },
+        catalog_id: String::new(),
+        node: raw.node.id,
+        is_restart: false,
+        incarnation: incarnation.to_owned(),
+        address: settings.advertise.clone(),
+        zone: raw.node.zone.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    }
+}
+
+fn is_given(settings: &Settings, name: &str, differs_from_default: bool) -> bool {
+    differs_from_default || settings.origins.get(name).is_some_and(|origin| origin != "default")
+}
+
+fn has_zone(settings: &Settings) -> bool {
+    is_given(
+        settings,
+        "node.zone",
+        settings.raw.node.zone != RawSettings::default().node.zone,
+    )
+}
+
+/// Takes over the directory's identity. Starting with another node's log or vote would break Raft's guarantees for
+/// both, so settings that name another node or region are rejected.
+fn adopt(settings: &mut Settings, identity: &Identity) -> Result<()> {
+    let given = request(settings, "");
+    let agrees = |given: &str, stored: &str| given.is_empty() || given == stored;
+    ensure!(
+        [0, identity.node].contains(&given.node)
+            && [0, identity.region_id.into()].contains(&given.region)
+            && agrees(&given.region_name, &identity.region)
+            && agrees(&given.cluster, &identity.cluster),
+        "the data directory {} belongs to node {} of cluster {:?} (region {}, ID {}), but the settings name another; \
+         point --data-dir at the right one, or remove node.id and [region] from the settings",
+        settings.raw.node.data_dir.display(),
+        identity.node,
+        identity.cluster,
+        identity.region,
+        identity.region_id
+    );
+    if !has_zone(settings) {
+        settings.raw.node.zone.clone_from(&identity.zone);
+    }
+    (settings.node, settings.region) = (NodeId(identity.node), RegionId(identity.region_id));
+    (settings.raw.node.id, settings.raw.region.id) = (identity.node, identity.region_id);
+    settings.cluster.clone_from(&identity.cluster);
+    settings.raw.region.cluster.clone_from(&identity.cluster);
+    settings.raw.region.name.clone_from(&identity.region);
+    Ok(())
+}
+
+async fn join_region(settings: &Settings, identity: &Identity, dialer: &Dialer) -> Result<JoinResponse> {
+    let contacts = settings.contacts();
+    ensure!(
+        !contacts.is_empty(),
+        "this node has not joined a region yet: give --join the address of another node; to start a new region \
+         instead, omit --join and use an empty data directory"
+    );
+    // A forgotten zone would count as one of its own, and let two replicas share a real one.
+    ensure!(
+        has_zone(settings),
+        "a node that joins needs its availability zone: pass --zone"
+    );
+    let request = request(settings, &identity.incarnation);
+    let mut last = String::from("no response");
+    let attempts = async {
+        for (attempt, address) in contacts.iter().cycle().enumerate() {
+            match join::send(dialer, address, request.clone()).await {
+                Ok(joined) => return Some(Ok(joined)),
+                Err(error) if is_permanent(&error) => return Some(Err(format!("{address}: {error}"))),
+                Err(error) => last = format!("{address}: {error}"),
+            }
+            if (attempt + 1).is_multiple_of(contacts.len()) {
+                if (attempt / contacts.len()).is_multiple_of(WARN_ROUNDS) {
+                    warn!(error = last, "cannot join yet; retrying");
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+        None
+    };
+    match tokio::time::timeout(JOIN_TIMEOUT, attempts).await {
+        Ok(Some(Ok(joined))) => Ok(joined),
+        Ok(Some(Err(error))) => bail!("cannot join through {error}"),
+        _ => bail!("could not join within {JOIN_TIMEOUT:?}; check --join and start the node again; {last}"),
+    }
+}
+
+fn is_permanent(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::{SeedSection, check};
+
+    fn settings(change: impl FnOnce(&mut RawSettings)) -> Settings {
+        let mut raw = RawSettings::default();
+        change(&mut raw);
+        check(raw, Default::default()).unwrap()
+    }
+
+    fn stored() -> Identity {
+        Identity {
+            cluster: "c".into(),
+            region: "east".into(),
+            region_id: 7,
+            node: 4,
+            zone: "b".into(),
+            ..Identity::default()
+        }
+    }
+
+    #[test]
+    fn a_restart_needs_only_the_directory() {
+        let mut bare = settings(|_| {});
+        adopt(&mut bare, &stored()).unwrap();
+        assert_eq!((bare.node, bare.region), (NodeId(4), RegionId(7)));
+        assert_eq!(
+            [&bare.cluster, &bare.raw.region.name, &bare.raw.node.zone],
+            ["c", "east", "b"]
+        );
+    }
+
+    #[test]
+    fn settings_that_name_another_owner_are_rejected() {
+        let changes: [fn(&mut RawSettings); 4] = [
+            |raw| raw.node.id = 2,
+            |raw| raw.region.id = 2,
+            |raw| raw.region.name = "west".into(),
+            |raw| raw.region.cluster = "other".into(),
+        ];
+        for change in changes {
+            let error = adopt(&mut settings(change), &stored()).unwrap_err();
+            assert!(error.to_string().contains("belongs to node 4"), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_a_listed_seed_without_join_addresses_may_bootstrap() {
+        let first_id = |own_address: &str, join: &[&str]| {
+            let settings = settings(|raw| {
+                raw.seeds = vec![SeedSection {
+                    id: 2,
+                    address: "h:2".into(),
+                }];
+                raw.listen.advertise = own_address.into();
+                raw.node.join = join.iter().map(ToString::to_string).collect();
+            });
+            new_identity(&settings, &RngSource::from_seed(1)).node
+        };
+        assert_eq!(
+            [first_id("h:2", &[]), first_id("h:2", &["h:1"]), first_id("h:4", &[])],
+            [2, 0, 0]
+        );
+    }
+}
