@@ -191,6 +191,7 @@ impl Host {
             sessions: inner.sessions.clone(),
             acknowledged: Arc::default(),
         };
+        let acknowledged = network.acknowledged.clone();
         let machine = Machine {
             shared: shared.clone(),
             log: log.clone(),
@@ -226,6 +227,7 @@ impl Host {
             candidacy: Mutex::default(),
             liveness: inner.liveness.clone(),
             vote_checker: inner.vote_checker.clone(),
+            acknowledged,
             members_changed,
             last_transfer: Mutex::default(),
         }))

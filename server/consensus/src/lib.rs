@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `host` | all groups of a node: start, stop, message routing, periodic tasks, shutdown |
 //! | `group` | one replica: proposals, reads, membership, leader transfer, quiescence, log purging, status |
+//! | `members` | the steps from any membership to a target |
 //! | `read` | leadership confirmation for linearizable reads: ReadIndex batching and vote checks |
 //! | `snapshot` | sending and receiving checkpoints, reservations, log retention |
 //! | `log` | the shared log store: segment files, group commit, recovery, an in-memory implementation |
@@ -26,8 +27,10 @@
 //! long. A follower that needs purged entries receives a checkpoint, and the log after it is retained, up to a limit,
 //! until the follower has caught up.
 //!
-//! INV-01 to INV-06 are stated in `log`, INV-07 in `group::quiesce` and INV-08 in `read::vote_check`; see also
-//! docs/internals/invariants.md. When you change a message or a log record, update the grammar and the golden test in
+//! INV-01 to INV-06 are stated in `log`, INV-07 in `group::quiesce`, INV-08 in `read::vote_check` and INV-55
+//! in `group::candidacy`; see also docs/internals/invariants.md.
+//!
+//! When you change a message or a log record, update the grammar and the golden test in
 //! `transport::wire` or `log::record`. When you change a setting, update the documentation of [`ConsensusSettings`].
 //!
 //! Public functions that call into openraft return a boxed future instead of being `async fn`. The body of an `async
@@ -42,6 +45,7 @@ mod error;
 mod group;
 mod host;
 mod log;
+mod members;
 mod mutants;
 mod read;
 mod settings;
@@ -61,6 +65,7 @@ pub use log::{
     Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, MemoryLog,
     SystemDisk, Vote,
 };
+pub use members::{MemberChange, MemberStep, MemberTarget, Members};
 pub use settings::ConsensusSettings;
 pub use state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
 pub use transport::{MessageKind, RaftMessage, Transport, TransportError};

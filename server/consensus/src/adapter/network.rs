@@ -129,11 +129,14 @@ impl RaftNetworkV2<Types> for Connection {
         let reply = self
             .rpc(MessageKind::Append, RPCTypes::AppendEntries, body, timeout)
             .await?;
+        let is_behind = wire::says_behind(&reply);
         let response = wire::decode_append_ack(reply).map_err(malformed)?;
+        acknowledged.set_behind(self.target, is_behind);
         acknowledged.record(self.target, &rpc, &response);
         if was_acked
             && response == AppendEntriesResponse::Conflict
             && let Some(index) = acknowledged.reset(self.target)
+            && !is_behind
         {
             tracing::error!(
                 group = %self.network.group, follower = %self.target, acknowledged = index,

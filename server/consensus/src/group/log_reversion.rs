@@ -6,23 +6,28 @@
 //! acknowledgements here in order to log both.
 //!
 //! Only the leader that received the acknowledgement can detect the loss. To a later leader the follower merely lags.
+//! A follower that was reset on purpose says so in its response, and is not reported.
 
 use crate::adapter::types::{RaftVote, Types};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::NodeId;
 
 /// For each follower, the newest leader vote under which it responded and the last index that it acknowledged. It is
 /// shared by a replica's connections: heartbeats and entries use separate ones, and either may see the conflict first.
 #[derive(Default)]
-pub(crate) struct AckedIndexes(Mutex<BTreeMap<NodeId, (RaftVote, u64)>>);
+pub(crate) struct AckedIndexes {
+    highest: Mutex<BTreeMap<NodeId, (RaftVote, u64)>>,
+    /// The followers whose last response said that they are behind; see [`crate::Members::behind`].
+    behind: Mutex<BTreeSet<NodeId>>,
+}
 
 impl AckedIndexes {
     /// True if the follower has acknowledged the request's previous entry. Call it before sending: the acknowledgement
     /// of a missing entry may overtake the conflict response.
     pub(crate) fn has_acked(&self, follower: NodeId, request: &AppendEntriesRequest<Types>) -> bool {
-        let highest = self.0.lock().get(&follower).copied();
+        let highest = self.highest.lock().get(&follower).copied();
         highest
             .zip(request.prev_log_id)
             .is_some_and(|((vote, index), previous)| vote == request.vote && previous.index <= index)
@@ -38,7 +43,7 @@ impl AckedIndexes {
         let last = request.entries.last().map(|entry| entry.log_id);
         if let (AppendEntriesResponse::Success, Some(last)) = (response, last.or(request.prev_log_id)) {
             let acked = (request.vote, last.index);
-            let mut followers = self.0.lock();
+            let mut followers = self.highest.lock();
             let highest = followers.entry(follower).or_insert(acked);
             if *highest < acked {
                 *highest = acked;
@@ -46,9 +51,21 @@ impl AckedIndexes {
         }
     }
 
+    /// Records whether the follower is behind.
+    pub(crate) fn set_behind(&self, follower: NodeId, is_behind: bool) {
+        match is_behind {
+            true => self.behind.lock().insert(follower),
+            false => self.behind.lock().remove(&follower),
+        };
+    }
+
+    pub(crate) fn behind(&self) -> BTreeSet<NodeId> {
+        self.behind.lock().clone()
+    }
+
     /// Removes and returns the follower's acknowledged index, so that a loss is reported only once.
     pub(crate) fn reset(&self, follower: NodeId) -> Option<u64> {
-        self.0.lock().remove(&follower).map(|(_, index)| index)
+        self.highest.lock().remove(&follower).map(|(_, index)| index)
     }
 }
 

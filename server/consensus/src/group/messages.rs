@@ -16,8 +16,12 @@ use std::time::Duration;
 use tidemark_base::codec::Malformed;
 use tidemark_runtime::mutant;
 
-/// Maximum number of committed but unapplied entries at which a follower still accepts appends.
+/// Maximum number of committed but unapplied entries at which a follower still accepts appends. Otherwise it would
+/// appear caught up, could be elected, and would serve nothing until apply finished. Heartbeats and votes are not
+/// affected.
 const APPLY_LAG_MAX: u64 = 8_192;
+/// The number of such entries above which a follower tells its leader that it is behind.
+const APPLY_LAG_BEHIND: u64 = 128;
 
 impl Group {
     pub(crate) async fn handle(&self, message: RaftMessage) -> Result<Bytes, HandleError> {
@@ -37,13 +41,14 @@ impl Group {
                 if self.is_quiescent() {
                     self.wake_on_append(&request);
                 }
-                if !request.entries.is_empty() && self.apply_lags() {
+                if !request.entries.is_empty() && self.apply_lag() > APPLY_LAG_MAX {
                     return Err(HandleError::Failed(
                         "apply lags too far behind the commit index".to_owned(),
                     ));
                 }
-                let response = self.append(request).await.map_err(failed)?;
-                Ok(wire::encode_append_ack(&response))
+                let ack = wire::encode_append_ack(&self.append(request).await.map_err(failed)?);
+                let is_behind = self.is_abstaining() || self.apply_lag() > APPLY_LAG_BEHIND;
+                Ok(if is_behind { wire::mark_behind(&ack) } else { ack })
             }
             MessageKind::Vote => {
                 let request = wire::decode_vote_request(message.body).map_err(malformed)?;
@@ -165,14 +170,13 @@ impl Group {
         Ok(out.into())
     }
 
-    /// True if apply lags so far that this replica must reject further entries. Otherwise it would appear caught up,
-    /// could be made leader, and would serve nothing until apply finished. Heartbeats and votes are not affected.
-    fn apply_lags(&self) -> bool {
+    /// The number of committed entries that are not applied yet.
+    fn apply_lag(&self) -> u64 {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let committed = metrics.local_committed.map_or(0, |id| id.index);
         let applied = metrics.last_applied.map_or(0, |id| id.index);
-        committed.saturating_sub(applied) > APPLY_LAG_MAX
+        committed.saturating_sub(applied)
     }
 }
 

@@ -25,6 +25,7 @@ use crate::error::{ConsensusError, ReadError};
 use crate::group::admission::Admission;
 use crate::group::candidacy::Candidacy;
 use crate::group::liveness::NodeLiveness;
+use crate::group::log_reversion::AckedIndexes;
 use crate::group::quiesce::Quiescence;
 use crate::log::LogStore;
 use crate::read::read_index::ReadIndexQueue;
@@ -68,6 +69,7 @@ pub(crate) struct GroupInner {
     pub(crate) candidacy: Mutex<Candidacy>,
     pub(crate) liveness: Arc<NodeLiveness>,
     pub(crate) vote_checker: Arc<VoteChecker>,
+    pub(crate) acknowledged: Arc<AckedIndexes>,
     pub(crate) members_changed: MembersChanged,
     /// Term and target of the last leader transfer that this replica started.
     pub(crate) last_transfer: parking_lot::Mutex<Option<(u64, NodeId)>>,

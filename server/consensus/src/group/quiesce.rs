@@ -242,6 +242,7 @@ impl GroupInner {
         if !self.admission.is_idle() {
             return None;
         }
+        let behind = self.acknowledged.behind();
         let metrics = self.raft.metrics();
         let metrics: &RaftMetrics<Types> = &metrics.borrow_watched();
         let status = build_status(&self.status_source(), metrics);
@@ -263,6 +264,8 @@ impl GroupInner {
             && members.get_joint_config().len() == 1
             && status.committed_index == status.last_index
             && status.applied_index == status.last_index
+            // The leader would never learn that they have caught up.
+            && followers.iter().all(|node| !behind.contains(node))
             && followers
                 .iter()
                 .all(|node| is_responsive(node) && status.matched.get(node).copied() == status.last_index);

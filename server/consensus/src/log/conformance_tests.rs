@@ -242,6 +242,47 @@ fn destroy_removes_only_its_group() {
     }
 }
 
+/// INV-55. The other group's traffic removes every segment that the reset group was written to.
+#[test]
+fn a_reset_leaves_the_vote_and_a_floor_that_only_rises() {
+    for mut subject in subjects() {
+        let reset = |store: &dyn LogStore| {
+            let (done, result) = waiter();
+            store.reset(G, done).unwrap();
+            result.recv_timeout(TIMEOUT).unwrap().unwrap();
+        };
+        let tombstone = LogState {
+            vote: Some(VOTE.uncommitted()),
+            floor: Some(at(2, 8)),
+            ..LogState::default()
+        };
+        let store = subject.store();
+        save_vote(&*store, G, VOTE);
+        append(&*store, G, entries(2, 0..9));
+        store.purge(G, at(2, 5)).unwrap();
+        store.save_committed(G, at(2, 7)).unwrap();
+        reset(&*store);
+        assert_eq!(store.state(G), tombstone);
+        append(&*store, G, entries(1, 0..20));
+        assert!(store.state(G).is_below_floor(), "a longer log of an earlier term");
+        drop(store);
+        subject.reopen();
+        let store = subject.store();
+        assert_eq!(all(&*store, G), entries(1, 0..20));
+        reset(&*store);
+        for index in 0..50 {
+            append(&*store, GroupId(6), entries(1, index..index + 1));
+            store.purge(GroupId(6), at(1, index)).unwrap();
+        }
+        drop(store);
+        subject.reopen();
+        let store = subject.store();
+        assert_eq!(store.state(G), tombstone);
+        append(&*store, G, entries(3, 0..1));
+        assert!(!store.state(G).is_below_floor());
+    }
+}
+
 /// Checks INV-03.
 #[test]
 fn completions_come_in_order() {
@@ -332,6 +373,7 @@ enum Step {
     Truncate { group: u64, back: u64 },
     Purge { group: u64, share: u64 },
     Vote { group: u64, term: u64 },
+    Reset { group: u64 },
     Destroy { group: u64 },
     Reopen,
 }
@@ -343,6 +385,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (1..5u64, 0..100u64).prop_map(|(group, share)| Step::Purge { group, share }),
         2 => (1..5u64, 1..9u64).prop_map(|(group, term)| Step::Vote { group, term }),
         1 => (4..5u64).prop_map(|group| Step::Destroy { group }),
+        1 => (3..5u64).prop_map(|group| Step::Reset { group }),
         1 => Just(Step::Reopen),
     ]
 }
@@ -411,6 +454,17 @@ fn run(step: &Step, subject: &mut Subject, models: &mut BTreeMap<u64, Model>) {
             };
             models.entry(group).or_default().vote = Some(vote);
             save_vote(&*store, GroupId(group), vote);
+        }
+        Step::Reset { group } => {
+            let (done, result) = waiter();
+            store.reset(GroupId(group), done).unwrap();
+            result.recv_timeout(TIMEOUT).unwrap().unwrap();
+            let model = models.entry(group).or_default();
+            *model = Model {
+                vote: model.vote.map(Vote::uncommitted),
+                term: model.term,
+                ..Model::default()
+            };
         }
         Step::Destroy { group } => {
             models.insert(group, Model::default());

@@ -6,6 +6,7 @@
 //! append        := vote | prev position? | commit position? | count u32 | entry*
 //! entry         := position | kind u8 | len u32 | payload       kind: 0 blank, 1 command, 2 membership
 //! append ack    := 0 | 1 matched position? | 2 | 3 vote         success, partial success, conflict, higher vote
+//!                                                               bit 7 of the first byte: the follower is behind
 //! vote request  := vote | last position? | transfer u8
 //! vote response := vote | granted u8 | last position?
 //! transfer      := vote | to u64 | last position?
@@ -28,6 +29,8 @@ use tidemark_base::codec::{Malformed, Reader};
 
 /// Size of the smallest encoded entry: position, kind and length. Bounds the entry count before allocating.
 const ENTRY_BYTES_MIN: usize = 24 + 1 + 4;
+/// The flag in the first byte of an append ack.
+const BEHIND: u8 = 0x80;
 
 fn put_raft_vote(out: &mut Vec<u8>, vote: &RaftVote) {
     codec::put_vote(out, &types::vote(vote));
@@ -132,9 +135,20 @@ pub(crate) fn encode_append_ack(response: &AppendEntriesResponse<Types>) -> Byte
     out.into()
 }
 
+/// Marks an encoded append ack as that of a follower that is behind; see [`crate::Members::behind`].
+pub(crate) fn mark_behind(ack: &[u8]) -> Bytes {
+    let mut out = ack.to_vec();
+    out[0] |= BEHIND;
+    out.into()
+}
+
+pub(crate) fn says_behind(ack: &[u8]) -> bool {
+    ack.first().is_some_and(|kind| kind & BEHIND != 0)
+}
+
 pub(crate) fn decode_append_ack(body: Bytes) -> Result<AppendEntriesResponse<Types>, Malformed> {
     let mut reader = Reader::new(&body);
-    let response = match reader.u8()? {
+    let response = match reader.u8()? & !BEHIND {
         0 => AppendEntriesResponse::Success,
         1 => AppendEntriesResponse::PartialSuccess(read_log_id_opt(&mut reader)?),
         2 => AppendEntriesResponse::Conflict,

@@ -499,33 +499,6 @@ async fn a_proposal_for_another_term_is_not_committed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_change() {
-    let cluster = Cluster::start(3, short_elections()).await;
-    // A group of one grows to three and shrinks to the other two.
-    for node in 2..=3 {
-        cluster.start_group_on(NodeId(node), G).await;
-    }
-    let first = cluster.start_group_on(NodeId(1), G).await;
-    first.initialize([NodeId(1)].into()).await.unwrap();
-    first.initialize([NodeId(1)].into()).await.unwrap();
-    first.wait_leader_ready(TIMEOUT).await.unwrap();
-    first.propose(numbered(0)).await.unwrap();
-    first.add_learner(NodeId(2)).await.unwrap();
-    assert_eq!(first.status().learners, [NodeId(2)]);
-    first
-        .change_voters([NodeId(1), NodeId(2), NodeId(3)].into())
-        .await
-        .unwrap();
-    first.propose(numbered(1)).await.unwrap();
-    cluster.wait_all_equal(G, 2).await;
-    first.change_voters([NodeId(2), NodeId(3)].into()).await.unwrap();
-    let next = cluster.leader_except(G, NodeId(1)).await;
-    next.propose(numbered(2)).await.unwrap();
-    assert_eq!(next.status().voters, [NodeId(2), NodeId(3)]);
-    cluster.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_full_disk_everywhere_stops_writes_and_nothing_else() {
     let settings = ConsensusSettings {
         // Time is paused, so only the stalled proposal times out. A retried one would be applied twice.

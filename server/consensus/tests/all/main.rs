@@ -6,6 +6,7 @@
 
 mod chaos;
 mod cluster;
+mod moves;
 mod quiesce;
 mod stalls;
 mod support;

@@ -151,6 +151,12 @@ impl Cluster {
         disks.entry(group).or_default().clone()
     }
 
+    /// Replaces a replica by a tombstone, and deletes its state machine.
+    pub async fn reset(&self, node: NodeId, group: GroupId) {
+        self.host(node).reset_group(group).await.unwrap();
+        self.nodes.lock().get_mut(&node).unwrap().disks.remove(&group);
+    }
+
     pub fn group(&self, node: NodeId, group: GroupId) -> Group {
         self.host(node).group(group).expect("the group runs")
     }
