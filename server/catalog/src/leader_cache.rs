@@ -1,9 +1,10 @@
 //! A cache of each Raft group's last reported leader. It is a routing hint and may be stale.
 
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
+use tidemark_consensus::Group;
 
 #[derive(Clone, Copy)]
 struct CachedLeader {
@@ -54,6 +55,14 @@ impl LeaderCache {
         (!entry.invalidated).then_some(entry.leadership.1)
     }
 
+    /// The leader according to this node's replica, if it has one, or else the cache. A replica that was removed from
+    /// its group hears of no later leader, so the cache takes precedence over one that is not a voter.
+    pub fn presumed(&self, group: GroupId, replica: Option<&Group>) -> Option<NodeId> {
+        let here = replica.and_then(Group::leader);
+        let of_voter = here.filter(|_| replica.is_some_and(Group::is_voter));
+        of_voter.or_else(|| self.leader(group)).or(here)
+    }
+
     /// Marks an unreachable node's entries invalid until it is reported as a leader again.
     pub fn invalidate(&self, node: NodeId) {
         let mut entries = self.entries.write();
@@ -62,9 +71,9 @@ impl LeaderCache {
         }
     }
 
-    /// Keeps only these groups.
-    pub fn retain(&self, groups: &BTreeSet<GroupId>) {
-        self.entries.write().retain(|group, _| groups.contains(group));
+    /// Keeps only the groups for which `exists` is true.
+    pub fn retain(&self, exists: impl Fn(GroupId) -> bool) {
+        self.entries.write().retain(|group, _| exists(*group));
     }
 }
 
@@ -109,7 +118,7 @@ mod tests {
         assert_eq!(leaders.leader(G), None);
         leaders.report(G, 4, NodeId(2));
         assert_eq!(leaders.leader(G), Some(NodeId(2)));
-        leaders.retain(&BTreeSet::from([GroupId(3)]));
+        leaders.retain(|group| group == GroupId(3));
         assert_eq!(leaders.leader(G), None);
     }
 }

@@ -9,8 +9,6 @@ use tidemark_base::NodeId;
 
 /// How long a node must have been healthy before leaderships return to it.
 const HEALTHY_FOR_MS: u64 = 5_000;
-/// Log entries by which the preferred replica may lag and still receive the leadership.
-const LAG_ENTRIES_MAX: u64 = 100;
 
 /// Tracks which other nodes are fit to receive a leadership.
 #[derive(Debug, Default)]
@@ -46,11 +44,6 @@ impl LeaderBalancer {
         let healthy: BTreeSet<NodeId> = healthy.copied().collect();
         evacuation_target(matched, &healthy).filter(|_| healthy.len() > voters.len() / 2)
     }
-}
-
-/// Whether a follower whose log matches up to `matched` is close enough to the leader's `last_index` to take over.
-pub(crate) fn is_caught_up(matched: Option<u64>, last_index: Option<u64>) -> bool {
-    matched.is_some_and(|matched| matched + LAG_ENTRIES_MAX >= last_index.unwrap_or(0))
 }
 
 /// The replica to take over from a leader with an untrusted clock: the most up-to-date one with a trusted clock.
@@ -90,13 +83,6 @@ mod tests {
         assert_eq!(balancer.low_disk_target(&voters, &matched), None);
         balancer.observe(NodeId(3), true, 0);
         assert_eq!(balancer.low_disk_target(&voters, &matched), Some(NodeId(3)));
-    }
-
-    #[test]
-    fn a_lagging_replica_is_not_caught_up() {
-        assert!(is_caught_up(Some(900), Some(1_000)));
-        assert!(!is_caught_up(Some(899), Some(1_000)));
-        assert!(!is_caught_up(None, Some(1)));
     }
 
     #[test]

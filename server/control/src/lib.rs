@@ -12,6 +12,7 @@
 //! | `leader_balance` | when to transfer a tablet's leadership, and to which node |
 //! | `region` | each node's latest response to a ping |
 //! | [`planner`], `controller` | where replicas and leaders go; the loop on the catalog's leader that records it |
+//! | `mover` | changes the membership of the groups that this node leads to match the catalog |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 
@@ -20,6 +21,7 @@ mod clock_trust;
 mod controller;
 mod leader_balance;
 mod liveness;
+mod mover;
 pub mod planner;
 mod region;
 mod registry;
@@ -28,6 +30,7 @@ pub mod schema_delivery;
 pub use clock_step::SavedTime;
 pub use controller::Controller;
 pub use liveness::Liveness;
+pub use mover::Mover;
 pub use planner::PlannerSettings;
 pub use region::{LeadingGroup, NodeObservation, Observations, Pong, RegionState};
 pub use registry::{TabletDeps, TabletRegistry};

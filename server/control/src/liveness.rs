@@ -5,19 +5,19 @@
 //!     ping all nodes concurrently
 //!     update the leader cache, the nodes' health (leader_balance) and this node's clock verdict (clock_trust)
 //!     own disk low           -> transfer leaderships away where a majority is healthy
-//!     own clock trusted      -> return at most one leadership to its preferred replica
+//!     own clock trusted      -> return a few leaderships to their preferred replicas
 //!     own clock not trusted  -> transfer all leaderships away
 //! ```
 
 use crate::clock_trust::{ClockMonitor, NodeClock, Region};
-use crate::leader_balance::{LeaderBalancer, evacuation_target, is_caught_up};
+use crate::leader_balance::{LeaderBalancer, evacuation_target};
 use crate::region::{Pong, RegionState};
 use crate::registry::TabletRegistry;
 use futures::future::join_all;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::NodeId;
+use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
 use tidemark_consensus::Group;
 use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, SharedClock};
@@ -28,6 +28,10 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The most that one round adds to a node's silence, so that a pause of this process declares no other node dead.
 const ROUND_MAX: Duration = Duration::from_secs(2);
+
+/// Leaderships that a node returns in one round: few enough not to flood a recovered node, and enough to drain a node
+/// with hundreds of tablets within seconds.
+const RETURNS_PER_ROUND: usize = 16;
 
 /// The liveness loop and its dependencies.
 pub struct Liveness {
@@ -77,11 +81,12 @@ impl Liveness {
             self.region.set(self.region.get().next(round, elapsed));
             let trusted = self.check_clock(&mut monitor, &others, &clocks);
             if !trusted.contains(&self.node) {
-                self.evacuate_leaderships(&trusted).await;
+                self.evacuate(|_, matched| evacuation_target(matched, &trusted)).await;
             } else if (self.is_disk_low)() {
-                self.leave_low_disk(&balancer).await;
+                self.evacuate(|voters, matched| balancer.low_disk_target(voters, matched))
+                    .await;
             } else {
-                self.return_one_leadership(&balancer, &trusted).await;
+                self.return_leaderships(&balancer, &trusted).await;
             }
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -104,8 +109,11 @@ impl Liveness {
         monitor.update(region, clocks)
     }
 
-    /// Adds the leaders that this node's own replicas know to the cache.
+    /// Adds the leaders that this node's own replicas know to the cache, and evicts the tablets that are gone.
     fn cache_local_leaders(&self) {
+        let view = self.catalog.view();
+        self.leaders
+            .retain(|group: GroupId| !view.is_dropped(TabletId(group.0)));
         let report = |group: &Group| {
             let leadership = group.leadership();
             if let Some(leader) = leadership.leader {
@@ -132,58 +140,41 @@ impl Liveness {
         }
     }
 
-    /// Transfers every leadership to a replica that can assign commit timestamps.
-    async fn evacuate_leaderships(&self, trusted: &BTreeSet<NodeId>) {
-        for tablet in self.tablets.all() {
-            let group = tablet.group();
-            if group.leadership().is_leader()
-                && let Some(to) = evacuation_target(&group.status().matched, trusted)
-                && let Err(error) = group.transfer_leader(to).await
-            {
-                warn!(group = %group.id(), %to, %error, "leader transfer failed");
-            }
-        }
-    }
-
-    /// Transfers every leadership that a healthy majority can take over. The transfers run concurrently, because
-    /// clients leave the region if a tablet rejects writes for a few seconds.
-    async fn leave_low_disk(&self, balancer: &LeaderBalancer) {
+    /// Transfers every leadership for which `target` names a voter, given the voters and their match indexes. The
+    /// transfers run concurrently, because clients leave the region if a tablet rejects writes for a few seconds.
+    async fn evacuate(&self, target: impl Fn(&[NodeId], &BTreeMap<NodeId, u64>) -> Option<NodeId>) {
         let tablets = self.tablets.all();
-        let led = tablets.iter().filter(|tablet| tablet.is_leader());
-        let transfers = led.map(|tablet| async move {
-            let (group, status) = (tablet.group(), tablet.group().status());
-            if let Some(to) = balancer.low_disk_target(&status.voters, &status.matched)
-                && let Err(error) = group.transfer_leader(to).await
-            {
-                warn!(group = %group.id(), %to, %error, "leader transfer failed");
-            }
+        let transfers = tablets.iter().filter(|tablet| tablet.is_leader()).filter_map(|tablet| {
+            let (group, mut status) = (tablet.group(), tablet.group().status());
+            status.matched.retain(|node, _| status.voters.contains(node));
+            let to = target(&status.voters, &status.matched)?;
+            Some(async move {
+                if let Err(error) = group.transfer_leader(to).await {
+                    warn!(group = %group.id(), %to, %error, "leader transfer failed");
+                }
+            })
         });
         join_all(transfers.collect::<Vec<_>>()).await;
     }
 
-    /// Transfers at most one leadership to its preferred replica, so that a recovered node is not flooded.
-    async fn return_one_leadership(&self, balancer: &LeaderBalancer, trusted: &BTreeSet<NodeId>) {
-        let view = self.catalog.view();
-        for tablet in self.tablets.all() {
+    /// Transfers a few leaderships to their preferred replicas.
+    async fn return_leaderships(&self, balancer: &LeaderBalancer, trusted: &BTreeSet<NodeId>) {
+        let (view, observed, tablets) = (self.catalog.view(), self.region.get(), self.tablets.all());
+        let transfers = tablets.iter().filter_map(|tablet| {
             let (id, group) = (tablet.descriptor().tablet, tablet.group());
-            let Some(&to) = view.tablets.get(&id).and_then(|record| record.replicas.first()) else {
-                continue;
-            };
-            if to == self.node
-                || !group.leadership().is_leader()
-                || !balancer.is_eligible(to, trusted, self.monotonic_ms())
-            {
-                continue;
-            }
-            let status = group.status();
-            if is_caught_up(status.matched.get(&to).copied(), status.last_index) {
+            let to = *view.tablets.get(&id)?.target().first().filter(|to| **to != self.node)?;
+            let is_fit = balancer.is_eligible(to, trusted, self.monotonic_ms()) && observed.is_intact(to, id);
+            let members = is_fit.then(|| group.members())??;
+            let transfer = async move {
                 match group.transfer_leader(to).await {
                     Ok(()) => info!(tablet = %id, %to, "leadership returned"),
                     Err(error) => info!(tablet = %id, %to, %error, "leadership not returned"),
                 }
-                return;
-            }
-        }
+            };
+            // A new leader would restart the snapshots of the learners.
+            (members.may_lead(to) && members.learners.is_empty()).then_some(transfer)
+        });
+        join_all(transfers.take(RETURNS_PER_ROUND).collect::<Vec<_>>()).await;
     }
 
     fn monotonic_ms(&self) -> u64 {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
-use tidemark_control::{Controller, Liveness, Pong, RegionState, TabletDeps, TabletRegistry, schema_delivery};
+use tidemark_control::{Controller, Liveness, Mover, Pong, RegionState, TabletDeps, TabletRegistry, schema_delivery};
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
@@ -224,6 +224,13 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
         region: context.region.clone(),
         settings: shared.layer_settings.planner.clone(),
     };
+    let mover = Mover {
+        node: layers.identity.node,
+        catalog: layers.catalog.clone(),
+        tablets: layers.registry.clone(),
+        region: context.region.clone(),
+    };
+    tasks.spawn("mover", mover.run(stop()));
     tasks.spawn("controller", controller.run(stop()));
 }
 
