@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
-use tidemark_consensus::GroupStatus;
 use tidemark_control::TabletRegistry;
 use tidemark_replication::{NodeReport, TabletAccess, TabletMethod, tablet_call};
 use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::Tablet;
+
+/// How often a pending request checks whether its tablet has a new leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Gives the services and replication layers access to tablets: local replicas directly, remote leaders by RPC.
 pub(crate) struct TabletRouter {
@@ -35,9 +37,7 @@ impl TabletRouter {
         {
             return Ok(Ok(tablet.clone()));
         }
-        let hint = local
-            .and_then(|t| t.group().leader())
-            .or_else(|| self.leaders.leader(tablet.group()));
+        let hint = self.leaders.presumed(tablet.group(), local.as_ref().map(Tablet::group));
         if let Some(node) = hint
             && node != self.node
         {
@@ -68,15 +68,15 @@ impl TabletRouter {
         }
     }
 
-    /// Returns when the local replica learns of a leader other than `from`. Never returns without a local replica.
+    /// Returns when this node learns of a leader other than `from`.
     async fn leader_moves(&self, tablet: TabletId, from: NodeId) {
-        let Some(local) = self.registry.get(tablet) else {
-            return std::future::pending().await;
-        };
-        let moved = |status: &GroupStatus| status.leader.is_some_and(|leader| leader != from);
-        let mut status = local.group().watch();
-        if status.wait_for(moved).await.is_err() {
-            std::future::pending().await
+        loop {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            let local = self.registry.get(tablet);
+            let leader = self.leaders.presumed(tablet.group(), local.as_ref().map(Tablet::group));
+            if leader.is_some_and(|leader| leader != from) {
+                return;
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::context::ServiceContext;
 use crate::convert;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{NodeId, TabletId};
-use tidemark_catalog::{CatalogView, RolledBack, TableRecord};
+use tidemark_catalog::{CatalogView, NodeLiveness, RolledBack, TableRecord};
 use tidemark_proto::v1;
 
 /// Reports this node's state and its part in serving `tables`.
@@ -19,11 +19,13 @@ pub(super) fn respond(context: &ServiceContext, tables: &[String]) -> v1::ProbeR
     // Repeated names must not multiply the size of the response.
     let names: BTreeSet<&String> = tables.iter().collect();
     let tables = names.into_iter().filter_map(|name| view.table(name));
+    // A client expects a majority of these to respond, and dead nodes stay listed until they are decommissioned.
+    let nodes = view.nodes.values().filter(|node| node.liveness != NodeLiveness::Dead);
     v1::ProbeResponse {
         region: context.identity.region_name.clone(),
         node: context.identity.node.0,
         catalog_revision: view.revision,
-        nodes: view.nodes.values().map(convert::node).collect(),
+        nodes: nodes.map(convert::node).collect(),
         disk_low,
         clock_untrusted,
         tables: tables.map(|table| table_probe(&view, table, is_writable)).collect(),

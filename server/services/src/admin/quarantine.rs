@@ -171,7 +171,11 @@ async fn page(
     region: Option<RegionId>,
     limit: usize,
 ) -> Result<QuarantinePage> {
-    if let Some(replica) = context.tablets.get(*tablet) {
+    if let Some(replica) = context
+        .tablets
+        .get(*tablet)
+        .filter(|replica| replica.group().is_voter())
+    {
         return replica.quarantine(region, limit).await;
     }
     let leader = leader_of(context, *tablet);

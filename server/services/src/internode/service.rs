@@ -252,6 +252,7 @@ impl Internode for InternodeService {
                 .context
                 .tablets
                 .get(tablet)
+                .filter(|replica| replica.group().is_voter())
                 .ok_or_else(|| not_leader(&self.context, tablet))?;
             let region = match message.region {
                 0 => None,

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! candidates   1 this node, if its replica leads     2 the leader from the last hint, the local replica or the cache
-//!              3 the preferred replica               4 the other replicas
+//!              3 the preferred replica               4 the other replicas, then those of a running move
 //! result       success                 -> done; a forwarded response includes a redirect for the next request
 //!              NOT_LEADER              -> no effect: try the hinted node, else the next candidate
 //!              connect failure         -> no effect: evict that node from the leader cache, try the next candidate
@@ -85,8 +85,10 @@ impl Forwarding {
 
 /// The presumed leader of a tablet, according to the local replica or else the leader cache.
 pub fn leader_of(context: &ServiceContext, tablet: TabletId) -> Option<NodeId> {
-    let here = context.tablets.get(tablet).and_then(|tablet| tablet.group().leader());
-    here.or_else(|| context.leaders.leader(tablet.group()))
+    let here = context.tablets.get(tablet);
+    context
+        .leaders
+        .presumed(tablet.group(), here.as_ref().map(Tablet::group))
 }
 
 /// The presumed leader of a tablet, with its address.
@@ -195,7 +197,9 @@ where
 {
     let mut last = None;
     let here = context.tablets.get(tablet.id);
-    if let Some(replica) = here.filter(|replica| policy.replicas == ReplicaChoice::Any || leads(context, replica)) {
+    // A replica that is moving here or being reseeded may still be empty.
+    let may_serve = |replica: &Tablet| policy.replicas == ReplicaChoice::Any && replica.group().is_voter();
+    if let Some(replica) = here.filter(|replica| may_serve(replica) || leads(context, replica)) {
         match local(replica.clone())
             .await
             .map_err(|error| name_peers(context, &replica, error))
@@ -343,7 +347,8 @@ impl<'a> Candidates<'a> {
             .prefer
             .take()
             .into_iter()
-            .chain(self.tablet.replicas.iter().copied());
+            .chain(self.tablet.replicas.iter().copied())
+            .chain(self.tablet.hosts());
         for node in candidates {
             if let Some(address) = address_of(self.context, node)
                 && self.tried.insert(node)
