@@ -113,6 +113,12 @@ impl Connections {
             .is_some_and(|node| node.recently_unreachable())
     }
 
+    /// Whether the node has not responded since it was last unreachable.
+    pub(crate) fn is_failing(&self, address: &str) -> bool {
+        let nodes = self.nodes.lock();
+        nodes.get(address).is_some_and(|node| node.failed_at.lock().is_some())
+    }
+
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| {
             let message = format!("address {address:?}: {e}");

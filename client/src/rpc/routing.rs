@@ -7,6 +7,7 @@ use crate::model::value::column_types;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tidemark_base::{ColumnTypes, FamilyId, RowRange};
 use tidemark_proto::v1;
 
@@ -50,6 +51,8 @@ pub(crate) struct RoutingView {
     pub(crate) families: Vec<FamilyView>,
     /// The addresses of the region's nodes.
     pub(crate) nodes: Vec<Arc<str>>,
+    /// A leader is not among `nodes`, so nodes have joined and others may leave.
+    lacks_node: AtomicBool,
 }
 
 impl RoutingView {
@@ -81,6 +84,7 @@ impl RoutingView {
             tablets,
             families: wire.families.iter().map(family).collect(),
             nodes: nodes.into_values().collect(),
+            lacks_node: AtomicBool::new(false),
         }
     }
 
@@ -100,8 +104,17 @@ impl RoutingView {
             let known = tablet.leader.read().as_deref() == Some(address);
             if !known {
                 *tablet.leader.write() = Some(address.into());
+                if !self.nodes.iter().any(|node| **node == *address) {
+                    self.lacks_node.store(true, Ordering::Relaxed);
+                }
             }
         }
+    }
+
+    /// True, for one caller, after a redirect to an unknown node. That caller refreshes the view while known nodes
+    /// still run.
+    pub(crate) fn take_lacks_node(&self) -> bool {
+        self.lacks_node.load(Ordering::Relaxed) && self.lacks_node.swap(false, Ordering::Relaxed)
     }
 
     /// Clears the cached leader if it is `address`, which is unreachable or no longer leads.
@@ -175,5 +188,8 @@ mod tests {
         );
         view.clear_leader(1, "b:1");
         assert_eq!(leader(1), None);
+        assert!(!view.take_lacks_node());
+        view.set_leader(8, "new:1");
+        assert!(view.take_lacks_node() && !view.take_lacks_node());
     }
 }

@@ -309,9 +309,11 @@ impl Shared {
         deadline: Instant,
     ) -> std::result::Result<Arc<RoutingView>, Failure> {
         let slot = self.slot(region, table);
-        let stale = stale.max(slot.deferred_refresh.lock().take());
-        if let Some(view) = slot.newer_than(stale) {
-            return Ok(view);
+        let mut stale = stale.max(slot.deferred_refresh.lock().take());
+        match slot.newer_than(stale) {
+            Some(view) if view.take_lacks_node() => stale = Some(view.generation),
+            Some(view) => return Ok(view),
+            None => {}
         }
         let requested_at = Instant::now();
         let refreshed = tokio::time::timeout_at(deadline, self.refresh(&slot, region, table, stale)).await;
@@ -450,8 +452,13 @@ impl Shared {
             .zip(tablet)
             .map_or(&[][..], |(view, at)| &view.tablets[at].replicas);
         let nodes = view.map_or(&[][..], |view| &view.nodes);
-        let learned = state.nodes.lock().clone();
-        for group in [replicas, nodes, &state.seeds, &learned] {
+        // All seeds may have been replaced. Once each has failed, the other known nodes take turns with them.
+        let mut seeds = state.seeds.clone();
+        if seeds.iter().all(|seed| self.connections.is_failing(seed)) {
+            let learned = state.nodes.lock();
+            seeds.extend(learned.iter().filter(|node| !state.seeds.contains(node)).cloned());
+        }
+        for group in [replicas, nodes, &seeds] {
             let reachable: Vec<&Arc<str>> = group
                 .iter()
                 .filter(|a| !self.connections.recently_unreachable(a))
@@ -460,11 +467,6 @@ impl Shared {
                 return reachable[turn % reachable.len()].clone();
             }
         }
-        let at = turn % (state.seeds.len() + learned.len());
-        state
-            .seeds
-            .get(at)
-            .unwrap_or_else(|| &learned[at - state.seeds.len()])
-            .clone()
+        seeds[turn % seeds.len()].clone()
     }
 }
