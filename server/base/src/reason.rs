@@ -206,7 +206,8 @@ pub enum Reason {
     SchemaPending,
     /// A tablet setting is out of range. Correct the setting named in the message and restart the node.
     SettingsInvalid,
-    /// A replica's stored data is corrupt. Remove that replica so that it is restored from the others.
+    /// Stored data is corrupt, and no intact replica is available. Start the missing nodes, or see
+    /// docs/operations/corruption.md.
     TabletCorrupt,
     /// A replica's storage returned an I/O error. Retry, and check the node's log and disk.
     TabletIo,

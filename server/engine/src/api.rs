@@ -34,9 +34,13 @@ pub enum EngineError {
     /// the same cell.
     #[error("{0}")]
     NotANumber(String),
-    /// Stored data is corrupt. The message names the tablet's directory and, if known, the file.
+    /// A file fails its checksum, is missing or cannot be read. Other replicas are not affected. The message names the
+    /// tablet's directory and, if known, the file.
     #[error("corruption: {0}")]
     Corruption(String),
+    /// Data with a valid checksum is malformed or violates R5. Every replica may hold the same data.
+    #[error("invalid stored data: {0}")]
+    Inconsistent(String),
     /// The disk is full; nothing was written.
     #[error("no space left: {0}")]
     NoSpace(String),
@@ -418,6 +422,8 @@ pub trait Engine: Send + Sync {
     fn disk_bytes(&self) -> u64;
     /// The reason why the engine rejects all writes, if it is poisoned.
     fn poisoned(&self) -> Option<String>;
+    /// The first [`EngineError::Corruption`] that any read, write, flush or compaction has met since the last call.
+    fn take_corruption(&self) -> Option<String>;
     /// Makes running flushes and GC fail soon with [`EngineError::Cancelled`]. Call this when the engine is replaced or
     /// closed, because reopening the directory waits for them. Open cursors keep working. The in-memory engine has no
     /// background work.

@@ -6,7 +6,7 @@ use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, discard, drain, hold, import,
+    acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, compare, discard, drain, hold, import,
     read_modify_write, record_copy, remote, seal, set_schema, write,
 };
 use crate::command::response;
@@ -47,6 +47,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
     ("tablet-command", "hold", |b| command(b, hold::KIND)),
     ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
+    ("tablet-command", "compare", |b| command(b, compare::KIND)),
     ("tablet-command", "seal", |b| command(b, seal::KIND)),
     ("tablet-state", "seal", |b| seal::Seal::decode(b).is_ok()),
     ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),

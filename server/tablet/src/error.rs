@@ -17,8 +17,10 @@ pub fn engine_error(error: EngineError) -> Error {
         EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
         EngineError::NotANumber(text) => Error::invalid(Reason::NotANumber, text)
             .action("select only columns that hold numbers, or compare with a text operand (--value-text)"),
-        EngineError::Corruption(text) => Error::corruption(Reason::TabletCorrupt, text)
-            .action("remove this node's replica so that it is restored from the others"),
+        EngineError::Corruption(text) => Error::unavailable(Reason::ReplicaDamaged, text, Duration::from_millis(200))
+            .action("retry; another replica takes over. If the error persists: tidemark cluster health"),
+        EngineError::Inconsistent(text) => Error::corruption(Reason::TabletCorrupt, text)
+            .action("compare the replicas, which replaces one that differs: tidemark table scrub TABLE"),
         EngineError::NoSpace(text) => disk_full(text),
         EngineError::Poisoned(text) => {
             Error::unavailable(Reason::TabletPoisoned, text, Duration::from_secs(1)).action("see the node's log")

@@ -21,6 +21,7 @@
 //! | `sync` | copies between regions: the freeze, the summary of purged deletes, salvage (R18) |
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, draining and garbage collection |
+//! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
 //! | `shared` | the state shared by the handle, the proposer and apply |
 //! | `descriptor`, `settings`, `error` | identity, settings and error conversion |
@@ -56,6 +57,7 @@ mod mutants;
 pub mod peer;
 mod propose;
 mod read;
+mod scrub;
 mod settings;
 mod shared;
 pub mod storage;
@@ -79,8 +81,9 @@ pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use read::{ReadEnd, spawn_scan};
+pub use scrub::{FileCursor, FilesVerified, SliceDigest};
 pub use settings::TabletSettings;
-pub use storage::factory::{EngineFactory, MemoryFactory, RocksFactory};
+pub use storage::factory::{EngineFactory, MemoryFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::{CopyProgress, SyncStatus};
 pub use tablet::{CheckAndMutate, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome};

@@ -34,6 +34,7 @@ impl Tablet {
     /// proposal. Errors are logged here, and the next round retries.
     pub async fn maintenance_tick(&self) {
         self.flush_if_due();
+        self.shared().slices.expire(self.shared().clock.monotonic());
         if self.has_large_backlog() {
             *self.shared().backlog_end.lock() = Some(self.replication_state().last_commit_ts);
         }

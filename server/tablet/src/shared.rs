@@ -57,6 +57,8 @@ pub(crate) struct Shared {
     pub(crate) assigned_hlc: AtomicU64,
     /// Counts maintenance rounds, to pace token expiry.
     pub(crate) rounds: AtomicU64,
+    pub(crate) slices: crate::scrub::Slices,
+    pub(crate) feed_disputes: crate::scrub::FeedDisputes,
     pub(crate) counters: Counters,
 }
 
@@ -136,6 +138,8 @@ impl Shared {
             backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
             rounds: AtomicU64::new(0),
+            slices: Default::default(),
+            feed_disputes: Default::default(),
         }
     }
 
@@ -149,6 +153,7 @@ impl Shared {
     /// the old engine alive until they finish.
     pub(crate) fn replace_engine(&self, engine: Option<Arc<dyn Engine>>) {
         let old = std::mem::replace(&mut *self.engine.write(), engine);
+        self.slices.clear();
         if let Some(old) = old {
             old.cancel_background_work();
         }

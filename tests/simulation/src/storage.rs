@@ -13,7 +13,7 @@ use tidemark_node::env::{Space, Storage};
 use tidemark_node::identity::DataDir;
 use tidemark_node::settings::Settings;
 use tidemark_runtime::SharedClock;
-use tidemark_tablet::{EngineFactory, MemoryFactory};
+use tidemark_tablet::{EngineFactory, MemoryFactory, Note};
 
 /// A node's storage. Clones share it.
 #[derive(Clone)]
@@ -153,6 +153,14 @@ impl EngineFactory for SimulatedEngines {
 
     fn has_free_space(&self, _tablet: TabletId) -> bool {
         !self.inner.lock().full
+    }
+
+    fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, EngineError> {
+        self.memory.read_note(tablet, note)
+    }
+
+    fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), EngineError> {
+        self.memory.write_note(tablet, note, text)
     }
 
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {

@@ -54,6 +54,6 @@ impl EntryIterator for MapIterator {
     }
 
     fn corruption(&self, message: String) -> EngineError {
-        EngineError::Corruption(format!("memory: {message}"))
+        EngineError::Inconsistent(format!("memory: {message}"))
     }
 }

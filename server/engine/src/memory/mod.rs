@@ -6,6 +6,7 @@
 mod batch;
 mod checkpoint;
 mod copy;
+mod damage;
 mod iterator;
 
 pub(crate) use iterator::MapIterator;
@@ -43,6 +44,7 @@ pub(crate) type Map = Arc<BTreeMap<Bytes, Bytes>>;
 pub struct MemoryEngine {
     inner: Arc<Mutex<Inner>>,
     row_cache: Arc<RowCache>,
+    damage: Arc<damage::Damage>,
 }
 
 /// The row cache budget.
@@ -52,6 +54,7 @@ impl Default for MemoryEngine {
     fn default() -> MemoryEngine {
         MemoryEngine {
             inner: Arc::default(),
+            damage: Arc::default(),
             row_cache: Arc::new(RowCache::new(RowCacheBudget::new(ROW_CACHE_BYTES))),
         }
     }
@@ -177,6 +180,7 @@ impl MemoryEngine {
         now_micros: i64,
         wrap: impl FnOnce(MapIterator) -> S,
     ) -> Result<Scanner<S>, EngineError> {
+        self.damage.read()?;
         let inner = self.inner.lock();
         let iter = MapIterator::new(&inner.now.entries);
         Scanner::new(
@@ -284,6 +288,7 @@ impl Engine for MemoryEngine {
     }
 
     fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
+        self.damage.read()?;
         let feed = self.inner.lock().now.feed.clone();
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -499,6 +504,14 @@ impl Engine for MemoryEngine {
         let bytes = |map: &Map| map.iter().map(|(k, v)| (k.len() + v.len()) as u64).sum::<u64>();
         let feed: u64 = inner.durable.feed.values().map(|record| 8 + record.len() as u64).sum();
         maps.into_iter().map(bytes).sum::<u64>() + feed
+    }
+
+    fn take_corruption(&self) -> Option<String> {
+        self.damage.take()
+    }
+
+    fn verify_files(&self, _from: u64, _on_verified: crate::OnVerified<'_>) -> Result<(), EngineError> {
+        self.damage.check()
     }
 
     fn poisoned(&self) -> Option<String> {

@@ -74,6 +74,8 @@ pub struct RocksEngine {
     /// The greatest ID that was settled since opening. The lock is held only to copy it.
     pub(super) settled: Mutex<Option<u64>>,
     pub(super) poisoned: Mutex<Option<String>>,
+    /// See [`crate::Engine::take_corruption`].
+    pub(super) corrupt: Mutex<Option<String>>,
     /// Set by `cancel_background_work`.
     pub(super) cancelled: AtomicBool,
     pub(super) row_cache: RowCache,
@@ -150,11 +152,15 @@ impl RocksEngine {
     }
 
     pub(super) fn error(&self, error: &rocksdb::Error) -> EngineError {
-        error::map(&self.dir, error)
+        let error = error::map(&self.dir, error);
+        if let EngineError::Corruption(message) = &error {
+            self.corrupt.lock().get_or_insert_with(|| message.clone());
+        }
+        error
     }
 
     pub(super) fn corruption(&self, message: String) -> EngineError {
-        EngineError::Corruption(format!("{}: {message}", self.dir.display()))
+        EngineError::Inconsistent(format!("{}: {message}", self.dir.display()))
     }
 
     /// Poisons the engine after a failed write, whose outcome is unknown, unless the disk was full or the write was

@@ -352,6 +352,10 @@ impl Engine for RocksEngine {
             .sum()
     }
 
+    fn take_corruption(&self) -> Option<String> {
+        self.corrupt.lock().take()
+    }
+
     fn poisoned(&self) -> Option<String> {
         self.poisoned.lock().clone()
     }

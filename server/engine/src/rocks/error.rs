@@ -11,7 +11,10 @@ pub(super) fn map(dir: &Path, error: &rocksdb::Error) -> EngineError {
         return EngineError::NoSpace(message);
     }
     match error.kind() {
+        // The blocks passed their checksums, and `merge_values` rejected their content.
+        ErrorKind::Corruption if message.contains("Merge operator failed") => EngineError::Inconsistent(message),
         ErrorKind::Corruption => EngineError::Corruption(message),
+        ErrorKind::IOError if is_unreadable(error.as_ref()) => EngineError::Corruption(message),
         // A read restricted to the block cache missed.
         ErrorKind::Incomplete => EngineError::NotInMemory(message),
         // After `cancel_background_work`.
@@ -19,6 +22,13 @@ pub(super) fn map(dir: &Path, error: &rocksdb::Error) -> EngineError {
         ErrorKind::InvalidArgument | ErrorKind::NotSupported => EngineError::Invalid(message),
         _ => EngineError::Io(message),
     }
+}
+
+/// Matches a bad sector and a missing file, but not a failed write or a lack of file descriptors.
+fn is_unreadable(message: &str) -> bool {
+    let is_bad_sector = message.contains("While pread") && message.contains("Input/output error");
+    let is_missing = message.contains("No such file or directory") && message.contains("reading");
+    is_bad_sector || is_missing || message.contains("No such file or directory: While open a file for random read")
 }
 
 /// Matches the `strerror` texts of `ENOSPC` and `EDQUOT`, and RocksDB's own subcode.

@@ -20,6 +20,19 @@ use tidemark_runtime::SharedClock;
 /// The version of the on-disk format.
 const FORMAT: u32 = 4;
 
+/// Without its `CURRENT` file, RocksDB would create an empty database and delete the SST files.
+fn check_current(dir: &Path) -> Result<(), EngineError> {
+    let current = dir.join("CURRENT");
+    if current.try_exists().map_err(|e| io(&current, &e))? {
+        return Ok(());
+    }
+    let mut files = std::fs::read_dir(dir).map_err(|e| io(dir, &e))?.flatten();
+    match files.any(|file| file.path().extension().is_some_and(|extension| extension == "sst")) {
+        true => Err(EngineError::Corruption(format!("{} is missing", current.display()))),
+        false => Ok(()),
+    }
+}
+
 impl RocksEngine {
     /// Opens the tablet in `dir`, creating the directory (mode 0700) if needed. Its parent must exist.
     ///
@@ -34,6 +47,7 @@ impl RocksEngine {
             Err(e) if e.kind() != std::io::ErrorKind::AlreadyExists => return Err(io(dir, &e)),
             _ => {}
         }
+        check_current(dir)?;
         let filter = Arc::new(FilterState::new(dir.to_owned(), clock));
         let families = shared.column_families(&filter);
         let db = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
@@ -53,6 +67,7 @@ impl RocksEngine {
             sweeping: Mutex::default(),
             settled: Mutex::default(),
             poisoned: Mutex::default(),
+            corrupt: Mutex::default(),
             cancelled: AtomicBool::new(false),
             row_cache: RowCache::new(shared.row_cache().clone()),
             _shared: shared.clone(),

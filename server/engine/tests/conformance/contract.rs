@@ -287,7 +287,7 @@ fn conflicting_values_are_corruption_before_and_after_compaction() {
         write_engine(world.engine(), &entries).unwrap();
         for _ in 0..3 {
             let error = read_engine(world.engine(), &ReadSpec::default(), NOW).unwrap_err();
-            let EngineError::Corruption(message) = &error else {
+            let EngineError::Inconsistent(message) = &error else {
                 panic!("{error:?}");
             };
             for part in ["\"r\"", "\"q\"", "timestamp 7"] {

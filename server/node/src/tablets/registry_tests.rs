@@ -20,7 +20,7 @@ use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::RngSource;
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::MemoryFactory;
-use tidemark_tablet::{EngineFactory, Tablet};
+use tidemark_tablet::{EngineFactory, Note, Tablet};
 
 /// A generous deadline, against hanging.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,6 +48,14 @@ impl EngineFactory for PairedStorage {
 
     fn install(&self, tablet: TabletId, from: &Path) -> Result<Arc<dyn Engine>, EngineError> {
         self.engines.install(tablet, from)
+    }
+
+    fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, EngineError> {
+        self.engines.read_note(tablet, note)
+    }
+
+    fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), EngineError> {
+        self.engines.write_note(tablet, note, text)
     }
 
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {

@@ -80,6 +80,15 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
         })
         .collect();
     let decoded = decode_records(records.clone());
+    let unreadable = records.iter().zip(&decoded.records);
+    let unreadable = unreadable.filter(|(_, decoded)| matches!(decoded, Decoded::Unreadable(_)));
+    // `min` asks about every record, so that they are all compared before the next attempt.
+    let disputed = unreadable.map(|(record, _)| record.seq);
+    if let Some(seq) = disputed.filter(|seq| !tablet.is_unreadable_everywhere(*seq)).min() {
+        return Err(format!(
+            "record {seq} does not decode; asking the other replicas for theirs"
+        ));
+    }
     for (record, decoded) in records.iter_mut().zip(&decoded.records) {
         if let Decoded::Unreadable(unreadable) = decoded {
             tracing::error!(

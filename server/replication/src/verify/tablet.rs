@@ -135,7 +135,7 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
         let cursor = engine.read_as_of(&spec, cut.read_ts(), now_micros, should_continue);
         match cursor.and_then(|mut cursor| reduce(&mut reading, &mut *cursor)) {
             Ok(()) => {}
-            Err(EngineError::Corruption(text)) => {
+            Err(EngineError::Inconsistent(text)) => {
                 reading.out.unreadable = Some(format!("{}: {text}", replica.descriptor()));
             }
             Err(error) => return Err(engine_error(error)),

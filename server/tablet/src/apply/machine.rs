@@ -6,14 +6,18 @@
 
 use crate::apply::context::ApplyContext;
 use crate::apply::disk_full::DiskFullWait;
+use crate::apply::log_clock::log_micros;
 use crate::apply::state::{KEY_APPLIED, TabletState, fault};
+use crate::command::operation::compare;
 use crate::command::{self, Command};
 use crate::shared::Shared;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidemark_consensus::{AppliedState, ApplyError, CheckpointError, Entry, Payload, StateMachine, StateMachineFault};
+use tidemark_consensus::{
+    AppliedState, ApplyError, CheckpointError, Entry, LogPosition, Payload, StateMachine, StateMachineFault,
+};
 use tidemark_engine::{Engine, EngineError};
 
 /// Implements [`StateMachine`] for one tablet replica.
@@ -42,6 +46,49 @@ impl TabletStateMachine {
 
     fn record_fault(&self, fault: &StateMachineFault) {
         self.shared.fault.lock().get_or_insert_with(|| fault.0.clone());
+    }
+
+    /// Applies `entries`, and takes a snapshot right after each compare command.
+    fn apply_and_compare(&mut self, mut entries: Vec<Entry>) -> Result<Vec<Bytes>, ApplyError> {
+        let mut applied = Vec::new();
+        loop {
+            let compare_at = |(at, entry): (usize, &Entry)| Some((at, entry.position.index, compare::in_entry(entry)?));
+            let found = entries.iter().enumerate().find_map(compare_at);
+            let rest = found
+                .as_ref()
+                .map_or_else(Vec::new, |(at, ..)| entries.split_off(at + 1));
+            match apply_entries(&mut self.state, &*self.engine, entries) {
+                Ok(responses) if applied.is_empty() => applied = responses,
+                Ok(responses) => applied.extend(responses),
+                Err(ApplyError::NoSpace { mut responses, reason }) => {
+                    responses.splice(..0, applied);
+                    return Err(ApplyError::NoSpace { responses, reason });
+                }
+                Err(fault) => return Err(fault),
+            }
+            if let Some((_, index, command)) = found {
+                let (state, shared) = (&self.state, &self.shared);
+                let times = (log_micros(state.apply_state.hlc_max), shared.clock.monotonic());
+                let rows = (&state.range, state.schema.clone());
+                shared.slices.open((index, command), self.engine.clone(), rows, times);
+            }
+            if rest.is_empty() {
+                return Ok(applied);
+            }
+            entries = rest;
+        }
+    }
+
+    /// INV-05: the log is purged only up to what the engine has flushed, so a gap means that files were lost.
+    pub(crate) fn check_covers(&self, purged: Option<LogPosition>) -> Result<(), EngineError> {
+        let applied = self.state.applied.position.map_or(0, |position| position.index);
+        match purged.filter(|purged| purged.index > applied) {
+            Some(purged) => Err(EngineError::Corruption(format!(
+                "files were deleted or replaced: they hold the log up to index {applied}, and held it up to {}",
+                purged.index
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Requests a retry of the unapplied entries, or fails if [`DiskFullWait`] has timed out.
@@ -133,7 +180,7 @@ impl StateMachine for TabletStateMachine {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Bytes>, ApplyError> {
-        let result = match apply_entries(&mut self.state, &*self.engine, entries) {
+        let result = match self.apply_and_compare(entries) {
             Err(ApplyError::NoSpace { responses, reason: why }) => self.wait_for_free_space(responses, why),
             other => {
                 self.disk_full_wait = None;

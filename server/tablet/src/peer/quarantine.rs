@@ -225,7 +225,7 @@ pub(crate) fn page(engine: &dyn Engine, region: Option<RegionId>, limit: usize) 
             return Ok(listing);
         }
         bytes += value.len();
-        let corrupt = |e: Malformed| EngineError::Corruption(format!("corrupt quarantine entry: {}", e.0));
+        let corrupt = |e: Malformed| EngineError::Inconsistent(format!("corrupt quarantine entry: {}", e.0));
         let (stream, seq) = parse_key(key).map_err(corrupt)?;
         let entry = Entry::decode(value).map_err(corrupt)?;
         listing.entries.push(entry.summarize(stream, seq));

@@ -38,7 +38,7 @@ pub(crate) async fn run(shared: Arc<Shared>, shutdown: CancellationToken) {
 /// Reads what is owed from the engine itself. The published state may describe an engine that a snapshot has replaced
 /// with one that already holds copied entries.
 fn sweep(engine: &dyn Engine) -> Result<(), EngineError> {
-    let corrupt = |error: Malformed| EngineError::Corruption(format!("state record: {}", error.0));
+    let corrupt = |error: Malformed| EngineError::Inconsistent(format!("state record: {}", error.0));
     let (Some(sync), Some(applied)) = (engine.state(KEY_SYNC)?, engine.state(KEY_APPLY_STATE)?) else {
         return Ok(());
     };

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{Error, Reason, Result, TableSchema};
+use tidemark_base::{Error, Result, TableSchema};
 use tidemark_consensus::{Group, Host};
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::{ByteBudget, CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
@@ -88,7 +88,7 @@ impl Tablet {
         } = options;
         settings.validate()?;
         let budget = ByteBudget::new(settings.queue_bytes_max);
-        let error_descriptor = descriptor.clone();
+        let purged = host.log().state(descriptor.tablet.group()).purged;
         let open = move || -> Result<(Arc<Shared>, TabletStateMachine)> {
             let engine = factory
                 .open(descriptor.tablet)
@@ -101,8 +101,15 @@ impl Tablet {
                 engine,
                 &metrics,
             ));
-            let machine = TabletStateMachine::open(shared.clone())
-                .map_err(|f| Error::corruption(Reason::TabletCorrupt, f.0).object(shared.descriptor.to_string()))?;
+            let machine = TabletStateMachine::open(shared.clone()).map_err(|f| {
+                start_error(
+                    &shared,
+                    error::engine(&shared.descriptor, EngineError::Inconsistent(f.0)),
+                )
+            })?;
+            machine
+                .check_covers(purged)
+                .map_err(|e| error::engine(&shared.descriptor, e))?;
             Ok((shared, machine))
         };
         let opened = tidemark_runtime::spawn_blocking(open).await;
@@ -110,7 +117,7 @@ impl Tablet {
         let group = host
             .start_group(shared.descriptor.tablet.group(), Box::new(machine))
             .await
-            .map_err(|e| error::consensus(&error_descriptor, e))?;
+            .map_err(|e| start_error(&shared, error::consensus(&shared.descriptor, e)))?;
         let (queue, requests) = mpsc::channel(QUEUE_LEN);
         let shutdown = CancellationToken::new();
         let proposer = Proposer::new(
@@ -285,6 +292,14 @@ impl Tablet {
             }
         })
     }
+}
+
+/// `REPLICA_DAMAGED` if loading the state or replaying the log met a damaged file; otherwise `error`.
+fn start_error(shared: &Shared, error: Error) -> Error {
+    let corruption = shared.engine().ok().and_then(|engine| engine.take_corruption());
+    corruption.map_or(error, |text| {
+        error::engine(&shared.descriptor, EngineError::Corruption(text))
+    })
 }
 
 /// The flusher task: runs requested flushes one at a time.

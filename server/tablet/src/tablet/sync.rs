@@ -175,7 +175,7 @@ impl Tablet {
                 };
                 (bytes, from) = (bytes + value.len(), [&key[..], &[0]].concat().into());
                 let chunk = Chunk::decode(value);
-                chunks.push(chunk.map_err(|error| EngineError::Corruption(format!("salvage list: {}", error.0)))?);
+                chunks.push(chunk.map_err(|error| EngineError::Inconsistent(format!("salvage list: {}", error.0)))?);
             }
             let next = Some(from);
             Ok(SalvagePage { chunks, next })

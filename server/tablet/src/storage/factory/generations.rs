@@ -2,7 +2,9 @@
 //!
 //! ```text
 //! <root>/tablet-9.removed/   left by an interrupted removal of tablet 9; deleted on open
+//! <root>/tablet-7.damaged/   the files of a damaged replica, kept until its reseed has caught up
 //! <root>/tablet-7/
+//!     DAMAGED, SCRUB   notes, replaced in the same way as CURRENT
 //!     CURRENT     "data-3\n". Replaced by writing CURRENT.tmp, fsync, rename, fsync of the directory
 //!     data-3/     the live engine's files
 //!     data-2/     left by an interrupted or finished snapshot install; deleted
@@ -11,6 +13,7 @@
 //! one. A crash during initial creation leaves an empty generation and no `CURRENT`. A non-empty generation without
 //! `CURRENT` is corruption, and nothing is deleted in that case. Directories have mode 0700, files 0600.
 
+use super::Note;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -22,6 +25,8 @@ const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "data-";
 /// Extension of the directory of a tablet that is being removed.
 const REMOVED: &str = "removed";
+/// Extension of a directory that was set aside.
+const SET_ASIDE: &str = "damaged";
 /// A scratch file that is written and deleted to probe for free space.
 const PROBE: &str = "PROBE.tmp";
 /// Size of the probe file.
@@ -117,6 +122,7 @@ impl Generations {
 
     /// Deletes the tablet's directory. It is renamed first, so that a partial deletion does not look like corruption.
     pub(crate) fn destroy(&self) -> Result<(), EngineError> {
+        self.delete_set_aside()?;
         let gone = self.dir.with_extension(REMOVED);
         let remove = || match fs::remove_dir_all(&gone) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(failed("remove", &gone, &e)),
@@ -134,6 +140,52 @@ impl Generations {
         remove()
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Durably renames the tablet's directory, if there is one.
+    pub(crate) fn set_aside(&self) -> Result<(), EngineError> {
+        ignore_missing(fs::rename(&self.dir, self.dir.with_extension(SET_ASIDE)))
+            .map_err(|e| failed("move", &self.dir, &e))?;
+        self.dir.parent().map_or(Ok(()), sync_dir)
+    }
+
+    pub(crate) fn delete_set_aside(&self) -> Result<(), EngineError> {
+        let aside = self.dir.with_extension(SET_ASIDE);
+        ignore_missing(fs::remove_dir_all(&aside)).map_err(|e| failed("remove", &aside, &e))
+    }
+
+    pub(crate) fn read_note(&self, note: Note) -> Result<Option<String>, EngineError> {
+        let path = self.note(note);
+        match fs::read(&path) {
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(failed("read", &path, &e)),
+        }
+    }
+
+    pub(crate) fn write_note(&self, note: Note, text: Option<&str>) -> Result<(), EngineError> {
+        let path = self.note(note);
+        let Some(text) = text else {
+            let removed = fs::remove_file(&path).and_then(|()| fs::File::open(&self.dir)?.sync_all());
+            return ignore_missing(removed).map_err(|e| failed("remove", &path, &e));
+        };
+        // The damage may be that the directory is gone.
+        if note == Note::Damage {
+            make_dir(&self.dir)?;
+        }
+        replace_file(&path, text.as_bytes())
+            .map_err(|(ReplaceError::NotReplaced(e) | ReplaceError::Uncertain(e))| failed("write", &path, &e))
+    }
+
+    fn note(&self, note: Note) -> PathBuf {
+        self.dir.join(match note {
+            Note::Damage => "DAMAGED",
+            Note::Scrub => "SCRUB",
+        })
+    }
+
     fn file(&self) -> PathBuf {
         self.dir.join(CURRENT)
     }
@@ -143,8 +195,8 @@ impl Generations {
     }
 
     fn current(&self) -> Result<Option<u64>, EngineError> {
-        let text = match fs::read_to_string(self.file()) {
-            Ok(text) => text,
+        let text = match fs::read(self.file()) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(failed("read", &self.file(), &e)),
         };
@@ -219,6 +271,13 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), EngineError> {
     match dir.parent() {
         Some(parent) => sync_dir(parent),
         None => Ok(()),
+    }
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
     }
 }
 

@@ -1,6 +1,6 @@
 //! An in-memory engine factory for tests and simulation. Engines live as long as the factory, so tablets can restart.
 
-use super::EngineFactory;
+use super::{EngineFactory, Note};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,6 +12,7 @@ use tidemark_engine::{Engine, EngineError, MemoryEngine};
 #[derive(Clone, Default)]
 pub struct MemoryFactory {
     engines: Arc<Mutex<BTreeMap<TabletId, MemoryEngine>>>,
+    notes: Arc<Mutex<BTreeMap<(TabletId, Note), String>>>,
 }
 
 impl MemoryFactory {
@@ -42,8 +43,21 @@ impl EngineFactory for MemoryFactory {
         Ok(Arc::new(engine))
     }
 
+    fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, EngineError> {
+        Ok(self.notes.lock().get(&(tablet, note)).cloned())
+    }
+
+    fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), EngineError> {
+        match text {
+            Some(text) => self.notes.lock().insert((tablet, note), text.to_owned()),
+            None => self.notes.lock().remove(&(tablet, note)),
+        };
+        Ok(())
+    }
+
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {
         self.engines.lock().remove(&tablet);
+        self.notes.lock().retain(|(of, _), _| *of != tablet);
         Ok(())
     }
 }

@@ -12,6 +12,15 @@ use std::sync::Arc;
 use tidemark_base::TabletId;
 use tidemark_engine::{Engine, EngineError};
 
+/// A short text that a node keeps about one of its replicas, outside the engine. It is not replicated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Note {
+    /// Why the replica is marked as damaged.
+    Damage,
+    /// The progress of its scrub.
+    Scrub,
+}
+
 /// Opens, replaces and destroys the engines of one node's tablets. All calls block.
 pub trait EngineFactory: Send + Sync + 'static {
     /// Opens or creates a tablet's engine, cleaning up after any interrupted snapshot install.
@@ -29,6 +38,23 @@ pub trait EngineFactory: Send + Sync + 'static {
 
     /// Destroys a tablet's engine and its data. Succeeds if there is none.
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError>;
+
+    /// Reads a note. It does not depend on whether the engine opens.
+    fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, EngineError>;
+
+    /// Durably replaces a note, or removes it.
+    fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), EngineError>;
+
+    /// Atomically takes a tablet's files and notes out of use, so that it next opens empty. They replace any that were
+    /// set aside before, and stay until [`EngineFactory::delete_set_aside`] or [`EngineFactory::destroy`].
+    fn set_aside(&self, tablet: TabletId) -> Result<(), EngineError> {
+        self.destroy(tablet)
+    }
+
+    /// Deletes the files that were set aside. Succeeds if there are none.
+    fn delete_set_aside(&self, _tablet: TabletId) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Memtable memory of all tablets in bytes, as (used, limit). `(0, 0)` if the factory does not track it.
     fn write_memory(&self) -> (u64, u64) {

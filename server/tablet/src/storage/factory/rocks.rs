@@ -1,7 +1,7 @@
 //! The RocksDB engine factory, with one directory per tablet (`generations.rs`).
 
-use super::EngineFactory;
 use super::generations::{self, Generations};
+use super::{EngineFactory, Note};
 use crate::apply::log_clock::LogClock;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -114,6 +114,34 @@ impl EngineFactory for RocksFactory {
         engines.log_clocks.remove(&tablet);
         engines.live.remove(&tablet);
         self.generations(tablet).destroy()
+    }
+
+    fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, EngineError> {
+        self.generations(tablet).read_note(note)
+    }
+
+    fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), EngineError> {
+        self.generations(tablet).write_note(note, text)
+    }
+
+    fn set_aside(&self, tablet: TabletId) -> Result<(), EngineError> {
+        let generations = self.generations(tablet);
+        generations.delete_set_aside()?;
+        let mut engines = self.engines.lock();
+        engines.sweep();
+        // An open engine addresses its files by path, and would delete those of its successor.
+        let has_this_tablet = |path: &Path| path.parent() == Some(generations.dir());
+        let mut all = engines.live.values().chain(&engines.retired);
+        if all.any(|(engine, path)| has_this_tablet(path) && engine.strong_count() > 0) {
+            return Err(EngineError::Io(format!("a read still uses the engine of {tablet}")));
+        }
+        engines.log_clocks.remove(&tablet);
+        engines.live.remove(&tablet);
+        generations.set_aside()
+    }
+
+    fn delete_set_aside(&self, tablet: TabletId) -> Result<(), EngineError> {
+        self.generations(tablet).delete_set_aside()
     }
 
     fn write_memory(&self) -> (u64, u64) {

@@ -1,0 +1,71 @@
+//! Verifies a replica's files in steps, so that the caller can throttle the pass and resume it after a restart.
+
+use crate::error::engine_error;
+use crate::read::spawn_scan;
+use crate::tablet::Tablet;
+use tidemark_base::Result;
+use tidemark_engine::{CancelCheck, Engine, EngineError, Verified};
+
+/// The position of a pass over a replica's files. The default is the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileCursor {
+    /// The next file's number.
+    pub file: u64,
+    /// What remains of the replica's size at the start of the pass. Old files come first, so the pass has covered
+    /// them when this reaches zero. Otherwise it would never end on a tablet that writes faster than it reads.
+    pub bytes_left: u64,
+}
+
+/// The result of one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FilesVerified {
+    /// Bytes read.
+    pub bytes: u64,
+    /// `None` at the end of the pass.
+    pub next: Option<FileCursor>,
+}
+
+impl Tablet {
+    /// Verifies whole files from `cursor` on, until they exceed `bytes_max`. Fails with `REPLICA_DAMAGED` at a damaged
+    /// one.
+    pub async fn verify_files(&self, cursor: FileCursor, bytes_max: u64) -> Result<FilesVerified> {
+        let engine = self.engine().map_err(engine_error)?;
+        let step = move |should_continue: CancelCheck<'_>| verify(&*engine, cursor, bytes_max, should_continue);
+        spawn_scan((), move |should_continue| step(should_continue).map_err(engine_error)).await
+    }
+
+    /// The first physical corruption that this replica has met since the last call, wherever it met it.
+    pub fn take_corruption(&self) -> Option<String> {
+        self.engine().ok()?.take_corruption()
+    }
+}
+
+fn verify(
+    engine: &dyn Engine,
+    cursor: FileCursor,
+    bytes_max: u64,
+    should_continue: CancelCheck<'_>,
+) -> std::result::Result<FilesVerified, EngineError> {
+    let bytes_left = match cursor.file {
+        0 => engine.disk_bytes(),
+        _ => cursor.bytes_left,
+    };
+    let (mut bytes, mut current, mut next_file) = (0, None, None);
+    let verified = engine.verify_files(cursor.file, &mut |read: Verified| {
+        if current.replace(read.file).is_some_and(|file| file != read.file) && bytes >= bytes_max {
+            next_file = Some(read.file);
+            return false;
+        }
+        bytes += read.bytes;
+        should_continue()
+    });
+    if next_file.is_none() {
+        verified?;
+    }
+    let bytes_left = bytes_left.saturating_sub(bytes);
+    let next = next_file.filter(|_| bytes_left > 0);
+    Ok(FilesVerified {
+        bytes,
+        next: next.map(|file| FileCursor { file, bytes_left }),
+    })
+}

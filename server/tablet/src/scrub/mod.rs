@@ -1,0 +1,16 @@
+//! A replica's part in the scrub (ADR 37). The `control` crate schedules the steps and judges their results.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `files` | verifies the replica's files against their checksums, a few at a time |
+//! | `slice` | digests the same slice of cells on every replica |
+//! | `feed` | holds back a feed record that does not decode until the replicas have been asked for theirs |
+
+mod feed;
+mod files;
+mod slice;
+
+pub(crate) use feed::FeedDisputes;
+pub use files::{FileCursor, FilesVerified};
+pub use slice::SliceDigest;
+pub(crate) use slice::Slices;
