@@ -63,8 +63,8 @@ mod writer;
 pub use admin::{
     Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
     Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
-    QuarantineEntry, ResyncPlan, SalvagePage, SalvagedCell, StreamStatus, SyncStatus, TableChange, TableInfo,
-    TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
+    QuarantineEntry, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport, StreamStatus, SyncStatus,
+    TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
 };
 pub use client::Client;
 pub use error::{ClientError, Result};

@@ -15,12 +15,14 @@ mod convert;
 mod nodes;
 mod quarantine;
 mod salvage;
+mod scrub;
 mod sync;
 mod verify;
 
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use salvage::{SalvagePage, SalvagedCell};
+pub use scrub::{ScrubFinding, ScrubReport};
 pub use sync::{LinkOptions, ResyncPlan, SyncStatus};
 pub use verify::{Difference, Verification, VerifyPage, VerifyTotals};
 

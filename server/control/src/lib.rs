@@ -14,11 +14,14 @@
 //! | [`planner`], `controller` | where replicas and leaders go; the loop on the catalog's leader that records it |
 //! | `mover` | changes the membership of the groups that this node leads to match the catalog |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
+//! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
+//! | `scrub` | verifies files and compares replicas, in the background and on request |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 
 mod clock_step;
 mod clock_trust;
 mod controller;
+mod damage;
 mod leader_balance;
 mod liveness;
 mod mover;
@@ -26,11 +29,14 @@ pub mod planner;
 mod region;
 mod registry;
 pub mod schema_delivery;
+mod scrub;
 
 pub use clock_step::SavedTime;
 pub use controller::Controller;
+pub use damage::Healer;
 pub use liveness::Liveness;
 pub use mover::Mover;
 pub use planner::PlannerSettings;
 pub use region::{LeadingGroup, NodeObservation, Observations, Pong, RegionState};
 pub use registry::{TabletDeps, TabletRegistry};
+pub use scrub::{ScrubCall, ScrubReply, ScrubSettings, ScrubTransport, Scrubber};

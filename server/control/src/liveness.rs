@@ -146,7 +146,11 @@ impl Liveness {
         let tablets = self.tablets.all();
         let transfers = tablets.iter().filter(|tablet| tablet.is_leader()).filter_map(|tablet| {
             let (group, mut status) = (tablet.group(), tablet.group().status());
-            status.matched.retain(|node, _| status.voters.contains(node));
+            // A damaged replica would pass the leadership back.
+            let (observed, id) = (self.region.get(), tablet.descriptor().tablet);
+            status
+                .matched
+                .retain(|node, _| status.voters.contains(node) && !observed.is_damaged(*node, id));
             let to = target(&status.voters, &status.matched)?;
             Some(async move {
                 if let Err(error) = group.transfer_leader(to).await {

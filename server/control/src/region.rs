@@ -88,6 +88,11 @@ impl Observations {
         leaders
     }
 
+    /// True if the node reports its replica as damaged.
+    pub fn is_damaged(&self, node: NodeId, tablet: TabletId) -> bool {
+        self.pong(node).is_some_and(|pong| pong.damaged.contains(&tablet))
+    }
+
     /// True if the node responds and reports its replica neither as damaged nor as catching up after a reset.
     pub fn is_intact(&self, node: NodeId, tablet: TabletId) -> bool {
         let is_intact = |pong: &Pong| !pong.damaged.contains(&tablet) && !pong.catching_up.contains(&tablet);

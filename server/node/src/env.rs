@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_consensus::{ConsensusSettings, FileLogOptions, LogDisk, SystemDisk};
-use tidemark_control::PlannerSettings;
+use tidemark_control::{PlannerSettings, ScrubSettings};
 use tidemark_engine::{RocksSettings, RocksShared};
 use tidemark_proto::{Accepted, Dialer};
 use tidemark_replication::ReplicationSettings;
@@ -61,6 +61,8 @@ pub struct LayerSettings {
     pub replication: ReplicationSettings,
     /// Settings of the placement controller.
     pub planner: PlannerSettings,
+    /// Settings of the scrub.
+    pub scrub: ScrubSettings,
 }
 
 impl LayerSettings {
@@ -81,6 +83,11 @@ impl LayerSettings {
                 idle_closed_timestamp_interval_ms: ms(raw.replication.idle_closed_timestamp_interval),
                 gc_interval_ms: ms(raw.storage.gc_interval),
                 ..TabletSettings::default()
+            },
+            scrub: ScrubSettings {
+                interval: raw.storage.scrub_interval,
+                bytes_per_second: raw.storage.scrub_rate.as_u64(),
+                ..ScrubSettings::default()
             },
             planner: PlannerSettings {
                 dead_node_timeout: raw.cluster.dead_node_timeout,

@@ -104,6 +104,12 @@ sections! {
         /// skips large tablets with few changes.
         #[serde(with = "duration")]
         gc_interval: Duration = Duration::from_secs(3_600),
+        /// Interval between background scrubs of a replica, which verify its files and compare it with the other
+        /// replicas; at least 1s, or 0s to disable them.
+        #[serde(with = "duration")]
+        scrub_interval: Duration = Duration::from_secs(7 * 86_400),
+        /// Bytes per second that the background scrub reads on this node, on average; at least 1 KiB.
+        scrub_rate: ByteSize = ByteSize::mib(16),
     }
     cluster: ClusterSection {
         /// How long a node may be silent before its replicas are replaced; at least 1s.
@@ -444,6 +450,14 @@ fn check_durations(raw: &RawSettings) -> Result<()> {
     ensure!(
         raw.storage.gc_interval.as_millis() > 0,
         "storage.gc_interval must be at least 1ms"
+    );
+    ensure!(
+        raw.storage.scrub_interval.is_zero() || raw.storage.scrub_interval.as_secs() > 0,
+        "storage.scrub_interval must be at least 1s, or 0s to disable the scrub"
+    );
+    ensure!(
+        raw.storage.scrub_rate.as_u64() >= 1 << 10,
+        "storage.scrub_rate must be at least 1KiB"
     );
     Ok(())
 }

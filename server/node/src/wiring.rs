@@ -16,7 +16,9 @@ use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
-use tidemark_control::{Controller, Liveness, Mover, Pong, RegionState, TabletDeps, TabletRegistry, schema_delivery};
+use tidemark_control::{
+    Controller, Healer, Liveness, Mover, Pong, RegionState, Scrubber, TabletDeps, TabletRegistry, schema_delivery,
+};
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
@@ -99,6 +101,7 @@ impl Layers {
         };
         let registry = TabletRegistry::new(deps, catalog.clone());
         let router = Arc::new(TabletRouter {
+            scrubber: Scrubber::new(registry.clone(), peers.clone(), shared.layer_settings.scrub.clone()),
             registry: registry.clone(),
             peers: peers.clone(),
             catalog: catalog.clone(),
@@ -231,6 +234,15 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
         region: context.region.clone(),
     };
     tasks.spawn("mover", mover.run(stop()));
+    let healer = Healer {
+        node: layers.identity.node,
+        catalog: layers.catalog.clone(),
+        tablets: layers.registry.clone(),
+        region: context.region.clone(),
+        clock: shared.clock.clone(),
+    };
+    tasks.spawn("healer", healer.run(stop()));
+    tasks.spawn("scrub", layers.router.scrubber.clone().run(stop()));
     tasks.spawn("controller", controller.run(stop()));
 }
 

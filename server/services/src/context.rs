@@ -28,6 +28,10 @@ pub trait TabletDirectory: Send + Sync {
     fn get(&self, tablet: TabletId) -> Option<Tablet>;
     /// All local replicas.
     fn all(&self) -> Vec<Tablet>;
+    /// The scrubber of those replicas, if there is one.
+    fn scrubber(&self) -> Option<&tidemark_control::Scrubber> {
+        None
+    }
 }
 
 /// The dependencies of the services. Clones share all state.
@@ -131,6 +135,12 @@ impl ServiceContext {
         }
         let message = format!("{node} has not registered its address yet");
         Err(Error::unavailable(Reason::CatalogNotReady, message, CATALOG_RETRY))
+    }
+
+    pub(crate) fn scrubber(&self) -> Result<&tidemark_control::Scrubber> {
+        self.tablets
+            .scrubber()
+            .ok_or_else(|| Error::internal("this node has no scrubber"))
     }
 
     /// Fails with `CLOCK_SKEW`, like a write, while the local clock is untrusted (R8).

@@ -1,6 +1,7 @@
 //! `tidemark table`: creates, lists, describes, alters and drops tables.
 
 mod alter;
+mod scrub;
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
@@ -30,6 +31,7 @@ pub(crate) enum Command {
         table: String,
     },
     Alter(alter::Alter),
+    Scrub(scrub::Scrub),
     Drop(Drop),
 }
 
@@ -106,6 +108,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
             describe(context, &info)
         }
         Command::Alter(alter) => describe(context, &alter::run(alter, context).await?),
+        Command::Scrub(scrub) => scrub::run(scrub, context).await,
         Command::Drop(Drop { table, yes }) => {
             if !yes {
                 return Err(Failure::usage(format!("dropping {table} deletes all its cells"))

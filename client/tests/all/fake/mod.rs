@@ -684,6 +684,9 @@ impl v1::tables_server::Tables for Node {
     async fn alter_table(&self, _: Request<v1::AlterTableRequest>) -> Result<Response<v1::Table>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
+    async fn scrub_table(&self, _: Request<v1::ScrubTableRequest>) -> Result<Response<v1::ScrubTableResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
     async fn split_table(&self, _: Request<v1::SplitTableRequest>) -> Result<Response<v1::Table>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

@@ -14,6 +14,8 @@ mod repair;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use repair::may_reseed;
+
 use crate::region::{LeadingGroup, Observations};
 use loads::Loads;
 use std::collections::BTreeMap;
@@ -205,7 +207,7 @@ impl<'a> Round<'a> {
                 // A reseed on a node that is gone would block the repair.
                 Some(Operation::Reseed { node }) => {
                     let is_over = self.is_healthy(tablet.id, *node) || repair::must_leave(view, *node);
-                    is_over.then_some(TabletChange::Finish)
+                    (is_over || self.is_reseed_stuck(tablet, *node)).then_some(TabletChange::Finish)
                 }
                 _ => None,
             };

@@ -1,6 +1,7 @@
 //! Repairs: restores the replicas that dead nodes, drains and damaged files take from a tablet.
 
 use super::Round;
+use crate::region::{LeadingGroup, Observations};
 use std::cmp::Reverse;
 use tidemark_base::NodeId;
 use tidemark_catalog::limits::REPLICAS;
@@ -54,6 +55,24 @@ pub(super) fn repaired<K: Ord>(
     leaving.iter().find_map(replace).or_else(grow)
 }
 
+/// INV-60: the replica on `node` may be discarded only if an intact replica leads, and a majority runs without `node`.
+/// Another damaged replica may complete that majority.
+pub(crate) fn may_reseed(
+    observed: &Observations,
+    tablet: &TabletRecord,
+    (leader, led): (NodeId, &LeadingGroup),
+    node: NodeId,
+) -> bool {
+    let votes = |other: &&NodeId| {
+        let is_running = observed
+            .pong(**other)
+            .is_some_and(|pong| !pong.catching_up.contains(&tablet.id));
+        **other != node && is_running && led.caught_up.contains(other)
+    };
+    let has_quorum = tablet.replicas.iter().filter(votes).count() > tablet.replicas.len() / 2;
+    has_quorum && leader != node && observed.is_intact(leader, tablet.id)
+}
+
 impl Round<'_> {
     /// Plans the repairs that can start. Returns true if any is planned, running, or waiting for a busy node.
     pub(super) fn repair(&mut self) -> bool {
@@ -96,19 +115,19 @@ impl Round<'_> {
         has_majority(target) && has_majority(&tablet.replicas)
     }
 
-    /// INV-60: a damaged replica is discarded only if a healthy majority remains, or if the only good copy leads and
-    /// another damaged one completes its quorum.
+    /// The first damaged replica that may be discarded.
     fn reseed(&self, tablet: &TabletRecord) -> Option<TabletChange> {
-        let (leader, led) = self.leaders.get(&tablet.id)?;
-        let pong = |node: NodeId| self.observed.pong(node);
-        let is_damaged = |node: &NodeId| pong(*node).is_some_and(|pong| pong.damaged.contains(&tablet.id));
-        let node = tablet.replicas.iter().copied().find(is_damaged)?;
-        let votes = |other: &&NodeId| {
-            let is_running = pong(**other).is_some_and(|pong| !pong.catching_up.contains(&tablet.id));
-            **other != node && is_running && led.caught_up.contains(other)
+        let leader = *self.leaders.get(&tablet.id)?;
+        let may_go = |node: &NodeId| {
+            self.observed.is_damaged(*node, tablet.id) && may_reseed(self.observed, tablet, leader, *node)
         };
-        let has_quorum = tablet.replicas.iter().filter(votes).count() > tablet.replicas.len() / 2;
-        (has_quorum && self.is_healthy(tablet.id, *leader)).then_some(TabletChange::Reseed(node))
+        tablet.replicas.iter().copied().find(may_go).map(TabletChange::Reseed)
+    }
+
+    /// True if the node cannot use its grant, which would then block the repair that it waits for.
+    pub(super) fn is_reseed_stuck(&self, tablet: &TabletRecord, node: NodeId) -> bool {
+        let is_denied = |leader: &(NodeId, &LeadingGroup)| !may_reseed(self.observed, tablet, *leader, node);
+        self.observed.is_damaged(node, tablet.id) && self.leaders.get(&tablet.id).is_some_and(is_denied)
     }
 
     /// Takes the preference from a node that is leaving, so that its leaderships go before its replicas.

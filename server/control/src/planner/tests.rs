@@ -287,6 +287,20 @@ fn damaged_replicas_are_reseeded_one_at_a_time_and_never_without_a_quorum() {
 }
 
 #[test]
+fn a_reseed_that_has_lost_its_quorum_makes_way_for_the_repair() {
+    let mut region = Region::of("abcc", 1);
+    let tablet = region.first_tablet();
+    let (node, lost) = (NodeId(1), *tablet.replicas.iter().max().unwrap());
+    region.damaged.insert((node, tablet.id));
+    region.plan();
+    assert_eq!(region.first_tablet().operation, Some(Operation::Reseed { node }));
+    region.silent.insert(lost, 10 * MINUTE);
+    region.settle();
+    assert!(!region.first_tablet().replicas.contains(&lost));
+    assert_eq!(region.first_tablet().operation, Some(Operation::Reseed { node }));
+}
+
+#[test]
 fn a_split_parent_is_kept_for_a_replica_that_is_down() {
     let mut region = Region::of("abc", 1);
     let (parent, at, tablets_max) = (region.first_tablet(), "m".into(), None);

@@ -10,6 +10,8 @@ pub(super) struct Local {
     pub(super) is_running: bool,
     /// It runs, but has stopped with an error.
     pub(super) has_failed: bool,
+    /// It is damaged, and its reseed has begun.
+    pub(super) is_discarding: bool,
     /// Only a tombstone is left.
     pub(super) is_vacated: bool,
 }
@@ -21,6 +23,8 @@ pub(super) enum Action {
     Start,
     /// Stops and starts it.
     Reopen,
+    /// Replaces it by a tombstone, so that it next starts empty.
+    Discard,
     /// Deletes it except for a tombstone.
     Vacate,
     /// Deletes it and its tombstone.
@@ -53,6 +57,9 @@ pub(super) fn decide(view: &CatalogView, is_current: bool, id: TabletId, local: 
             Action::ConfirmView
         };
         return (!local.is_vacated).then_some(action);
+    }
+    if local.is_discarding {
+        return Some(Action::Discard);
     }
     if !local.is_running {
         return Some(Action::Start);

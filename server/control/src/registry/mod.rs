@@ -7,7 +7,9 @@
 mod decide;
 mod flush;
 mod remove;
+mod reseed;
 
+use crate::damage::Stage;
 use decide::{Action, Local, decide, is_founder, record};
 use futures::StreamExt;
 use parking_lot::{Mutex, RwLock};
@@ -15,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_base::{ErrorKind, GroupId, NodeId, TabletId};
+use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{ConsensusError, Host};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
@@ -65,6 +67,7 @@ pub struct TabletRegistry {
     vacated: Mutex<BTreeSet<TabletId>>,
     /// This process has completed a catalog barrier, so its view is not older than any that an earlier process had.
     has_current_view: AtomicBool,
+    damage: reseed::Damage,
 }
 
 impl TabletRegistry {
@@ -74,6 +77,7 @@ impl TabletRegistry {
     /// Creates a registry with no tablets running.
     pub fn new(deps: TabletDeps, catalog: Catalog) -> Arc<TabletRegistry> {
         Arc::new(TabletRegistry {
+            damage: reseed::Damage::load(&deps),
             deps,
             catalog,
             running: RwLock::default(),
@@ -82,6 +86,10 @@ impl TabletRegistry {
             vacated: Mutex::default(),
             has_current_view: AtomicBool::new(false),
         })
+    }
+
+    pub(crate) fn deps(&self) -> &TabletDeps {
+        &self.deps
     }
 
     /// The local replica of a tablet, if it is running.
@@ -167,6 +175,7 @@ impl TabletRegistry {
             node: self.deps.node,
             is_running: running.is_some(),
             has_failed: running.is_some_and(|tablet| tablet.error().is_some()),
+            is_discarding: self.damage_stage(id) == Some(Stage::Discarding),
             is_vacated: self.vacated.lock().contains(&id),
         }
     }
@@ -176,6 +185,7 @@ impl TabletRegistry {
             (Action::Destroy, _) => self.destroy(id).await,
             // INV-04: a poisoned log recovers only with a process restart, so reopening engines would be pointless.
             _ if self.deps.host.log().poisoned().is_some() => {}
+            (Action::Discard, _) => self.discard(id).await,
             (Action::Vacate, _) => self.vacate(id).await,
             (Action::Start, Some(record)) => self.start(view, record).await,
             (Action::Reopen, Some(record)) => self.reopen(view, record).await,
@@ -207,6 +217,7 @@ impl TabletRegistry {
             initial_schema: view.schema(record.table),
             metrics: self.deps.metrics.clone(),
         };
+        self.marks().reopening(record.id, self.deps.clock.monotonic());
         match Tablet::start(options).await {
             Ok(tablet) => {
                 if let Err(e) = self.found(record, &tablet).await {
@@ -218,6 +229,10 @@ impl TabletRegistry {
                 info!(tablet = %record.id, table = %table.name, "tablet started");
                 self.failures.write().remove(&record.id);
                 self.running.write().insert(record.id, tablet);
+            }
+            Err(e) if e.reason() == Reason::ReplicaDamaged => {
+                self.suspect(record.id, e.message());
+                self.record_failure(record.id, e.to_string());
             }
             Err(e) if e.kind() == ErrorKind::StorageFull => {
                 warn!(tablet = %record.id, table = %table.name, error = %e, "no space to start a tablet; will retry");
@@ -254,6 +269,7 @@ impl TabletRegistry {
             return;
         }
         warn!(tablet = %record.id, %error, "reopening a tablet");
+        self.collect_corruption(&tablet);
         self.running.write().remove(&record.id);
         // A group cannot stop while the log is waiting for disk space. Leave the tablet for a later round.
         if tokio::time::timeout(TABLET_TIMEOUT, tablet.stop()).await.is_err() {

@@ -39,7 +39,7 @@ impl TabletRegistry {
         }
     }
 
-    async fn stop(&self, id: TabletId) {
+    pub(super) async fn stop(&self, id: TabletId) {
         let running = self.running.write().remove(&id);
         if let Some(tablet) = running
             && tokio::time::timeout(TABLET_TIMEOUT, tablet.stop()).await.is_err()
@@ -50,9 +50,8 @@ impl TabletRegistry {
 
     /// Returns true on success.
     async fn remove_files(&self, id: TabletId) -> bool {
-        let factory = self.deps.factory.clone();
-        let removed = tidemark_runtime::spawn_blocking(move || factory.destroy(id).map_err(|e| e.to_string())).await;
-        let removed = removed.unwrap_or_else(|e| Err(e.to_string()));
+        self.forget_damage(id);
+        let removed = self.with_factory(move |factory| factory.destroy(id)).await;
         if let Err(error) = &removed {
             warn!(tablet = %id, %error, "cannot remove the files of a replica; will retry");
         }

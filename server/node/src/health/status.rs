@@ -353,7 +353,8 @@ impl NodeInfo for NodeStatus {
             error: self.error(),
             leading,
             disk_low: self.is_low(),
-            damaged: Vec::new(),
+            // Before `catching_up`: a reseed adds the replica there first, so it is always in one of them.
+            damaged: self.registry.damaged().into_keys().collect(),
             catching_up: self.registry.catching_up(),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
-use tidemark_control::TabletRegistry;
+use tidemark_control::{Scrubber, TabletRegistry};
 use tidemark_replication::{NodeReport, TabletAccess, TabletMethod, tablet_call};
 use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::Tablet;
@@ -18,6 +18,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct TabletRouter {
     /// This node's tablets.
     pub(crate) registry: Arc<TabletRegistry>,
+    /// Their scrubber.
+    pub(crate) scrubber: Arc<Scrubber>,
     /// RPC clients of the other nodes.
     pub(crate) peers: Arc<NodeClients>,
     /// The catalog, for the list of nodes.
@@ -130,6 +132,10 @@ impl TabletAccess for TabletRouter {
 impl TabletDirectory for TabletRouter {
     fn get(&self, tablet: TabletId) -> Option<Tablet> {
         self.registry.get(tablet)
+    }
+
+    fn scrubber(&self) -> Option<&Scrubber> {
+        Some(&self.scrubber)
     }
 
     fn all(&self) -> Vec<Tablet> {

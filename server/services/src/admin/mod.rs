@@ -6,6 +6,7 @@ mod probe;
 pub mod quarantine;
 pub mod replication;
 mod salvage;
+mod scrub;
 mod split;
 pub mod tables;
 mod verify;

@@ -217,6 +217,12 @@ impl Tables for TablesService {
         handle(&self.context, "Tables.SplitTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
+    async fn scrub_table(&self, request: Request<v1::ScrubTableRequest>) -> RpcResult<v1::ScrubTableResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| super::scrub::step(&self.context, message);
+        handle(&self.context, "Tables.ScrubTable", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {

@@ -9,6 +9,7 @@ mod filter;
 mod mutation;
 pub(crate) mod quarantine;
 pub mod region;
+pub(crate) mod scrub;
 pub mod table;
 mod value;
 

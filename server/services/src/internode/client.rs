@@ -5,6 +5,8 @@
 //! forwarded public requests each use their own connection, so that a heartbeat never queues behind a snapshot or a
 //! large batch.
 
+mod scrub;
+
 use crate::convert::{clock, quarantine};
 use crate::internode::raft_stream::{RaftStream, SendError, is_snapshot};
 use crate::node_info::NodeIdentity;

@@ -3,7 +3,7 @@
 //! These handlers never forward. A request for a tablet that this node does not lead fails with `NOT_LEADER`.
 
 use crate::context::ServiceContext;
-use crate::convert::{quarantine, region_id};
+use crate::convert::{quarantine, region_id, scrub};
 use crate::internode::raft_stream::is_snapshot;
 use crate::internode::{fencing, join};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
@@ -203,6 +203,17 @@ impl Internode for InternodeService {
             Ok(wire::CallTabletResponse { body })
         };
         handle(&self.context, "Internode.CallTablet", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn scrub(&self, request: Request<wire::ScrubRequest>) -> RpcResult<wire::ScrubResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            self.check_header(message.header)?;
+            let call = scrub::call_from_wire(message.step)?;
+            let reply = self.context.scrubber()?.serve(TabletId(message.tablet), call).await?;
+            Ok(scrub::reply_to_wire(reply))
+        };
+        handle(&self.context, "Internode.Scrub", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn apply_remote(&self, request: Request<wire::ApplyRemoteRequest>) -> RpcResult<wire::ApplyRemoteResponse> {

@@ -10,6 +10,7 @@
 //!              connect failure         -> no effect: evict that node from the leader cache, try the next candidate
 //!              connection lost         -> try the next candidate if idempotent (reads, tokens); else unknown outcome
 //!              no response, new leader -> the same, without waiting for the keepalive to close the connection
+//!              REPLICA_DAMAGED         -> no effect: wait for the leader transfer and start over (`damage`)
 //!              any other error         -> return it; unknown outcome if an earlier attempt may have been applied
 //!              no candidates left      -> no leader: pause and start over, for up to 1.5 s including failed connects
 //! ```
@@ -18,6 +19,7 @@ use crate::context::ServiceContext;
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{CLUSTER_ID, Call, FORWARDED};
 use crate::rpc::channel::CONNECT_TIMEOUT;
+use crate::rpc::damage;
 use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status, name_node};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -137,11 +139,20 @@ where
         let last = match round(context, call, tablet, policy, &mut attempts, &local, &remote).await {
             Ok(Round::Served(response, redirect)) => return Ok((response, redirect)),
             Ok(Round::NoLeader(last)) => last,
+            // Boxed to keep the future of every request small.
+            Ok(Round::Damaged(node, error)) => {
+                attempts.has_met_damage = true;
+                let waited = Box::pin(damage::await_successor(context, call, tablet, node, error.clone())).await;
+                waited.map_err(|error| with_uncertainty(error.into(), attempts.uncertain))?;
+                Some(error)
+            }
             Err(failure) => return Err(with_uncertainty(failure, attempts.uncertain)),
         };
         if attempts.searched >= SEARCH_MAX || call.remaining() < 2 * ROUND_PAUSE {
             return Err(with_uncertainty(
-                search_failed(tablet.id, last).into(),
+                damage::all_damaged(context, tablet)
+                    .unwrap_or_else(|| search_failed(tablet.id, last))
+                    .into(),
                 attempts.uncertain,
             ));
         }
@@ -156,6 +167,8 @@ where
 struct Attempts {
     /// An earlier attempt may have taken effect.
     uncertain: bool,
+    /// A replica was damaged, so only the leader is tried from now on.
+    has_met_damage: bool,
     /// Time spent in pauses and failed connects.
     searched: Duration,
 }
@@ -178,6 +191,8 @@ enum Round<T> {
     Served(T, Option<Redirect>),
     /// No leader was reached; holds the last error. Another round is safe.
     NoLeader(Option<Error>),
+    /// The replica on that node failed with `REPLICA_DAMAGED`.
+    Damaged(NodeId, Error),
 }
 
 async fn round<T, L, LF, R, RF>(
@@ -197,14 +212,19 @@ where
 {
     let mut last = None;
     let here = context.tablets.get(tablet.id);
+    let is_any =
+        policy.replicas == ReplicaChoice::Any && !attempts.has_met_damage && !damage::avoids_local(context, tablet);
     // A replica that is moving here or being reseeded may still be empty.
-    let may_serve = |replica: &Tablet| policy.replicas == ReplicaChoice::Any && replica.group().is_voter();
+    let may_serve = |replica: &Tablet| is_any && replica.group().is_voter();
     if let Some(replica) = here.filter(|replica| may_serve(replica) || leads(context, replica)) {
         match local(replica.clone())
             .await
             .map_err(|error| name_peers(context, &replica, error))
         {
             Ok(response) => return Ok(Round::Served(response, None)),
+            Err(error) if error.reason() == Reason::ReplicaDamaged && !call.forwarded => {
+                return Ok(Round::Damaged(context.identity.node, error));
+            }
             Err(error) if error.kind() != ErrorKind::NotLeader || !policy.retry_elsewhere => {
                 return Err(with_hint(context, tablet, error));
             }
@@ -229,6 +249,9 @@ where
         let unreachable = failure.error.reason() == Reason::PeerUnreachable;
         match failure.error.kind() {
             ErrorKind::NotLeader => candidates.prefer = failure.hint.map(|hint| hint.node),
+            _ if failure.error.reason() == Reason::ReplicaDamaged => {
+                return Ok(Round::Damaged(target.node, failure.error));
+            }
             ErrorKind::Unavailable if unreachable => {
                 context.leaders.invalidate(target.node);
                 attempts.searched += context.clock.monotonic().saturating_sub(started_at);

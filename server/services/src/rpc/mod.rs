@@ -5,6 +5,7 @@ pub(crate) mod absent_peer;
 pub mod admission;
 pub mod call;
 pub mod channel;
+pub(crate) mod damage;
 pub mod errors;
 pub mod forward;
 pub mod metrics;
