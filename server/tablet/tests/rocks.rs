@@ -13,9 +13,9 @@ use tidemark_base::{
 };
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
-use tidemark_engine::{Engine, RocksSettings, RocksShared};
+use tidemark_engine::{Engine, EngineError, RocksSettings, RocksShared};
 use tidemark_runtime::{ClockVerdict, Metrics, SystemClock, Tasks};
-use tidemark_tablet::{EngineFactory, RocksFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
+use tidemark_tablet::{EngineFactory, Note, RocksFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 
 const TABLET: TabletId = TabletId(7);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,6 +23,60 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn factory(root: &Path) -> RocksFactory {
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
     RocksFactory::new(root.to_path_buf(), shared, SystemClock::shared()).unwrap()
+}
+
+#[test]
+fn files_are_set_aside_with_their_notes_once_no_read_uses_them() {
+    let root = tempfile::tempdir().unwrap();
+    let factory = factory(root.path());
+    let engine = factory.open(TABLET).unwrap();
+    put_state(&engine, b"old");
+    engine.flush().unwrap();
+    factory.write_note(TABLET, Note::Damage, Some("bad")).unwrap();
+    assert!(factory.set_aside(TABLET).is_err());
+    assert_eq!(factory.read_note(TABLET, Note::Damage), Ok(Some("bad".to_owned())));
+    drop(engine);
+    factory.set_aside(TABLET).unwrap();
+    assert_eq!(factory.read_note(TABLET, Note::Damage), Ok(None));
+    assert_eq!(factory.open(TABLET).unwrap().state(b"x"), Ok(None));
+    let aside = root.path().join(format!("{TABLET}.damaged"));
+    assert!(aside.join("DAMAGED").exists());
+    factory.destroy(TABLET).unwrap();
+    assert!(!aside.exists());
+}
+
+#[test]
+fn a_lost_or_damaged_current_or_manifest_is_corruption_and_deletes_no_data() {
+    for (name, is_deleted) in [
+        ("CURRENT", true),
+        ("CURRENT", false),
+        ("MANIFEST", true),
+        ("MANIFEST", false),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        let factory = factory(root.path());
+        let engine = factory.open(TABLET).unwrap();
+        put_state(&engine, b"old");
+        engine.flush().unwrap();
+        drop(engine);
+        let find = |part: &str| {
+            let files = std::fs::read_dir(root.path().join(format!("{TABLET}/data-1"))).unwrap();
+            let found = files
+                .flatten()
+                .find(|file| file.file_name().to_string_lossy().contains(part));
+            found.unwrap().path()
+        };
+        let (path, sst) = (find(name), find(".sst"));
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[10] ^= 1;
+        match is_deleted {
+            true => std::fs::remove_file(&path).unwrap(),
+            false => std::fs::write(&path, bytes).unwrap(),
+        }
+        let opened = factory.open(TABLET).map(drop);
+        assert!(matches!(opened, Err(EngineError::Corruption(_))), "{name}: {opened:?}");
+        assert!(sst.exists());
+    }
 }
 
 fn put_state(engine: &Arc<dyn Engine>, value: &[u8]) {

@@ -1,14 +1,15 @@
-//! A node rejects another cluster's data directory, a directory that is in use, and a corrupt SST file.
+//! A node rejects another cluster's data directory and a directory that is in use. Damaged replicas heal.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use tidemark_base::NodeId;
 use tidemark_client::now_micros;
-use tidemark_harness::ready::wait_for;
+use tidemark_harness::oracle::Acknowledged;
+use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, World, WorldOptions};
-use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_serially};
-use tidemark_integration::load::Load;
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
 /// Starts a server with an edited copy of `owner`'s configuration. It must exit with an error that contains every
@@ -70,45 +71,72 @@ async fn a_directory_belongs_to_one_process_and_one_cluster() {
     .await;
 }
 
+/// INV-60. One region meets three kinds of damage in turn, each on a different node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_sst_is_reported_and_no_cell_is_dropped_silently() {
+async fn damaged_replicas_heal_and_no_scan_fails() {
     run_serially(async {
-        let mut cluster = TestCluster::one(1, SMALL).await?;
-        cluster.create(&[]).await?;
-        let load = Load::start(&cluster.table(0), "k", 4, 16 << 10);
-        let dir = cluster.world.regions[0].nodes[0].data_dir();
-        wait_for("a flushed file", TIMEOUT, || async {
-            let mut files = Vec::new();
-            // Compaction may delete a file during the listing.
-            let _ = collect(&dir, &mut files);
-            // Wait for two: the newest may be incomplete, and would be deleted at shutdown.
-            Ok((files.iter().filter(|(bytes, _)| *bytes > 1 << 20).count() > 1).then_some(()))
+        let mut cluster = TestCluster::one(3, SMALL).await?;
+        let written = fill(&cluster).await?;
+        cluster.wait_preferred_leaders().await?;
+        let leader = cluster.leader_of(0, b"k").await?;
+        let (second, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let cli = cluster.cli(0)?;
+        let scrub = ["table", "scrub", TABLE];
+        let scrubs_clean = || async { Ok((cli.run(&scrub).await?.code == 0).then_some(())) };
+        wait_for("a scrub without findings", TIMEOUT, scrubs_clean).await?;
+
+        // A scan meets a flipped bit on the leader.
+        restart_with(&mut cluster, leader, |dir| flip_a_bit(dir).map(drop)).await?;
+        cluster.wait_preferred_leaders().await?;
+        ensure_nothing_lost(&written, scan::cells(&cluster.table(0)).await?)?;
+        wait_for_reseed(&mut cluster, leader).await?;
+
+        // No request reads a follower's files.
+        restart_with(&mut cluster, second, |dir| flip_a_bit(dir).map(drop)).await?;
+        let found = cli.run(&scrub).await?;
+        let is_named = |line: &str| line.contains("is damaged") && line.contains(&NodeId(second).to_string());
+        ensure!(found.code == 1 && found.stdout.lines().any(is_named), "{found:?}");
+        wait_for_reseed(&mut cluster, second).await?;
+
+        // The third node has purged none of its log, and would simply replay it. The others received a snapshot.
+        restart_with(&mut cluster, leader, |dir| {
+            Ok(std::fs::remove_dir_all(tablet_dir(dir)?)?)
         })
         .await?;
-        let result = load.end().await?;
-        cluster.table(0).put("last", FAMILY, "q", now_micros(), "v").await?;
-        let node = cluster.world.regions[0].node(1)?;
-        node.stop(TIMEOUT)?;
-        let corrupt = corrupt_largest_sst(&node.data_dir())?;
-        let name = corrupt
-            .file_name()
-            .and_then(|n| n.to_str())
-            .context("the file name is not UTF-8")?
-            .to_owned();
-        node.start()?;
-        // Either startup or the first read reports the corruption. A scan must never succeed with cells missing.
-        let actual = tokio::time::timeout(Duration::from_secs(60), scan::cells(&cluster.table(0))).await;
-        if let Ok(Ok(cells)) = &actual {
-            let found = result.acknowledged.audit(cells.clone());
-            ensure!(found.missing == 0, "cells were dropped silently: {found:?}");
-        }
-        let node = cluster.world.regions[0].node(1)?;
-        let output = format!("{:?}\n{}", actual.map(|s| s.map(|c| c.len())), node.log_tail(200));
-        ensure!(output.contains(&name), "no error names {name}: {output}");
+        wait_for("a scrub without findings", TIMEOUT, scrubs_clean).await?;
+        cluster.world.regions[0].node(third)?.kill()?;
+        ensure_nothing_lost(&written, scan::cells(&cluster.table(0)).await?)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_damaged_replica_is_reported_and_recovers_with_its_file() {
+    run_serially(async {
+        let mut cluster = TestCluster::one(1, SMALL).await?;
+        let written = fill(&cluster).await?;
+        let mut flipped = None;
+        restart_with(&mut cluster, 1, |dir| flip_a_bit(dir).map(|file| flipped = Some(file))).await?;
+        let (path, original) = flipped.context("no bit was flipped")?;
+        let name = path.file_name().context("no file name")?.to_string_lossy().into_owned();
+        let advice = ["no intact replica", &name, "docs/operations/corruption.md"];
+        let output = cluster.cli(0)?.run(&["scan", TABLE]).await?;
+        let is_advised = advice.iter().all(|part| output.stderr.contains(part));
         ensure!(
-            output.to_lowercase().contains("tablet"),
-            "no error names the tablet: {output}"
+            output.code != 0 && is_advised,
+            "exit code {}: {}",
+            output.code,
+            output.stderr
         );
+        // The replica keeps serving what it can.
+        cluster.table(0).put("z", FAMILY, "q", now_micros(), "v").await?;
+        let marker = tablet_dir(&cluster.world.regions[0].nodes[0].data_dir())?.join("DAMAGED");
+        wait_for("the mark", TIMEOUT, || async { Ok(marker.exists().then_some(())) }).await?;
+
+        restart_with(&mut cluster, 1, |_| Ok(std::fs::write(&path, original)?)).await?;
+        wait_for("no mark", TIMEOUT, || async { Ok((!marker.exists()).then_some(())) }).await?;
+        let found = written.audit(scan::cells(&cluster.table(0)).await?);
+        ensure!(found.missing == 0, "cells were lost: {found:?}");
         Ok(())
     })
     .await;
@@ -117,21 +145,63 @@ async fn a_corrupt_sst_is_reported_and_no_cell_is_dropped_silently() {
 /// Small memtables, so that a few seconds of writes are flushed.
 const SMALL: &str = "[storage]\nmemtables = \"8MiB\"\n";
 
-/// Flips bytes in the middle of the largest SST file.
-fn corrupt_largest_sst(dir: &Path) -> Result<PathBuf> {
-    let mut files = Vec::new();
-    collect(dir, &mut files)?;
-    let (length, path) = files
-        .into_iter()
-        .max()
-        .context("there is no SST file: nothing was flushed")?;
-    let mut bytes = std::fs::read(&path)?;
-    let middle = usize::try_from(length / 2)?;
-    for byte in &mut bytes[middle..middle + 64] {
-        *byte = !*byte;
+/// Creates the table and writes until every node has a large SST file.
+async fn fill(cluster: &TestCluster) -> Result<Acknowledged> {
+    cluster.create(&[]).await?;
+    let load = Load::start(&cluster.table(0), "k", 4, 16 << 10);
+    for node in &cluster.world.regions[0].nodes {
+        wait_for("a flushed file", TIMEOUT, || async {
+            let mut files = Vec::new();
+            // Compaction may delete a file during the listing.
+            let _ = collect(&node.data_dir(), &mut files);
+            Ok(files.iter().any(|(bytes, _)| *bytes > 1 << 20).then_some(()))
+        })
+        .await?;
     }
+    Ok(load.end().await?.acknowledged)
+}
+
+/// Stops a node, changes its data directory and starts it again.
+async fn restart_with(cluster: &mut TestCluster, id: u64, change: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let node = cluster.world.regions[0].node(id)?;
+    node.stop(TIMEOUT)?;
+    change(&node.data_dir())?;
+    node.start()?;
+    let (admin, path) = (node.spec().admin.clone(), "/metrics");
+    wait_for("the node", TIMEOUT, || async { Ok(http_get(&admin, path).await.ok()) }).await?;
+    Ok(())
+}
+
+/// Waits until the node has replaced its replica and deleted the damaged files.
+async fn wait_for_reseed(cluster: &mut TestCluster, id: u64) -> Result<()> {
+    let node = cluster.world.regions[0].node(id)?;
+    let (admin, aside) = (
+        &node.spec().admin,
+        tablet_dir(&node.data_dir())?.with_extension("damaged"),
+    );
+    wait_for("the reseed", TIMEOUT, || async {
+        let (_, metrics) = http_get(admin, "/metrics").await?;
+        Ok((metrics.contains("tidemark_replica_reseeds_total 1") && !aside.exists()).then_some(()))
+    })
+    .await
+}
+
+/// The directory of the only tablet.
+fn tablet_dir(data_dir: &Path) -> Result<PathBuf> {
+    let entry = std::fs::read_dir(data_dir.join("tablets"))?.next();
+    Ok(entry.context("there is no tablet")??.path().with_extension(""))
+}
+
+/// Flips a bit in the middle of the tablet's largest SST file. Returns its path and its former content.
+fn flip_a_bit(data_dir: &Path) -> Result<(PathBuf, Vec<u8>)> {
+    let mut files = Vec::new();
+    collect(&tablet_dir(data_dir)?, &mut files)?;
+    let (_, path) = files.into_iter().max().context("nothing was flushed")?;
+    let original = std::fs::read(&path)?;
+    let mut bytes = original.clone();
+    bytes[original.len() / 2] ^= 1;
     std::fs::write(&path, bytes)?;
-    Ok(path)
+    Ok((path, original))
 }
 
 fn collect(dir: &Path, files: &mut Vec<(u64, PathBuf)>) -> Result<()> {
