@@ -71,7 +71,7 @@ pub struct Cluster {
     pub schema: TableSchema,
     pub nodes: BTreeMap<NodeId, Node>,
     logs: BTreeMap<NodeId, Arc<MemoryLog>>,
-    factories: BTreeMap<NodeId, MemoryFactory>,
+    pub factories: BTreeMap<NodeId, MemoryFactory>,
     dir: tempfile::TempDir,
     size: u64,
 }
@@ -119,6 +119,10 @@ impl Cluster {
     }
 
     pub async fn start_node(&mut self, id: NodeId) {
+        self.try_start_node(id).await.unwrap();
+    }
+
+    pub async fn try_start_node(&mut self, id: NodeId) -> tidemark_base::Result<()> {
         let log = self.logs.entry(id).or_insert_with(MemoryLog::new).clone();
         let host = Host::open(HostOptions {
             node: id,
@@ -148,9 +152,9 @@ impl Cluster {
             initial_schema: Some(Arc::new(self.schema.clone())),
             metrics: Metrics::new(),
         })
-        .await
-        .unwrap();
+        .await?;
         self.nodes.insert(id, Node { id, host, tablet });
+        Ok(())
     }
 
     /// The engine of a node's replica, for fault injection.

@@ -71,7 +71,7 @@ async fn a_directory_belongs_to_one_process_and_one_cluster() {
     .await;
 }
 
-/// INV-60. One region meets three kinds of damage in turn, each on a different node.
+/// INV-60. One region meets three kinds of damage in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_replicas_heal_and_no_scan_fails() {
     run_serially(async {
@@ -98,7 +98,7 @@ async fn damaged_replicas_heal_and_no_scan_fails() {
         ensure!(found.code == 1 && found.stdout.lines().any(is_named), "{found:?}");
         wait_for_reseed(&mut cluster, second).await?;
 
-        // The third node has purged none of its log, and would simply replay it. The others received a snapshot.
+        // A deleted directory is rebuilt from the log if that is complete, and otherwise reseeded.
         restart_with(&mut cluster, leader, |dir| {
             Ok(std::fs::remove_dir_all(tablet_dir(dir)?)?)
         })
