@@ -1,7 +1,7 @@
 //! Reads a tablet's feed: the next batch to ship, or the age of the oldest unread write. These functions block.
 //!
-//! An undecodable record does not stop the stream. It is shipped as unreadable and quarantined at the target, where an
-//! operator can see it (R17).
+//! An undecodable record does not stop the stream. Unless the other replicas have a good copy (INV-60), it is shipped
+//! as unreadable and quarantined at the target, where an operator can see it (R17).
 
 use crate::batch::{BatchRecord, compress, encode_batch};
 use crate::protocol::ShipCodec;
