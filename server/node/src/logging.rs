@@ -19,8 +19,9 @@ pub fn start(settings: &Settings) -> Result<()> {
     outcome.map_err(|e| anyhow::anyhow!("cannot start logging: {e}"))
 }
 
-/// Limits openraft to errors. It logs every step of every group at info, and every heartbeat to an unreachable node at
-/// warn, which fills a disk in a day with a few hundred tablets. The liveness loop logs an unreachable node once.
+/// Turns openraft's log off unless `level` names it. It logs every step of every group at info, and every heartbeat to
+/// an unreachable node at warn. Its errors are either harmless (a caller timed out, a group was stopped) or end the
+/// group's task, which `tidemark-consensus` logs as an ERROR with the group and the cause.
 pub(crate) fn filter(level: &str) -> Result<EnvFilter> {
     // `EnvFilter` reads any other bare word as a module name, so a typo such as `warning` would turn all logging off.
     for word in level.split(',').filter(|directive| !directive.contains('=')) {
@@ -29,7 +30,7 @@ pub(crate) fn filter(level: &str) -> Result<EnvFilter> {
             "log.level: {word:?} is not a level; use error, warn, info, debug, trace, off or MODULE=LEVEL"
         );
     }
-    let quiet = format!("openraft=error,{level}");
+    let quiet = format!("openraft=off,{level}");
     EnvFilter::try_new(&quiet).with_context(|| format!("log.level {level:?} is not a level or filter"))
 }
 
@@ -49,13 +50,14 @@ mod tests {
     }
 
     #[test]
-    fn openraft_logs_only_errors() {
+    fn openraft_is_silent() {
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter(filter("info").unwrap())
             .finish();
         tracing::subscriber::with_default(subscriber, || {
             assert!(!tracing::enabled!(target: "openraft::core::heartbeat::worker", Level::WARN));
-            assert!(tracing::enabled!(target: "openraft::core::raft_core", Level::ERROR));
+            assert!(!tracing::enabled!(target: "openraft::core::raft_core", Level::ERROR));
+            assert!(tracing::enabled!(target: "tidemark_consensus::group", Level::ERROR));
             assert!(tracing::enabled!(target: "tidemark_control::liveness", Level::INFO));
         });
     }

@@ -171,6 +171,9 @@ impl Tablet {
             Ok(Err(EngineError::Cancelled)) => {
                 tracing::debug!(tablet = %descriptor, "garbage collection cancelled: the engine is closed")
             }
+            Ok(Err(error)) if self.shared().engine().is_err() => {
+                tracing::debug!(tablet = %descriptor, %error, "garbage collection cancelled: the tablet has stopped")
+            }
             Ok(Err(error)) => tracing::error!(tablet = %descriptor, %error, "garbage collection failed"),
             Err(error) => tracing::error!(tablet = %descriptor, %error, "garbage collection panicked"),
         }

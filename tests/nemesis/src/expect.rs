@@ -203,8 +203,7 @@ fn marks(plan: &Plan) -> Vec<String> {
 
 /// The ERROR lines that the injected faults explain. Only the affected nodes may log them.
 fn errors_allowed(faults: &[FaultReport]) -> Vec<AllowedError> {
-    // openraft logs this when the caller has stopped waiting, for example after a heartbeat timeout.
-    let mut allowed = vec![AllowedError::anywhere("to-Raft tx send error")];
+    let mut allowed = Vec::new();
     let mut hit: BTreeSet<(&str, &str)> = BTreeSet::new();
     for fault in faults {
         let texts: &[&str] = match fault.kind {
@@ -227,14 +226,9 @@ fn errors_allowed(faults: &[FaultReport]) -> Vec<AllowedError> {
 }
 
 /// The errors that a node logs when its disk fails.
-const DISK_FAILURE_ERRORS: [&str; 13] = [
+const DISK_FAILURE_ERRORS: [&str; 8] = [
     "log store poisoned",
     "log store is poisoned",
-    "failed to receive from RaftCore",
-    "failed to send RaftMsg to RaftCore",
-    "failed to send HeartbeatProgress",
-    "RaftCore::main error",
-    "RaftCore received Notification::StorageError",
     "accepts no more writes",
     "replica poisoned",
     // An I/O error during apply. Any other state machine fault, such as corruption, is a finding.
@@ -310,7 +304,6 @@ mod tests {
         let line = "ERROR tidemark: log store poisoned: EIO";
         assert!(is_allowed("east/n2", line) && is_allowed("west/n1", line) && is_allowed("west/n3", line));
         assert!(!is_allowed("east/n1", line) && !is_allowed("east/n2", "ERROR no space for the log"));
-        assert!(is_allowed("east/n1", "ERROR openraft: to-Raft tx send error"));
         assert!(
             !errors_allowed(&[fault("kill", "east/n2")])
                 .iter()

@@ -11,7 +11,7 @@ use tokio::runtime::{Handle, Id};
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Captures what a server logs by default, and warnings from libraries.
-pub const FILTER: &str = "warn,tidemark=info";
+pub const FILTER: &str = "warn,openraft=off,tidemark=info";
 /// Maximum number of captured lines. Exceeding it logs an ERROR, which fails the run.
 const LINES_MAX: usize = 100_000;
 

@@ -103,8 +103,7 @@ fn clients_learn(history: &History) -> Result<()> {
 
 /// The ERROR lines that the planned faults explain. Only the affected node may log them.
 fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
-    // openraft logs this when the caller has stopped waiting, for example after a heartbeat timeout.
-    let mut allowed = vec![AllowedError::anywhere("to-Raft tx send error")];
+    let mut allowed = Vec::new();
     if Story::of(seed).is_some_and(|story| story.expires_a_link()) {
         allowed.extend(EXPIRY_ERRORS.map(AllowedError::anywhere));
     }
@@ -115,13 +114,6 @@ fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
                 &[
                     "log store poisoned",
                     "log store is poisoned",
-                    "failed to receive from RaftCore",
-                    "failed to send RaftMsg to RaftCore",
-                    "failed to send HeartbeatProgress",
-                    "RaftCore::main error",
-                    "recv_msg: error: raft stopped",
-                    "RaftCore received Notification::StorageError",
-                    "with_raft_state: rx recv error",
                     "replica poisoned",
                     "state machine fault: poisoned: the disk failed",
                     "a tablet of this node cannot start",

@@ -171,6 +171,8 @@ impl RocksEngine {
     pub(super) fn on_write_error(&self, error: &rocksdb::Error) -> EngineError {
         match self.error(error) {
             harmless @ (EngineError::NoSpace(_) | EngineError::Cancelled) => harmless,
+            // The engine is being discarded, and its directory may be gone already.
+            _ if self.cancelled.load(Ordering::Relaxed) => EngineError::Cancelled,
             other => self.poison(other.to_string()),
         }
     }
