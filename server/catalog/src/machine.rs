@@ -16,7 +16,10 @@ use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tidemark_base::{ErrorKind, Result};
-use tidemark_consensus::{AppliedState, ApplyError, CheckpointError, Entry, Payload, StateMachine, StateMachineFault};
+use tidemark_consensus::{
+    AppliedState, ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, Entry, Payload, StateMachine,
+    StateMachineFault, VerifyError,
+};
 use tidemark_runtime::fs::ReplaceError;
 use tokio::sync::watch;
 
@@ -207,11 +210,23 @@ impl StateMachine for Machine {
         }
     }
 
-    fn checkpoint(&mut self, dir: &Path) -> std::result::Result<AppliedState, CheckpointError> {
-        self.check_poison()?;
-        store::save_copy(dir, &self.applied, &self.state)
-            .map_err(|error| CheckpointError::Retryable(format!("checkpoint into {}: {error}", dir.display())))?;
-        Ok(self.applied.clone())
+    fn checkpoint(&mut self) -> CheckpointWriter {
+        let (usable, applied, state) = (self.check_poison(), self.applied.clone(), self.state.clone());
+        Box::new(move |dir| {
+            usable?;
+            store::save_copy(dir, &applied, &state)
+                .map_err(|error| CheckpointError::Retryable(format!("checkpoint into {}: {error}", dir.display())))?;
+            Ok(applied)
+        })
+    }
+
+    fn verifier(&self) -> CheckpointVerifier {
+        Arc::new(|dir, _| match store::load(dir) {
+            Ok(Some(stored)) => Ok(stored.applied),
+            Ok(None) => Err(VerifyError::Corrupt("the snapshot has no state file".to_owned())),
+            Err(error) if error.kind() == ErrorKind::Corruption => Err(VerifyError::Corrupt(error.to_string())),
+            Err(error) => Err(VerifyError::Failed(error.to_string())),
+        })
     }
 
     fn install(&mut self, dir: &Path) -> std::result::Result<AppliedState, CheckpointError> {

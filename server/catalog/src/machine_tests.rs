@@ -298,7 +298,7 @@ proptest! {
                 prop_assert_eq!(faulty.applied().unwrap().position.map_or(0, |p| p.index), durable);
             } else if fault == 3 {
                 let checkpoint = home.path().join(format!("checkpoint-{turn}"));
-                let promised = faulty.checkpoint(&checkpoint).unwrap();
+                let promised = faulty.checkpoint()(&checkpoint).unwrap();
                 dir = home.path().join(format!("replacement-{turn}"));
                 let mut replacement = Machine::open(&dir, &identity()).unwrap();
                 prop_assert_eq!(replacement.install(&checkpoint).unwrap(), promised);
@@ -368,7 +368,7 @@ fn another_clusters_state_is_rejected() {
     assert_eq!(error.reason(), Reason::WrongCluster);
     assert!(error.to_string().contains("catalog.json"), "{error}");
     let checkpoint = home.path().join("checkpoint");
-    machine.checkpoint(&checkpoint).unwrap();
+    machine.checkpoint()(&checkpoint).unwrap();
     let mut foreign = Machine::open(&home.path().join("foreign"), &other).unwrap();
     assert!(foreign.install(&checkpoint).is_err());
     assert!(
@@ -430,12 +430,12 @@ fn a_failed_checkpoint_or_install_changes_nothing_and_can_be_retried() {
     // A directory that cannot be created, as on a full disk.
     let nowhere = home.path().join("no/such/checkpoint");
     assert!(matches!(
-        machine.checkpoint(&nowhere),
+        machine.checkpoint()(&nowhere),
         Err(CheckpointError::Retryable(_))
     ));
     machine.apply(log[2..3].to_vec()).unwrap();
     let checkpoint = home.path().join("checkpoint");
-    let promised = machine.checkpoint(&checkpoint).unwrap();
+    let promised = machine.checkpoint()(&checkpoint).unwrap();
 
     let other = home.path().join("other");
     let mut follower = Machine::open(&other, &identity()).unwrap();

@@ -124,6 +124,7 @@ impl Cluster {
             election_timeout_min_ms: 1_500,
             election_timeout_max_ms: 2_000,
             snapshot_lag_entries: 4,
+            retention_bytes_max: 0,
             housekeeping_ms: 50,
             ..ConsensusSettings::default()
         };
@@ -134,6 +135,7 @@ impl Cluster {
             transport: self.network.transport(node),
             settings,
             rng_source: tidemark_runtime::RngSource::from_os(),
+            metrics: tidemark_runtime::Metrics::new(),
         };
         std::fs::create_dir_all(&home).unwrap();
         let host = Host::open(options).await.unwrap();

@@ -115,6 +115,7 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
             transport: network.transport(node),
             settings: ConsensusSettings::default(),
             rng_source: tidemark_runtime::RngSource::from_os(),
+            metrics: tidemark_runtime::Metrics::new(),
         };
         let host = Host::open(options).await.expect("the host opens");
         network.attach(node, host.clone());
@@ -196,6 +197,7 @@ async fn leader_gap(dir: &Path, kills: u64) {
             transport: network.transport(node),
             settings: ConsensusSettings::default(),
             rng_source: tidemark_runtime::RngSource::from_os(),
+            metrics: tidemark_runtime::Metrics::new(),
         }
     };
     let id = GroupId(1);

@@ -3,16 +3,14 @@
 //! A new decoder needs a line here (checked by tests/tidy) and an example in `decoders_tests.rs` (checked by
 //! tests/decoders).
 
-use crate::codec;
 use crate::log::{MemoryLog, record};
 use crate::snapshot::receive::Receiver;
-use crate::snapshot::{self, SnapshotError};
+use crate::snapshot::{self, NodeSnapshots, Outcome, SnapshotError};
 use crate::types::{AppliedState, LogPosition};
 use crate::{adapter::types, group::liveness, group::quiesce, read::vote_check, transport::wire};
 use bytes::Bytes;
 use std::path::Path;
 use tidemark_base::GroupId;
-use tidemark_base::codec::Reader;
 
 /// The fuzz target, the decoder's name, and a function that returns whether the bytes decode.
 pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
@@ -51,9 +49,8 @@ pub const DECODERS: &[Decoder] = &[
     ("raft-snapshot", "begin", snapshot_begin),
     ("raft-snapshot", "chunk", |b| snapshot::is_message(owned(b))),
     ("raft-snapshot", "end", snapshot_end),
-    ("raft-snapshot", "end response", |b| {
-        codec::read_vote(&mut Reader::new(b)).is_ok()
-    }),
+    ("raft-snapshot", "offer", |b| snapshot::decode_offer(b).is_ok()),
+    ("raft-snapshot", "end response", |b| Outcome::decode(b).is_ok()),
     ("raft-state", "applied state", applied_state),
     ("raft-state", "position", |b| LogPosition::decode(b).is_ok()),
     ("raft-state", "membership", |b| {
@@ -83,15 +80,19 @@ fn records(bytes: &[u8]) -> bool {
     rest.len() < bytes.len()
 }
 
-/// No directory can be created under `/dev/null`, so the transfer always fails right after decoding.
+/// No directory can be created under `/dev/null`, so a transfer always fails right after decoding.
+fn receiver() -> Receiver {
+    Receiver::new(GroupId(0), NodeSnapshots::for_tests(Path::new("/dev/null")))
+}
+
 fn snapshot_begin(bytes: &[u8]) -> bool {
-    let started = Receiver::default().begin(Path::new("/dev/null"), GroupId(0), owned(bytes));
+    let started = receiver().begin(owned(bytes));
     !matches!(started, Err(SnapshotError::Malformed(_)))
 }
 
 /// Decodes the end message of a transfer that never began.
 fn snapshot_end(bytes: &[u8]) -> bool {
-    let ended = Receiver::default().end(owned(bytes));
+    let ended = receiver().end(owned(bytes));
     !matches!(ended, Err(SnapshotError::Malformed(_)))
 }
 

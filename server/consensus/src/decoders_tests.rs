@@ -1,7 +1,6 @@
 //! Checks that the corpus of tests/decoders holds an example for each decoder, produced by the real encoder.
 
 use super::*;
-use crate::ConsensusSettings;
 use crate::adapter::network::{Connection, Network};
 use crate::adapter::types::{Membership, Types};
 use crate::group::liveness::NodeLiveness;
@@ -74,11 +73,8 @@ struct Recorder(Mutex<Vec<(MessageKind, Bytes)>>);
 impl Transport for Recorder {
     fn send(&self, _: NodeId, message: RaftMessage, _: Duration) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let response = match message.kind {
-            MessageKind::SnapshotEnd => {
-                let mut vote = Vec::new();
-                codec::put_vote(&mut vote, &VOTE);
-                vote.into()
-            }
+            MessageKind::SnapshotBegin => Bytes::from_static(&[0; 8]),
+            MessageKind::SnapshotEnd => Outcome::Installed(VOTE).encode(),
             MessageKind::VoteCheck => Bytes::from_static(&[1]),
             _ => Bytes::new(),
         };
@@ -88,13 +84,16 @@ impl Transport for Recorder {
 }
 
 async fn connection(transport: Arc<Recorder>) -> Connection {
+    let machine = crate::testing::MachineDisk::new().machine();
     let mut network = Network {
         acknowledged: Arc::default(),
         group: GroupId(7),
         node: NodeId(3),
         transport,
         settings: Arc::default(),
-        sessions: Arc::default(),
+        snapshots: NodeSnapshots::for_tests(Path::new("/dev/null")),
+        machine: crate::adapter::state_machine::MachineShared::open(GroupId(7), machine).unwrap(),
+        needs: Arc::default(),
     };
     network.new_client(1, &EmptyNode::default()).await
 }
@@ -117,20 +116,18 @@ async fn snapshot_messages() {
     let sent = Arc::new(Recorder::default());
     let connection = connection(sent.clone()).await;
     let vote = crate::adapter::types::raft_vote(&VOTE);
-    snapshot::send::send(&connection, &ConsensusSettings::default(), 9, vote, files)
-        .await
-        .unwrap();
+    snapshot::send::send(&connection, vote, files).await.unwrap();
     let sent = sent.0.lock().clone();
     let named = |(kind, body): &(MessageKind, Bytes)| match kind {
+        MessageKind::SnapshotOffer => example("raft-snapshot", "offer", body),
         MessageKind::SnapshotBegin => example("raft-snapshot", "begin", body),
         MessageKind::SnapshotChunk => example("raft-snapshot", "chunk-of-a-file", body),
         MessageKind::SnapshotEnd => example("raft-snapshot", "end", body),
         other => panic!("{other:?} is not a snapshot message"),
     };
     let mut examples: Vec<_> = sent.iter().map(named).collect();
-    assert_eq!(examples.len(), 3);
-    let mut response = Vec::new();
-    codec::put_vote(&mut response, &VOTE);
+    assert_eq!(examples.len(), 4);
+    let response = Outcome::Installed(VOTE).encode();
     examples.push(example("raft-snapshot", "end-response", response));
     corpus::holds(&examples);
 }

@@ -11,11 +11,14 @@ use crate::group::quiesce::Quiescence;
 use crate::group::status::{StatusSource, build_status, publish_metrics};
 use crate::group::{Group, GroupInner};
 use crate::log::{Completion, LogError, LogState, LogStore};
+use crate::metrics::ConsensusMetrics;
 use crate::read::read_index::ReadIndexQueue;
 use crate::read::vote_check::{self, VoteChecker};
+use crate::retention::budget::RetentionBudget;
+use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
+use crate::snapshot::NodeSnapshots;
 use crate::snapshot::receive::{self, Receiver};
-use crate::snapshot::reservation::Reservations;
 use crate::state_machine::StateMachine;
 use crate::transport::{MessageKind, RaftMessage, Transport};
 use bytes::Bytes;
@@ -25,11 +28,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::RngSource;
+use tidemark_runtime::{Metrics, RngSource};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Number of groups whose housekeeping runs concurrently.
@@ -49,6 +52,8 @@ pub struct HostOptions {
     pub settings: ConsensusSettings,
     /// Randomness for the liveness epoch and for election jitter.
     pub rng_source: RngSource,
+    /// The registry for the metrics of snapshots and log retention.
+    pub metrics: Metrics,
 }
 
 /// The Raft groups of this node. Cheap to clone.
@@ -60,16 +65,13 @@ pub struct Host {
 struct HostInner {
     node: NodeId,
     log: Arc<dyn LogStore>,
-    snapshot_dir: PathBuf,
     transport: Arc<dyn Transport>,
     settings: Arc<ConsensusSettings>,
     raft_config: Arc<openraft::Config>,
     /// The node's proposal budget: one permit per KiB in flight.
     proposal_kib: Arc<Semaphore>,
-    /// Source of session IDs for snapshot transfers.
-    sessions: Arc<AtomicU64>,
-    /// Limits concurrent incoming snapshots.
-    reservations: Arc<Reservations>,
+    snapshots: Arc<NodeSnapshots>,
+    retention: Arc<RetentionBudget>,
     groups: Mutex<Groups>,
     liveness: Arc<NodeLiveness>,
     vote_checker: Arc<VoteChecker>,
@@ -98,17 +100,21 @@ impl Host {
                 .map_err(ConsensusError::Io)?;
             let timeout = Duration::from_millis(2 * options.settings.heartbeat_ms);
             let proposal_kib = options.settings.proposal_bytes_in_flight_max.div_ceil(1024);
+            let (settings, metrics) = (
+                Arc::new(options.settings),
+                Arc::new(ConsensusMetrics::new(&options.metrics)),
+            );
+            let (first_id, rate) = (options.rng_source.next_u64() >> 16, settings.snapshot_rate_bytes);
             let inner = Arc::new(HostInner {
                 node: options.node,
                 log: options.log,
-                snapshot_dir: options.snapshot_dir,
                 vote_checker: Arc::new(VoteChecker::new(options.transport.clone(), timeout)),
                 transport: options.transport,
-                settings: Arc::new(options.settings),
                 raft_config,
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
-                sessions: Arc::new(AtomicU64::new(1)),
-                reservations: Arc::default(),
+                snapshots: NodeSnapshots::new(options.snapshot_dir, first_id, rate, metrics.clone()),
+                retention: Arc::new(RetentionBudget::new(settings.clone(), metrics)),
+                settings,
                 groups: Mutex::new(Groups::default()),
                 liveness: Arc::new(NodeLiveness::new(options.node, options.rng_source.next_u64())),
                 rng_source: options.rng_source,
@@ -159,8 +165,7 @@ impl Host {
         // openraft treats everything it finds at start as durable, and would acknowledge the leader's retry without
         // writing anything.
         durably(|done| inner.log.wait_durable(id, done)).await?;
-        let snapshot_root = inner.snapshot_dir.clone();
-        let opening = tidemark_runtime::spawn_blocking(move || MachineShared::open(id, machine, snapshot_root));
+        let opening = tidemark_runtime::spawn_blocking(move || MachineShared::open(id, machine));
         let shared = opening
             .await
             .map_err(|error| ConsensusError::Stopped(error.to_string()))?
@@ -183,12 +188,15 @@ impl Host {
             durable: Some(shared.durable_floor()),
             members_changed: members_changed.clone(),
         };
+        let needs: Arc<Mutex<MemberNeeds>> = Arc::default();
         let network = Network {
             group: id,
             node: inner.node,
             transport: inner.transport.clone(),
             settings: inner.settings.clone(),
-            sessions: inner.sessions.clone(),
+            snapshots: inner.snapshots.clone(),
+            machine: shared.clone(),
+            needs: needs.clone(),
             acknowledged: Arc::default(),
         };
         let acknowledged = network.acknowledged.clone();
@@ -216,8 +224,10 @@ impl Host {
             machine: shared,
             log: inner.log.clone(),
             settings: inner.settings.clone(),
-            snapshot_root: inner.snapshot_dir.clone(),
-            receiver: Mutex::new(Receiver::new(inner.reservations.clone())),
+            snapshots: inner.snapshots.clone(),
+            retention: inner.retention.clone(),
+            needs,
+            receiver: Mutex::new(Receiver::new(id, inner.snapshots.clone())),
             read_queue: ReadIndexQueue::new(inner.settings.read_waiters_max),
             admission: Admission::new(inner.settings.proposals_in_flight_max, inner.proposal_kib.clone()),
             status,
@@ -241,6 +251,11 @@ impl Host {
     /// The node's log store.
     pub fn log(&self) -> &Arc<dyn LogStore> {
         &self.inner.log
+    }
+
+    /// Reports the free disk space beyond the node's reserve. Retained log gives way as it shrinks.
+    pub fn set_spare_disk_bytes(&self, bytes: u64) {
+        self.inner.retention.set_spare_disk_bytes(bytes);
     }
 
     /// The group with this ID, if it is running.
@@ -376,12 +391,13 @@ async fn housekeeping(host: Weak<HostInner>) {
         tokio::time::sleep(interval).await;
         let groups: Vec<Group> = match host.upgrade() {
             Some(inner) => {
-                inner.reservations.count_round();
+                inner.snapshots.reservations.count_round();
+                inner.retention.publish();
                 inner.groups.lock().running.values().cloned().collect()
             }
             None => return,
         };
-        // Concurrently, so that a state machine that is busy with a checkpoint does not delay purging the other logs.
+        // Concurrently, so that a state machine that is busy with an install does not delay purging the other logs.
         let rounds = futures::stream::iter(groups);
         rounds
             .for_each_concurrent(HOUSEKEEPING_CONCURRENCY, |group| async move { group.housekeep().await })

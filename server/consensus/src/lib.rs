@@ -13,19 +13,20 @@
 //! | `group` | one replica: proposals, reads, membership, leader transfer, quiescence, log purging, status |
 //! | `members` | the steps from any membership to a target |
 //! | `read` | leadership confirmation for linearizable reads: ReadIndex batching and vote checks |
-//! | `snapshot` | sending and receiving checkpoints, reservations, log retention |
+//! | `snapshot` | sending and receiving checkpoints, reservations, throttling |
+//! | `retention` | keeping the log for absent members, under a budget for the node |
 //! | `log` | the shared log store: segment files, group commit, recovery, an in-memory implementation |
 //! | `transport` | the interface for messages between nodes, and their wire format |
 //! | `state_machine` | the interface that the layer above implements |
 //! | `adapter` | implementations of openraft's traits |
-//! | `types`, `settings`, `error`, `codec` | shared types and encoding primitives |
+//! | `types`, `settings`, `error`, `codec`, `metrics` | shared types and encoding primitives |
 //! | `testing`, `decoders` | test doubles and fuzzing entry points (feature `testing`) |
 //! | `mutants` | faulty logic for mutation tests |
 //!
 //! Log compaction: the state machine reports what survives without the log ([`StateMachine::durable_index`]).
 //! Housekeeping purges up to there, keeps a tail for slightly lagging followers, and requests a flush when a log grows
-//! long. A follower that needs purged entries receives a checkpoint, and the log after it is retained, up to a limit,
-//! until the follower has caught up.
+//! long. It retains more for a member that is absent or lags, while the node's budget allows. A follower that needs
+//! purged entries receives a checkpoint.
 //!
 //! INV-01 to INV-06 are stated in `log`, INV-07 in `group::quiesce`, INV-08 in `read::vote_check` and INV-55
 //! in `group::candidacy`; see also docs/internals/invariants.md.
@@ -46,8 +47,10 @@ mod group;
 mod host;
 mod log;
 mod members;
+mod metrics;
 mod mutants;
 mod read;
+mod retention;
 mod settings;
 mod snapshot;
 mod state_machine;
@@ -67,6 +70,8 @@ pub use log::{
 };
 pub use members::{MemberChange, MemberStep, MemberTarget, Members};
 pub use settings::ConsensusSettings;
-pub use state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
+pub use state_machine::{
+    ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, StateMachine, StateMachineFault, VerifyError,
+};
 pub use transport::{MessageKind, RaftMessage, Transport, TransportError};
 pub use types::{AppliedState, Entry, GroupStatus, LogPosition, Payload, Proposed, Role};

@@ -31,9 +31,14 @@ pub struct ConsensusSettings {
     pub snapshot_chunk_bytes: usize,
     /// Entries kept in the log below the durable index, so that a slightly lagging follower needs no snapshot.
     pub snapshot_lag_entries: u64,
-    /// Bytes kept for the same purpose; the smaller limit applies. For a follower that is catching up from a snapshot,
-    /// the leader retains up to 64 times either limit.
+    /// Bytes kept for the same purpose; the smaller limit applies.
     pub snapshot_lag_bytes: u64,
+    /// Bytes of log that all groups together retain beyond that, for absent or lagging members.
+    pub retention_bytes_max: u64,
+    /// Memory for the index of those entries.
+    pub retention_memory_bytes_max: u64,
+    /// Bytes per second that all outgoing snapshots share; 0 means no limit.
+    pub snapshot_rate_bytes: u64,
     /// Bytes of a group's log above the durable index that trigger a state machine flush.
     pub log_bytes_before_flush: u64,
     /// Entries above the durable index that trigger a flush. A restart replays them at about 40 µs each, however small
@@ -52,7 +57,7 @@ pub struct ConsensusSettings {
     pub read_waiters_max: usize,
     /// Timeout in milliseconds for one snapshot chunk.
     pub snapshot_chunk_timeout_ms: u64,
-    /// Timeout in milliseconds for installing a received snapshot.
+    /// Timeout in milliseconds for installing a received snapshot. The time to verify it is added.
     pub snapshot_install_timeout_ms: u64,
     /// Milliseconds between housekeeping rounds, which purge logs, request flushes and expire abandoned snapshots.
     pub housekeeping_ms: u64,
@@ -72,6 +77,9 @@ impl Default for ConsensusSettings {
             snapshot_chunk_bytes: 512 << 10,
             snapshot_lag_entries: 8192,
             snapshot_lag_bytes: 16 << 20,
+            retention_bytes_max: 32 << 30,
+            retention_memory_bytes_max: 512 << 20,
+            snapshot_rate_bytes: 128 << 20,
             log_bytes_before_flush: 64 << 20,
             log_entries_before_flush: 10_000,
             propose_timeout_ms: 10_000,

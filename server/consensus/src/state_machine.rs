@@ -3,6 +3,7 @@
 use crate::types::{AppliedState, Entry};
 use bytes::Bytes;
 use std::path::Path;
+use std::sync::Arc;
 
 /// A storage fault of a state machine. It poisons the replica: the group stops on this node, and its status reports the
 /// fault.
@@ -38,6 +39,26 @@ pub enum CheckpointError {
     Fault(#[from] StateMachineFault),
 }
 
+/// Why a checkpoint did not pass verification.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VerifyError {
+    /// A file is damaged or missing.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The verification was cancelled or could not be completed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Writes a self-contained, fsynced copy of the state into a directory, and returns the applied state of the copy. The
+/// directory does not exist yet and is on the file system of the snapshot directory, so hard links are allowed. After
+/// [`CheckpointError::Retryable`] the caller removes it and retries the transfer.
+pub type CheckpointWriter = Box<dyn FnOnce(&Path) -> Result<AppliedState, CheckpointError> + Send>;
+
+/// Verifies every checksum of the checkpoint in a directory without changing it, and returns its applied state. It
+/// polls the second argument, and gives up when that returns false.
+pub type CheckpointVerifier = Arc<dyn Fn(&Path, &dyn Fn() -> bool) -> Result<AppliedState, VerifyError> + Send + Sync>;
+
 /// A replicated state machine that stores its own state, on disk or (in tests) in memory.
 ///
 /// Calls are never concurrent. The Raft log is its write-ahead log, so it need not sync on apply, but it must report
@@ -64,12 +85,22 @@ pub trait StateMachine: Send + 'static {
     /// Requests a flush so that the durable index advances. Called when the group's log is long. May be asynchronous.
     fn request_flush(&mut self);
 
-    /// Writes a self-contained, fsynced copy of the state into `dir` and returns the copy's applied state. `dir` does
-    /// not exist yet and is on the file system of the snapshot directory, so hard links are allowed. After
-    /// [`CheckpointError::Retryable`] the caller removes `dir` and retries the transfer.
-    fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError>;
+    /// The approximate size of a checkpoint, in bytes. Must be cheap.
+    fn size_bytes(&self) -> u64 {
+        0
+    }
 
-    /// Replaces the state with the checkpoint in `dir`, which another replica created and this call may move. It must
+    /// Prepares a checkpoint of the current state or a later one. Must be cheap: the result does the work, while
+    /// entries are applied.
+    fn checkpoint(&mut self) -> CheckpointWriter;
+
+    /// The verifier of checkpoints, both received ones and this replica's own. It runs while entries are applied.
+    fn verifier(&self) -> CheckpointVerifier;
+
+    /// Called when a checkpoint of this replica has failed verification, so its files are probably damaged.
+    fn report_damage(&self, _why: &str) {}
+
+    /// Replaces the state with the checkpoint in `dir`, which has been verified and which this call may move. It must
     /// be crash-safe: either the old or the new state opens afterwards. The new state is durable on return. After
     /// [`CheckpointError::Retryable`] the old state and `dir` are intact, and the call is retried.
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError>;

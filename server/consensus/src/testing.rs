@@ -5,7 +5,9 @@ use crate::codec;
 use crate::error::HandleError;
 use crate::host::Host;
 use crate::log::{LogDisk, LogFile, SystemDisk};
-use crate::state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
+use crate::state_machine::{
+    ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, StateMachine, StateMachineFault, VerifyError,
+};
 use crate::transport::{RaftMessage, Transport, TransportError};
 use crate::types::{AppliedState, Entry, LogPosition, Payload};
 use bytes::Bytes;
@@ -132,6 +134,10 @@ struct MachineState {
     allow_gaps: bool,
     full: bool,
     rejections: u64,
+    checkpoints: u64,
+    installs: u64,
+    corrupt: bool,
+    damage: Option<String>,
 }
 
 /// The simulated disk of a [`MemoryMachine`]. Keep it across restarts of a replica. Opening it with
@@ -165,6 +171,22 @@ impl MachineDisk {
     /// Number of operations rejected because the disk was full.
     pub fn rejections(&self) -> u64 {
         self.state.lock().rejections
+    }
+
+    /// Numbers of checkpoints written and of snapshots installed.
+    pub fn snapshots(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.checkpoints, state.installs)
+    }
+
+    /// While set, checkpoints have a flipped bit.
+    pub fn set_corrupt(&self, corrupt: bool) {
+        self.state.lock().corrupt = corrupt;
+    }
+
+    /// The last damage that was reported to the state machine.
+    pub fn damage(&self) -> Option<String> {
+        self.state.lock().damage.clone()
     }
 
     fn check_space(&self) -> Result<(), CheckpointError> {
@@ -220,6 +242,8 @@ fn encode_content(content: &MachineContent) -> Vec<u8> {
         codec::put_position(&mut out, position);
         codec::put_bytes(&mut out, command);
     }
+    let crc = crc32c::crc32c(&out);
+    codec::put_u32(&mut out, crc);
     out
 }
 
@@ -233,6 +257,9 @@ fn decode_content(bytes: Bytes) -> Result<MachineContent, Malformed> {
             codec::read_position(&mut reader)?,
             bytes.slice_ref(codec::read_bytes(&mut reader)?),
         ));
+    }
+    if crc32c::crc32c(&bytes[..reader.position()]) != reader.u32()? {
+        return Err(Malformed("checksum mismatch"));
     }
     codec::finish(reader)?;
     Ok(MachineContent { applied, commands })
@@ -294,12 +321,36 @@ impl StateMachine for MemoryMachine {
         state.flushed = state.live.clone();
     }
 
-    fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
-        self.disk.check_space()?;
-        let content = self.disk.state.lock().live.clone();
-        std::fs::create_dir(dir).map_err(fault)?;
-        std::fs::write(dir.join(CONTENT_FILE), encode_content(&content)).map_err(fault)?;
-        Ok(content.applied)
+    fn size_bytes(&self) -> u64 {
+        let state = self.disk.state.lock();
+        state.live.commands.iter().map(|(_, bytes)| bytes.len() as u64).sum()
+    }
+
+    fn checkpoint(&mut self) -> CheckpointWriter {
+        let disk = self.disk.clone();
+        Box::new(move |dir| {
+            disk.check_space()?;
+            let content = disk.content();
+            let mut bytes = encode_content(&content);
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= u8::from(disk.state.lock().corrupt);
+            std::fs::create_dir(dir).map_err(fault)?;
+            std::fs::write(dir.join(CONTENT_FILE), bytes).map_err(fault)?;
+            disk.state.lock().checkpoints += 1;
+            Ok(content.applied)
+        })
+    }
+
+    fn verifier(&self) -> CheckpointVerifier {
+        Arc::new(|dir, _| {
+            let bytes = std::fs::read(dir.join(CONTENT_FILE)).map_err(|e| VerifyError::Failed(e.to_string()))?;
+            let content = decode_content(bytes.into()).map_err(|e| VerifyError::Corrupt(e.to_string()))?;
+            Ok(content.applied)
+        })
+    }
+
+    fn report_damage(&self, why: &str) {
+        self.disk.state.lock().damage = Some(why.to_owned());
     }
 
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
@@ -307,6 +358,7 @@ impl StateMachine for MemoryMachine {
         let bytes = std::fs::read(dir.join(CONTENT_FILE)).map_err(fault)?;
         let content = decode_content(bytes.into()).map_err(fault)?;
         let mut state = self.disk.state.lock();
+        state.installs += 1;
         state.live = content.clone();
         state.flushed = content.clone();
         Ok(content.applied)

@@ -76,6 +76,9 @@ impl LayerSettings {
                 election_timeout_min_ms: ms(raw.consensus.election_timeout_min),
                 election_timeout_max_ms: ms(raw.consensus.election_timeout_max),
                 quiesce_after_ms: ms(raw.consensus.quiesce_after),
+                retention_bytes_max: raw.consensus.log_retention.as_u64(),
+                retention_memory_bytes_max: raw.consensus.log_retention_memory.as_u64(),
+                snapshot_rate_bytes: raw.cluster.snapshot_rate.as_u64(),
                 ..ConsensusSettings::default()
             },
             tablet: TabletSettings {

@@ -119,6 +119,8 @@ sections! {
         moves_per_node: usize = 4,
         /// Whether replicas and leaders move to even out the nodes. Repairs and drains do not depend on it.
         rebalance: bool = true,
+        /// Bytes per second that this node sends as snapshots, over all transfers; 0 (no limit) or at least 1 MiB.
+        snapshot_rate: ByteSize = ByteSize::mib(128),
     }
     limits: LimitsSection {
         /// Total size of admitted writes that have not completed. Further writes fail with `WRITES_BUSY`.
@@ -139,6 +141,11 @@ sections! {
         /// Idle time after which a tablet quiesces: coalesced node heartbeats replace its own. `0s` means never.
         #[serde(with = "duration")]
         quiesce_after: Duration = Duration::from_secs(3),
+        /// Raft log that this node retains for absent or lagging replicas, so that they need no snapshot; 0 for none.
+        /// It never exceeds a quarter of the free space beyond `storage.disk_reserve`.
+        log_retention: ByteSize = ByteSize::gib(32),
+        /// Memory for the index of the retained log, at 128 bytes per entry; at least 16 MiB.
+        log_retention_memory: ByteSize = ByteSize::mib(512),
     }
     replication: ReplicationSection {
         /// Interval at which a replicated tablet advances its closed timestamp just after a write; 20ms to 60s.
@@ -345,6 +352,7 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
     };
     let (node, seeds) = check_seeds(&raw, &advertise)?;
     check_durations(&raw)?;
+    check_catch_up(&raw)?;
     check_cluster(&raw.cluster)?;
     ensure!(
         matches!(raw.log.format.as_str(), "text" | "json"),
@@ -418,6 +426,18 @@ fn check_cluster(cluster: &ClusterSection) -> Result<()> {
         "cluster.dead_node_timeout is {timeout:?}; it must be at least 1s"
     );
     ensure!(cluster.moves_per_node >= 1, "cluster.moves_per_node must be at least 1");
+    Ok(())
+}
+
+fn check_catch_up(raw: &RawSettings) -> Result<()> {
+    ensure!(
+        !(1..1 << 20).contains(&raw.cluster.snapshot_rate.as_u64()),
+        "cluster.snapshot_rate must be 0 (no limit) or at least 1 MiB"
+    );
+    ensure!(
+        raw.consensus.log_retention_memory >= ByteSize::mib(16),
+        "consensus.log_retention_memory must be at least 16 MiB"
+    );
     Ok(())
 }
 
@@ -554,6 +574,7 @@ mod tests {
             ),
             ("[storage]\ngc_interval = \"0s\"\n", "storage.gc_interval"),
             ("[consensus]\nheartbeat_ms = 150\n", "unknown field"),
+            ("[cluster]\nsnapshot_rate = 100\n", "cluster.snapshot_rate"),
             ("[region]\nnumber = 1\n", "unknown field"),
             (
                 "[node]\nid = 1\n[[seeds]]\nid = 1\naddress = \"127.0.0.1:9\"\n",

@@ -80,6 +80,7 @@ impl Layers {
             transport: peers.clone(),
             settings: shared.layer_settings.consensus.clone(),
             rng_source: shared.rng_source.fork(),
+            metrics: shared.metrics.clone(),
         })
         .await
         .map_err(|e| anyhow!("cannot start consensus: {e}"))?;
@@ -180,7 +181,13 @@ pub(crate) fn spawn_tasks(
     let registry = &layers.registry;
     tasks.spawn(
         "disk",
-        maintenance::monitor_disk(status.clone(), registry.clone(), layers.replicator.clone(), stop()),
+        maintenance::monitor_disk(
+            status.clone(),
+            registry.clone(),
+            layers.replicator.clone(),
+            layers.host.clone(),
+            stop(),
+        ),
     );
     tasks.spawn(
         "maintenance",

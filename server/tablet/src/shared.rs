@@ -41,6 +41,8 @@ pub(crate) struct Shared {
     pub(crate) clock_verdict: Arc<ClockVerdict>,
     /// The fault that stopped apply, if any.
     pub(crate) fault: Mutex<Option<String>>,
+    /// Why a checkpoint of this replica failed verification, until the registry takes it.
+    pub(crate) corrupt_checkpoint: Mutex<Option<String>>,
     /// True while apply is blocked by a full disk.
     pub(crate) no_space: AtomicBool,
     /// Monotonic time of the last garbage collection, microseconds; `i64::MIN` = none yet.
@@ -130,6 +132,7 @@ impl Shared {
             sync: RwLock::default(),
             clock_verdict,
             fault: Mutex::new(None),
+            corrupt_checkpoint: Mutex::new(None),
             no_space: AtomicBool::new(false),
             gc_at_micros: AtomicI64::new(i64::MIN),
             unflushed_at_micros: AtomicI64::new(i64::MIN),

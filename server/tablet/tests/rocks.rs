@@ -164,6 +164,7 @@ async fn a_tablet_restarts_from_its_files_and_log() {
         transport: network.transport(NodeId(1)),
         settings: ConsensusSettings::default(),
         rng_source: tidemark_runtime::RngSource::from_os(),
+        metrics: tidemark_runtime::Metrics::new(),
     })
     .await
     .unwrap();

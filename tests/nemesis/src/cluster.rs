@@ -203,7 +203,7 @@ impl Cluster {
             join: Vec::new(),
             extra: format!(
                 "{}[consensus]\nheartbeat_interval = \"{}ms\"\nelection_timeout_min = \"{}ms\"\n\
-                 election_timeout_max = \"{}ms\"\n",
+                 election_timeout_max = \"{}ms\"\nlog_retention = \"4MiB\"\n",
                 if requirements.small { small } else { "" },
                 timing.heartbeat_ms,
                 timing.election_min_ms,

@@ -326,6 +326,8 @@ impl Site {
         bounds.tablet.flush_bytes = self.shape.flush_bytes;
         bounds.consensus.snapshot_lag_entries = self.shape.lag_entries;
         bounds.consensus.snapshot_lag_bytes = self.shape.lag_entries * 512;
+        // Short outages are then bridged by the log, and longer ones need a snapshot.
+        bounds.consensus.retention_bytes_max = self.shape.lag_entries * 256;
         bounds.consensus.log_bytes_before_flush = self.shape.flush_bytes;
         if self.shape.quiesces_quickly {
             bounds.consensus.housekeeping_ms = 40;

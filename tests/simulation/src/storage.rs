@@ -2,13 +2,14 @@
 
 use crate::disk::SimulatedDisk;
 use anyhow::Result;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
 use tidemark_consensus::{FileLogOptions, LogDisk, LogWriter};
-use tidemark_engine::{Engine, EngineError, MemoryEngine};
+use tidemark_engine::{Engine, EngineError, MemoryEngine, OnVerified};
 use tidemark_node::env::{Space, Storage};
 use tidemark_node::identity::DataDir;
 use tidemark_node::settings::Settings;
@@ -142,6 +143,14 @@ impl EngineFactory for SimulatedEngines {
             engine.reject_commits(0, ALL);
         }
         Ok(opened)
+    }
+
+    fn verify_checkpoint(&self, dir: &Path, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
+        self.memory.verify_checkpoint(dir, on_verified)
+    }
+
+    fn checkpoint_state(&self, dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.memory.checkpoint_state(dir, key)
     }
 
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError> {

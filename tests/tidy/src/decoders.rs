@@ -16,6 +16,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
     ("store::checked", "called by the catalog's registered `store::load`"),
     ("snapshot::decode_begin", "called by the registered snapshot decoders"),
     ("snapshot::decode_chunk", "called by the registered snapshot decoders"),
+    ("Manifest::decode", "has its own property test with arbitrary bytes"),
     ("Segment::parse", "called by `for_each_segment` in tests/decoders"),
     (
         "batch::decompress_lz4",

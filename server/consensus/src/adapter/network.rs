@@ -1,10 +1,11 @@
 //! Implements openraft's network traits on top of the node's [`Transport`].
 
+use crate::adapter::state_machine::MachineShared;
 use crate::adapter::types::{RaftVote, Types};
 use crate::group::log_reversion::AckedIndexes;
+use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
-use crate::snapshot::SnapshotFiles;
-use crate::snapshot::send;
+use crate::snapshot::{NodeSnapshots, SnapshotError, SnapshotFiles, send};
 use crate::transport::wire;
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
@@ -15,9 +16,9 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, Snapshot};
+use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 
@@ -28,15 +29,16 @@ pub(crate) struct Network {
     pub(crate) node: NodeId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) settings: Arc<ConsensusSettings>,
-    /// Source of session IDs for this node's snapshot transfers.
-    pub(crate) sessions: Arc<AtomicU64>,
+    pub(crate) snapshots: Arc<NodeSnapshots>,
+    pub(crate) machine: Arc<MachineShared>,
+    pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     pub(crate) acknowledged: Arc<AckedIndexes>,
 }
 
 /// A connection to one other replica.
 pub(crate) struct Connection {
-    network: Network,
-    target: NodeId,
+    pub(crate) network: Network,
+    pub(crate) target: NodeId,
     /// The last snapshot transfer error that was logged.
     failure: String,
 }
@@ -54,11 +56,6 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Connection {
-    /// This node's ID.
-    pub(crate) fn sender(&self) -> NodeId {
-        self.network.node
-    }
-
     pub(crate) async fn send(
         &self,
         kind: MessageKind,
@@ -87,6 +84,24 @@ impl Connection {
         self.send(kind, body, timeout)
             .await
             .map_err(|error| self.rpc_error(error, action, timeout))
+    }
+
+    /// Logs each distinct error once: it recurs for every group while the follower is down or has no free reservation.
+    fn report_failure(&mut self, error: &SnapshotError) {
+        let (group, target) = (self.network.group, self.target);
+        let is_new = std::mem::replace(&mut self.failure, error.to_string()) != self.failure;
+        match error {
+            SnapshotError::NotAccepted(reason) if is_new => {
+                tracing::info!(%group, %target, %reason, "a replica needs a snapshot but cannot receive it yet");
+            }
+            SnapshotError::NotAccepted(_) => {}
+            _ => {
+                self.network.snapshots.metrics.failed_transfers.inc();
+                if is_new {
+                    tracing::warn!(%group, %target, %error, "snapshot transfer failed; will retry");
+                }
+            }
+        }
     }
 
     fn rpc_error(&self, error: TransportError, action: RPCTypes, timeout: Duration) -> RPCError<Types> {
@@ -136,6 +151,7 @@ impl RaftNetworkV2<Types> for Connection {
         if was_acked
             && response == AppendEntriesResponse::Conflict
             && let Some(index) = acknowledged.reset(self.target)
+            // A replica whose log was reset on purpose says that it is behind.
             && !is_behind
         {
             tracing::error!(
@@ -190,26 +206,14 @@ impl RaftNetworkV2<Types> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let session = self.network.sessions.fetch_add(1, Ordering::Relaxed);
-        let settings = self.network.settings.clone();
-        let sending = send::send(self, &settings, session, vote, snapshot.snapshot);
+        let sending = send::send(self, vote, snapshot.snapshot);
         let sent = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             sent = sending => sent,
         };
         sent.map_err(|error| {
-            // Log each distinct error once: it recurs for every group while the follower is down or has no free
-            // reservation.
-            let failure = error.to_string();
-            if failure != self.failure {
-                tracing::warn!(
-                    group = %self.network.group, target = %self.target, %error,
-                    "snapshot transfer failed; will retry"
-                );
-                self.failure = failure;
-            }
-            // Always report "unreachable", so that openraft backs off instead of requesting one checkpoint after
-            // another.
+            self.report_failure(&error);
+            // Always report "unreachable", so that openraft backs off before the next attempt.
             StreamingError::Unreachable(Unreachable::new(&error))
         })
     }

@@ -2,14 +2,17 @@
 //! fault.
 //!
 //! Snapshots that openraft builds are metadata only. The state machine has its own files, so the position up to which
-//! the log *could* be replaced is the applied position. A checkpoint (the files) is created only when a follower needs
+//! the log *could* be replaced is the applied position. A checkpoint (the files) is created only when a follower accepts
 //! one. Housekeeping decides what to purge, based on the durable index (INV-05).
 
 use crate::adapter::log_storage::DurableFloor;
 use crate::adapter::types::{self, LogId, OpaqueBytes, SnapshotMeta, StoredMembership, Types};
 use crate::error::ConsensusError;
+use crate::snapshot::interrupted::Interrupted;
 use crate::snapshot::{SnapshotDir, SnapshotFiles};
-use crate::state_machine::{ApplyError, CheckpointError, StateMachine, StateMachineFault};
+use crate::state_machine::{
+    ApplyError, CheckpointError, CheckpointVerifier, StateMachine, StateMachineFault, VerifyError,
+};
 use crate::types::{AppliedState, Entry, LogPosition, Payload};
 use bytes::Bytes;
 use futures::stream::{Stream, StreamExt};
@@ -17,7 +20,6 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{OptionalSend, Snapshot};
 use parking_lot::Mutex;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -43,11 +45,15 @@ pub(crate) struct MachineShared {
     applied: Mutex<AppliedState>,
     fault: Mutex<Option<String>>,
     durable: DurableFloor,
-    snapshot_root: PathBuf,
-    snapshot_sequence: AtomicU64,
-    /// The last checkpoint and its idle rounds. It is cached for retries until housekeeping expires it.
-    checkpoint: Mutex<Option<(SnapshotFiles, u32)>>,
-    /// False while openraft reads the initial state, for which a metadata-only snapshot is enough.
+    /// The last result of [`StateMachine::size_bytes`].
+    size_bytes: AtomicU64,
+    verifier: CheckpointVerifier,
+    /// Held while a checkpoint is written, which keeps the state machine's files open. Taken before `slot`.
+    checkpointing: Mutex<()>,
+    pub(crate) interrupted: Interrupted,
+    /// The last of this replica's checkpoints to be verified was corrupt.
+    sent_corrupt_files: AtomicBool,
+    /// False while openraft reads the initial state and replays the log.
     running: AtomicBool,
     /// The start failed because the disk is full.
     start_lacked_space: AtomicBool,
@@ -59,20 +65,21 @@ impl MachineShared {
     pub(crate) fn open(
         group: GroupId,
         mut machine: Box<dyn StateMachine>,
-        snapshot_root: PathBuf,
     ) -> Result<Arc<MachineShared>, StateMachineFault> {
         let applied = machine.applied()?;
         // The state found at open was flushed, so it is durable even if `durable_index` does not report it yet.
         let durable = applied.position.map_or(0, |p| p.index).max(machine.durable_index());
         Ok(Arc::new(MachineShared {
             group,
+            size_bytes: AtomicU64::new(machine.size_bytes()),
+            verifier: machine.verifier(),
             slot: Mutex::new(MachineSlot { machine: Some(machine) }),
             applied: Mutex::new(applied),
             fault: Mutex::new(None),
             durable: Arc::new(AtomicU64::new(durable)),
-            snapshot_root,
-            snapshot_sequence: AtomicU64::new(0),
-            checkpoint: Mutex::new(None),
+            checkpointing: Mutex::default(),
+            interrupted: Interrupted::default(),
+            sent_corrupt_files: AtomicBool::new(false),
             running: AtomicBool::new(false),
             start_lacked_space: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -118,7 +125,8 @@ impl MachineShared {
     /// Closes the state machine. Blocks while its files close.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Release);
-        self.checkpoint.lock().take();
+        self.interrupted.clear();
+        let _no_checkpoint = self.checkpointing.lock();
         let machine = self.slot.lock().machine.take();
         drop(machine);
     }
@@ -146,7 +154,7 @@ impl MachineShared {
         result
     }
 
-    /// Runs a checkpoint or install call. The inner error means that nothing changed, and does not poison the replica.
+    /// Runs a call that involves a checkpoint. The inner error means that nothing changed, and does not poison the replica.
     fn call_checkpoint<T>(
         &self,
         f: impl FnOnce(&mut dyn StateMachine) -> Result<T, CheckpointError>,
@@ -183,31 +191,14 @@ impl MachineShared {
         });
     }
 
-    /// Drops the cached checkpoint once it has been unused for `rounds` housekeeping rounds and retains no log.
-    pub(crate) fn expire_checkpoint(&self, rounds: u32) {
-        let mut checkpoint = self.checkpoint.lock();
-        let Some((files, age)) = checkpoint.as_mut() else {
-            return;
-        };
-        let in_use = files.dir.as_ref().is_some_and(|dir| Arc::strong_count(dir) > 1);
-        let retains = files.dir.as_ref().is_some_and(|dir| {
-            dir.retention().count_round();
-            dir.retention().is_active()
-        });
-        *age = if in_use { 0 } else { *age + 1 };
-        if *age > rounds && !retains {
-            *checkpoint = None;
+    /// The approximate size of a checkpoint; an earlier value if the state machine is busy.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        if let Some(slot) = self.slot.try_lock()
+            && let Some(machine) = &slot.machine
+        {
+            self.size_bytes.store(machine.size_bytes(), Ordering::Relaxed);
         }
-    }
-
-    /// The checkpoint's index, if followers that receive it or catch up from it forbid a purge up to `upto`. `matched`
-    /// yields the followers' match indexes.
-    pub(crate) fn retained_from(&self, upto: u64, matched: impl Iterator<Item = u64>) -> Option<u64> {
-        let checkpoint = self.checkpoint.lock();
-        let (files, _) = checkpoint.as_ref()?;
-        let (at, retention) = (files.state.position?.index, files.dir.as_ref()?.retention());
-        retention.observe_progress(matched.filter(|index| (at..upto).contains(index)).sum());
-        (at < upto && retention.is_active()).then_some(at)
+        self.size_bytes.load(Ordering::Relaxed)
     }
 
     /// Applies all entries, or a prefix if the disk is full. Returns one response per applied entry, and the disk-full
@@ -255,8 +246,46 @@ impl MachineShared {
         }
     }
 
-    fn checkpoint(&self, dir: &Path) -> Result<Result<AppliedState, String>, StateMachineFault> {
-        self.call_checkpoint(|machine| machine.checkpoint(dir))
+    /// Writes a checkpoint into `dir`. Blocks the caller, but not apply.
+    pub(crate) fn checkpoint(&self, dir: SnapshotDir) -> Result<SnapshotFiles, String> {
+        let _one = self.checkpointing.lock();
+        let write = self.call(|machine| Ok(machine.checkpoint())).map_err(|fault| fault.0)?;
+        let written = write(dir.path());
+        let state = self.call_checkpoint(|_| written).map_err(|fault| fault.0)??;
+        let dir = Some(Arc::new(dir));
+        Ok(SnapshotFiles { dir, state })
+    }
+
+    /// Verifies a checkpoint's files and that they hold the declared state. Blocks the caller, but not apply.
+    pub(crate) fn verify(&self, files: &SnapshotFiles) -> Result<(), VerifyError> {
+        let Some(dir) = &files.dir else {
+            return Err(VerifyError::Failed("a snapshot without files".to_owned()));
+        };
+        let found = (self.verifier)(dir.path(), &|| !self.closing.load(Ordering::Acquire))?;
+        match found == files.state {
+            true => Ok(()),
+            false => Err(VerifyError::Corrupt(format!(
+                "the files are at {:?}, but their sender declared {:?}",
+                found.position, files.state.position
+            ))),
+        }
+    }
+
+    /// Verifies a checkpoint of this replica, and reports any damage to the state machine.
+    pub(crate) fn verify_own(&self, files: &SnapshotFiles) -> Result<(), VerifyError> {
+        let verified = self.verify(files);
+        self.sent_corrupt_files.store(verified.is_err(), Ordering::Relaxed);
+        if let Err(VerifyError::Corrupt(why)) = &verified {
+            let _ = self.call(|machine| {
+                machine.report_damage(why);
+                Ok(())
+            });
+        }
+        verified
+    }
+
+    pub(crate) fn sent_corrupt_files(&self) -> bool {
+        self.sent_corrupt_files.load(Ordering::Relaxed)
     }
 
     /// Installs a received snapshot. The inner error means that the old state and the snapshot are both intact.
@@ -369,36 +398,6 @@ impl Machine {
         let (shared, entries) = (self.shared.clone(), entries.to_vec());
         blocking(move || shared.apply(&entries)).await
     }
-
-    /// Returns the cached checkpoint if the log still continues from it, or else creates one. If that fails (full
-    /// disk), returns a metadata-only snapshot: its transfer fails and openraft retries later.
-    async fn checkpoint(&self) -> io::Result<SnapshotFiles> {
-        let purged = self.log.store.state(self.log.group).purged.map_or(0, |p| p.index);
-        if let Some((files, age)) = self.shared.checkpoint.lock().as_mut()
-            && files.state.position.is_some_and(|p| p.index >= purged)
-        {
-            *age = 0;
-            return Ok(files.clone());
-        }
-        let sequence = self.shared.snapshot_sequence.fetch_add(1, Ordering::Relaxed);
-        let path = self
-            .shared
-            .snapshot_root
-            .join(format!("out-{}-{sequence}", self.shared.group.0));
-        let dir = Arc::new(SnapshotDir::new(path));
-        let (shared, target) = (self.shared.clone(), dir.clone());
-        let state = match blocking(move || shared.checkpoint(target.path())).await? {
-            Ok(state) => state,
-            Err(reason) => {
-                tracing::warn!(group = %self.shared.group, %reason, "failed to create a checkpoint; will retry");
-                let state = self.shared.applied.lock().clone();
-                return Ok(SnapshotFiles { dir: None, state });
-            }
-        };
-        let files = SnapshotFiles { dir: Some(dir), state };
-        *self.shared.checkpoint.lock() = Some((files.clone(), 0));
-        Ok(files)
-    }
 }
 
 impl RaftStateMachine<Types> for Machine {
@@ -440,7 +439,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> Result<(), io::Error> {
         debug_assert_eq!(meta.last_log_id, snapshot.state.position.as_ref().map(types::log_id));
-        self.shared.checkpoint.lock().take();
+        self.shared.interrupted.clear();
         // openraft has committed to this snapshot and nothing can be applied before it, so retry until it is installed.
         loop {
             let (shared, files) = (self.shared.clone(), snapshot.clone());
@@ -463,10 +462,11 @@ impl RaftStateMachine<Types> for Machine {
         if self.shared.applied.lock().position.is_none() {
             return Ok(None);
         }
-        if !self.shared.running.load(Ordering::Acquire) {
+        let purged = self.log.store.state(self.log.group).purged.map_or(0, |p| p.index);
+        // The files are created later, if the follower accepts the transfer; see `snapshot::send`.
+        let Some(files) = self.shared.interrupted.get(purged) else {
             return self.shared.metadata_snapshot().map(Some);
-        }
-        let files = self.checkpoint().await?;
+        };
         Ok(Some(Snapshot {
             meta: self.shared.meta(&files.state)?,
             snapshot: files,

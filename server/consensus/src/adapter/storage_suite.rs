@@ -26,7 +26,7 @@ fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Machine)
     let disk = MachineDisk::new();
     disk.allow_gaps();
     disk.flush_every(1);
-    let shared = MachineShared::open(group, disk.machine(), dir.path().to_path_buf()).unwrap();
+    let shared = MachineShared::open(group, disk.machine()).unwrap();
     shared.set_running();
     (dir, log.clone(), Machine { shared, log })
 }

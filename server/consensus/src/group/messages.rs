@@ -1,10 +1,8 @@
 //! Handles incoming Raft messages: decodes them, wakes a quiescent replica, and passes them to openraft.
 
 use crate::adapter::types::{self, Types};
-use crate::codec;
 use crate::error::HandleError;
 use crate::group::Group;
-use crate::snapshot::SnapshotError;
 use crate::transport::{MessageKind, RaftMessage, wire};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -14,7 +12,6 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, FlushPoint};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::codec::Malformed;
-use tidemark_runtime::mutant;
 
 /// Maximum number of committed but unapplied entries at which a follower still accepts appends. Otherwise it would
 /// appear caught up, could be elected, and would serve nothing until apply finished. Heartbeats and votes are not
@@ -28,11 +25,11 @@ impl Group {
         let raft = &self.inner.raft;
         let malformed = |error: Malformed| HandleError::Malformed(error.to_string());
         let failed = |error: RaftError<Types>| HandleError::Failed(error.to_string());
-        // Other replicas keep sending during a graceful stop, and openraft would log an error for each message.
+        // Other replicas keep sending during a graceful stop.
         if self.inner.stopped.load(Ordering::Acquire) {
             return Err(HandleError::Failed("stopped".to_owned()));
         }
-        if self.is_quiescent() {
+        if self.is_quiescent() && message.kind != MessageKind::ReplicatedIndex {
             self.wake_on_message(message.kind).await?;
         }
         match message.kind {
@@ -46,8 +43,9 @@ impl Group {
                         "apply lags too far behind the commit index".to_owned(),
                     ));
                 }
+                let was_abstaining = self.is_abstaining();
                 let ack = wire::encode_append_ack(&self.append(request).await.map_err(failed)?);
-                let is_behind = self.is_abstaining() || self.apply_lag() > APPLY_LAG_BEHIND;
+                let is_behind = was_abstaining || self.apply_lag() > APPLY_LAG_BEHIND;
                 Ok(if is_behind { wire::mark_behind(&ack) } else { ack })
             }
             MessageKind::Vote => {
@@ -80,9 +78,11 @@ impl Group {
                 }
                 Ok(wire::encode_transfer_ack(&response))
             }
-            MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd => {
-                self.handle_snapshot(message).await
-            }
+            MessageKind::SnapshotOffer
+            | MessageKind::SnapshotBegin
+            | MessageKind::SnapshotChunk
+            | MessageKind::SnapshotEnd => self.handle_snapshot(message).await,
+            MessageKind::ReplicatedIndex => self.handle_replicated_index(),
             MessageKind::Quiesce => self.handle_quiesce(message.body).await,
             // `Wake` was handled by `wake_on_message`. The host handles the other two.
             MessageKind::Wake | MessageKind::CoalescedHeartbeat | MessageKind::VoteCheck => Ok(Bytes::new()),
@@ -122,52 +122,6 @@ impl Group {
             return Ok(AppendEntriesResponse::Success);
         }
         response.await
-    }
-
-    async fn handle_snapshot(&self, message: RaftMessage) -> Result<Bytes, HandleError> {
-        let group = self.clone();
-        let received = tidemark_runtime::spawn_blocking(move || {
-            let inner = &group.inner;
-            let mut receiver = inner.receiver.lock();
-            match message.kind {
-                MessageKind::SnapshotBegin => match group.stop_reason() {
-                    // A stopped replica could not install the snapshot. This is checked under the lock, because `stop`
-                    // sets its flag first and then abandons the incoming transfer.
-                    Some(reason) => Err(SnapshotError::Rejected(reason)),
-                    None => receiver
-                        .begin(&inner.snapshot_root, inner.id, message.body)
-                        .map(|()| None),
-                },
-                MessageKind::SnapshotChunk => receiver.chunk(message.body).map(|()| None),
-                _ => receiver.end(message.body).map(Some),
-            }
-        })
-        .await
-        .map_err(|error| HandleError::Failed(error.to_string()))?
-        .map_err(|error| HandleError::Failed(error.to_string()))?;
-        let Some(received) = received else {
-            return Ok(Bytes::new());
-        };
-        let membership = types::stored_membership(&received.files.state.membership)
-            .map_err(|error| HandleError::Malformed(error.to_string()))?;
-        let membership = mutant!(SnapshotWithoutMembership => types::StoredMembership::default(), else membership);
-        let meta = types::SnapshotMeta {
-            last_log_id: received.files.state.position.as_ref().map(types::log_id),
-            last_membership: membership,
-        };
-        let snapshot = openraft::Snapshot {
-            meta,
-            snapshot: received.files,
-        };
-        let response = self
-            .inner
-            .raft
-            .install_full_snapshot(received.vote, snapshot)
-            .await
-            .map_err(|fatal| HandleError::Failed(fatal.to_string()))?;
-        let mut out = Vec::with_capacity(17);
-        codec::put_vote(&mut out, &types::vote(&response.vote));
-        Ok(out.into())
     }
 
     /// The number of committed entries that are not applied yet.

@@ -1,11 +1,12 @@
 //! [`Group`], the handle to this node's replica of one Raft group, and the replica's shutdown.
 //!
 //! Its operations are split by responsibility: `propose`, `read`, `membership`, `transfer_leader` and `status` serve
-//! callers; `messages`, `housekeeping` and `quiesce` are driven by the host.
+//! callers; `messages`, `install`, `housekeeping`, `retention` and `quiesce` are driven by the host.
 
 pub(crate) mod admission;
 pub(crate) mod candidacy;
 mod housekeeping;
+mod install;
 pub(crate) mod liveness;
 pub(crate) mod log_reversion;
 mod membership;
@@ -13,6 +14,7 @@ mod messages;
 pub(crate) mod propose;
 pub(crate) mod quiesce;
 mod read;
+mod retention;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
@@ -30,13 +32,15 @@ use crate::group::quiesce::Quiescence;
 use crate::log::LogStore;
 use crate::read::read_index::ReadIndexQueue;
 use crate::read::vote_check::VoteChecker;
+use crate::retention::budget::RetentionBudget;
+use crate::retention::members::MemberNeeds;
 use crate::settings::ConsensusSettings;
+use crate::snapshot::NodeSnapshots;
 use crate::snapshot::receive::Receiver;
 use crate::transport::Transport;
 use crate::types::GroupStatus;
 use openraft::errors::Fatal;
 use parking_lot::Mutex;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tidemark_base::{GroupId, NodeId};
@@ -57,7 +61,9 @@ pub(crate) struct GroupInner {
     pub(crate) machine: Arc<MachineShared>,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) settings: Arc<ConsensusSettings>,
-    pub(crate) snapshot_root: PathBuf,
+    pub(crate) snapshots: Arc<NodeSnapshots>,
+    pub(crate) retention: Arc<RetentionBudget>,
+    pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     pub(crate) receiver: Mutex<Receiver>,
     pub(crate) read_queue: ReadIndexQueue,
     pub(crate) admission: Admission,
@@ -98,6 +104,7 @@ impl Group {
         let closing = move || {
             inner.receiver.lock().abandon();
             inner.machine.close();
+            inner.retention.release(inner.id);
         };
         let _ = tidemark_runtime::spawn_blocking(closing).await;
     }

@@ -32,6 +32,7 @@ async fn isolated_host(dir: &Path, log: Arc<dyn LogStore>) -> Host {
         transport: MemoryNetwork::new().transport(NODE),
         settings: ConsensusSettings::default(),
         rng_source: tidemark_runtime::RngSource::from_os(),
+        metrics: tidemark_runtime::Metrics::new(),
     };
     Host::open(options).await.unwrap()
 }

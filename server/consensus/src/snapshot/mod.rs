@@ -1,35 +1,44 @@
-//! Snapshot transfer: copies a checkpoint to another node in checksummed chunks, with one chunk in memory at a time.
+//! Snapshot transfer: copies a checkpoint to another node in a pipeline of checksummed chunks.
 //!
 //! This module defines the messages and the snapshot directory. `send` and `receive` are the two sides, `reservation`
-//! limits concurrent incoming snapshots, and `retention` keeps the log that the receiver needs afterwards.
+//! limits concurrent incoming snapshots, `throttle` limits the outgoing rate, and `interrupted` keeps a checkpoint so
+//! that its transfer can be resumed. `group::install` verifies what was received.
 //!
 //! ```text
+//! offer := session u64 | sender u64 | estimated bytes u64               response: empty
 //! begin := session u64 | sender u64 | vote | state len u32 | applied state | files u32 | file*
+//!                                                                       response: bytes already received u64
 //! file  := name len u32 | name | bytes u64
 //! chunk := session u64 | sender u64 | file u32 | offset u64 | crc32c u32 | data (the rest)
-//! end   := session u64 | sender u64
-//! response to begin and chunk := empty; response to end := vote
+//!                                                                       response: empty
+//! end   := session u64 | sender u64                                     response: 0 vote | 1 why it is corrupt
 //! ```
 //!
 //! File names are relative and consist of plain components, so a sender cannot make the receiver write elsewhere.
 
+pub(crate) mod interrupted;
 pub(crate) mod receive;
 pub(crate) mod reservation;
-pub(crate) mod retention;
 pub(crate) mod send;
+mod throttle;
 
 use crate::codec;
 use crate::log::Vote;
-use crate::snapshot::retention::Retention;
+use crate::metrics::ConsensusMetrics;
+use crate::snapshot::reservation::Reservations;
+use crate::snapshot::throttle::Throttle;
 use crate::transport::TransportError;
 use crate::types::AppliedState;
 use bytes::Bytes;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tidemark_base::NodeId;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::{GroupId, NodeId};
 
+/// Housekeeping rounds (about a minute) for which both sides keep the files of an interrupted transfer.
+const KEEP_ROUNDS: u32 = 120;
 /// Maximum number of files in a snapshot.
 const FILES_MAX: usize = 100_000;
 /// Maximum length of a relative file name, in bytes.
@@ -46,6 +55,55 @@ pub(crate) enum SnapshotError {
     Io(String),
     #[error("{0}")]
     Rejected(String),
+    /// The receiver is down or busy, and nothing was copied.
+    #[error("{0}")]
+    NotAccepted(String),
+    #[error("the snapshot is corrupt: {0}")]
+    Corrupt(String),
+}
+
+/// What the snapshot transfers of a node share.
+pub(crate) struct NodeSnapshots {
+    root: PathBuf,
+    next_id: AtomicU64,
+    throttle: Throttle,
+    pub(crate) reservations: Arc<Reservations>,
+    pub(crate) metrics: Arc<ConsensusMetrics>,
+}
+
+impl NodeSnapshots {
+    /// `first_id` should be random, so that a restarted node does not reuse the IDs of its transfers.
+    pub(crate) fn new(root: PathBuf, first_id: u64, rate_bytes: u64, metrics: Arc<ConsensusMetrics>) -> Arc<Self> {
+        Arc::new(NodeSnapshots {
+            root,
+            next_id: AtomicU64::new(first_id),
+            throttle: Throttle::new(rate_bytes),
+            reservations: Arc::default(),
+            metrics,
+        })
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn for_tests(root: &Path) -> Arc<Self> {
+        NodeSnapshots::new(root.to_path_buf(), 9, 0, Arc::default())
+    }
+
+    fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Names a new directory without creating it.
+    fn new_dir(&self, direction: &str, group: GroupId) -> SnapshotDir {
+        SnapshotDir::new(self.root.join(format!("{direction}-{}-{}", group.0, self.next_id())))
+    }
+}
+
+/// Runs disk work on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
+) -> Result<T, SnapshotError> {
+    let done = tidemark_runtime::spawn_blocking(work).await;
+    done.map_err(|error| SnapshotError::Io(error.to_string()))?
 }
 
 fn io_error(path: &Path, error: io::Error) -> SnapshotError {
@@ -56,20 +114,11 @@ fn io_error(path: &Path, error: io::Error) -> SnapshotError {
 #[derive(Debug)]
 pub(crate) struct SnapshotDir {
     path: PathBuf,
-    retention: Retention,
 }
 
 impl SnapshotDir {
     pub(crate) fn new(path: PathBuf) -> SnapshotDir {
-        SnapshotDir {
-            path,
-            retention: Retention::default(),
-        }
-    }
-
-    /// Tracks whether followers still need the log after this checkpoint.
-    pub(crate) fn retention(&self) -> &Retention {
-        &self.retention
+        SnapshotDir { path }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -79,13 +128,20 @@ impl SnapshotDir {
 
 impl Drop for SnapshotDir {
     fn drop(&mut self) {
-        match std::fs::remove_dir_all(&self.path) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "old snapshot not removed; will retry at restart")
-            }
+        let path = std::mem::take(&mut self.path);
+        // Deleting gigabytes on an async worker would delay heartbeats.
+        match tokio::runtime::Handle::try_current() {
+            Ok(_) => drop(tidemark_runtime::spawn_blocking(move || remove_dir(&path))),
+            Err(_) => remove_dir(&path),
         }
+    }
+}
+
+fn remove_dir(path: &Path) {
+    if let Err(error) = std::fs::remove_dir_all(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(path = %path.display(), %error, "old snapshot not removed; will retry at restart");
     }
 }
 
@@ -95,6 +151,13 @@ pub(crate) struct SnapshotFiles {
     /// `None` for a metadata-only snapshot.
     pub(crate) dir: Option<Arc<SnapshotDir>>,
     pub(crate) state: AppliedState,
+}
+
+impl SnapshotFiles {
+    /// The index of the last entry that the snapshot contains.
+    pub(crate) fn index(&self) -> u64 {
+        self.state.position.map_or(0, |position| position.index)
+    }
 }
 
 /// A file of a snapshot: its relative name and its length.
@@ -152,6 +215,51 @@ struct Chunk {
     offset: u64,
     crc: u32,
     data: Bytes,
+}
+
+/// The response to the end of a transfer.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// The receiver's vote. If it is higher than the sender's, the snapshot was ignored.
+    Installed(Vote),
+    Corrupt(String),
+}
+
+impl Outcome {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = vec![u8::from(matches!(self, Outcome::Corrupt(_)))];
+        match self {
+            Outcome::Installed(vote) => codec::put_vote(&mut out, vote),
+            Outcome::Corrupt(reason) => out.extend_from_slice(reason.as_bytes()),
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<Outcome, Malformed> {
+        let mut reader = Reader::new(body);
+        if codec::read_flag(&mut reader)? {
+            return Ok(Outcome::Corrupt(String::from_utf8_lossy(&body[1..]).into_owned()));
+        }
+        let vote = codec::read_vote(&mut reader)?;
+        codec::finish(reader)?;
+        Ok(Outcome::Installed(vote))
+    }
+}
+
+fn encode_offer(id: TransferId, bytes: u64) -> Bytes {
+    let mut out = Vec::with_capacity(24);
+    id.put(&mut out);
+    codec::put_u64(&mut out, bytes);
+    out.into()
+}
+
+/// Returns the estimated size.
+pub(crate) fn decode_offer(body: &[u8]) -> Result<u64, Malformed> {
+    let mut reader = Reader::new(body);
+    TransferId::read(&mut reader)?;
+    let bytes = reader.u64()?;
+    codec::finish(reader)?;
+    Ok(bytes)
 }
 
 fn encode_begin(id: TransferId, vote: &Vote, state: &AppliedState, files: &[FileEntry]) -> Bytes {

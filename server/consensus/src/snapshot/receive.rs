@@ -1,221 +1,270 @@
-//! The receiving side of a snapshot transfer: writes, verifies and syncs the files before they are installed.
+//! The receiving side of a snapshot transfer: accepts offers, and writes and syncs the files.
 //!
-//! Each transfer gets its own directory, which is removed on any error. The receiver checks every length and checksum,
-//! and syncs every file and directory. A group has one incoming transfer at a time, and a new `begin` replaces the
-//! previous one. Large snapshots need a reservation (see `reservation`).
+//! A group has one incoming transfer at a time, in a directory of its own. Chunks arrive in any order and are written
+//! concurrently. A `begin` for the same files resumes the transfer, and any other replaces it.
 
 use crate::adapter::types::{self, RaftVote};
 use crate::codec;
-use crate::log::Vote;
-use crate::snapshot::reservation::{Reservation, Reservations};
+use crate::snapshot::reservation::Reservation;
 use crate::snapshot::{
-    Chunk, FileEntry, SnapshotDir, SnapshotError, SnapshotFiles, TransferId, decode_begin, decode_chunk, io_error,
+    Begin, Chunk, KEEP_ROUNDS, NodeSnapshots, SnapshotDir, SnapshotError, SnapshotFiles, TransferId, decode_begin,
+    decode_chunk, decode_offer, io_error, remove_dir,
 };
-use crate::types::AppliedState;
 use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tidemark_base::GroupId;
 use tidemark_base::codec::Reader;
+use tidemark_base::{GroupId, NodeId};
 
 /// A snapshot up to this size needs no reservation. It is cheap, and the node's other groups may depend on it.
 const SMALL_BYTES_MAX: u64 = 4 << 20;
+/// Housekeeping rounds without a message (about 10 s) after which a reservation is released for other groups.
+const RESERVATION_ROUNDS: u32 = 20;
+/// A file is synced at this interval. Syncing gigabytes at the end would stall the syncs of the Raft log.
+const SYNC_BYTES: u64 = 4 << 20;
+/// Maximum number of chunks that have overtaken a missing one.
+const AHEAD_CHUNKS_MAX: usize = 1_024;
 
-/// A group's incoming transfer, if any. It is used under the group's lock, and all its methods block on the disk.
-#[derive(Default)]
+/// A group's incoming transfer, if any. Its methods block on the disk.
 pub(crate) struct Receiver {
+    group: GroupId,
+    node: Arc<NodeSnapshots>,
+    /// `None` for a small snapshot.
+    reservation: Option<Reservation>,
+    /// Housekeeping rounds since the last accepted message.
+    idle: u32,
     current: Option<Incoming>,
-    reservations: Arc<Reservations>,
 }
 
 struct Incoming {
-    id: TransferId,
-    vote: Vote,
-    state: AppliedState,
-    files: Vec<FileEntry>,
+    begin: Begin,
     dir: Arc<SnapshotDir>,
-    /// Index of the file being written. `written` counts its bytes so far.
-    file: usize,
+    /// The offset of each file in the concatenation of all files.
+    starts: Vec<u64>,
+    bytes: u64,
+    /// The concatenation is complete up to this offset.
     written: u64,
-    open: Option<File>,
-    /// Housekeeping rounds since the last message.
-    idle: u32,
-    /// `None` for a small snapshot.
-    reservation: Option<Reservation>,
+    /// The start and end of each chunk written after a gap.
+    ahead: BTreeMap<u64, u64>,
 }
 
-/// A complete, verified and synced snapshot, ready to be installed.
+/// A complete snapshot that is not yet synced or verified.
 pub(crate) struct Received {
+    pub(crate) sender: NodeId,
     pub(crate) vote: RaftVote,
     pub(crate) files: SnapshotFiles,
+    pub(crate) bytes: u64,
     /// Held until the snapshot is installed, which is expensive too.
-    pub(crate) _reservation: Option<Reservation>,
+    _reservation: Option<Reservation>,
 }
 
 impl Receiver {
-    pub(crate) fn new(reservations: Arc<Reservations>) -> Receiver {
+    pub(crate) fn new(group: GroupId, node: Arc<NodeSnapshots>) -> Receiver {
         Receiver {
+            group,
+            node,
+            reservation: None,
+            idle: 0,
             current: None,
-            reservations,
         }
     }
 
-    pub(crate) fn begin(&mut self, root: &Path, group: GroupId, body: Bytes) -> Result<(), SnapshotError> {
-        let begin = decode_begin(body)?;
-        // Drop any previous transfer, with its directory and its reservation. The new one must compete for a
-        // reservation again, so that a transfer that always fails cannot starve the others.
-        self.current = None;
-        let bytes = begin
-            .files
-            .iter()
-            .fold(0, |sum: u64, file| sum.saturating_add(file.bytes));
-        let reservation = match bytes > SMALL_BYTES_MAX {
-            true => Some(self.reservations.reserve(group).ok_or_else(busy)?),
-            false => None,
-        };
-        // A snapshot that does not fit would fill the disk, fail, and be sent again.
-        if let Some(free) = free_bytes(root).filter(|free| bytes > *free) {
-            let reason = format!("a snapshot of {bytes} bytes does not fit: {free} are free");
-            return Err(SnapshotError::Rejected(reason));
+    /// Accepts a transfer if the node has the space and is not receiving too many others.
+    pub(crate) fn offer(&mut self, body: Bytes) -> Result<(), SnapshotError> {
+        let bytes = decode_offer(&body)?;
+        // Every attempt competes for a reservation again, so that one that always fails cannot starve the others.
+        self.reservation = None;
+        let written = self.current.as_ref().map_or(0, |incoming| incoming.written);
+        self.check_space(bytes.saturating_sub(written))?;
+        if bytes > SMALL_BYTES_MAX {
+            self.reservation = Some(self.node.reservations.reserve(self.group).ok_or_else(busy)?);
         }
-        let path = root.join(format!("in-{}-{}-{}", group.0, begin.id.sender.0, begin.id.session));
-        let dir = SnapshotDir::new(path);
-        match fs::remove_dir_all(dir.path()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(dir.path(), error)),
-            _ => {}
-        }
-        make_dir(dir.path())?;
-        for file in &begin.files {
-            if let Some((parent, _)) = file.name.rsplit_once('/') {
-                make_dir(&dir.path().join(parent))?;
-            }
-        }
-        let mut incoming = Incoming {
-            id: begin.id,
-            vote: begin.vote,
-            state: begin.state,
-            files: begin.files,
-            dir: Arc::new(dir),
-            file: 0,
-            written: 0,
-            open: None,
-            idle: 0,
-            reservation,
-        };
-        incoming.open_next()?;
-        self.current = Some(incoming);
+        self.idle = 0;
         Ok(())
     }
 
-    pub(crate) fn chunk(&mut self, body: Bytes) -> Result<(), SnapshotError> {
-        let chunk = decode_chunk(body)?;
-        let result = match &mut self.current {
-            Some(incoming) if incoming.id == chunk.id => incoming.write(&chunk),
-            _ => return Err(SnapshotError::Rejected("no such transfer".to_string())),
-        };
-        if result.is_err() {
-            self.current = None;
+    /// Starts or resumes a transfer. Returns the number of bytes that need not be sent again.
+    pub(crate) fn begin(&mut self, body: Bytes) -> Result<u64, SnapshotError> {
+        let begin = decode_begin(body)?;
+        // The sender was deposed and applied a successor's entries before it created the checkpoint. openraft would
+        // panic.
+        let leader = (begin.vote.term, begin.vote.node);
+        if begin.state.position.is_some_and(|at| (at.term, at.leader) > leader) {
+            return Err(rejected("the snapshot is newer than its sender's term"));
         }
-        result
+        self.idle = 0;
+        if let Some(incoming) = &mut self.current
+            && incoming.is_resumed_by(&begin)
+        {
+            incoming.begin = begin;
+            incoming.ahead.clear();
+            return Ok(incoming.written);
+        }
+        self.current = None;
+        let mut starts = Vec::with_capacity(begin.files.len());
+        let mut bytes = 0u64;
+        for file in &begin.files {
+            starts.push(bytes);
+            bytes = bytes.saturating_add(file.bytes);
+        }
+        self.check_space(bytes)?;
+        let dir = self.node.new_dir("in", self.group);
+        create_files(dir.path(), &begin)?;
+        self.current = Some(Incoming {
+            begin,
+            dir: Arc::new(dir),
+            starts,
+            bytes,
+            written: 0,
+            ahead: BTreeMap::new(),
+        });
+        Ok(0)
+    }
+
+    /// A snapshot that does not fit would fill the disk, fail, and be sent again.
+    fn check_space(&self, bytes: u64) -> Result<(), SnapshotError> {
+        match free_bytes(&self.node.root).filter(|free| bytes > *free) {
+            Some(free) => Err(rejected(&format!(
+                "a snapshot of {bytes} bytes does not fit: {free} are free"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn incoming(&mut self, id: TransferId) -> Result<&mut Incoming, SnapshotError> {
+        let incoming = self.current.as_mut().filter(|incoming| incoming.begin.id == id);
+        incoming.ok_or_else(|| rejected("no such transfer"))
     }
 
     pub(crate) fn end(&mut self, body: Bytes) -> Result<Received, SnapshotError> {
         let mut reader = Reader::new(&body);
         let id = TransferId::read(&mut reader)?;
         codec::finish(reader)?;
-        match self.current.take() {
-            Some(incoming) if incoming.id == id => incoming.complete(),
-            other => {
-                self.current = other;
-                Err(SnapshotError::Rejected("no such transfer".to_string()))
-            }
-        }
+        let Incoming { written, bytes, .. } = *self.incoming(id)?;
+        let complete = self.current.take_if(|_| written == bytes);
+        let incoming = complete.ok_or_else(|| rejected(&format!("received only {written} of {bytes} bytes")))?;
+        Ok(Received {
+            sender: id.sender,
+            vote: types::raft_vote(&incoming.begin.vote),
+            files: SnapshotFiles {
+                dir: Some(incoming.dir),
+                state: incoming.begin.state,
+            },
+            bytes,
+            _reservation: self.reservation.take(),
+        })
     }
 
     /// Drops the transfer because the group is stopping.
     pub(crate) fn abandon(&mut self) {
-        self.current = None;
+        (self.current, self.reservation) = (None, None);
     }
 
-    /// Drops a transfer that has received no message for more than `rounds` housekeeping rounds.
-    pub(crate) fn expire(&mut self, rounds: u32) {
-        if let Some(incoming) = &mut self.current {
-            incoming.idle += 1;
-            if incoming.idle > rounds {
-                self.current = None;
-            }
+    /// Counts a housekeeping round, and gives up on a silent sender.
+    pub(crate) fn count_round(&mut self) {
+        self.idle = self.idle.saturating_add(1);
+        if self.idle > RESERVATION_ROUNDS {
+            self.reservation = None;
+        }
+        if self.idle > KEEP_ROUNDS {
+            self.current = None;
         }
     }
 }
 
+/// Writes a chunk. The receiver is unlocked meanwhile, so that a sync does not hold up the other chunks.
+pub(crate) fn write_chunk(receiver: &Mutex<Receiver>, body: Bytes) -> Result<(), SnapshotError> {
+    let chunk = decode_chunk(body)?;
+    if crc32c::crc32c(&chunk.data) != chunk.crc {
+        return Err(rejected("chunk checksum mismatch"));
+    }
+    let (path, start) = receiver.lock().incoming(chunk.id)?.locate(&chunk)?;
+    let len = chunk.data.len() as u64;
+    let write = || {
+        let file = File::options().write(true).open(&path)?;
+        file.write_all_at(&chunk.data, chunk.offset)?;
+        match start / SYNC_BYTES == (start + len) / SYNC_BYTES {
+            true => Ok(()),
+            false => file.sync_data(),
+        }
+    };
+    let written = write().map_err(|error| io_error(&path, error));
+    let mut receiver = receiver.lock();
+    receiver.incoming(chunk.id)?.record(start, start + len);
+    if written.is_err() {
+        // A failed sync may have lost earlier chunks, and a full disk needs the space back.
+        receiver.abandon();
+        return written;
+    }
+    receiver.idle = 0;
+    receiver.node.metrics.received.bytes.add(len);
+    Ok(())
+}
+
 impl Incoming {
-    /// Opens the next non-empty file, creating any empty files before it.
-    fn open_next(&mut self) -> Result<(), SnapshotError> {
-        while let Some(entry) = self.files.get(self.file) {
-            let path = self.dir.path().join(&entry.name);
-            let file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&path)
-                .map_err(|error| io_error(&path, error))?;
-            self.written = 0;
-            if entry.bytes > 0 {
-                self.open = Some(file);
-                return Ok(());
+    /// A false match is harmless: the mixed files fail verification and are discarded.
+    fn is_resumed_by(&self, begin: &Begin) -> bool {
+        let own = &self.begin;
+        own.id.sender == begin.id.sender && own.state == begin.state && own.files == begin.files
+    }
+
+    /// The chunk's file, and its offset in the concatenation.
+    fn locate(&self, chunk: &Chunk) -> Result<(PathBuf, u64), SnapshotError> {
+        let number = chunk.file as usize;
+        let end = chunk.offset.saturating_add(chunk.data.len() as u64);
+        let file = self.begin.files.get(number).filter(|file| end <= file.bytes);
+        let file = file.ok_or_else(|| rejected("the chunk is outside the snapshot"))?;
+        if self.ahead.len() >= AHEAD_CHUNKS_MAX {
+            return Err(rejected("too many chunks out of order"));
+        }
+        Ok((self.dir.path().join(&file.name), self.starts[number] + chunk.offset))
+    }
+
+    fn record(&mut self, start: u64, end: u64) {
+        self.ahead.insert(start, end);
+        while let Some(first) = self.ahead.first_entry().filter(|first| *first.key() <= self.written) {
+            self.written = self.written.max(first.remove());
+        }
+    }
+}
+
+impl Received {
+    /// Makes every file and its name durable.
+    pub(crate) fn sync(&self) -> Result<(), SnapshotError> {
+        let Some(root) = &self.files.dir else { return Ok(()) };
+        let sync = |path: &Path| {
+            let synced = File::open(path).and_then(|file| file.sync_all());
+            synced.map_err(|e| io_error(path, e))
+        };
+        let mut waiting = vec![root.path().to_path_buf()];
+        while let Some(path) = waiting.pop() {
+            if path.is_dir() {
+                for entry in fs::read_dir(&path).map_err(|e| io_error(&path, e))? {
+                    waiting.push(entry.map_err(|e| io_error(&path, e))?.path());
+                }
             }
-            file.sync_all().map_err(|error| io_error(&path, error))?;
-            self.file += 1;
+            sync(&path)?;
         }
-        self.open = None;
-        Ok(())
+        root.path().parent().map_or(Ok(()), sync)
     }
+}
 
-    fn write(&mut self, chunk: &Chunk) -> Result<(), SnapshotError> {
-        self.idle = 0;
-        if crc32c::crc32c(&chunk.data) != chunk.crc {
-            return Err(SnapshotError::Rejected("chunk checksum mismatch".to_string()));
+fn create_files(dir: &Path, begin: &Begin) -> Result<(), SnapshotError> {
+    make_dir(dir)?;
+    for file in &begin.files {
+        if let Some((parent, _)) = file.name.rsplit_once('/') {
+            make_dir(&dir.join(parent))?;
         }
-        let (Some(entry), Some(file)) = (self.files.get(self.file), &mut self.open) else {
-            return Err(SnapshotError::Rejected("more chunks than files".to_string()));
-        };
-        let in_order = chunk.file as usize == self.file && chunk.offset == self.written;
-        if !in_order || chunk.data.is_empty() || chunk.data.len() as u64 > entry.bytes - self.written {
-            return Err(SnapshotError::Rejected("chunk out of order".to_string()));
-        }
-        let path = self.dir.path().join(&entry.name);
-        file.write_all(&chunk.data).map_err(|error| io_error(&path, error))?;
-        self.written += chunk.data.len() as u64;
-        if self.written == entry.bytes {
-            file.sync_all().map_err(|error| io_error(&path, error))?;
-            self.file += 1;
-            self.open_next()?;
-        }
-        Ok(())
+        let path = dir.join(&file.name);
+        let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        created.map_err(|error| io_error(&path, error))?;
     }
-
-    fn complete(self) -> Result<Received, SnapshotError> {
-        if self.file != self.files.len() {
-            return Err(SnapshotError::Rejected(format!(
-                "received only {} of {} files",
-                self.file,
-                self.files.len()
-            )));
-        }
-        sync_dirs(self.dir.path())?;
-        let files = SnapshotFiles {
-            dir: Some(self.dir),
-            state: self.state,
-        };
-        Ok(Received {
-            vote: types::raft_vote(&self.vote),
-            files,
-            _reservation: self.reservation,
-        })
-    }
+    Ok(())
 }
 
 /// Creates the snapshot directory and removes the `in-*` and `out-*` directories left by an earlier process.
@@ -227,14 +276,18 @@ pub(crate) fn prepare_root(root: &Path) -> Result<(), String> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with("in-") || name.starts_with("out-") {
-            fs::remove_dir_all(entry.path()).map_err(describe)?;
+            remove_dir(&entry.path());
         }
     }
     Ok(())
 }
 
+fn rejected(reason: &str) -> SnapshotError {
+    SnapshotError::Rejected(reason.to_owned())
+}
+
 fn busy() -> SnapshotError {
-    SnapshotError::Rejected("too many incoming snapshots on this node; retry later".to_string())
+    rejected("too many incoming snapshots on this node; retry later")
 }
 
 /// Free bytes on the file system of `root`, if known.
@@ -251,158 +304,6 @@ fn make_dir(path: &Path) -> Result<(), SnapshotError> {
         .map_err(|error| io_error(path, error))
 }
 
-/// Syncs a directory, its subdirectories and its parent, so that every file name is durable.
-fn sync_dirs(root: &Path) -> Result<(), SnapshotError> {
-    let sync = |path: &Path| {
-        File::open(path)
-            .and_then(|dir| dir.sync_all())
-            .map_err(|e| io_error(path, e))
-    };
-    let mut waiting: Vec<PathBuf> = vec![root.to_path_buf()];
-    while let Some(dir) = waiting.pop() {
-        for entry in fs::read_dir(&dir).map_err(|e| io_error(&dir, e))? {
-            let entry = entry.map_err(|e| io_error(&dir, e))?;
-            if entry.file_type().map_err(|e| io_error(&dir, e))?.is_dir() {
-                waiting.push(entry.path());
-            }
-        }
-        sync(&dir)?;
-    }
-    root.parent().map_or(Ok(()), sync)
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::snapshot::{encode_begin, encode_chunk, is_safe_name};
-    use proptest::prelude::*;
-    use tidemark_base::NodeId;
-
-    #[test]
-    fn names_cannot_leave_the_directory() {
-        for good in ["CURRENT", "000012.sst", "sub/MANIFEST-000004"] {
-            assert!(is_safe_name(good), "{good}");
-        }
-        for bad in [
-            "",
-            "/etc/passwd",
-            "../x",
-            "a/../../x",
-            "a//b",
-            "a/.",
-            "a\\b",
-            "a\0b",
-            &"x".repeat(600),
-        ] {
-            assert!(!is_safe_name(bad), "{bad:?}");
-        }
-    }
-
-    fn begin_with(files: &[(&str, u64)]) -> (TransferId, Bytes) {
-        let id = TransferId {
-            session: 7,
-            sender: NodeId(1),
-        };
-        let vote = Vote {
-            term: 1,
-            node: NodeId(1),
-            committed: true,
-        };
-        let files: Vec<FileEntry> = files
-            .iter()
-            .map(|(name, bytes)| FileEntry {
-                name: name.to_string(),
-                bytes: *bytes,
-            })
-            .collect();
-        (id, encode_begin(id, &vote, &AppliedState::default(), &files))
-    }
-
-    #[test]
-    fn a_snapshot_larger_than_the_free_space_is_rejected() {
-        let root = tempfile::tempdir().unwrap();
-        let mut receiver = Receiver::default();
-        let (_, begin) = begin_with(&[("a", u64::MAX / 2)]);
-        for _ in 0..2 {
-            let rejected = receiver.begin(root.path(), GroupId(4), begin.clone()).unwrap_err();
-            assert!(
-                matches!(&rejected, SnapshotError::Rejected(reason) if reason.contains("does not fit")),
-                "{rejected}"
-            );
-        }
-        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
-    }
-
-    #[test]
-    fn a_transfer_completes_and_a_corrupt_one_leaves_nothing() {
-        let root = tempfile::tempdir().unwrap();
-        let mut receiver = Receiver::default();
-        let (id, begin) = begin_with(&[("a", 3), ("empty", 0), ("sub/b", 2)]);
-        let mut end = Vec::new();
-        id.put(&mut end);
-        receiver.begin(root.path(), GroupId(4), begin.clone()).unwrap();
-        receiver.chunk(encode_chunk(id, 0, 0, b"he")).unwrap();
-        receiver.chunk(encode_chunk(id, 0, 2, b"y")).unwrap();
-        receiver.chunk(encode_chunk(id, 2, 0, b"ok")).unwrap();
-        let received = receiver.end(end.clone().into()).unwrap();
-        let dir = received.files.dir.clone().unwrap();
-        assert_eq!(fs::read(dir.path().join("a")).unwrap(), b"hey");
-        assert_eq!(fs::read(dir.path().join("empty")).unwrap(), b"");
-        assert_eq!(fs::read(dir.path().join("sub/b")).unwrap(), b"ok");
-        drop((received, dir));
-
-        receiver.begin(root.path(), GroupId(4), begin).unwrap();
-        let mut corrupt = encode_chunk(id, 0, 0, b"he").to_vec();
-        *corrupt.last_mut().unwrap() ^= 1;
-        assert!(receiver.chunk(corrupt.into()).is_err());
-        assert!(receiver.end(end.into()).is_err());
-        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
-    }
-
-    #[test]
-    fn an_incomplete_transfer_is_rejected() {
-        let root = tempfile::tempdir().unwrap();
-        let mut receiver = Receiver::default();
-        let (id, begin) = begin_with(&[("a", 3)]);
-        receiver.begin(root.path(), GroupId(4), begin).unwrap();
-        receiver.chunk(encode_chunk(id, 0, 0, b"he")).unwrap();
-        let mut end = Vec::new();
-        id.put(&mut end);
-        assert!(receiver.end(end.into()).is_err());
-    }
-
-    #[test]
-    fn a_third_large_snapshot_waits_until_a_transfer_ends() {
-        let root = tempfile::tempdir().unwrap();
-        let reservations = Arc::new(Reservations::default());
-        let [mut one, mut two, mut three] = [(); 3].map(|()| Receiver::new(reservations.clone()));
-        let (id, large) = begin_with(&[("a", SMALL_BYTES_MAX + 1)]);
-        let begin = |receiver: &mut Receiver, group: u64| receiver.begin(root.path(), GroupId(group), large.clone());
-        begin(&mut one, 1).unwrap();
-        begin(&mut two, 2).unwrap();
-        assert!(matches!(begin(&mut three, 3), Err(SnapshotError::Rejected(_))));
-        let (_, small) = begin_with(&[("a", SMALL_BYTES_MAX)]);
-        three.begin(root.path(), GroupId(3), small).unwrap();
-        three.abandon();
-
-        begin(&mut one, 1).expect("a restart is allowed while no other group waits");
-        assert!(begin(&mut one, 1).is_err(), "a waiting group goes first");
-        begin(&mut three, 3).unwrap();
-        assert!(begin(&mut one, 1).is_err());
-        // Its sender has stopped sending.
-        three.expire(0);
-        begin(&mut one, 1).unwrap();
-        assert!(begin(&mut three, 3).is_err());
-        two.chunk(encode_chunk(id, 1, 0, b"of no such file")).unwrap_err();
-        begin(&mut one, 1).unwrap();
-    }
-
-    proptest! {
-        #[test]
-        fn decoders_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let bytes = Bytes::from(bytes);
-            let _ = decode_begin(bytes.clone());
-            let _ = decode_chunk(bytes);
-        }
-    }
-}
+#[path = "receive_tests.rs"]
+mod tests;

@@ -1,9 +1,8 @@
 //! Limits concurrent incoming snapshots per node.
 //!
-//! A node that was down for a few minutes lacks entries that its leaders have purged, and they all send snapshots at
-//! the same time. Received concurrently, each snapshot would take as long as all of them together. By then most leaders
-//! would no longer retain the log after it (see `retention`), making the copy useless. So a node receives a few at a
-//! time and rejects the others, whose senders retry about once a second.
+//! A new node, or one that was down for long, needs a snapshot from every leader at the same time. Received
+//! concurrently, each would take as long as all of them together, and every leader would have to retain its log for
+//! that long. So a node receives a few at a time and rejects the other offers, which are repeated twice a second.
 //!
 //! There is no queue: with hundreds of small groups, a free slot would mostly sit idle until the head of the queue
 //! retried. The first request gets the slot. But a group that has already had one is rejected while another is still

@@ -36,11 +36,15 @@ pub enum MessageKind {
     CoalescedHeartbeat = 10,
     /// Checks the leadership of several groups against the receiver's stored votes. It belongs to no group.
     VoteCheck = 11,
+    /// A leader asks whether a follower can receive a snapshot now.
+    SnapshotOffer = 12,
+    /// A follower asks the leader up to which index all members have the log.
+    ReplicatedIndex = 13,
 }
 
 impl MessageKind {
     /// All kinds, for tests and registries.
-    pub const ALL: [MessageKind; 11] = [
+    pub const ALL: [MessageKind; 13] = [
         MessageKind::Append,
         MessageKind::Vote,
         MessageKind::PreVote,
@@ -52,6 +56,8 @@ impl MessageKind {
         MessageKind::Wake,
         MessageKind::CoalescedHeartbeat,
         MessageKind::VoteCheck,
+        MessageKind::SnapshotOffer,
+        MessageKind::ReplicatedIndex,
     ];
 
     /// The code on the wire.
@@ -108,9 +114,9 @@ mod tests {
     #[test]
     fn message_codes_are_stable() {
         let codes: Vec<u8> = MessageKind::ALL.into_iter().map(MessageKind::code).collect();
-        assert_eq!(codes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]);
+        assert_eq!(codes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]);
         assert_eq!(MessageKind::from_code(3), Some(MessageKind::PreVote));
         assert_eq!(MessageKind::from_code(0), None);
-        assert_eq!(MessageKind::from_code(12), None);
+        assert_eq!(MessageKind::from_code(14), None);
     }
 }

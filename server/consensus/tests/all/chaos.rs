@@ -130,6 +130,7 @@ async fn nothing_acknowledged_is_lost_and_nothing_happens_twice() {
     let settings = ConsensusSettings {
         housekeeping_ms: 50,
         snapshot_lag_entries: 50,
+        retention_bytes_max: 0,
         log_bytes_before_flush: 20 << 10,
         propose_timeout_ms: 1_000,
         ..ConsensusSettings::default()

@@ -168,6 +168,7 @@ async fn many_small_entries_are_flushed() {
 async fn a_follower_behind_a_purged_log_gets_a_snapshot_with_its_membership() {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
+        retention_bytes_max: 0,
         snapshot_chunk_bytes: 4096,
         ..no_elections()
     };
@@ -687,6 +688,7 @@ async fn a_group_does_not_start_without_space_to_replay_its_log() {
 async fn a_snapshot_survives_a_full_disk_on_either_side() {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
+        retention_bytes_max: 0,
         ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
@@ -698,7 +700,6 @@ async fn a_snapshot_survives_a_full_disk_on_either_side() {
     for i in 0..100 {
         leader.propose(numbered(i)).await.unwrap();
     }
-    // Fill the disks before the purge: a checkpoint is created and cached as soon as the stopped follower needs one.
     let (sender, receiver) = (cluster.disk(node, G), cluster.disk(absent, G));
     sender.set_full(true);
     receiver.set_full(true);
@@ -718,7 +719,10 @@ async fn a_snapshot_survives_a_full_disk_on_either_side() {
 /// A group in which one follower has received a checkpoint and keeps retrying the install on a full disk.
 async fn with_a_checkpoint_in_transit() -> (Cluster, Group, NodeId) {
     let settings = ConsensusSettings {
+        // About 300 entries.
+        retention_memory_bytes_max: 40_000,
         snapshot_lag_entries: 5,
+        retention_bytes_max: 0,
         ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
@@ -741,6 +745,7 @@ async fn with_a_checkpoint_in_transit() -> (Cluster, Group, NodeId) {
 async fn a_restarted_node_receives_two_snapshots_at_a_time() {
     let settings = ConsensusSettings {
         snapshot_lag_entries: 5,
+        retention_bytes_max: 0,
         ..no_elections()
     };
     let mut cluster = Cluster::start(3, settings).await;
@@ -795,9 +800,6 @@ async fn purged_past(leader: &Group, index: Option<u64>) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_retained_for_a_follower_that_receives_a_checkpoint() {
     let (cluster, leader, absent) = with_a_checkpoint_in_transit().await;
-    let node = leader.status().node;
-    let sent = cluster.checkpoints(node);
-    assert_eq!(sent.len(), 1, "{sent:?}");
     // Much more than the tail that is always kept.
     propose_all(&leader, 100..200).await;
     eventually("a purge", async || leader.trigger_snapshot().await.is_ok()).await;
@@ -805,11 +807,7 @@ async fn the_log_is_retained_for_a_follower_that_receives_a_checkpoint() {
     leader.propose(numbered(200)).await.unwrap();
     cluster.disk(absent, G).set_full(false);
     cluster.wait_all_equal(G, 201).await;
-    let made = cluster.checkpoints(node);
-    assert!(
-        made.iter().all(|name| sent.contains(name)),
-        "another checkpoint: {made:?}"
-    );
+    assert_eq!(cluster.disk(absent, G).snapshots(), (0, 1));
     cluster.stop().await;
 }
 

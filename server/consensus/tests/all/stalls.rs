@@ -9,7 +9,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::testing::MemoryMachine;
 use tidemark_consensus::{
-    AppliedState, ApplyError, CheckpointError, ConsensusSettings, Entry, Payload, StateMachine, StateMachineFault,
+    AppliedState, ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, ConsensusSettings, Entry, Payload,
+    StateMachine, StateMachineFault,
 };
 
 const G: GroupId = GroupId(7);
@@ -47,8 +48,12 @@ impl StateMachine for Stalled {
         self.machine.request_flush();
     }
 
-    fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
-        self.machine.checkpoint(dir)
+    fn checkpoint(&mut self) -> CheckpointWriter {
+        self.machine.checkpoint()
+    }
+
+    fn verifier(&self) -> CheckpointVerifier {
+        self.machine.verifier()
     }
 
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::testing::{FaultyDisk, MachineDisk, MemoryNetwork};
 use tidemark_consensus::{ConsensusSettings, FileLog, FileLogOptions, Group, Host, HostOptions, LogWriter};
+use tidemark_runtime::Metrics;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// A generous deadline that only guards against a hanging test.
@@ -37,6 +38,7 @@ struct Node {
     log: Option<Arc<FileLog>>,
     disks: BTreeMap<GroupId, MachineDisk>,
     log_disk: FaultyDisk,
+    metrics: Metrics,
 }
 
 /// A cluster whose nodes can be killed, restarted and partitioned.
@@ -64,6 +66,7 @@ impl Cluster {
                 log: None,
                 disks: BTreeMap::new(),
                 log_disk: FaultyDisk::new(),
+                metrics: Metrics::new(),
             };
             cluster.nodes.lock().insert(NodeId(node), empty);
             cluster.restart(NodeId(node)).await;
@@ -93,6 +96,7 @@ impl Cluster {
             ..FileLogOptions::default()
         };
         let log = FileLog::open(&dir.join("log"), log_options).unwrap();
+        let metrics = Metrics::new();
         let options = HostOptions {
             node,
             log: log.clone(),
@@ -100,6 +104,7 @@ impl Cluster {
             transport: self.network.transport(node),
             settings: self.settings.clone(),
             rng_source: tidemark_runtime::RngSource::from_os(),
+            metrics: metrics.clone(),
         };
         let host = Host::open(options).await.unwrap();
         self.network.attach(node, host.clone());
@@ -107,6 +112,7 @@ impl Cluster {
         let state = nodes.get_mut(&node).unwrap();
         state.host = Some(host);
         state.log = Some(log);
+        state.metrics = metrics;
     }
 
     /// Simulates a crash: other nodes are not notified, and unflushed state machine data is lost.
@@ -247,11 +253,11 @@ impl Cluster {
         .await;
     }
 
-    /// The directory names of a node's outgoing checkpoints. Each checkpoint has a unique name.
-    pub fn checkpoints(&self, node: NodeId) -> Vec<String> {
-        let entries = std::fs::read_dir(self.node_dir(node).join("snapshots")).unwrap();
-        let names = entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
-        names.filter(|name| name.starts_with("out-")).collect()
+    /// The value of a counter since the node's last start.
+    pub fn metric(&self, node: NodeId, series: &str) -> u64 {
+        let text = self.nodes.lock()[&node].metrics.encode();
+        let value = text.lines().find_map(|line| line.strip_prefix(series));
+        value.unwrap().trim_start_matches("{}").trim().parse().unwrap()
     }
 
     pub async fn wait_no_incoming(&self, node: NodeId) {

@@ -118,3 +118,17 @@ fn skip(reader: &mut Reader<'_>, varints: usize, fields: usize) -> Result<(), Ma
     (0..varints).try_for_each(|_| reader.varint().map(drop))?;
     (0..fields).try_for_each(|_| read_field(reader).map(drop))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = Manifest::decode(&bytes);
+            let _ = Manifest::default().apply(&[&[NEW_FILE as u8], &bytes[..]].concat());
+        }
+    }
+}

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TabletId;
+use tidemark_consensus::Host;
 use tidemark_control::TabletRegistry;
 use tidemark_replication::{DiskSpace, Replicator};
 use tidemark_runtime::CancellationToken;
@@ -29,6 +30,7 @@ pub(crate) async fn monitor_disk(
     status: Arc<NodeStatus>,
     registry: Arc<TabletRegistry>,
     replicator: Replicator,
+    host: Host,
     shutdown: CancellationToken,
 ) {
     loop {
@@ -49,6 +51,7 @@ pub(crate) async fn monitor_disk(
             used_bytes: disk.used_bytes(),
             reserve_bytes: disk.reserve_bytes(),
         });
+        host.set_spare_disk_bytes(disk.free_bytes().saturating_sub(disk.resume_bytes()));
         registry.relieve_memory();
         tokio::select! {
             () = shutdown.cancelled() => return,

@@ -16,7 +16,7 @@ use tidemark_catalog::{Command, RequestId};
 use tidemark_consensus::testing::FaultyDisk;
 use tidemark_consensus::{FileLogOptions, LogDisk};
 use tidemark_control::TabletRegistry;
-use tidemark_engine::{Engine, EngineError};
+use tidemark_engine::{Engine, EngineError, OnVerified};
 use tidemark_runtime::RngSource;
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::MemoryFactory;
@@ -44,6 +44,14 @@ impl EngineFactory for PairedStorage {
         // Bounded so that a failing test ends, but longer than the test's own deadline.
         more.wait_while_for(&mut opens, |opens| *opens < 2, 2 * TIMEOUT);
         self.engines.open(tablet)
+    }
+
+    fn verify_checkpoint(&self, dir: &Path, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
+        self.engines.verify_checkpoint(dir, on_verified)
+    }
+
+    fn checkpoint_state(&self, dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.engines.checkpoint_state(dir, key)
     }
 
     fn install(&self, tablet: TabletId, from: &Path) -> Result<Arc<dyn Engine>, EngineError> {

@@ -30,7 +30,7 @@ const QUEUE_LEN: usize = 1_024;
 pub(crate) fn is_snapshot(kind: MessageKind) -> bool {
     matches!(
         kind,
-        MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd
+        MessageKind::SnapshotOffer | MessageKind::SnapshotBegin | MessageKind::SnapshotChunk | MessageKind::SnapshotEnd
     )
 }
 

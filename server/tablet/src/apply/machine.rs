@@ -11,12 +11,14 @@ use crate::apply::state::{KEY_APPLIED, TabletState, fault};
 use crate::command::operation::compare;
 use crate::command::{self, Command};
 use crate::shared::Shared;
+use crate::storage::checkpoint;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_consensus::{
-    AppliedState, ApplyError, CheckpointError, Entry, LogPosition, Payload, StateMachine, StateMachineFault,
+    AppliedState, ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, Entry, LogPosition, Payload,
+    StateMachine, StateMachineFault,
 };
 use tidemark_engine::{Engine, EngineError};
 
@@ -211,11 +213,20 @@ impl StateMachine for TabletStateMachine {
         self.shared.flush_requested.notify_one();
     }
 
-    fn checkpoint(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {
-        // A failed checkpoint does not imply that the engine is broken. If it is, its next write fails.
-        let copied = self.engine.checkpoint(dir);
-        copied.map_err(|error| CheckpointError::Retryable(error.to_string()))?;
-        Ok(self.state.applied.clone())
+    fn size_bytes(&self) -> u64 {
+        self.engine.disk_bytes() + self.engine.unflushed_bytes()
+    }
+
+    fn checkpoint(&mut self) -> CheckpointWriter {
+        checkpoint::writer(self.engine.clone(), self.shared.factory.clone())
+    }
+
+    fn verifier(&self) -> CheckpointVerifier {
+        checkpoint::verifier(self.shared.factory.clone())
+    }
+
+    fn report_damage(&self, why: &str) {
+        *self.shared.corrupt_checkpoint.lock() = Some(why.to_owned());
     }
 
     fn install(&mut self, dir: &Path) -> Result<AppliedState, CheckpointError> {

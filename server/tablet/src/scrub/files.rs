@@ -36,7 +36,8 @@ impl Tablet {
 
     /// The first physical corruption that this replica has met since the last call, wherever it met it.
     pub fn take_corruption(&self) -> Option<String> {
-        self.engine().ok()?.take_corruption()
+        let in_checkpoint = self.shared().corrupt_checkpoint.lock().take();
+        in_checkpoint.or_else(|| self.engine().ok()?.take_corruption())
     }
 }
 

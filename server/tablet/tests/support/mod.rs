@@ -50,6 +50,7 @@ pub fn elections_after(silence_ms: u64) -> ConsensusSettings {
         election_timeout_min_ms: silence_ms,
         election_timeout_max_ms: silence_ms * 4 / 3,
         snapshot_lag_entries: 5,
+        retention_bytes_max: 0,
         snapshot_lag_bytes: 1,
         ..ConsensusSettings::default()
     }
@@ -131,6 +132,7 @@ impl Cluster {
             transport: self.network.transport(id),
             settings: self.consensus.clone(),
             rng_source: tidemark_runtime::RngSource::from_os(),
+            metrics: tidemark_runtime::Metrics::new(),
         })
         .await
         .unwrap();

@@ -40,7 +40,7 @@ const SMALL: &str = "[storage]\nlog_segment = \"1MiB\"\nmemtables = \"8MiB\"\n";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
     run_serially(async {
-        let mut cluster = TestCluster::one(3, SMALL).await?;
+        let mut cluster = TestCluster::one(3, &format!("{SMALL}[consensus]\nlog_retention = 0\n")).await?;
         cluster.create(&[]).await?;
         cluster
             .table(0)
@@ -85,6 +85,73 @@ async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
+}
+
+/// The node misses far more than the tail that is always kept, and the leader that saw it leave is restarted meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarts_need_no_snapshot_and_log_no_error_nor_does_a_table_drop() {
+    run_serially(async {
+        let mut cluster = TestCluster::one(3, SMALL).await?;
+        cluster.create(&["l", "m"]).await?;
+        let leader = cluster.leader_of(0, b"k").await?;
+        let (absent, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let load = Load::start(&cluster.table(0), "k", 8, 16 << 10);
+        load.wait_for_writes(20).await?;
+        let applied = position(&cluster, leader, "applied").await?;
+        wait_applied(&cluster, absent, applied).await?;
+        cluster.world.regions[0].node(absent)?.kill()?;
+        for node in [leader, other] {
+            let admin = cluster.world.regions[0].node(node)?.spec().admin.clone();
+            wait_for("the log to be retained", 3 * TIMEOUT, || async {
+                let (_, page) = http_get(&admin, "/metrics").await?;
+                let line = page.lines().find(|l| l.starts_with("tidemark_raft_log_retained_bytes"));
+                let bytes: f64 = line.and_then(|l| l.rsplit(' ').next()).context("no metric")?.parse()?;
+                Ok((bytes > 4e6).then_some(()))
+            })
+            .await?;
+        }
+        let result = load.end().await?;
+        let applied = position(&cluster, leader, "applied").await?;
+        cluster.world.regions[0].node(leader)?.stop(TIMEOUT)?;
+        cluster.world.regions[0].start_all()?;
+        wait_applied(&cluster, absent, applied).await?;
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
+
+        let load = Load::start(&cluster.table(0), "l", 4, 300);
+        for node in 1..=3 {
+            let east = &mut cluster.world.regions[0];
+            east.wait_ready(TIMEOUT).await?;
+            load.wait_for_writes(20).await?;
+            east.node(node)?.stop(TIMEOUT)?;
+            east.node(node)?.start()?;
+        }
+        cluster.world.regions[0].wait_ready(TIMEOUT).await?;
+        load.end().await?;
+        cluster.clients[0].admin().drop_table(TABLE).await?;
+        for node in 1..=3 {
+            let dir = cluster.world.regions[0].node(node)?.data_dir().join("tablets");
+            let is_empty = || async { Ok(std::fs::read_dir(&dir)?.next().is_none().then_some(())) };
+            wait_for("the tablets to be deleted", TIMEOUT, is_empty).await?;
+        }
+        cluster.world.regions[0].stop_all(TIMEOUT)?;
+        for node in &cluster.world.regions[0].nodes {
+            let log = node.log_tail(usize::MAX);
+            let unwanted = |line: &&str| line.contains(" ERROR ") || line.contains("snapshot installed");
+            let found: Vec<&str> = log.lines().filter(unwanted).collect();
+            ensure!(found.is_empty(), "node {}: {found:#?}", node.spec().id);
+        }
+        Ok(())
+    })
+    .await;
+}
+
+async fn wait_applied(cluster: &TestCluster, node: u64, index: u64) -> Result<()> {
+    wait_for("a replica to catch up", TIMEOUT, || async {
+        let applied = position(cluster, node, "applied").await?;
+        ensure!(applied >= index, "node {node} has applied {applied} of {index}");
+        Ok(Some(()))
+    })
+    .await
 }
 
 /// Otherwise the idle tablet would hold the shared memtable budget and force the busy tablet to flush repeatedly.

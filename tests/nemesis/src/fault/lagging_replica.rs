@@ -14,8 +14,8 @@ use tidemark_client::now_micros;
 
 /// Coverage mark of a follower that installed a snapshot.
 pub(crate) const SNAPSHOT_INSTALLED: &str = "snapshot installed";
-/// Nodes retain 16 MiB of flushed log per group for lagging replicas, and these servers flush at 14 MiB. About thirty
-/// puts of this size therefore cause a purge.
+/// These servers keep 16 MiB of flushed log per group, retain 4 MiB more for absent replicas, and flush at 14 MiB.
+/// About forty puts of this size therefore cause a purge.
 const PUT_BYTES: usize = 1 << 20;
 /// Concurrent puts. A single one would mostly wait for the disks.
 const PUTS_AT_A_TIME: usize = 4;

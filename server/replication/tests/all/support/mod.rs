@@ -360,6 +360,7 @@ impl Region {
             transport: network.transport(NODE),
             settings: consensus(),
             rng_source: tidemark_runtime::RngSource::from_os(),
+            metrics: tidemark_runtime::Metrics::new(),
         })
         .await
         .unwrap();

@@ -314,6 +314,7 @@ async fn open_host(node: NodeId, dir: &Path, nodes: Arc<NodeClients>) -> Host {
             ..ConsensusSettings::default()
         },
         rng_source: tidemark_runtime::RngSource::from_os(),
+        metrics: tidemark_runtime::Metrics::new(),
     };
     Host::open(options).await.unwrap()
 }

@@ -1,12 +1,13 @@
 //! An in-memory engine factory for tests and simulation. Engines live as long as the factory, so tablets can restart.
 
 use super::{EngineFactory, Note};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
-use tidemark_engine::{Engine, EngineError, MemoryEngine};
+use tidemark_engine::{Engine, EngineError, MemoryEngine, OnVerified};
 
 /// Keeps one [`MemoryEngine`] per tablet. Clones share the same engines.
 #[derive(Clone, Default)]
@@ -34,6 +35,14 @@ impl EngineFactory for MemoryFactory {
         let engine = engines.entry(tablet).or_default();
         engine.crash();
         Ok(Arc::new(engine.clone()))
+    }
+
+    fn verify_checkpoint(&self, dir: &Path, _: OnVerified<'_>) -> Result<(), EngineError> {
+        MemoryEngine::open_checkpoint(dir).map(drop)
+    }
+
+    fn checkpoint_state(&self, dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        MemoryEngine::open_checkpoint(dir)?.state(key)
     }
 
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError> {

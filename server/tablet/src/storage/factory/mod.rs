@@ -7,10 +7,11 @@ mod rocks;
 pub use memory::MemoryFactory;
 pub use rocks::RocksFactory;
 
+use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
-use tidemark_engine::{Engine, EngineError};
+use tidemark_engine::{Engine, EngineError, OnVerified};
 
 /// A short text that a node keeps about one of its replicas, outside the engine. It is not replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +26,12 @@ pub enum Note {
 pub trait EngineFactory: Send + Sync + 'static {
     /// Opens or creates a tablet's engine, cleaning up after any interrupted snapshot install.
     fn open(&self, tablet: TabletId) -> Result<Arc<dyn Engine>, EngineError>;
+
+    /// Verifies every checksum of a checkpoint. Fails with [`EngineError::Corruption`] if it is damaged.
+    fn verify_checkpoint(&self, dir: &Path, on_verified: OnVerified<'_>) -> Result<(), EngineError>;
+
+    /// Reads a state record of a checkpoint, without changing its files.
+    fn checkpoint_state(&self, dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Replaces a tablet's engine with a checkpoint, which may be moved. After a crash, either the old or the new state
     /// opens. Open cursors can keep reading the old engine. After [`EngineError::NoSpace`], nothing has changed and the

@@ -3,12 +3,13 @@
 use super::generations::{self, Generations};
 use super::{EngineFactory, Note};
 use crate::apply::log_clock::LogClock;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tidemark_base::TabletId;
-use tidemark_engine::{Engine, EngineError, RocksEngine, RocksShared};
+use tidemark_engine::{Engine, EngineError, OnVerified, RocksEngine, RocksShared};
 use tidemark_runtime::SharedClock;
 
 /// Manages the RocksDB engines of one node under a root directory.
@@ -84,6 +85,14 @@ impl EngineFactory for RocksFactory {
         let engine = self.open_dir(tablet, &dir)?;
         self.engines.lock().live.insert(tablet, (Arc::downgrade(&engine), dir));
         Ok(engine)
+    }
+
+    fn verify_checkpoint(&self, dir: &Path, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
+        RocksEngine::verify_checkpoint(dir, on_verified)
+    }
+
+    fn checkpoint_state(&self, dir: &Path, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        RocksEngine::checkpoint_state(dir, key)
     }
 
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError> {
