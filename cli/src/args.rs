@@ -1,8 +1,8 @@
 //! The top-level clap definition: global flags and the list of commands. Each command defines its own arguments.
 
 use crate::commands::{
-    aggregate, bench, check_put, cluster, completions, count, delete, digest, export, get, import, increment, peer,
-    put, replication, scan, table,
+    aggregate, bench, check_put, cluster, completions, count, delete, digest, export, get, import, increment, node,
+    peer, put, replication, scan, table,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -80,6 +80,15 @@ Examples:
     /// Inspect the region's nodes and tablets
     #[command(subcommand, before_help = "Examples:\n  tidemark cluster status")]
     Cluster(cluster::Command),
+    /// List, drain and decommission the region's nodes
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark node list
+  tidemark node decommission 2 --yes"
+    )]
+    Node(node::Command),
     Digest(digest::Digest),
     Bench(bench::Bench),
     Completions(completions::Completions),

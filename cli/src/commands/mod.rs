@@ -12,6 +12,7 @@ pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod import;
 pub(crate) mod increment;
+pub(crate) mod node;
 pub(crate) mod peer;
 pub(crate) mod put;
 pub(crate) mod replication;
@@ -40,6 +41,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Replication(command) => replication::run(command, &context).await,
         Command::Peer(command) => peer::run(command, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
+        Command::Node(command) => node::run(command, &context).await,
         Command::Digest(command) => digest::run(command, &context).await,
         Command::Bench(command) => bench::run(command, &context).await,
         Command::Completions(command) => completions::run(&command),
