@@ -286,7 +286,7 @@ pub enum Reason {
     CatalogBusy,
     /// The catalog leader cannot decode a forwarded command. Run the same release on all nodes of the region.
     CatalogCommand,
-    /// The node's catalog file is corrupt. Move its data directory away, and start it with `--join` and no `node.id`.
+    /// The node's catalog file is corrupt. Start it with an empty data directory, `--join` and no `node.id`.
     CatalogCorrupt,
     /// The region has reached its maximum number of tables or tablets. Drop tables that you no longer need.
     CatalogFull,

@@ -9,8 +9,8 @@
 //! ```
 //! Without this check, adding entries to `seeds` could create a second catalog: bootstrapping needs a majority of the
 //! seeds, and that majority may be new. An unreachable seed may be the one that has the catalog. A new region must be
-//! able to start without it, so bootstrap does not wait for it. Instead, every request names the sender's catalog, nodes
-//! reject those of another catalog, and the rejected node exits.
+//! able to start without it, so bootstrap does not wait for it. Instead, every request names the sender's catalog,
+//! nodes reject those of another catalog, and the rejected node exits.
 //!
 //! A seed that lost its disk may know no other node. It therefore waits a moment before it bootstraps: the nodes of its
 //! region still ping it, which reveals that its ID is in use.

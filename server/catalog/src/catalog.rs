@@ -67,7 +67,14 @@ impl Catalog {
             region: options.region,
         };
         let (dir, expected) = (options.dir, identity.clone());
-        let machine = tidemark_runtime::spawn_blocking(move || Machine::open(&dir, &expected))
+        let is_log_purged = options.host.log().state(GroupId::CATALOG).purged.is_some();
+        let opening = move || {
+            if is_log_purged {
+                crate::store::check_present(&dir)?;
+            }
+            Machine::open(&dir, &expected)
+        };
+        let machine = tidemark_runtime::spawn_blocking(opening)
             .await
             .map_err(|error| Error::internal(format!("opening the catalog: {error}")))??;
         let published = machine.published();

@@ -52,6 +52,15 @@ pub(crate) fn load(dir: &Path) -> Result<Option<Stored>> {
         .map_err(|malformed| corrupt(&path, malformed.to_string()))
 }
 
+/// Fails if the file is missing. Once the log has been purged, it cannot rebuild the state (INV-05).
+pub(crate) fn check_present(dir: &Path) -> Result<()> {
+    let path = path(dir);
+    match path.try_exists().map_err(|error| io_error(&path, "stat", &error))? {
+        true => Ok(()),
+        false => Err(corrupt(&path, "it is missing".to_owned())),
+    }
+}
+
 /// Replaces the document; durable when it returns.
 pub(crate) fn save(dir: &Path, applied: &AppliedState, state: &CatalogState) -> std::result::Result<(), ReplaceError> {
     replace_file(&path(dir), &document(&Stored::encode(applied, state)))

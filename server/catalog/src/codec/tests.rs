@@ -183,6 +183,28 @@ fn golden_of_peers() -> Vec<(Command, &'static str)> {
             },
             r#"{"advance_round":{"table":1,"round":9,"step":{"copy":{"west":{"table":5,"had_rows":true}}}}}"#,
         ),
+        (
+            Command::JoinNode {
+                id: NodeId(0),
+                address: "h:1".into(),
+                zone: "a".into(),
+                version: "1".into(),
+                incarnation: "i".into(),
+            },
+            r#"{"join_node":{"id":0,"address":"h:1","zone":"a","version":"1","incarnation":"i"}}"#,
+        ),
+        (
+            Command::UpdatePeerAddresses {
+                old: PeerRecord {
+                    name: "west".into(),
+                    region: RegionId(2),
+                    addresses: Vec::new(),
+                    cluster_id: None,
+                },
+                addresses: vec!["h:1".into()],
+            },
+            r#"{"update_peer_addresses":{"old":{"name":"west","region":2,"addresses":[]},"addresses":["h:1"]}}"#,
+        ),
         (Command::ConfirmMove, r#""confirm_move""#),
         (
             Command::Detach {
@@ -294,6 +316,7 @@ fn responses_have_the_documented_text() {
         (Ok(CommandOutput::Done), r#""ok":"done""#),
         (Ok(CommandOutput::Table(TableId(4))), r#""ok":{"table":4}"#),
         (Ok(CommandOutput::Cluster("c".into())), r#""ok":{"cluster":"c"}"#),
+        (Ok(CommandOutput::Node(NodeId(4))), r#""ok":{"node":4}"#),
         (
             Err(rejection),
             concat!(

@@ -2,6 +2,7 @@
 
 mod families;
 mod identity;
+mod joining;
 mod rounds;
 mod types;
 

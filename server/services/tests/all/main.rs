@@ -4,6 +4,7 @@
 
 mod admission;
 mod aggregates;
+mod joining;
 mod long_rows;
 mod one_node;
 mod partial_outage;
