@@ -8,6 +8,7 @@
 //! | [`cluster`] | Running regions with clients; serial test execution |
 //! | [`command`] | Runs the `tidemark` CLI |
 //! | [`load`] | Background writers that record acknowledgements |
+//! | [`nodes`] | Adds and removes nodes, and waits for the replicas to settle |
 //! | [`scan`] | Collects a table's cells |
 //! | [`history`] | Last-writer-wins checker |
 //! | [`proxy`] | A TCP proxy that limits bandwidth and can be redirected |
@@ -20,5 +21,6 @@ pub mod command;
 pub mod history;
 pub mod load;
 pub mod mount;
+pub mod nodes;
 pub mod proxy;
 pub mod scan;

@@ -1,13 +1,13 @@
-//! A node that lost its data directory or its Raft log is rejected without affecting the others. A node that lost only
-//! the tail of its log is repaired by the leader.
+//! A node that lost its data directory or its Raft log is rejected without affecting the others, and rejoins as a new
+//! node. A node that lost only the tail of its log is repaired by the leader.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use std::process::Command;
 use tidemark_client::now_micros;
-use tidemark_harness::NodeProcess;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
+use tidemark_integration::nodes::ensure_exits;
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,7 +21,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
         node.kill()?;
         std::fs::remove_dir_all(node.data_dir())?;
         node.start()?;
-        ensure_exits(cluster.world.regions[0].node(2)?, "under a new node.id")?;
+        ensure_exits(cluster.world.regions[0].node(2)?, "start with --join")?;
         ensure_healthy(&mut cluster, &[1, 3]).await?;
         let result = load.end().await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
@@ -31,7 +31,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
         east.kill_all()?;
         east.node(2)?.start()?;
         east.node(3)?.start()?;
-        ensure_exits(east.node(2)?, "under a new node.id")?;
+        ensure_exits(east.node(2)?, "start with --join")?;
         east.node(1)?.start()?;
         ensure_healthy(&mut cluster, &[1, 3]).await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
@@ -40,7 +40,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_lost_its_log_is_rejected() {
+async fn a_node_with_a_damaged_log_or_catalog_says_how_to_rejoin() {
     run_serially(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&[]).await?;
@@ -56,7 +56,40 @@ async fn a_directory_that_lost_its_log_is_rejected() {
         std::fs::rename(&away, &log)?;
         node.start()?;
         cluster.world.regions[0].wait_ready(TIMEOUT).await?;
-        ensure_healthy(&mut cluster, &[1, 2, 3]).await
+        ensure_healthy(&mut cluster, &[1, 2, 3]).await?;
+
+        let load = Load::start(&cluster.table(0), "k", 4, 300);
+        load.wait_for_writes(100).await?;
+        let node = cluster.world.regions[0].node(2)?;
+        node.kill()?;
+        let segments = std::fs::read_dir(&log)?.filter_map(|entry| Some(entry.ok()?.path()));
+        let segment = segments
+            .filter(|path| path.extension().is_some_and(|ending| ending == "seg"))
+            .min();
+        for file in [
+            node.data_dir().join("catalog/catalog.json"),
+            segment.context("no segment")?,
+        ] {
+            let mut bytes = std::fs::read(&file)?;
+            bytes[200] ^= 0x10;
+            std::fs::write(&file, bytes)?;
+            node.start()?;
+            ensure_exits(node, &file.display().to_string())?;
+            let advice = node.log_tail(3);
+            ensure!(
+                advice.contains("--zone east-b --join") && advice.contains("decommission 2 --yes"),
+                "{advice}"
+            );
+        }
+        // Follows the advice. The dead-node timeout is longer than the command may take.
+        let new = cluster.world.regions[0].replace_node(2)?;
+        cluster.world.regions[0].wait_ready(TIMEOUT).await?;
+        cluster.cli(0)?.ok(&["node", "decommission", "2", "--yes"]).await?;
+        cluster.wait_settled(&[1, 3, new]).await?;
+        let result = load.end().await?;
+        cluster.world.regions[0].node(1)?.kill()?;
+        ensure_healthy(&mut cluster, &[3, new]).await?;
+        ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;
 }
@@ -118,15 +151,6 @@ async fn wait_preferred_leader(cluster: &TestCluster, node: u64) -> Result<()> {
         Ok(led.any(|t| t.replicas.first() == Some(&node)).then_some(()))
     })
     .await
-}
-
-/// Checks that the node exits with an error that contains `fragment`.
-fn ensure_exits(node: &mut NodeProcess, fragment: &str) -> Result<()> {
-    let status = node.wait_exit(TIMEOUT)?;
-    let log = node.log_tail(12);
-    ensure!(status.code() == Some(1), "the node exited with {status}: {log}");
-    ensure!(log.contains(fragment), "the log lacks {fragment:?}: {log}");
-    Ok(())
 }
 
 /// Checks that the given nodes are ready and that every tablet accepts writes.

@@ -6,6 +6,7 @@ use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, NodeSpec};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::nodes::ensure_exits;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_registers_forwards_and_receives_tablets() {
@@ -85,6 +86,28 @@ async fn new_seeds_join_the_existing_catalog() {
         }
         let status = cluster.clients[0].admin().cluster_status(false).await?;
         ensure!(status.nodes.len() == 3, "{} nodes are registered", status.nodes.len());
+        Ok(())
+    })
+    .await;
+}
+
+/// Its settings name no other node, so only their pings can tell it that its region exists.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_seed_that_lost_its_disk_does_not_start_a_second_region() {
+    run_serially(async {
+        let mut cluster = TestCluster::one(1, "").await?;
+        cluster.join_node('b').await?;
+        let seed = cluster.world.regions[0].node(1)?;
+        // Without a delay, it bootstraps first, as it would if the other node were down at that time.
+        for delay in ["0s", "1h"] {
+            seed.kill()?;
+            seed.wipe()?;
+            seed.add_environment([("TIDEMARK_NODE__BOOTSTRAP_DELAY".into(), delay.into())]);
+            seed.start()?;
+            ensure_exits(seed, "must not start a new region")?;
+        }
+        let state = std::fs::read_to_string(seed.data_dir().join("catalog/catalog.json")).unwrap_or_default();
+        ensure!(!state.contains("cluster_id"), "{state}");
         Ok(())
     })
     .await;

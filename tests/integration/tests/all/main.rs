@@ -14,6 +14,7 @@ mod quarantine;
 mod regions;
 mod replication;
 mod restarts;
+mod scaling;
 mod sensors;
 mod series;
 mod single_node;
