@@ -292,8 +292,8 @@ pub enum Reason {
     CatalogFull,
     /// The node cannot read or write its catalog file. Check the disk and the data directory's permissions.
     CatalogIo,
-    /// The node bootstrapped a second catalog in a region that already has one. Restart it with an empty data directory,
-    /// `--join` and no `node.id`.
+    /// The node bootstrapped a second catalog in a region that already has one. Restart it with an empty data
+    /// directory, `--join` and no `node.id`.
     CatalogMismatch,
     /// The catalog has no leader because a majority of its voters is unreachable. Start the missing nodes (`tidemark
     /// cluster status`).
