@@ -1,8 +1,7 @@
 //! The healer loop: collects the corruption that this node's replicas have met, keeps damaged replicas out of the
 //! leadership, and begins the reseeds that the planner grants.
 
-use super::Stage;
-use crate::leader_balance::is_caught_up;
+use super::{Stage, is_in_step};
 use crate::planner::may_reseed;
 use crate::region::{Observations, RegionState};
 use crate::registry::TabletRegistry;
@@ -131,9 +130,7 @@ pub(super) fn may_campaign(observed: &Observations, status: &GroupStatus, leader
 /// The intact voter that takes over from a damaged leader. One whose node has no other problem is preferred.
 pub(super) fn successor(observed: &Observations, status: &GroupStatus) -> Option<NodeId> {
     let matched = |node: &NodeId| status.matched.get(node).copied();
-    let can_lead = |node: &&NodeId| {
-        observed.is_intact(**node, TabletId(status.group.0)) && is_caught_up(matched(node), status.last_index)
-    };
+    let can_lead = |node: &&NodeId| observed.is_intact(**node, TabletId(status.group.0)) && is_in_step(status, **node);
     let is_healthy = |node: NodeId| {
         observed
             .pong(node)

@@ -16,3 +16,15 @@ mod tests;
 
 pub use healer::Healer;
 pub(crate) use marks::{Marks, Stage};
+
+use tidemark_base::NodeId;
+use tidemark_consensus::GroupStatus;
+
+/// More than the entries that a leader has in flight.
+const LAG_ENTRIES_MAX: u64 = 100;
+
+/// True if `follower` is close to the log of the leader whose status this is.
+pub(crate) fn is_in_step(status: &GroupStatus, follower: NodeId) -> bool {
+    let matched = status.matched.get(&follower);
+    matched.is_some_and(|matched| matched + LAG_ENTRIES_MAX >= status.last_index.unwrap_or(0))
+}

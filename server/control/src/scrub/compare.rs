@@ -4,7 +4,7 @@
 //! indexes. Data that all replicas reject, or on which no majority agrees, is only reported.
 
 use super::{ScrubCall, ScrubReply, Scrubber};
-use crate::leader_balance::is_caught_up;
+use crate::damage::is_in_step;
 use futures::future::join_all;
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{Error, NodeId, Reason, Result};
@@ -118,8 +118,7 @@ impl Scrubber {
     /// Asks the voters that are in step with this leader.
     async fn poll(&self, tablet: &Tablet, call: ScrubCall) -> Poll {
         let status = tablet.group().status();
-        let is_in_step =
-            |node: &&NodeId| **node == self.node || is_caught_up(status.matched.get(node).copied(), status.last_index);
+        let can_answer = |node: &&NodeId| **node == self.node || is_in_step(&status, **node);
         let ask = |node: &NodeId| {
             let (node, reply) = (*node, self.call(*node, tablet.descriptor().tablet, call.clone()));
             async move {
@@ -131,7 +130,7 @@ impl Scrubber {
                 }
             }
         };
-        let asking: Vec<_> = status.voters.iter().filter(is_in_step).map(ask).collect();
+        let asking: Vec<_> = status.voters.iter().filter(can_answer).map(ask).collect();
         Poll {
             answers: join_all(asking).await.into_iter().flatten().collect(),
             voters: status.voters,
