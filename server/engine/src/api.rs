@@ -418,7 +418,12 @@ pub trait Engine: Send + Sync {
     fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError>;
     /// True if [`Engine::settle`] has finished for `id` or a greater one since the engine was opened. Never blocks.
     fn is_settled(&self, id: u64) -> bool;
-    /// Bytes on disk.
+    /// Removes all other rows, and clips range tombstones and limit entries to `rows`. It is cheap, and leaves the work
+    /// to compaction. Other rows must not be written afterwards. After a crash before the next flush, call it again.
+    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError>;
+    /// The approximate size of the flushed entries of these rows. May read from disk.
+    fn row_bytes(&self, rows: &RowRange) -> u64;
+    /// Bytes on disk, without rows that [`Engine::narrow`] has removed.
     fn disk_bytes(&self) -> u64;
     /// The reason why the engine rejects all writes, if it is poisoned.
     fn poisoned(&self) -> Option<String>;

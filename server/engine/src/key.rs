@@ -92,6 +92,16 @@ pub fn row_prefix(row: &[u8]) -> Vec<u8> {
     out
 }
 
+/// The first possible key of `rows`, and the first key after them.
+pub(crate) fn bounds(rows: &tidemark_base::RowRange) -> (Vec<u8>, Vec<u8>) {
+    // No row is this long, so the key follows all others.
+    let unbounded = || vec![0xff; tidemark_base::limits::ROW_BYTES_MAX + 1];
+    (
+        row_prefix(&rows.start),
+        rows.end.as_deref().map_or_else(unbounded, row_prefix),
+    )
+}
+
 /// Replaces `out` with a seek key just after all keys that start with `prefix`, which ends in an escaped string.
 pub fn after_prefix(prefix: &[u8], out: &mut Vec<u8>) {
     out.clear();

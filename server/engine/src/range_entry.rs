@@ -88,7 +88,7 @@ pub fn decode_limit(key: &[u8]) -> Result<VersionLimit, Malformed> {
     })
 }
 
-fn encode_rows(rows: &RowRange, family: FamilyId) -> Vec<u8> {
+pub(crate) fn encode_rows(rows: &RowRange, family: FamilyId) -> Vec<u8> {
     let mut out = row_prefix(&rows.start);
     out.push(u8::from(rows.end.is_some()));
     if let Some(end) = &rows.end {
@@ -99,7 +99,7 @@ fn encode_rows(rows: &RowRange, family: FamilyId) -> Vec<u8> {
 }
 
 /// The inverse of [`encode_rows`]. Also returns the rest of the key.
-fn read_rows(key: &[u8]) -> Result<(RowRange, FamilyId, &[u8]), Malformed> {
+pub(crate) fn read_rows(key: &[u8]) -> Result<(RowRange, FamilyId, &[u8]), Malformed> {
     let truncated = Malformed("truncated range entry key");
     let (start, rest) = key.split_at(escaped_len(key)?);
     let (end, rest) = match rest.split_first().ok_or(truncated)? {
@@ -162,6 +162,20 @@ impl RangeEntries {
         self.tombstones
             .retain(|tombstone| !other.tombstones.contains(tombstone));
         self.limits.retain(|limit| !other.limits.contains(limit));
+    }
+
+    /// The parts of the entries that lie within `rows`.
+    pub(crate) fn clip(&self, rows: &RowRange) -> RangeEntries {
+        let mut clipped = RangeEntries::default();
+        for tombstone in self.tombstones.iter().filter(|tombstone| tombstone.rows.overlaps(rows)) {
+            let rows = tombstone.rows.intersect(rows);
+            clipped.tombstones.insert(RangeTombstone { rows, ..*tombstone });
+        }
+        for limit in self.limits.iter().filter(|limit| limit.rows.overlaps(rows)) {
+            let rows = limit.rows.intersect(rows);
+            clipped.insert_limit(VersionLimit { rows, ..*limit });
+        }
+        clipped
     }
 
     /// The entries in their public form.

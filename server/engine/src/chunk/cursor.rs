@@ -22,6 +22,15 @@ pub(super) enum Cursor {
     Rows(Vec<u8>, Option<Position>),
 }
 
+/// The cursor at which an export continues after [`crate::Engine::narrow`]. Clipping reorders the range entries, so
+/// they are sent again.
+pub fn narrowed_cursor(cursor: &Bytes) -> Bytes {
+    match Cursor::decode(cursor) {
+        Ok(Cursor::Ranges(_)) => Bytes::new(),
+        _ => cursor.clone(),
+    }
+}
+
 impl Cursor {
     pub(super) fn encode(&self) -> Bytes {
         match self {

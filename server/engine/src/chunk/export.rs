@@ -124,14 +124,13 @@ struct Step<'a> {
 
 impl<'a> Step<'a> {
     fn new(spec: &'a ExportSpec<'a>, schema: Option<&'a TableSchema>, should_continue: CancelCheck<'a>) -> Step<'a> {
-        // No row is this long, so the key follows all others.
-        let unbounded = || vec![0xff; tidemark_base::limits::ROW_BYTES_MAX + 1];
+        let (start, end) = key::bounds(&spec.rows);
         Step {
             spec,
             schema,
             should_continue,
-            start: key::row_prefix(&spec.rows.start),
-            end: spec.rows.end.as_deref().map_or_else(unbounded, key::row_prefix),
+            start,
+            end,
             builder: ChunkBuilder::default(),
             load: 0,
             visited: 0,

@@ -18,6 +18,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
+pub use cursor::narrowed_cursor;
 pub use export::{ExportSpec, Exported};
 pub(crate) use record::Record;
 

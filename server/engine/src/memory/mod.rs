@@ -8,6 +8,7 @@ mod checkpoint;
 mod copy;
 mod damage;
 mod iterator;
+mod narrow;
 
 pub(crate) use iterator::MapIterator;
 
@@ -35,7 +36,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, FamilyId, ReadSpec, TableSchema, TimestampRange, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, VersionLimit};
 
 pub(crate) type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
@@ -496,6 +497,14 @@ impl Engine for MemoryEngine {
         let last = &mut self.inner.lock().last_gc;
         last.record(safe_point, schema, entries_written, stats, changed);
         Ok(report)
+    }
+
+    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {
+        self.narrow_to(rows)
+    }
+
+    fn row_bytes(&self, rows: &RowRange) -> u64 {
+        self.measure_rows(rows)
     }
 
     fn disk_bytes(&self) -> u64 {

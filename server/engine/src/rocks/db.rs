@@ -5,6 +5,7 @@
 //!   0x00 | "format"            -> u32 little endian, 4
 //!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
+//!   0x00 | "rows"              -> the row range, as in `range_entry`; present after a split
 //!   0x00 | "settled"           -> empty; present from a settle until the next full compaction
 //!   0x00 | "trimmed"           -> u64 big endian: the feed records below it have been trimmed
 //!   0x01 | key                 -> a state record
@@ -39,6 +40,7 @@ pub(super) const RANGE_PREFIX: u8 = 2;
 /// Key prefix of limit entries.
 pub(super) const LIMIT_PREFIX: u8 = 3;
 pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
+pub(super) const ROWS_KEY: &[u8] = b"\0rows";
 pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
 pub(super) const FEED_FLOOR_KEY: &[u8] = b"\0trimmed";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
@@ -73,6 +75,7 @@ pub struct RocksEngine {
     pub(super) sweeping: Mutex<u64>,
     /// The greatest ID that was settled since opening. The lock is held only to copy it.
     pub(super) settled: Mutex<Option<u64>>,
+    pub(super) extent: Mutex<super::narrow::Extent>,
     pub(super) poisoned: Mutex<Option<String>>,
     /// See [`crate::Engine::take_corruption`].
     pub(super) corrupt: Mutex<Option<String>>,

@@ -15,7 +15,7 @@ use super::batch::{RocksBatch, state_key};
 use super::db::RocksEngine;
 use super::error::io;
 use super::filter::Flushed;
-use super::read::{MIDDLE_BY_FILES_BYTES, ReadMode};
+use super::read::ReadMode;
 use crate::api::{
     CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, OnVerified,
     RowRequest, WriteBatch, is_durable_key,
@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, FamilyId, ReadSpec, TableSchema, TimestampRange, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, VersionLimit};
 
 impl Engine for RocksEngine {
     fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
@@ -345,11 +345,16 @@ impl Engine for RocksEngine {
         self.run_gc(safe_point)
     }
 
+    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {
+        self.narrow_to(rows)
+    }
+
+    fn row_bytes(&self, rows: &RowRange) -> u64 {
+        self.measure_rows(rows)
+    }
+
     fn disk_bytes(&self) -> u64 {
-        self.all_cfs()
-            .into_iter()
-            .map(|family| self.property(family, rocksdb::properties::TOTAL_SST_FILES_SIZE.as_c_str()))
-            .sum()
+        self.measure_disk()
     }
 
     fn take_corruption(&self) -> Option<String> {
@@ -368,15 +373,7 @@ impl Engine for RocksEngine {
     }
 
     fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
-        let size = rocksdb::properties::TOTAL_SST_FILES_SIZE.as_c_str();
-        let cf_mask = self.data_cfs_in_use().map(|cf_index| self.data_cf(cf_index));
-        let bytes: u64 = cf_mask.map(|entries| self.property(entries, size)).sum();
-        if bytes >= MIDDLE_BY_FILES_BYTES
-            && let Some(row) = self.middle_by_files()?
-        {
-            return Ok(Some(row));
-        }
-        inspect::middle_row(self.full_scan_iterator().0)
+        self.find_middle()
     }
 
     fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {

@@ -15,6 +15,7 @@
 //! filter     the compaction filter
 //! series     the series column family: merge operator, compaction filter, iterator, rewrites
 //! feed       in-memory feed bounds and size
+//! narrow     the row range after a split, sizes and the middle row
 //! verify     checks files against their checksums
 //! manifest   reads those checksums from RocksDB's MANIFEST
 //! error      maps RocksDB errors to EngineError
@@ -30,6 +31,7 @@ mod filter;
 mod gc;
 mod iterator;
 mod manifest;
+mod narrow;
 mod open;
 mod read;
 mod series;

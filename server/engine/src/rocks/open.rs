@@ -66,6 +66,7 @@ impl RocksEngine {
             last_gc: Mutex::default(),
             sweeping: Mutex::default(),
             settled: Mutex::default(),
+            extent: Mutex::default(),
             poisoned: Mutex::default(),
             corrupt: Mutex::default(),
             cancelled: AtomicBool::new(false),
@@ -127,6 +128,7 @@ impl RocksEngine {
     /// Loads the in-memory state: range entries, column families in use and feed bounds.
     fn load(&self) -> Result<(), EngineError> {
         self.load_range_entries()?;
+        self.load_extent()?;
         let settled = self
             .db
             .get_cf(self.state_cf(), SETTLED_KEY)

@@ -3,7 +3,7 @@
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
 use super::series::{SeriesRecords, TabletIterator};
-use super::shared::{ENTRY_CFS, SERIES, SERIES_CF_INDEX};
+use super::shared::SERIES_CF_INDEX;
 use crate::api::{CancelCheck, EngineError};
 use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
 use crate::key;
@@ -19,9 +19,6 @@ use rocksdb::{DBRawIterator, ReadOptions, ReadTier};
 use std::sync::Arc;
 use tidemark_base::range::prefix_end;
 use tidemark_base::{FamilyId, FamilySettings, ReadSpec, TableSchema, TimestampRange};
-
-/// From this tablet size on, the middle row is estimated from SST boundaries instead of a scan.
-pub(super) const MIDDLE_BY_FILES_BYTES: u64 = 256 << 20;
 
 /// The most bytes that an in-memory read may visit, counting some twice: about 3 ms with short cells.
 const MEMORY_VISIT_MAX: u64 = 1 << 20;
@@ -174,11 +171,7 @@ impl RocksEngine {
             schema: schema.as_deref(),
         };
         export(snapshot, spec, cursor, should_continue, |from, to| {
-            let sizes = |cf_index| {
-                self.db
-                    .get_approximate_sizes_cf(self.data_cf(cf_index), &[rocksdb::Range::new(from, to)])
-            };
-            self.data_cfs_in_use().flat_map(sizes).sum()
+            self.bytes_between(from, to)
         })
     }
 
@@ -243,34 +236,6 @@ impl RocksEngine {
         }
         iterator.status().map_err(|e| self.error(&e))?;
         Ok(found)
-    }
-
-    /// Estimates the row at half the tablet's size from SST boundaries.
-    pub(super) fn middle_by_files(&self) -> Result<Option<Bytes>, EngineError> {
-        let mut files: Vec<(Vec<u8>, u64)> = self
-            .db
-            .live_files()
-            .map_err(|e| self.error(&e))?
-            .into_iter()
-            .filter(|file| {
-                ENTRY_CFS.iter().any(|(name, _)| file.column_family_name == *name) || file.column_family_name == SERIES
-            })
-            .filter_map(|file| Some((file.start_key?, file.size as u64)))
-            .collect();
-        files.sort();
-        let half = files.iter().map(|(_, size)| size).sum::<u64>() / 2;
-        let mut passed = 0;
-        let middle = files.iter().skip(1).zip(&files).find(|(_, (_, size))| {
-            passed += size;
-            passed >= half
-        });
-        let Some(((key, _), _)) = middle else {
-            return Ok(None);
-        };
-        let length = key::escaped_len(key).map_err(|e| self.corruption(e.to_string()))?;
-        let mut row = Vec::new();
-        key::unescape(&key[..length], &mut row);
-        Ok((!files[0].0.starts_with(&key[..length])).then(|| row.into()))
     }
 }
 

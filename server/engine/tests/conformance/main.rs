@@ -11,6 +11,7 @@
 //! ties         commit timestamps that differ only in their region
 //! copy         export and import between all layouts
 //! settle       settling, lowering the purge horizon, reads as of a commit timestamp
+//! narrow       removing the other rows after a split
 //! disk         crash consistency, corruption, checkpoints, compression
 //! metamorphic  one list of operations gives identical results under many options and schedules
 //! ```
@@ -21,6 +22,7 @@ mod contract;
 mod copy;
 mod disk;
 mod metamorphic;
+mod narrow;
 mod neutral;
 mod reads;
 mod replay;
