@@ -10,7 +10,7 @@ use crate::group::liveness::{self, NodeLiveness};
 use crate::group::quiesce::Quiescence;
 use crate::group::status::{StatusSource, build_status, publish_metrics};
 use crate::group::{Group, GroupInner};
-use crate::log::{Completion, LogError, LogState, LogStore};
+use crate::log::{Completion, LogError, LogState, LogStore, Vote};
 use crate::metrics::ConsensusMetrics;
 use crate::read::read_index::ReadIndexQueue;
 use crate::read::vote_check::{self, VoteChecker};
@@ -178,6 +178,16 @@ impl Host {
             let is_purged = purged.is_some_and(|purged| purged.index >= applied.index);
             if !is_purged && inner.log.position(id, applied.index) != Some(applied) {
                 inner.log.truncate_from(id, 0)?;
+            }
+            // A state machine that was cloned from another group starts with no log or vote. openraft marks its
+            // position as purged, but the next term must also follow that position's.
+            if inner.log.state(id).vote.is_none() {
+                let vote = Vote {
+                    term: applied.term,
+                    node: applied.leader,
+                    committed: false,
+                };
+                durably(|done| inner.log.save_vote(id, vote, done)).await?;
             }
         }
         let members_changed = MembersChanged::default();

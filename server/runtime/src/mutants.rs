@@ -27,6 +27,8 @@ pub enum Mutant {
     OldLeaderConfirmed,
     /// A replica whose log was reset votes and campaigns as if it had never acknowledged anything (INV-55).
     FloorIgnored,
+    /// A follower that has applied the seal lets the children serve, although the leader has not (INV-58).
+    FollowerFinishesSplit,
     /// Of two commit timestamps that differ only in their region, the last to arrive wins.
     TieByArrival,
     /// A tombstone is purged before the GC safe point has passed it (R12).

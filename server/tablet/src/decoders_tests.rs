@@ -162,6 +162,7 @@ fn commands() {
         command("record-copy", record_copy::encode(&copied)),
         command("hold", hold::encode(held)),
         command("clear-salvage", clear_salvage::encode()),
+        command("seal", seal::encode(&split())),
         command("drain", drain::encode(0x0102)),
         command("discard", discard::encode(RegionId(2), &[(STREAM, 258)])),
     ]);
@@ -197,8 +198,20 @@ fn replication_messages() {
     ]);
 }
 
+fn split() -> seal::Split {
+    seal::Split {
+        at: Bytes::from_static(b"device/7"),
+        left: tidemark_base::TabletId(8),
+        right: tidemark_base::TabletId(9),
+    }
+}
+
 #[test]
 fn state_records() {
+    let sealed = seal::Seal {
+        split: split(),
+        applied: Default::default(),
+    };
     let apply_state = ApplyState {
         hlc_max: 0x0103,
         last_commit_ts: FIRST,
@@ -250,6 +263,7 @@ fn state_records() {
         example("tablet-state", "retention-report", reports::encode(&retention().report)),
         state("apply-state", apply_state.encode()),
         state("acknowledgement", ack.encode()),
+        state("seal", sealed.encode()),
         state("sync-state", SyncState::default().encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),

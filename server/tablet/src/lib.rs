@@ -23,6 +23,7 @@
 //! | `maintenance` | periodic flushing, draining and garbage collection |
 //! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
+//! | `write_sampler` | the keys of recent writes, for splits by load |
 //! | `shared` | the state shared by the handle, the proposer and apply |
 //! | `descriptor`, `settings`, `error` | identity, settings and error conversion |
 //! | `mutants`, `decoders` | support for mutation testing and fuzzing |
@@ -37,6 +38,7 @@
 //! - INV-47: a put that has expired here or in a peer region is rejected (`propose/expiry.rs`).
 //! - INV-48: no entry at or below the horizon of an owed sweep is applied before that sweep (`sync/state.rs`).
 //! - INV-51: a copy revives no deleted cell, and removes no write without salvaging it (`sync/judge.rs`).
+//! - INV-58: a sealed tablet changes no more, and serves no read once its children do (`tablet/split.rs`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -65,6 +67,7 @@ mod sync;
 pub mod tablet;
 #[cfg(test)]
 mod tests;
+mod write_sampler;
 
 pub use apply::idempotency::Token;
 pub use apply::log_clock::LogClock;

@@ -72,7 +72,7 @@ impl Tablet {
         let needed = state.drain_pending || (state.tokens > 0 && self.token_expiry_due());
         // Token expiry uses this node's clock, so skip it while the clock is untrusted.
         let trusted = shared.clock_distrust().is_none();
-        if !needed || !trusted || !self.is_leader() {
+        if !needed || !trusted || !self.is_leader() || self.is_sealed() {
             return;
         }
         let command = drain::encode(shared.clock.now_ms());
@@ -119,7 +119,8 @@ impl Tablet {
     /// nothing urgent may wait for it.
     pub async fn collect_garbage_if_due(&self) {
         let shared = self.shared();
-        if shared.schema().is_none() {
+        // Rewriting a sealed tablet would only stop it from sharing files with its children.
+        if shared.schema().is_none() || shared.is_sealed() {
             return;
         }
         let interval = self.gc_interval_micros();

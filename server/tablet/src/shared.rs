@@ -10,6 +10,7 @@ use crate::settings::TabletSettings;
 use crate::storage::factory::EngineFactory;
 use crate::sync::deletes::Deletes;
 use crate::sync::state::SyncState;
+use crate::write_sampler::WriteSampler;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -33,6 +34,7 @@ pub(crate) struct Shared {
     sync: RwLock<(Arc<SyncState>, Arc<Deletes>)>,
     replication: watch::Sender<Arc<ReplicationState>>,
     sealed: AtomicBool,
+    pub(crate) sampler: Mutex<WriteSampler>,
     /// Wakes the flusher task.
     pub(crate) flush_requested: Notify,
     /// Wakes the sweeper task.
@@ -127,6 +129,7 @@ impl Shared {
             reports: RwLock::default(),
             replication: watch::Sender::new(Arc::default()),
             sealed: AtomicBool::new(false),
+            sampler: Mutex::default(),
             flush_requested: Notify::new(),
             sweep_requested: Notify::new(),
             sync: RwLock::default(),

@@ -10,5 +10,6 @@ mod operations;
 mod properties;
 mod remote;
 mod remote_support;
+mod split;
 mod support;
 mod sync;

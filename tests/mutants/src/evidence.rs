@@ -168,6 +168,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::OldLeaderConfirmed
         | Mutant::FloorIgnored
         | Mutant::AckBeforeQuorum
+        | Mutant::FollowerFinishesSplit
         | Mutant::SnapshotWithoutMembership => consensus_tests(mutant),
         Mutant::TieByArrival
         | Mutant::TombstoneDroppedEarly
@@ -269,6 +270,13 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
             "all",
             "moves::a_replica_that_moved_away_and_back_elects_no_stale_voter",
             &["a stale voter was elected"],
+        )],
+        Mutant::FollowerFinishesSplit => vec![file(
+            Layer::Groups,
+            TABLET,
+            "split",
+            "a_leader_whose_apply_stalls_serves_no_stale_read",
+            &["the children may serve while the parent still does"],
         )],
         Mutant::AckBeforeQuorum => vec![
             file(

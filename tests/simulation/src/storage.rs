@@ -160,6 +160,20 @@ impl EngineFactory for SimulatedEngines {
         self.memory.install(tablet, checkpoint)
     }
 
+    fn has_engine(&self, tablet: TabletId) -> bool {
+        self.memory.has_engine(tablet)
+    }
+
+    fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
+        let mut inner = self.inner.lock();
+        if inner.full {
+            return Err(EngineError::NoSpace("the disk is full".to_owned()));
+        }
+        self.memory.clone_engine(parent, child)?;
+        inner.open.insert(child);
+        Ok(())
+    }
+
     fn has_free_space(&self, _tablet: TabletId) -> bool {
         !self.inner.lock().full
     }

@@ -54,6 +54,14 @@ impl EngineFactory for PairedStorage {
         self.engines.checkpoint_state(dir, key)
     }
 
+    fn has_engine(&self, tablet: TabletId) -> bool {
+        self.engines.has_engine(tablet)
+    }
+
+    fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
+        self.engines.clone_engine(parent, child)
+    }
+
     fn install(&self, tablet: TabletId, from: &Path) -> Result<Arc<dyn Engine>, EngineError> {
         self.engines.install(tablet, from)
     }

@@ -5,6 +5,7 @@ pub(crate) mod context;
 pub(crate) mod disk_full;
 pub(crate) mod fingerprint;
 pub(crate) mod idempotency;
+pub(crate) mod inherit;
 pub(crate) mod log_clock;
 pub(crate) mod machine;
 pub(crate) mod newest;

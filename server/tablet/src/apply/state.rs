@@ -9,6 +9,7 @@
 //! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
 //! 'd'                  the quarantine key at which draining resumes
 //! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64
+//! 'l'                  rows that are counted by other tablets, after a split (inherit.rs)
 //! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
 //!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64 | purge_horizon(14)
 //! 'q' …                quarantine entries (peer/quarantine.rs)
@@ -21,6 +22,7 @@
 
 use crate::apply::batch_tokens::{self, BatchTokens, WrittenInterval};
 use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
+use crate::apply::inherit::KEY_ROWS_ELSEWHERE;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::command::operation::seal::{KEY_SEAL, Seal};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
@@ -193,6 +195,8 @@ pub(crate) struct TabletState {
     /// All other deletes.
     pub(crate) recent_deletes: Deletes,
     pub(crate) seal: Option<Seal>,
+    /// The inherited part of `rows_applied` that other tablets report.
+    pub(crate) rows_elsewhere: u64,
 }
 
 impl TabletState {
@@ -214,6 +218,7 @@ impl TabletState {
             purged_deletes: Arc::default(),
             recent_deletes: Deletes::default(),
             seal: None,
+            rows_elsewhere: 0,
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
             state.applied = AppliedState::decode(&bytes).map_err(|e| fault(format!("applied position: {e}")))?;
@@ -228,6 +233,9 @@ impl TabletState {
         }
         if let Some(bytes) = engine.state(KEY_SEAL).map_err(fault)? {
             state.seal = Some(Seal::decode(&bytes).map_err(corrupt)?);
+        }
+        if let Some(bytes) = engine.state(KEY_ROWS_ELSEWHERE).map_err(fault)? {
+            state.rows_elsewhere = Reader::new(&bytes).u64().map_err(corrupt)?;
         }
         engine.set_purge_horizon(state.apply_state.purge_horizon);
         state.load_lists(engine)?;
@@ -292,6 +300,11 @@ impl TabletState {
         })
     }
 
+    /// The rows applied, such that the tablets of a table count each row once.
+    pub(crate) fn rows_reported(&self) -> u64 {
+        self.apply_state.rows_applied.saturating_sub(self.rows_elsewhere)
+    }
+
     /// True if apply writes the feed.
     pub(crate) fn has_peers(&self) -> bool {
         self.schema.as_ref().is_some_and(|s| !s.peers.is_empty())
@@ -347,7 +360,7 @@ impl TabletState {
             streams: streams.collect(),
             hlc_max: self.apply_state.hlc_max,
             quarantine_bytes: self.pins.charged(),
-            rows_applied: self.apply_state.rows_applied,
+            rows_applied: self.rows_reported(),
             tokens: self.tokens.len() as u64,
             drain_pending: self.drain_from.is_some(),
             feed_start: self

@@ -12,6 +12,7 @@ mod writes;
 pub use sync::SalvagePage;
 pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOptions, WriteOutcome};
 
+use crate::apply::inherit;
 use crate::apply::machine::TabletStateMachine;
 use crate::descriptor::TabletDescriptor;
 use crate::error;
@@ -92,6 +93,7 @@ impl Tablet {
         let open = move || -> Result<(Arc<Shared>, TabletStateMachine)> {
             let engine = factory
                 .open(descriptor.tablet)
+                .and_then(|engine| inherit::run(&*engine, &descriptor).map(|()| engine))
                 .map_err(|e| error::engine(&descriptor, e))?;
             let shared = Arc::new(Shared::new(
                 descriptor,

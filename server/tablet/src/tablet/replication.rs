@@ -37,6 +37,9 @@ impl Tablet {
         })?;
         shared.check_not_sealed()?;
         shared.check_settled(batch.least_hlc())?;
+        for part in &batch.parts {
+            shared.sampler.lock().offer(&part.batch);
+        }
         let greatest = batch.greatest_hlc();
         let body = self
             .propose_and_wait(command.len(), |responder| {

@@ -1,19 +1,34 @@
-//! The tablet's API for splits: sealing it, and cloning its children (ADR 35).
+//! The tablet's API for splits: finding a key, sealing the tablet, and cloning its children (ADR 35).
 
 use super::Tablet;
-use crate::command::operation::seal::{self, Split};
+use crate::command::operation::seal::{self, KEY_SEAL, Split};
+use crate::error;
 use crate::propose::proposal::Proposal;
-use tidemark_base::{Reason, Result};
+use crate::read::spawn_scan;
+use bytes::Bytes;
+use tidemark_base::{Reason, Result, RowRange, TabletId};
+use tidemark_engine::{Engine, EngineError};
+use tidemark_runtime::mutant;
+
+/// A split by size leaves at least one part in this many on each side. One huge row cannot be divided.
+const SMALLER_SIDE_DIVISOR: u64 = 8;
 
 impl Tablet {
-    /// Commits the seal and returns once this replica has applied it. Leader only. From then on writes, remote batches
-    /// and read barriers fail with `TABLET_SPLIT`. Succeeds on any replica that is already sealed.
+    /// Commits the seal, unless the tablet is sealed already. Leader only. From then on writes, remote batches and read
+    /// barriers fail with `TABLET_SPLIT`.
+    ///
+    /// INV-58: the children may serve once this has succeeded, and no earlier. It proves that the leader has applied
+    /// the seal. A follower may apply it first, while the leader still serves reads.
     pub async fn seal(&self, split: &Split) -> Result<()> {
         let command = seal::encode(split);
         let proposal = |responder| Proposal::Encoded(command.clone(), responder);
         match self.propose_and_wait(command.len(), proposal).await {
-            Err(error) if error.reason() != Reason::TabletSplit => Err(error),
-            _ => Ok(()),
+            Err(error) if error.reason() == Reason::TabletSplit => {
+                mutant!(FollowerFinishesSplit => return Ok(()));
+                let barrier = self.group().read_index().await;
+                barrier.map_err(|e| error::read(self.descriptor(), e))
+            }
+            outcome => outcome.map(drop),
         }
     }
 
@@ -21,4 +36,59 @@ impl Tablet {
     pub fn is_sealed(&self) -> bool {
         self.shared().is_sealed()
     }
+
+    /// Returns once [`Tablet::is_sealed`].
+    pub async fn wait_sealed(&self) {
+        let _ = self.watch_replication().wait_for(|_| self.is_sealed()).await;
+    }
+
+    /// Creates the engine of a child of this sealed tablet, atomically and without copying data. The child must have
+    /// no engine yet. [`Tablet::start`] makes it the child.
+    pub async fn clone_child(&self, child: TabletId) -> Result<()> {
+        let shared = self.shared().clone();
+        spawn_scan((), move |_| {
+            let clone = || {
+                if shared.engine()?.durable_state(KEY_SEAL).is_none() {
+                    shared.flush()?;
+                }
+                match shared.engine()?.durable_state(KEY_SEAL) {
+                    Some(_) => shared.factory.clone_engine(shared.descriptor.tablet, child),
+                    None => Err(EngineError::Invalid("the tablet is not sealed".to_owned())),
+                }
+            };
+            clone().map_err(|e| error::engine(&shared.descriptor, e))
+        })
+        .await
+    }
+
+    /// A row that divides the tablet into parts of similar size, if its rows take at least `bytes_min` on disk.
+    pub async fn split_key(&self, bytes_min: u64) -> Result<Option<Bytes>> {
+        let shared = self.shared().clone();
+        spawn_scan((), move |_| {
+            let found = shared.engine().and_then(|engine| split_key(&*engine, bytes_min));
+            found.map_err(|e| error::engine(&shared.descriptor, e))
+        })
+        .await
+    }
+
+    /// Returns the row keys that were sampled since the last call, and samples one in `every` rows from now on; none if
+    /// that is 0. Only the leader sees writes, from clients and from peers.
+    pub fn sample_writes(&self, every: u64) -> Vec<Bytes> {
+        self.shared().sampler.lock().take(every)
+    }
+}
+
+fn split_key(engine: &dyn Engine, bytes_min: u64) -> std::result::Result<Option<Bytes>, EngineError> {
+    let bytes = engine.row_bytes(&RowRange::all());
+    if bytes < bytes_min {
+        return Ok(None);
+    }
+    let is_balanced = |row: &Bytes| {
+        let after = engine.row_bytes(&RowRange {
+            start: row.clone(),
+            end: None,
+        });
+        after.min(bytes.saturating_sub(after)) >= bytes / SMALLER_SIDE_DIVISOR
+    };
+    Ok(engine.middle_row()?.filter(is_balanced))
 }

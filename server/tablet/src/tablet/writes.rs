@@ -106,6 +106,7 @@ impl Tablet {
                 first_commit_ts: None,
             });
         };
+        shared.sampler.lock().offer(&batch);
         let (responder, outcome) = oneshot::channel();
         let write = QueuedWrite {
             batch,

@@ -137,16 +137,22 @@ impl Cluster {
         .await
         .unwrap();
         self.network.attach(id, host.clone());
-        let factory = self.factories.entry(id).or_default().clone();
-        let tablet = Tablet::start(TabletOptions {
+        self.factories.entry(id).or_default();
+        let tablet = self.start_tablet(&host, TABLET, RowRange::all()).await?;
+        self.nodes.insert(id, Node { id, host, tablet });
+        Ok(())
+    }
+
+    pub async fn start_tablet(&self, host: &Host, tablet: TabletId, range: RowRange) -> tidemark_base::Result<Tablet> {
+        Tablet::start(TabletOptions {
             descriptor: TabletDescriptor {
-                tablet: TABLET,
+                tablet,
                 table: TableId(1),
                 table_name: "telemetry".to_owned(),
-                range: RowRange::all(),
+                range,
             },
             host: host.clone(),
-            factory: Arc::new(factory),
+            factory: Arc::new(self.factories[&host.node()].clone()),
             clock: self.clock.shared(),
             clock_verdict: self.clock_verdict.clone(),
             tasks: Tasks::new(),
@@ -154,9 +160,7 @@ impl Cluster {
             initial_schema: Some(Arc::new(self.schema.clone())),
             metrics: Metrics::new(),
         })
-        .await?;
-        self.nodes.insert(id, Node { id, host, tablet });
-        Ok(())
+        .await
     }
 
     /// The engine of a node's replica, for fault injection.

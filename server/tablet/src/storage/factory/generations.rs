@@ -3,6 +3,7 @@
 //! ```text
 //! <root>/tablet-9.removed/   left by an interrupted removal of tablet 9; deleted on open
 //! <root>/tablet-7.damaged/   the files of a damaged replica, kept until its reseed has caught up
+//! <root>/tablet-8.cloning/   a clone that is not complete yet; deleted on open
 //! <root>/tablet-7/
 //!     DAMAGED, SCRUB   notes, replaced in the same way as CURRENT
 //!     CURRENT     "data-3\n". Replaced by writing CURRENT.tmp, fsync, rename, fsync of the directory
@@ -27,6 +28,8 @@ const PREFIX: &str = "data-";
 const REMOVED: &str = "removed";
 /// Extension of a directory that was set aside.
 const SET_ASIDE: &str = "damaged";
+/// Extension of the directory of a tablet that is being cloned from another.
+const CLONING: &str = "cloning";
 /// A scratch file that is written and deleted to probe for free space.
 const PROBE: &str = "PROBE.tmp";
 /// Size of the probe file.
@@ -48,6 +51,7 @@ impl Generations {
     /// generations, except those for which `keep` returns true because they are still being read.
     pub(crate) fn open(&self, keep: impl Fn(&Path) -> bool) -> Result<PathBuf, EngineError> {
         remove(&self.dir.with_extension(REMOVED));
+        remove(&self.dir.with_extension(CLONING));
         make_dir(&self.dir)?;
         let live = match self.current()? {
             Some(generation) => {
@@ -73,6 +77,28 @@ impl Generations {
         };
         self.sweep(&[&live], keep);
         Ok(live)
+    }
+
+    /// True if the tablet has a directory, or if that is unknown.
+    pub(crate) fn exists(&self) -> bool {
+        self.dir.try_exists().unwrap_or(true)
+    }
+
+    /// Creates the tablet's directory in one rename, with a first generation that `checkpoint` writes.
+    pub(crate) fn create_from(
+        &self,
+        checkpoint: impl FnOnce(&Path) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let staged = Generations::of(self.dir.with_extension(CLONING));
+        remove(&staged.dir);
+        let create = || {
+            make_dir(&staged.dir)?;
+            checkpoint(&staged.path(1))?;
+            staged.switch(1)?;
+            fs::rename(&staged.dir, &self.dir).map_err(|e| failed("move", &staged.dir, &e))?;
+            self.dir.parent().map_or(Ok(()), sync_dir)
+        };
+        create().inspect_err(|_| remove(&staged.dir))
     }
 
     /// Moves a checkpoint in as the next generation, without making it live. Returns its number and directory.
@@ -123,6 +149,7 @@ impl Generations {
     /// Deletes the tablet's directory. It is renamed first, so that a partial deletion does not look like corruption.
     pub(crate) fn destroy(&self) -> Result<(), EngineError> {
         self.delete_set_aside()?;
+        remove(&self.dir.with_extension(CLONING));
         let gone = self.dir.with_extension(REMOVED);
         let remove = || match fs::remove_dir_all(&gone) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(failed("remove", &gone, &e)),
@@ -385,6 +412,26 @@ mod tests {
         assert_eq!(generations.open(|_| false).unwrap(), live);
         assert!(generations.has_free_space());
         assert_eq!(fs::read_dir(root.path().join("tablet-7")).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn a_clone_appears_whole_or_not_at_all() {
+        let root = tempfile::tempdir().unwrap();
+        let generations = Generations::of(root.path().join("tablet-8"));
+        let write = |dir: &Path| {
+            fs::create_dir(dir).unwrap();
+            mark(dir, "parent");
+            assert!(!generations.exists(), "a crash now would leave a part");
+            Ok(())
+        };
+        let failing = |dir: &Path| write(dir).and(Err(EngineError::NoSpace("full".to_owned())));
+        generations.create_from(failing).unwrap_err();
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+        // Left by a crash.
+        fs::create_dir_all(root.path().join("tablet-8.cloning/data-1")).unwrap();
+        generations.create_from(write).unwrap();
+        assert_eq!(marked(&generations.open(|_| false).unwrap()), "parent");
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[test]

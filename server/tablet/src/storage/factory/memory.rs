@@ -64,6 +64,17 @@ impl EngineFactory for MemoryFactory {
         Ok(())
     }
 
+    fn has_engine(&self, tablet: TabletId) -> bool {
+        self.engines.lock().contains_key(&tablet)
+    }
+
+    fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
+        let source = self.engine(parent);
+        let source = source.ok_or_else(|| EngineError::Io(format!("{parent} is not open")))?;
+        self.engines.lock().entry(child).or_insert_with(|| source.fork());
+        Ok(())
+    }
+
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {
         self.engines.lock().remove(&tablet);
         self.notes.lock().retain(|(of, _), _| *of != tablet);

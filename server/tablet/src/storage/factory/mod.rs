@@ -38,6 +38,13 @@ pub trait EngineFactory: Send + Sync + 'static {
     /// call can be retried with the same checkpoint.
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError>;
 
+    /// True if the tablet has been opened or cloned here, and not destroyed since.
+    fn has_engine(&self, tablet: TabletId) -> bool;
+
+    /// Gives `child`, which has no engine, one with at least the flushed state of the open engine of `parent`. They
+    /// share their files. After a crash or an error, `child` has the whole clone or no engine.
+    fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError>;
+
     /// Probes whether the tablet's disk has free space. Called while its engine reports a full disk.
     fn has_free_space(&self, _tablet: TabletId) -> bool {
         true

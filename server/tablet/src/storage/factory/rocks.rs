@@ -114,6 +114,21 @@ impl EngineFactory for RocksFactory {
         Ok(engine)
     }
 
+    fn has_engine(&self, tablet: TabletId) -> bool {
+        self.generations(tablet).exists()
+    }
+
+    fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
+        let source = self
+            .engines
+            .lock()
+            .live
+            .get(&parent)
+            .and_then(|(engine, _)| engine.upgrade());
+        let source = source.ok_or_else(|| EngineError::Io(format!("{parent} is not open")))?;
+        self.generations(child).create_from(|dir| source.checkpoint(dir))
+    }
+
     fn has_free_space(&self, tablet: TabletId) -> bool {
         self.generations(tablet).has_free_space()
     }

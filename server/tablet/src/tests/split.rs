@@ -1,0 +1,177 @@
+//! INV-58: a sealed tablet changes no more, and its children continue where it ended.
+
+use super::remote_support::*;
+use super::support::*;
+use crate::apply::inherit;
+use crate::apply::machine::durable_index;
+use crate::apply::state::TabletState;
+use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
+use crate::command::operation::seal::{self, Split};
+use crate::command::operation::write::{self, ClientBatch};
+use crate::command::operation::{closed_timestamp, remote};
+use crate::command::response::{self, Failures};
+use crate::descriptor::TabletDescriptor;
+use bytes::Bytes;
+use tidemark_base::{Reason, RowRange, TableId, TabletId};
+use tidemark_engine::{Engine, EngineError, MemoryEngine};
+
+fn split(at: &'static str) -> Split {
+    Split {
+        at: at.into(),
+        left: TabletId(8),
+        right: TabletId(9),
+    }
+}
+
+fn increment(step: u64, token: u8, row: &str) -> Bytes {
+    let rule = RmwRule {
+        family: family("f"),
+        qualifier: "n".into(),
+        change: RmwChange::Increment(1),
+    };
+    modify(step, token, row, vec![rule])
+}
+
+fn write_batch(replica: &mut Replica, step: u64, rows: &[(&str, &str, &str)]) -> Failures {
+    let batch = ClientBatch {
+        first: commit_ts(step),
+        token: Some(token(7)),
+        server_timestamps: false,
+        partial: false,
+        batch: puts(rows),
+    };
+    let body = replica.apply(write::encode_batches(&[batch])).unwrap();
+    response::decode_write(&body).unwrap().remove(0)
+}
+
+/// Three local rows and two of a peer, on both sides of `m`, where it is sealed by its fifth entry.
+fn parent() -> Replica {
+    let mut parent = Replica::with(&[REMOTE], &["f"]);
+    deliver_batch(&mut parent, &message(1, puts(&[("b", "f", "far"), ("y", "f", "far")]))).unwrap();
+    write_batch(&mut parent, 2, &[("a", "f", "1"), ("z", "f", "1")]);
+    parent.apply(increment(3, 1, "x")).unwrap();
+    parent.apply(seal::encode(&split("m"))).unwrap();
+    parent.engine.flush().unwrap();
+    parent
+}
+
+fn descriptor(is_left: bool) -> TabletDescriptor {
+    let (tablet, start, end) = match is_left {
+        true => (8, "", Some("m".into())),
+        false => (9, "m", None),
+    };
+    TabletDescriptor {
+        tablet: TabletId(tablet),
+        table: TableId(1),
+        table_name: "t".to_owned(),
+        range: RowRange {
+            start: start.into(),
+            end,
+        },
+    }
+}
+
+fn open(engine: MemoryEngine, is_left: bool) -> Replica {
+    engine.crash();
+    inherit::run(&engine, &descriptor(is_left)).unwrap();
+    Replica {
+        state: TabletState::load(&engine, descriptor(is_left).range).unwrap(),
+        log: vec![Bytes::new(); durable_index(&engine) as usize],
+        engine,
+    }
+}
+
+#[test]
+fn the_seal_has_the_documented_bytes() {
+    let golden = [&[15, 1, b'm'][..], &8u64.to_le_bytes(), &9u64.to_le_bytes()].concat();
+    assert_eq!(seal::encode(&split("m")), golden);
+}
+
+#[test]
+fn a_key_that_would_leave_a_child_empty_seals_nothing() {
+    let mut replica = Replica::of(descriptor(false).range);
+    for at in ["a", "m"] {
+        let error = replica.apply(seal::encode(&split(at))).unwrap_err();
+        assert_eq!((error.reason(), &replica.state.seal), (Reason::SplitInvalid, &None));
+    }
+}
+
+#[test]
+fn entries_after_the_seal_fail_retryably_and_do_not_reach_the_children() {
+    let mut parent = parent();
+    let early = open(parent.engine.fork(), false);
+    for command in [
+        write::encode(&[(commit_ts(4), puts(&[("z", "f", "2")]))]),
+        increment(5, 1, "x"),
+        remote::encode(1 << 20, &message(2, puts(&[("y", "f", "2")])).encode()),
+        closed_timestamp::encode(commit_ts(6)),
+        seal::encode(&split("n")),
+    ] {
+        let error = parent.apply(command).unwrap_err();
+        assert_eq!(error.reason(), Reason::TabletSplit);
+        assert!(error.kind().is_retryable());
+    }
+    parent.crash();
+    parent.engine.flush().unwrap();
+    let late = open(parent.engine.fork(), false);
+    assert_eq!((late.content(), &late.state), (early.content(), &early.state));
+    assert_eq!((durable_index(&late.engine), durable_index(&parent.engine)), (5, 10));
+}
+
+#[test]
+fn the_children_divide_the_rows_and_count_each_once() {
+    let parent = parent();
+    let [left, right] = [true, false].map(|is_left| open(parent.engine.fork(), is_left));
+    assert_eq!(
+        (left.view().len(), [left.view(), right.view()].concat()),
+        (2, parent.view())
+    );
+    let counts = |replica: &Replica| {
+        let state = replica.state.publish(0);
+        (state.rows_applied, state.streams[&STREAM].rows_applied)
+    };
+    assert_eq!([&parent, &left, &right].map(counts), [(5, 2), (5, 2), (0, 0)]);
+    for child in [left, right] {
+        // The clock, the closed timestamp, the feed's numbering, and that a copy must scan it.
+        assert_eq!(child.state.apply_state, parent.state.apply_state);
+        assert_eq!(child.content().feed, parent.content().feed);
+    }
+}
+
+#[test]
+fn retries_find_the_tokens_of_the_parent() {
+    let mut right = open(parent().engine.fork(), false);
+    let count = |body: Bytes| Replica::cells(&body)[0].value.clone();
+    let retried = count(right.apply(increment(10, 1, "x")).unwrap());
+    assert_eq!(retried, 1i64.to_be_bytes()[..]);
+    assert_eq!(
+        count(right.apply(increment(11, 2, "x")).unwrap()),
+        2i64.to_be_bytes()[..]
+    );
+    right.write(12, puts(&[("z", "f", "2")]));
+    assert_eq!(write_batch(&mut right, 13, &[("z", "f", "1")]), []);
+    assert_eq!(right.value("z", "f").unwrap(), "2", "the retry was applied again");
+}
+
+#[test]
+fn an_interrupted_first_open_is_repeated_and_a_finished_one_is_not() {
+    let parent = parent();
+    let clone = parent.engine.fork();
+    clone.reject_commits(0, 1);
+    let failed = inherit::run(&clone, &descriptor(true));
+    assert!(matches!(failed, Err(EngineError::NoSpace(_))), "{failed:?}");
+    // The engine may flush by itself at any time.
+    clone.flush().unwrap();
+    let mut left = open(clone, true);
+    assert_eq!(left.content(), open(parent.engine.fork(), true).content());
+
+    left.write(10, puts(&[("c", "f", "new")]));
+    left.apply(seal::encode(&Split {
+        left: TabletId(10),
+        right: TabletId(11),
+        ..split("c")
+    }))
+    .unwrap();
+    left.engine.flush().unwrap();
+    assert_eq!(open(left.engine.fork(), true).content(), left.content());
+}
