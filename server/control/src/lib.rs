@@ -16,6 +16,7 @@
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
 //! | `scrub` | verifies files and compares replicas, in the background and on request |
+//! | `split` | requests splits by size and load, and carries out reserved ones |
 //! | [`schema_delivery`] | proposes the catalog's schemas to the tablets that this node leads |
 
 mod clock_step;
@@ -30,6 +31,7 @@ mod region;
 mod registry;
 pub mod schema_delivery;
 mod scrub;
+mod split;
 
 pub use clock_step::SavedTime;
 pub use controller::Controller;
@@ -40,3 +42,4 @@ pub use planner::PlannerSettings;
 pub use region::{LeadingGroup, NodeObservation, Observations, Pong, RegionState};
 pub use registry::{TabletDeps, TabletRegistry};
 pub use scrub::{ScrubCall, ScrubReply, ScrubSettings, ScrubTransport, Scrubber};
+pub use split::{SplitSettings, Splitter};

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_consensus::{ConsensusSettings, FileLogOptions, LogDisk, SystemDisk};
-use tidemark_control::{PlannerSettings, ScrubSettings};
+use tidemark_control::{PlannerSettings, ScrubSettings, SplitSettings};
 use tidemark_engine::{RocksSettings, RocksShared};
 use tidemark_proto::{Accepted, Dialer};
 use tidemark_replication::ReplicationSettings;
@@ -63,6 +63,8 @@ pub struct LayerSettings {
     pub planner: PlannerSettings,
     /// Settings of the scrub.
     pub scrub: ScrubSettings,
+    /// Settings of automatic splits.
+    pub split: SplitSettings,
 }
 
 impl LayerSettings {
@@ -97,6 +99,11 @@ impl LayerSettings {
                 moves_per_node: raw.cluster.moves_per_node,
                 rebalance: raw.cluster.rebalance,
                 ..PlannerSettings::default()
+            },
+            split: SplitSettings {
+                size_bytes: raw.cluster.split_size.as_u64(),
+                load_rows_per_second: raw.cluster.split_load,
+                load_tablets_per_node: raw.cluster.load_split_tablets_per_node,
             },
             replication: ReplicationSettings {
                 backlog_budget_percent: raw.replication.backlog_budget_percent,

@@ -121,6 +121,12 @@ sections! {
         rebalance: bool = true,
         /// Bytes per second that this node sends as snapshots, over all transfers; 0 (no limit) or at least 1 MiB.
         snapshot_rate: ByteSize = ByteSize::mib(128),
+        /// The size on disk at which a tablet splits; 0 for never, otherwise at least 1MiB.
+        split_size: ByteSize = ByteSize::gib(16),
+        /// The rows per second that a tablet must take for ten seconds to split; 0 for never.
+        split_load: u64 = 20_000,
+        /// Load splits a table only until it has this many tablets per node; at most 64.
+        load_split_tablets_per_node: usize = 2,
     }
     limits: LimitsSection {
         /// Total size of admitted writes that have not completed. Further writes fail with `WRITES_BUSY`.
@@ -354,6 +360,7 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
     check_durations(&raw)?;
     check_catch_up(&raw)?;
     check_cluster(&raw.cluster)?;
+    check_splits(&raw.cluster)?;
     ensure!(
         matches!(raw.log.format.as_str(), "text" | "json"),
         "log.format must be text or json"
@@ -478,6 +485,19 @@ fn check_durations(raw: &RawSettings) -> Result<()> {
     ensure!(
         raw.storage.scrub_rate.as_u64() >= 1 << 10,
         "storage.scrub_rate must be at least 1KiB"
+    );
+    Ok(())
+}
+
+fn check_splits(cluster: &ClusterSection) -> Result<()> {
+    let (size, tablets) = (cluster.split_size.as_u64(), cluster.load_split_tablets_per_node);
+    ensure!(
+        size == 0 || size >= 1 << 20,
+        "cluster.split_size is {size} bytes; it must be at least 1MiB, or 0 to disable splits by size"
+    );
+    ensure!(
+        tablets <= 64,
+        "cluster.load_split_tablets_per_node is {tablets}; it must be at most 64"
     );
     Ok(())
 }

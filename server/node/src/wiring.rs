@@ -17,7 +17,7 @@ use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
 use tidemark_control::{
-    Controller, Healer, Liveness, Mover, Pong, RegionState, Scrubber, TabletDeps, TabletRegistry, schema_delivery,
+    Controller, Healer, Liveness, Mover, Pong, RegionState, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
 };
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
@@ -229,6 +229,13 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
     let local = layers.registry.clone();
     let delivery = schema_delivery::run(layers.catalog.clone(), move || local.all(), stop());
     tasks.spawn("schema-delivery", delivery);
+    let splitter = Splitter {
+        catalog: layers.catalog.clone(),
+        tablets: layers.registry.clone(),
+        clock: context.clock.clone(),
+        settings: shared.layer_settings.split.clone(),
+    };
+    tasks.spawn("splitter", splitter.run(stop()));
     let controller = Controller {
         catalog: layers.catalog.clone(),
         region: context.region.clone(),

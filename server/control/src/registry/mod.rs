@@ -4,6 +4,7 @@
 //! `decide` chooses each tablet's action, this file starts and reopens replicas, `remove` deletes them, and `flush`
 //! chooses which tablet flushes when the shared memtable budget runs low.
 
+mod child;
 mod decide;
 mod flush;
 mod remove;
@@ -68,6 +69,7 @@ pub struct TabletRegistry {
     /// This process has completed a catalog barrier, so its view is not older than any that an earlier process had.
     has_current_view: AtomicBool,
     damage: reseed::Damage,
+    round_requested: tokio::sync::Notify,
 }
 
 impl TabletRegistry {
@@ -85,6 +87,7 @@ impl TabletRegistry {
             pending_flush: Mutex::default(),
             vacated: Mutex::default(),
             has_current_view: AtomicBool::new(false),
+            round_requested: tokio::sync::Notify::new(),
         })
     }
 
@@ -121,9 +124,15 @@ impl TabletRegistry {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 _ = changes.changed() => {}
+                () = self.round_requested.notified() => {}
                 () = tokio::time::sleep(Self::RECONCILE_INTERVAL) => {}
             }
         }
+    }
+
+    /// Starts the next round at once.
+    pub(crate) fn wake(&self) {
+        self.round_requested.notify_one();
     }
 
     async fn reconcile(&self) {
@@ -218,7 +227,12 @@ impl TabletRegistry {
             metrics: self.deps.metrics.clone(),
         };
         self.marks().reopening(record.id, self.deps.clock.monotonic());
-        match Tablet::start(options).await {
+        let started = match self.prepare_child(view, record).await {
+            Ok(true) => Tablet::start(options).await,
+            Ok(false) => return,
+            Err(error) => Err(error),
+        };
+        match started {
             Ok(tablet) => {
                 if let Err(e) = self.found(record, &tablet).await {
                     warn!(tablet = %record.id, error = %e, "cannot initialize the Raft group; will retry");
@@ -228,6 +242,7 @@ impl TabletRegistry {
                 }
                 info!(tablet = %record.id, table = %table.name, "tablet started");
                 self.failures.write().remove(&record.id);
+                self.campaign_for_child(view, record, &tablet);
                 self.running.write().insert(record.id, tablet);
             }
             Err(e) if e.reason() == Reason::ReplicaDamaged => {

@@ -148,7 +148,12 @@ impl NodeStatus {
             .iter()
             .map(|tablet| {
                 let s = tablet.group().status();
-                let (rows_local, rows_from) = rows(&tablet.replication_state());
+                // The children of a retired tablet report its rows.
+                let is_retired = self.catalog.view().retired.contains_key(&tablet.descriptor().tablet);
+                let (rows_local, rows_from) = match is_retired {
+                    true => Default::default(),
+                    false => rows(&tablet.replication_state()),
+                };
                 serde_json::json!({
                     "tablet": tablet.descriptor().tablet.0,
                     "table": tablet.descriptor().table_name,
