@@ -113,6 +113,7 @@ impl From<v1::Table> for TableInfo {
             families: table.families.into_iter().map(Family::from).collect(),
             max_future: Duration::from_millis(table.max_future_ms),
             tablets: table.tablets,
+            split_at: table.split_at.into_iter().map(Vec::from).collect(),
             revision: table.revision,
             peers: table.peers,
         }

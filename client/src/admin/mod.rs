@@ -160,6 +160,8 @@ pub struct TableInfo {
     pub max_future: Duration,
     /// The number of tablets.
     pub tablets: u32,
+    /// The start keys of the second and later tablets. Empty in the result of [`Admin::list_tables`].
+    pub split_at: Vec<Vec<u8>>,
     /// The schema revision, which increases with every change.
     pub revision: u64,
     /// Names of the peer regions that the table is replicated with.

@@ -131,6 +131,7 @@ mod tests {
             families: families(&["m:ttl=30d".into(), "v:max-versions=3".into()]).unwrap(),
             max_future: Duration::ZERO,
             tablets: 1,
+            split_at: Vec::new(),
             revision: 1,
             peers: vec!["west".into(), "north".into()],
         };

@@ -1,12 +1,13 @@
-//! `tidemark table`: creates, lists, describes, alters and drops tables.
+//! `tidemark table`: creates, lists, describes, alters, splits and drops tables.
 
 mod alter;
 mod scrub;
+mod split;
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::{Printer, print_record};
-use crate::syntax::bytes::unescape;
+use crate::output::{OutputFormat, Printer, print_record};
+use crate::syntax::bytes::{escape, unescape};
 use crate::syntax::family;
 use crate::syntax::splits::{SplitFormat, describe_splits, even};
 use crate::syntax::time::{duration_arg, format_duration};
@@ -15,6 +16,8 @@ use serde_json::Value;
 use std::time::Duration;
 use tidemark_client::{Family, TableInfo, TableSpec};
 
+/// How many split points the table format shows.
+const SPLIT_POINTS_SHOWN: usize = 16;
 const FAMILY: &str = "NAME[:SETTINGS]";
 
 /// The `table` subcommands.
@@ -24,7 +27,7 @@ pub(crate) enum Command {
     /// List all tables
     #[command(before_help = "Examples:\n  tidemark table list")]
     List,
-    /// Show a table's schema
+    /// Show a table's schema and split points
     #[command(before_help = "Examples:\n  tidemark table describe telemetry")]
     Describe {
         /// Table name
@@ -32,6 +35,7 @@ pub(crate) enum Command {
     },
     Alter(alter::Alter),
     Scrub(scrub::Scrub),
+    Split(split::Split),
     Drop(Drop),
 }
 
@@ -46,8 +50,8 @@ Examples:
   tidemark table create telemetry --family m --splits 8 --split-prefix device- --split-format decimal
   tidemark table create telemetry --family m --split-at device-5 --split-at sensor-",
     after_help = "\
-Tablets are fixed at creation: they are never split, merged or moved. Without --splits or --split-at, the table has \
-a single tablet, which one node serves at a time."
+Without --splits or --split-at, the table starts with one tablet, which splits by itself when it is large or busy. \
+Tablets are never merged."
 )]
 pub(crate) struct Create {
     /// Table name: a letter or _, followed by letters, digits, _ . or -
@@ -109,6 +113,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         }
         Command::Alter(alter) => describe(context, &alter::run(alter, context).await?),
         Command::Scrub(scrub) => scrub::run(scrub, context).await,
+        Command::Split(split) => describe(context, &split::run(split, context).await?),
         Command::Drop(Drop { table, yes }) => {
             if !yes {
                 return Err(Failure::usage(format!("dropping {table} deletes all its cells"))
@@ -125,7 +130,7 @@ fn spec(create: Create) -> Result<TableSpec> {
     let split_at = match create.splits {
         Some(tablets) => {
             let prefix = unescape(create.split_prefix.as_deref().unwrap_or_default())?;
-            // There is no default: with the wrong format, all rows would land in one tablet permanently.
+            // There is no default: with the wrong format, all rows would land in one tablet.
             let format = create.split_format.ok_or_else(|| {
                 Failure::usage("--splits requires the format of the keys after the prefix")
                     .hint("add --split-format decimal (fixed-width numbers), hex (hashes, UUIDs), printable or bytes")
@@ -173,13 +178,23 @@ async fn list(context: &Context) -> Result<()> {
 
 fn describe(context: &Context, table: &TableInfo) -> Result<()> {
     let families: Vec<String> = table.families.iter().map(family::format).collect();
-    let fields: [(&str, Value); 6] = [
+    let fields: [(&str, Value); 7] = [
         ("table", table.name.as_str().into()),
         ("families", families.into()),
         ("tablets", table.tablets.into()),
+        ("split_at", split_points(context.format, &table.split_at).into()),
         ("max_future", format_duration(table.max_future).into()),
         ("revision", table.revision.into()),
         ("peers", table.peers.clone().into()),
     ];
     print_record(context.format, &fields)
+}
+
+fn split_points(format: OutputFormat, keys: &[Vec<u8>]) -> Vec<String> {
+    let mut shown: Vec<String> = keys.iter().map(|key| escape(key)).collect();
+    if format == OutputFormat::Table && shown.len() > SPLIT_POINTS_SHOWN {
+        shown.truncate(SPLIT_POINTS_SHOWN);
+        shown.push(format!("and {} more", keys.len() - SPLIT_POINTS_SHOWN));
+    }
+    shown
 }

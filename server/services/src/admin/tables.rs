@@ -184,7 +184,11 @@ impl Tables for TablesService {
             // A stale view could omit tables, so the list requires an up-to-date catalog.
             self.context.refresh_catalog(0).await?;
             let view = self.context.catalog.view();
-            let mut tables: Vec<_> = view.tables.values().map(|table| convert::table(table, &view)).collect();
+            let summary = |table| v1::Table {
+                split_at: Vec::new(),
+                ..convert::table(table, &view)
+            };
+            let mut tables: Vec<_> = view.tables.values().map(summary).collect();
             tables.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(v1::ListTablesResponse { tables })
         };

@@ -24,6 +24,11 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),
         peers: record.links.keys().cloned().collect(),
+        split_at: view
+            .tablets_of(record.id)
+            .skip(1)
+            .map(|tablet| tablet.range.start.clone())
+            .collect(),
     }
 }
 

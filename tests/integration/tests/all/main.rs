@@ -18,4 +18,5 @@ mod scaling;
 mod sensors;
 mod series;
 mod single_node;
+mod splits;
 mod tour;
