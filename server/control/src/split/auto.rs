@@ -4,7 +4,7 @@ use super::load::{Interval, LoadHistory};
 use super::{SplitSettings, Splitter};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::TabletId;
+use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::{CatalogView, Command, NodeRecord, Origin, TabletChange, TabletRecord};
 use tidemark_tablet::{GroupStatus, Tablet};
 use tracing::{debug, info};
@@ -135,7 +135,7 @@ fn load_tablets_max(view: &CatalogView, settings: &SplitSettings) -> Option<usiz
 /// True if a split would be quick on every replica, and would not get in the way of a repair.
 fn is_ready(view: &CatalogView, record: &TabletRecord, status: &GroupStatus, feed_bytes: u64) -> bool {
     let has_parent = matches!(record.origin, Origin::Split(parent) if view.retired.contains_key(&parent));
-    let is_caught_up = |node| {
+    let is_caught_up = |node: &NodeId| {
         let lag = |matched: &u64| status.committed_index.unwrap_or(0).saturating_sub(*matched);
         let is_near = *node == status.node || status.matched.get(node).is_some_and(|at| lag(at) <= LAG_ENTRIES_MAX);
         is_near && view.nodes.get(node).is_some_and(NodeRecord::is_available)
