@@ -17,7 +17,8 @@ use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
 use tidemark_control::{
-    Controller, Healer, Liveness, Mover, Pong, RegionState, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
+    Controller, Healer, Liveness, Mover, Pong, RegionState, Scrubber, Splitter, TabletDeps, TabletRegistry,
+    schema_delivery,
 };
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;

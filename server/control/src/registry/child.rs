@@ -3,7 +3,7 @@
 use super::TabletRegistry;
 use super::decide::record;
 use std::time::Duration;
-use tidemark_base::{ErrorKind, Reason, Result};
+use tidemark_base::{Reason, Result};
 use tidemark_catalog::{CatalogView, Origin, TabletRecord};
 use tidemark_tablet::Tablet;
 use tracing::warn;
@@ -59,9 +59,10 @@ impl TabletRegistry {
             return Ok(true);
         }
         let replica = self.get(parent.id);
+        let is_running = replica.as_ref().is_some_and(|replica| replica.error().is_none());
         let state = match &replica {
             Some(replica) if replica.is_sealed() => Parent::Sealed,
-            _ if self.is_unusable(parent) => Parent::Useless,
+            _ if self.is_damaged(parent.id) && !is_running => Parent::Useless,
             Some(replica) if replica.group().status().last_index.is_none() => Parent::Useless,
             Some(replica) => Parent::Behind {
                 has_leader: replica.group().leader().is_some(),
@@ -71,7 +72,7 @@ impl TabletRegistry {
         let has_moved = child.replicas.iter().any(|node| !parent.replicas.contains(node));
         match (source(state, has_moved), replica) {
             (Source::Clone, Some(replica)) => match replica.clone_child(child.id).await {
-                Err(error) if error.kind() == ErrorKind::Corruption || error.reason() == Reason::ReplicaDamaged => {
+                Err(error) if error.reason() == Reason::ReplicaDamaged => {
                     warn!(tablet = %child.id, %error, "cannot clone a damaged parent; waiting for a snapshot");
                     Ok(true)
                 }
@@ -79,11 +80,6 @@ impl TabletRegistry {
             },
             (source, _) => Ok(source == Source::Empty),
         }
-    }
-
-    /// True if the replica is damaged so badly that it does not run.
-    fn is_unusable(&self, parent: &TabletRecord) -> bool {
-        self.get(parent.id).is_none() && self.errors().contains_key(&parent.id)
     }
 
     /// The parent's leader campaigns at once, because the rows are unavailable until the child has a leader.

@@ -23,18 +23,22 @@ pub(crate) fn run(engine: &dyn Engine, descriptor: &TabletDescriptor) -> Result<
     let Some(seal) = engine.state(KEY_SEAL)? else {
         return Ok(());
     };
-    let seal = Seal::decode(&seal).map_err(|error| EngineError::Corruption(format!("seal: {}", error.0)))?;
+    let seal = Seal::decode(&seal).map_err(|error| EngineError::Inconsistent(format!("seal: {}", error.0)))?;
     let is_left = seal.split.left == descriptor.tablet;
     if !is_left && seal.split.right != descriptor.tablet {
         return Ok(());
     }
     engine.narrow(&descriptor.range)?;
     let loaded = TabletState::load(engine, descriptor.range.clone());
-    let mut state = loaded.map_err(|fault| EngineError::Corruption(fault.0))?;
+    let unreadable = |fault: StateMachineFault| {
+        let damage = engine.take_corruption();
+        damage.map_or(EngineError::Inconsistent(fault.0), EngineError::Corruption)
+    };
+    let mut state = loaded.map_err(unreadable)?;
     let mut ctx = ApplyContext::new(&mut state, engine);
     rewrite(&mut ctx, seal, is_left).map_err(|fault| match ctx.no_space() {
         true => EngineError::NoSpace(fault.0),
-        false => EngineError::Corruption(fault.0),
+        false => unreadable(fault),
     })?;
     engine.flush()
 }
