@@ -78,7 +78,10 @@ Examples:
     )]
     Peer(peer::Command),
     /// Inspect the region's nodes and tablets
-    #[command(subcommand, before_help = "Examples:\n  tidemark cluster status")]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  tidemark cluster health\n  tidemark cluster status"
+    )]
     Cluster(cluster::Command),
     /// List, drain and decommission the region's nodes
     #[command(

@@ -66,6 +66,7 @@ pub use admin::{
     QuarantineEntry, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport, StreamStatus, SyncStatus,
     TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
 };
+pub use admin::{Finding, Health};
 pub use client::Client;
 pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};

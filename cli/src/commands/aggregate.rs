@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::syntax::bytes::escape;
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::interval::interval_arg;
 use crate::syntax::selection::Selection;
 use crate::syntax::time::format_time;
@@ -66,6 +67,8 @@ pub(crate) struct Aggregate {
     #[arg(long, value_enum, default_value_t = Numbers::Text)]
     numbers: Numbers,
     #[command(flatten)]
+    consistency: ConsistencyFlag,
+    #[command(flatten)]
     selection: Selection,
 }
 
@@ -79,7 +82,10 @@ pub(crate) async fn run(mut aggregate: Aggregate, context: &Context) -> Result<(
         }
     }
     let request = aggregate.request()?;
-    let mut groups = context.table(&aggregate.table).await?.aggregate(request);
+    let table = context.table(&aggregate.table).await?;
+    let mut groups = table
+        .with_consistency(aggregate.consistency.announce())
+        .aggregate(request);
     // A request that is rejected prints no header.
     let mut next = groups.try_next().await?;
     let row = aggregate.by_row.then_some("row");

@@ -1,4 +1,4 @@
-//! `tidemark cluster`: the status of the region's nodes and tablets, and the commands for a moved or copied cluster.
+//! `tidemark cluster`: the region's health, its nodes and tablets, and the commands for a moved or copied cluster.
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
@@ -11,6 +11,7 @@ use tidemark_client::ClusterStatus;
 /// The `cluster` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    Health(super::health::Health),
     /// Show the status of the region's nodes or tablets
     #[command(before_help = "Examples:\n  tidemark cluster status\n  tidemark cluster status --tablets")]
     Status {
@@ -36,6 +37,7 @@ pub(crate) enum Command {
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
+        Command::Health(health) => health.run(context).await,
         Command::Status { tablets } => show(tablets, context).await,
         Command::ConfirmMove { yes: false } => Err(Failure::usage(
             "this lets the cluster write to its peers; a copy would overwrite the original's data there",
@@ -79,6 +81,7 @@ fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {
         "address",
         "zone",
         "alive",
+        "state",
         "tablets",
         "leaders",
         "disk_used_bytes",
@@ -93,6 +96,7 @@ fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {
             node.address.as_str().into(),
             node.zone.as_str().into(),
             node.alive.into(),
+            node.state.as_str().into(),
             node.tablets.into(),
             node.leaders.into(),
             node.disk_used_bytes.into(),
@@ -113,6 +117,7 @@ fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
         "leader",
         "replicas",
         "disk_bytes",
+        "operation",
         "error",
     ];
     let mut printer = Printer::stdout(context.format, &columns)?;
@@ -131,6 +136,7 @@ fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
             leader,
             tablet.replicas.clone().into(),
             tablet.disk_bytes.into(),
+            tablet.operation.as_str().into(),
             tablet.error.as_str().into(),
         ])?;
     }

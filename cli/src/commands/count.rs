@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::failure::Result;
 use crate::output::print_record;
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
 use clap::Args;
 
@@ -16,13 +17,18 @@ pub(crate) struct Count {
     /// Table name
     table: String,
     #[command(flatten)]
+    consistency: ConsistencyFlag,
+    #[command(flatten)]
     selection: Selection,
 }
 
 pub(crate) async fn run(count: Count, context: &Context) -> Result<()> {
     let request = count.selection.request()?;
     let table = context.table(&count.table).await?;
-    let found = table.count(request).await?;
+    let found = table
+        .with_consistency(count.consistency.announce())
+        .count(request)
+        .await?;
     print_record(
         context.format,
         &[("rows", found.rows.into()), ("cells", found.cells.into())],

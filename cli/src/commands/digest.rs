@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::failure::Result;
 use crate::output::print_record;
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::time::{format_time, parse_time};
 use clap::Args;
 use indicatif::ProgressBar;
@@ -26,11 +27,14 @@ pub(crate) struct Digest {
     /// Time at which TTLs are evaluated; use the same value in both regions [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     now: Option<String>,
+    #[command(flatten)]
+    consistency: ConsistencyFlag,
 }
 
 pub(crate) async fn run(digest: Digest, context: &Context) -> Result<()> {
     let now = parse_time(digest.now.as_deref().unwrap_or("now"), now_micros())?;
     let table = context.pinned_table(&digest.table).await?;
+    let table = table.with_consistency(digest.consistency.announce());
     // indicatif hides the spinner if stderr is not a terminal.
     let bar = ProgressBar::new_spinner();
     let on_progress =

@@ -6,6 +6,7 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, WideColumns, for_each_chunk, resumed};
 use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_row};
 use crate::syntax::bytes::escape;
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
 use clap::Args;
 use flate2::Compression;
@@ -26,6 +27,7 @@ const WIDE_COLUMNS_MAX: usize = 4_096;
 Examples:
   tidemark export telemetry > telemetry.csv
   tidemark export telemetry --prefix device- --since -1d --to device.jsonl.gz
+  tidemark export telemetry --consistency local --to rescued.csv.gz
   tidemark export telemetry --wide --column m:temperature --column m:humidity",
     after_help = "\
 By default, each record is one cell (row,family,qualifier,timestamp,value), which import reads back unchanged. \
@@ -34,6 +36,8 @@ With --wide, each record is one row at one timestamp, with a field per column. A
 pub(crate) struct Export {
     /// Table name
     table: String,
+    #[command(flatten)]
+    consistency: ConsistencyFlag,
     #[command(flatten)]
     selection: Selection,
     /// Write one record per row and timestamp
@@ -54,7 +58,9 @@ pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
     let request = resumed(export.selection.request()?, export.resume.as_deref())?;
     let client = context.client().await?;
     client.admin().get_table(&export.table).await?;
-    let table = client.table(&export.table);
+    let table = client
+        .table(&export.table)
+        .with_consistency(export.consistency.announce());
     let mut progress = Progress::default();
     let write = async |out: &mut dyn Write| {
         let out = BufWriter::new(out);

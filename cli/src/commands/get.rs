@@ -5,6 +5,7 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::listing::{Progress, SeriesTable, for_each_chunk, shows_series};
 use crate::output::{CELL_COLUMNS, Printer, push_row};
 use crate::syntax::bytes::unescape;
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::CellSelection;
 use crate::wide::{WideScan, visit_lines};
 use clap::Args;
@@ -31,6 +32,8 @@ pub(crate) struct Get {
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
+    consistency: ConsistencyFlag,
+    #[command(flatten)]
     cells: CellSelection,
     /// Every version of each column
     #[arg(long, conflicts_with = "latest", help_heading = "Selection")]
@@ -45,7 +48,7 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     }
     let scan = get.cells.wide_scan(RowRange::row(&unescape(&get.row)?))?;
     let client = context.client().await?;
-    let table = client.table(&get.table);
+    let table = client.table(&get.table).with_consistency(get.consistency.announce());
     let found = if get.raw {
         let mut out = BufWriter::new(stdout());
         let write = |row: &Row| Ok(row.cells.iter().try_for_each(|cell| out.write_all(&cell.value))?);

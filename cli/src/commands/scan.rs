@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::failure::Result;
 use crate::listing::{Progress, SeriesTable, for_each_chunk, resumed, shows_series};
 use crate::output::{CELL_COLUMNS, Printer, push_row};
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
 use clap::Args;
 use std::io::{BufWriter, stdout};
@@ -22,13 +23,15 @@ pub(crate) struct Scan {
     #[arg(long, value_name = "TOKEN")]
     resume: Option<String>,
     #[command(flatten)]
+    consistency: ConsistencyFlag,
+    #[command(flatten)]
     selection: Selection,
 }
 
 pub(crate) async fn run(scan: Scan, context: &Context) -> Result<()> {
     let request = resumed(scan.selection.request()?, scan.resume.as_deref())?;
     let client = context.client().await?;
-    let table = client.table(&scan.table);
+    let table = client.table(&scan.table).with_consistency(scan.consistency.announce());
     let mut progress = Progress::default();
     // The cells received before an error are printed too: they are valid and show how far the scan got.
     if scan.resume.is_none() && shows_series(context, &client, &scan.table, &scan.selection.cells).await? {

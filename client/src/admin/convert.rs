@@ -214,6 +214,7 @@ impl From<v1::NodeStatus> for NodeStatus {
             address: node.address,
             zone: node.zone,
             alive: status.alive,
+            state: status.state,
             tablets: status.tablets,
             leaders: status.leaders,
             disk_used_bytes: status.disk_used_bytes,
@@ -237,6 +238,7 @@ impl From<v1::TabletStatus> for TabletStatus {
             replicas: tablet.replicas,
             leader: tablet.leader,
             disk_bytes: tablet.disk_bytes,
+            operation: tablet.operation,
             error: tablet.error,
         }
     }

@@ -5,6 +5,7 @@ use crate::rpc::call::Call;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
+use crate::table::scan::Consistency;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use tidemark_base::{ColumnTypes, Reason, RowRange, ValueType};
 use tidemark_proto::v1;
 
 mod convert;
+mod health;
 mod nodes;
 mod quarantine;
 mod salvage;
@@ -19,6 +21,7 @@ mod scrub;
 mod sync;
 mod verify;
 
+pub use health::{Finding, Health};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use salvage::{SalvagePage, SalvagedCell};
@@ -321,6 +324,8 @@ pub struct NodeStatus {
     pub zone: String,
     /// Whether the node responds to other nodes.
     pub alive: bool,
+    /// `live`, `down` or `dead`, followed by `, draining` or `, decommissioning` if the node is leaving.
+    pub state: String,
     /// The number of tablet replicas on the node.
     pub tablets: u32,
     /// How many of those replicas are leaders.
@@ -350,6 +355,8 @@ pub struct TabletStatus {
     pub leader: u64,
     /// The tablet's size on the leader's disk.
     pub disk_bytes: u64,
+    /// The move, reseed or split in progress, or empty.
+    pub operation: String,
     /// The tablet's current error, or empty if it is healthy.
     pub error: String,
 }
@@ -389,9 +396,15 @@ impl Admin {
 
     /// Lists all tables, sorted by name.
     pub async fn list_tables(&self) -> Result<Vec<TableInfo>> {
+        self.list_tables_with(Consistency::Linearizable).await
+    }
+
+    /// Like [`Admin::list_tables`]. With [`Consistency::Local`] it needs no quorum, and the list may be stale.
+    pub async fn list_tables_with(&self, consistency: Consistency) -> Result<Vec<TableInfo>> {
+        let consistency = consistency.to_wire();
         let list = |t: Target, r| async move { Ok(t.tables().list_tables(t.request(r)).await?.into_inner()) };
         let response = self
-            .execute(Idempotency::ReadOnly, v1::ListTablesRequest {}, list)
+            .execute(Idempotency::ReadOnly, v1::ListTablesRequest { consistency }, list)
             .await?;
         Ok(response.tables.into_iter().map(TableInfo::from).collect())
     }

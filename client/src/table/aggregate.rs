@@ -4,7 +4,7 @@ use crate::error::{ClientError, Result};
 use crate::model::filter::wire_range;
 use crate::rpc::target::Target;
 use crate::table::Table;
-use crate::table::query::{Query, QueryRequest, wire_consistency};
+use crate::table::query::{Query, QueryRequest};
 use crate::table::scan::ScanRequest;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -67,10 +67,10 @@ impl AggregateRequest {
         self
     }
 
-    fn to_wire(&self, table: &str) -> v1::AggregateRequest {
+    fn to_wire(&self, table: &Table) -> v1::AggregateRequest {
         use v1::aggregate_request::Interval as Wire;
         v1::AggregateRequest {
-            table: table.to_owned(),
+            table: table.name.to_string(),
             ranges: self.scan.ranges.iter().map(wire_range).collect(),
             filter: Some(self.scan.filter.to_wire()),
             format: match self.form {
@@ -86,7 +86,7 @@ impl AggregateRequest {
             }),
             timezone: self.timezone.clone(),
             by_row: self.by_row,
-            consistency: wire_consistency(&self.scan),
+            consistency: table.wire_consistency(&self.scan),
             ..v1::AggregateRequest::default()
         }
     }
@@ -131,7 +131,7 @@ impl Table {
     ///
     /// An aggregation is not a snapshot: concurrent writes may or may not be included.
     pub fn aggregate(&self, request: AggregateRequest) -> Aggregation {
-        let query = Query::new(self, &request.scan, request.to_wire(&self.name));
+        let query = Query::new(self, &request.scan, request.to_wire(self));
         let messages = stream::try_unfold(query, |mut query| async move {
             let groups = query.next().await?.map(|message| message.groups);
             Ok::<_, ClientError>(groups.map(|groups| (stream::iter(groups.into_iter().map(group).map(Ok)), query)))

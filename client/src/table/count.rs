@@ -4,7 +4,7 @@ use crate::error::Result;
 use crate::model::filter::wire_range;
 use crate::rpc::target::Target;
 use crate::table::Table;
-use crate::table::query::{Query, QueryRequest, wire_consistency};
+use crate::table::query::{Query, QueryRequest};
 use crate::table::scan::ScanRequest;
 use tidemark_proto::v1;
 use tonic::{Response, Status, Streaming};
@@ -29,7 +29,7 @@ impl Table {
             rows_limit: scan.limit,
             reverse: scan.reverse,
             now_micros: 0,
-            consistency: wire_consistency(&scan),
+            consistency: self.wire_consistency(&scan),
         };
         let mut query = Query::new(self, &scan, request);
         let mut count = Count::default();

@@ -106,6 +106,7 @@ impl Table {
             table: self.name.to_string(),
             ranges: chunk.iter().map(wire_range).collect(),
             now_micros,
+            consistency: self.consistency.to_wire(),
         };
         let deadline = self.shared.options.retry.deadline;
         let timeout = CHUNK_TIMEOUT.min(deadline / 2);

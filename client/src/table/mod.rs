@@ -43,6 +43,7 @@ pub struct Table {
     pub(crate) name: Arc<str>,
     /// The index of a pinned region, or `None` to follow the active region.
     pub(crate) region: Option<usize>,
+    consistency: scan::Consistency,
 }
 
 /// One operation of [`Table::read_modify_write`].
@@ -74,7 +75,21 @@ impl Table {
             shared,
             name: name.into(),
             region: None,
+            consistency: scan::Consistency::default(),
         }
+    }
+
+    /// Returns a handle whose gets, scans, counts, aggregations and digests use this consistency level.
+    pub fn with_consistency(&self, consistency: scan::Consistency) -> Table {
+        Table {
+            consistency,
+            ..self.clone()
+        }
+    }
+
+    /// The consistency level of a scan, as a request field.
+    fn wire_consistency(&self, scan: &ScanRequest) -> i32 {
+        scan.consistency.unwrap_or(self.consistency).to_wire()
     }
 
     /// Returns a handle that is pinned to the named region and never fails over.
@@ -252,7 +267,7 @@ impl Table {
                 table: self.name.to_string(),
                 rows: keys.clone(),
                 filter: Some(filter.to_wire()),
-                consistency: v1::Consistency::Linearizable.into(),
+                consistency: self.consistency.to_wire(),
                 packed: false,
                 response_bytes_max: limits::RESPONSE_BYTES_MAX as u32,
             };

@@ -8,10 +8,9 @@ use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::rpc::retry::{Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter};
 use crate::rpc::target::Target;
 use crate::table::Table;
-use crate::table::scan::{Consistency, ScanRequest};
+use crate::table::scan::ScanRequest;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
-use tidemark_proto::v1;
 use tokio::time::Instant;
 use tonic::{Response, Status, Streaming};
 
@@ -30,14 +29,6 @@ pub(super) trait QueryRequest {
 
     /// Changes the request so that it continues after `message`. Returns true if the response is complete.
     fn advance(&mut self, message: &Self::Message) -> bool;
-}
-
-/// The consistency level of a scan, as a request field.
-pub(super) fn wire_consistency(scan: &ScanRequest) -> i32 {
-    match scan.consistency {
-        Consistency::Linearizable => v1::Consistency::Linearizable.into(),
-        Consistency::Local => v1::Consistency::Local.into(),
-    }
 }
 
 /// The state of a query across retries.

@@ -4,15 +4,26 @@ use crate::error::Result;
 use crate::model::filter::Filter;
 use bytes::Bytes;
 use tidemark_base::RowRange;
+use tidemark_proto::v1;
 
-/// The consistency level of a scan.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Sees every write that was acknowledged before the scan of each tablet began. The default.
+    /// Sees every write that was acknowledged before the read of each tablet began. The default.
     #[default]
     Linearizable,
-    /// Reads what the contacted replica has applied, which may be stale.
+    /// Reads what any one replica has applied, which may be stale. It needs no quorum.
     Local,
+}
+
+impl Consistency {
+    /// The value of a request's field.
+    pub(crate) fn to_wire(self) -> i32 {
+        match self {
+            Consistency::Linearizable => v1::Consistency::Linearizable.into(),
+            Consistency::Local => v1::Consistency::Local.into(),
+        }
+    }
 }
 
 /// The rows and cells to scan, for [`Table::scan`](crate::Table::scan).
@@ -24,7 +35,8 @@ pub struct ScanRequest {
     pub(crate) filter: Filter,
     pub(crate) limit: u64,
     pub(crate) reverse: bool,
-    pub(crate) consistency: Consistency,
+    /// `None` selects the table handle's.
+    pub(crate) consistency: Option<Consistency>,
     pub(crate) failover: bool,
     pub(crate) resume_token: Bytes,
 }
@@ -55,7 +67,7 @@ impl ScanRequest {
             filter: Filter::new(),
             limit: 0,
             reverse: false,
-            consistency: Consistency::default(),
+            consistency: None,
             failover: false,
             resume_token: Bytes::new(),
         }
@@ -79,9 +91,9 @@ impl ScanRequest {
         self
     }
 
-    /// Sets the consistency level.
+    /// Sets the consistency level, in place of the table handle's.
     pub fn consistency(mut self, consistency: Consistency) -> ScanRequest {
-        self.consistency = consistency;
+        self.consistency = Some(consistency);
         self
     }
 

@@ -21,7 +21,7 @@ use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
 use crate::table::Table;
-use crate::table::scan::{Consistency, ScanRequest};
+use crate::table::scan::ScanRequest;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -259,10 +259,7 @@ impl Scanner {
             filter: Some(self.request.filter.to_wire()),
             rows_limit: self.request.limit,
             reverse: self.request.reverse,
-            consistency: match self.request.consistency {
-                Consistency::Linearizable => v1::Consistency::Linearizable.into(),
-                Consistency::Local => v1::Consistency::Local.into(),
-            },
+            consistency: self.table.wire_consistency(&self.request),
             packed: true,
             tablet: view.tablets[tablet].id,
             resume_token: self.token.clone(),

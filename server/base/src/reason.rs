@@ -198,7 +198,7 @@ pub enum Reason {
     /// The leader could not confirm its leadership with a majority for a linearizable read. Retry, and check that a
     /// majority of replicas is up.
     NoQuorum,
-    /// The node knows of no replica of the tablet. Retry, and check `tidemark cluster status --tablets`.
+    /// The node can reach no replica that has the tablet's data. Retry, and check `tidemark cluster status --tablets`.
     NoReplica,
     /// The node is not the tablet's leader. Retry on the node named in the leader hint.
     NotLeader,

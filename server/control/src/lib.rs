@@ -13,6 +13,7 @@
 //! | `region` | each node's latest response to a ping |
 //! | [`planner`], `controller` | where replicas and leaders go; the loop on the catalog's leader that records it |
 //! | `mover` | changes the membership of the groups that this node leads to match the catalog |
+//! | [`health`] | the region's problems, and the loop that exports and logs them |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
 //! | `scrub` | verifies files and compares replicas, in the background and on request |
@@ -23,6 +24,7 @@ mod clock_step;
 mod clock_trust;
 mod controller;
 mod damage;
+pub mod health;
 mod leader_balance;
 mod liveness;
 mod mover;
@@ -39,7 +41,7 @@ pub use damage::Healer;
 pub use liveness::Liveness;
 pub use mover::Mover;
 pub use planner::PlannerSettings;
-pub use region::{LeadingGroup, NodeObservation, Observations, Pong, RegionState};
+pub use region::{LeadingGroup, NodeHealth, NodeObservation, Observations, Pong, RegionState};
 pub use registry::{TabletDeps, TabletRegistry};
 pub use scrub::{ScrubCall, ScrubReply, ScrubSettings, ScrubTransport, Scrubber};
 pub use split::{SplitSettings, Splitter};

@@ -78,7 +78,9 @@ impl Liveness {
             let before = std::mem::replace(&mut observed_at, self.clock.monotonic());
             let elapsed = observed_at.saturating_sub(before).min(ROUND_MAX);
             let round = round.chain([(self.node, Some((self.local)()))]);
-            self.region.set(self.region.get().next(round, elapsed));
+            let offset_ms = offset_from_median_ms(ClockAnchor::now(self.clock_verdict.wall()), &clocks);
+            self.region
+                .set(self.region.get().next(round, elapsed), observed_at, offset_ms);
             let trusted = self.check_clock(&mut monitor, &others, &clocks);
             if !trusted.contains(&self.node) {
                 self.evacuate(|_, matched| evacuation_target(matched, &trusted)).await;
@@ -186,6 +188,17 @@ impl Liveness {
     }
 }
 
+/// How far `own` is ahead of the median of all clocks. A slow ping widens the error, and so never shows as an offset.
+fn offset_from_median_ms(own: ClockAnchor, others: &[NodeClock]) -> i64 {
+    let certain = |other: &NodeClock| {
+        let (measured, error) = (own.ahead_of_ms(other.time), other.round_trip.as_millis() as i64 / 2);
+        measured - measured.clamp(-error, error)
+    };
+    let mut offsets: Vec<i64> = others.iter().map(certain).chain([0]).collect();
+    offsets.sort_unstable();
+    offsets[offsets.len() / 2]
+}
+
 /// The result of pinging one node.
 struct Probe {
     node: NodeId,
@@ -213,6 +226,20 @@ async fn probe(clock: &SharedClock, node: NodeId, ping: impl Future<Output = Opt
 mod tests {
     use super::*;
     use tidemark_runtime::ManualClock;
+
+    #[test]
+    fn only_the_node_that_differs_from_the_median_has_an_offset() {
+        let at = |ms: i64| ClockAnchor::at(1_000_000_000 + ms * 1_000, Duration::ZERO);
+        let other = |ms, round_trip_ms| NodeClock {
+            node: NodeId(2),
+            time: at(ms),
+            state: Default::default(),
+            round_trip: Duration::from_millis(round_trip_ms),
+        };
+        assert_eq!(offset_from_median_ms(at(200), &[other(0, 20), other(0, 20)]), 190);
+        assert_eq!(offset_from_median_ms(at(0), &[other(200, 20), other(0, 20)]), 0);
+        assert_eq!(offset_from_median_ms(at(0), &[other(300, 800), other(300, 800)]), 0);
+    }
 
     /// One of four nodes has lost power. The second that its ping takes to time out must not skew the other offsets.
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! What this node knows of the running region: each node's latest response to a ping.
 
 use parking_lot::RwLock;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, TabletId};
@@ -16,8 +16,6 @@ pub struct LeadingGroup {
     pub term: u64,
     /// Size of the replica on disk.
     pub disk_bytes: u64,
-    /// A description of the replica's problem; empty if it is healthy.
-    pub error: String,
     /// The voters, ascending; during a membership change, the old and the new ones.
     pub voters: Vec<NodeId>,
     /// The members that have caught up with the log, the leader included. Empty until the leader has committed an entry
@@ -50,6 +48,35 @@ pub struct Pong {
     pub damaged: Vec<TabletId>,
     /// Its replicas that were reset and do not vote yet.
     pub catching_up: Vec<TabletId>,
+    /// What the health checks need to know besides.
+    pub health: NodeHealth,
+}
+
+/// A node's report on itself, for [`crate::health`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    /// It is shutting down.
+    pub stopping: bool,
+    /// Why it cannot write its Raft log until it restarts; empty if it can.
+    pub log_error: String,
+    /// Why its clock is not trusted; empty if it is.
+    pub clock_error: String,
+    /// See [`RegionState::clock_offset_ms`].
+    pub clock_offset_ms: i64,
+    /// A suffix for a low disk that names large replication backlogs.
+    pub disk_backlog: String,
+    /// The nodes that did not respond to its latest ping.
+    pub unreachable: Vec<NodeId>,
+    /// Its replicas that have stopped or cannot start, with their errors.
+    pub failed: BTreeMap<GroupId, String>,
+    /// Its replicas that know no leader or have not started.
+    pub leaderless: BTreeSet<GroupId>,
+    /// The revision of its view of the catalog.
+    pub catalog_revision: u64,
+    /// The catalog's voters, as far as it knows.
+    pub catalog_voters: Vec<NodeId>,
+    /// The catalog's group, if it leads it.
+    pub catalog_leading: Option<LeadingGroup>,
 }
 
 /// One node as this node sees it.
@@ -118,17 +145,47 @@ impl Observations {
     }
 }
 
-/// The latest [`Observations`]. The liveness loop writes them; clones share them.
+/// The latest [`Observations`] and what is derived from them. The liveness and health loops write it; clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct RegionState(Arc<RwLock<Arc<Observations>>>);
+pub struct RegionState(Arc<RwLock<Latest>>);
+
+#[derive(Debug, Default)]
+struct Latest {
+    observations: Arc<Observations>,
+    /// The monotonic time of the observations.
+    observed_at: Option<Duration>,
+    clock_offset_ms: i64,
+    operation_ages: Arc<BTreeMap<TabletId, Duration>>,
+}
 
 impl RegionState {
     /// The latest observations; empty before the first round.
     pub fn get(&self) -> Arc<Observations> {
-        self.0.read().clone()
+        self.0.read().observations.clone()
     }
 
-    pub(crate) fn set(&self, observations: Observations) {
-        *self.0.write() = Arc::new(observations);
+    /// Their age at the monotonic time `now`.
+    pub fn age(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.0.read().observed_at.unwrap_or(now))
+    }
+
+    /// How far this node's clock is ahead of the region's median, beyond the error of the measurement.
+    pub fn clock_offset_ms(&self) -> i64 {
+        self.0.read().clock_offset_ms
+    }
+
+    /// How long this node has seen each tablet's current operation.
+    pub fn operation_ages(&self) -> Arc<BTreeMap<TabletId, Duration>> {
+        self.0.read().operation_ages.clone()
+    }
+
+    pub(crate) fn set(&self, observations: Observations, now: Duration, clock_offset_ms: i64) {
+        let mut latest = self.0.write();
+        latest.observations = Arc::new(observations);
+        (latest.observed_at, latest.clock_offset_ms) = (Some(now), clock_offset_ms);
+    }
+
+    pub(crate) fn set_operation_ages(&self, ages: BTreeMap<TabletId, Duration>) {
+        self.0.write().operation_ages = Arc::new(ages);
     }
 }

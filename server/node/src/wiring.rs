@@ -16,9 +16,9 @@ use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
+use tidemark_control::health::HealthMonitor;
 use tidemark_control::{
-    Controller, Healer, Liveness, Mover, Pong, RegionState, Scrubber, Splitter, TabletDeps, TabletRegistry,
-    schema_delivery,
+    Controller, Healer, Liveness, Mover, Pong, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
 };
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
@@ -149,7 +149,7 @@ pub(crate) fn spawn_tasks(
         tablets: layers.router.clone(),
         replicator: layers.replicator.clone(),
         leaders: layers.leaders.clone(),
-        region: RegionState::default(),
+        region: status.region().clone(),
         nodes: layers.peers.clone(),
         clock: shared.clock.clone(),
         clock_verdict: shared.clock_verdict.clone(),
@@ -259,6 +259,11 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
     tasks.spawn("healer", healer.run(stop()));
     tasks.spawn("scrub", layers.router.scrubber.clone().run(stop()));
     tasks.spawn("controller", controller.run(stop()));
+    let (catalog, region, clock) = (layers.catalog.clone(), context.region.clone(), shared.clock.clone());
+    let health = HealthMonitor::new(layers.identity.node, catalog, region, clock, &shared.metrics);
+    let replicator = layers.replicator.clone();
+    let poll_links = move || tidemark_services::admin::health::poll_links(replicator.clone());
+    tasks.spawn("health", health.run(poll_links, stop()));
 }
 
 /// Spawns the tasks that supply the clock monitor's evidence: the peers' clocks and the saved time.

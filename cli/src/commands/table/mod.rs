@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::{OutputFormat, Printer, print_record};
 use crate::syntax::bytes::{escape, unescape};
+use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::family;
 use crate::syntax::splits::{SplitFormat, describe_splits, even};
 use crate::syntax::time::{duration_arg, format_duration};
@@ -25,8 +26,11 @@ const FAMILY: &str = "NAME[:SETTINGS]";
 pub(crate) enum Command {
     Create(Create),
     /// List all tables
-    #[command(before_help = "Examples:\n  tidemark table list")]
-    List,
+    #[command(before_help = "Examples:\n  tidemark table list\n  tidemark table list --consistency local")]
+    List {
+        #[command(flatten)]
+        consistency: ConsistencyFlag,
+    },
     /// Show a table's schema and split points
     #[command(before_help = "Examples:\n  tidemark table describe telemetry")]
     Describe {
@@ -106,7 +110,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
                 .map_err(|e| Failure::from(e).context(&operation))?;
             describe(context, &info)
         }
-        Command::List => list(context).await,
+        Command::List { consistency } => list(context, consistency).await,
         Command::Describe { table } => {
             let info = context.client().await?.admin().get_table(&table).await?;
             describe(context, &info)
@@ -161,8 +165,9 @@ fn families(texts: &[String]) -> Result<Vec<Family>> {
     texts.iter().map(|text| family::parse(text)).collect()
 }
 
-async fn list(context: &Context) -> Result<()> {
-    let tables = context.client().await?.admin().list_tables().await?;
+async fn list(context: &Context, consistency: ConsistencyFlag) -> Result<()> {
+    let admin = context.client().await?.admin();
+    let tables = admin.list_tables_with(consistency.announce()).await?;
     let mut printer = Printer::stdout(context.format, &["table", "families", "tablets", "peers"])?;
     for table in tables {
         let families: Vec<String> = table.families.iter().map(family::format).collect();

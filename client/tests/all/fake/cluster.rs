@@ -28,6 +28,13 @@ impl v1::cluster_server::Cluster for Node {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
+    async fn cluster_health(
+        &self,
+        _: Request<v1::ClusterHealthRequest>,
+    ) -> Result<Response<v1::ClusterHealthResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn cluster_status(
         &self,
         _: Request<v1::ClusterStatusRequest>,

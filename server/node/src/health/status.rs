@@ -3,14 +3,16 @@
 use crate::health::disk::DiskGauge;
 use crate::settings::Settings;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
-use tidemark_base::{NodeId, TabletId};
+use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, GroupStatus};
-use tidemark_control::TabletRegistry;
+use tidemark_control::health::check_serving;
+use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
 use tidemark_runtime::coverage::CoverageMark;
 use tidemark_runtime::{ClockVerdict, GaugeFamily, Metrics, SharedClock};
@@ -19,6 +21,9 @@ use tidemark_tablet::{ReplicationState, Tablet};
 
 /// A quiescent tablet's size changes only with flushes and compactions, and is measured about this often.
 const QUIESCENT_MEASURE_SECS: u64 = 10;
+
+/// How long after its start a node waits for its tablets' leaders before it is ready without them.
+const LEADERS_WAIT: Duration = Duration::from_secs(10);
 
 /// The source of this node's health and status reports.
 pub struct NodeStatus {
@@ -29,6 +34,11 @@ pub struct NodeStatus {
     log: Arc<FileLog>,
     clock: SharedClock,
     clock_verdict: Arc<ClockVerdict>,
+    region: RegionState,
+    /// The monotonic time of the start.
+    started_at: Duration,
+    /// The tablets have started once. Those that are added later do not make the node unready.
+    started: AtomicBool,
     registered: AtomicBool,
     stopping: AtomicBool,
     disk_free: GaugeFamily,
@@ -58,6 +68,9 @@ impl NodeStatus {
             registry,
             disk,
             log,
+            region: RegionState::default(),
+            started_at: clock.monotonic(),
+            started: AtomicBool::new(false),
             clock,
             clock_verdict,
             registered: AtomicBool::new(false),
@@ -82,6 +95,11 @@ impl NodeStatus {
     /// The settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    /// What this node knows of the other nodes.
+    pub fn region(&self) -> &RegionState {
+        &self.region
     }
 
     /// Wall time in milliseconds since 1970.
@@ -186,6 +204,53 @@ impl NodeStatus {
         })
     }
 
+    /// Fails until this node has opened its tablets for the first time, and they have had time to find their leaders.
+    fn check_started(&self) -> Result<(), String> {
+        if self.started.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if !self.registry.has_caught_up() {
+            return Err("some tablets of this node have not started yet".into());
+        }
+        let all = self.registry.all();
+        let leaderless = all.iter().filter(|t| t.group().leader().is_none()).count();
+        if leaderless > 0 && self.clock.monotonic() < self.started_at + LEADERS_WAIT {
+            return Err(format!("{leaderless} tablets of this node have no leader yet"));
+        }
+        self.started.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// This node's part of the health checks. `running` are its replicas.
+    fn health(&self, running: &[Tablet]) -> NodeHealth {
+        let (view, observed, catalog) = (self.catalog.view(), self.region.get(), self.catalog.group());
+        let hosted = view.tablets_on(self.settings.node).map(|tablet| tablet.id.group());
+        let mut leaderless: BTreeSet<GroupId> = hosted.chain([GroupId::CATALOG]).collect();
+        for group in running.iter().map(Tablet::group).chain([catalog]) {
+            if group.leader().is_some() {
+                leaderless.remove(&group.id());
+            }
+        }
+        let status = catalog.status();
+        let failed = self.registry.errors().into_iter().map(|(id, why)| (id.group(), why));
+        let silent = observed.nodes.iter().filter(|(_, seen)| seen.pong.is_none());
+        NodeHealth {
+            stopping: self.stopping.load(Ordering::Relaxed),
+            log_error: self.fatal_error().unwrap_or_default(),
+            clock_error: self.clock_verdict.distrust_reason(MAX_SKEW_MS).unwrap_or_default(),
+            clock_offset_ms: self.region.clock_offset_ms(),
+            disk_backlog: self.backlog.lock().clone(),
+            unreachable: silent.map(|(node, _)| *node).collect(),
+            failed: failed
+                .chain(status.fault.clone().map(|why| (GroupId::CATALOG, why)))
+                .collect(),
+            leaderless,
+            catalog_revision: view.revision,
+            catalog_voters: status.voters.clone(),
+            catalog_leading: catalog.leadership().is_leader().then(|| leading_group(status, 0)),
+        }
+    }
+
     /// This node's current errors as one message; empty if it is healthy.
     pub fn error(&self) -> String {
         let mut parts: Vec<String> = Vec::new();
@@ -257,16 +322,14 @@ fn caught_up(status: &GroupStatus) -> Vec<NodeId> {
     members.filter(|_| status.leader_ready).collect()
 }
 
-/// Names the followers that the leader could not rely on if it lost another one now. A rolling restart waits for them.
-fn lagging_followers(status: &GroupStatus) -> Option<String> {
-    let last = status.last_index?;
-    let lags = |node: &NodeId| {
-        let matched = status.matched.get(node).copied().unwrap_or(0);
-        matched < status.purged_index.unwrap_or(0) || last.saturating_sub(matched) > LAG_ENTRIES_MAX
-    };
-    let others = status.voters.iter().filter(|node| **node != status.node);
-    let behind: Vec<String> = others.filter(|node| lags(node)).map(NodeId::to_string).collect();
-    (!behind.is_empty()).then(|| format!("{} must catch up: do not stop another node", behind.join(", ")))
+fn leading_group(status: GroupStatus, disk_bytes: u64) -> LeadingGroup {
+    LeadingGroup {
+        group: status.group,
+        term: status.term,
+        disk_bytes,
+        caught_up: caught_up(&status),
+        voters: status.voters,
+    }
 }
 
 /// Counts the row mutations that a replica has applied: local ones, and remote ones by region ID. Both counts are
@@ -298,24 +361,13 @@ impl Readiness for NodeStatus {
         if self.stopping.load(Ordering::Relaxed) {
             return Err("stopping".into());
         }
-        if self.catalog.group().leader().is_none() {
-            return Err("the catalog has no leader: are most of the seed nodes up?".into());
-        }
         if !self.registered.load(Ordering::Relaxed) {
-            return Err("not registered in the catalog yet".into());
+            return Err("not registered in the catalog yet: are most nodes of the region up?".into());
         }
-        if !self.registry.has_caught_up() {
-            return Err("some tablets of this node have not started yet".into());
-        }
-        let leaderless = self
-            .registry
-            .all()
-            .iter()
-            .filter(|t| t.group().leader().is_none())
-            .count();
-        if leaderless > 0 {
-            return Err(format!("{leaderless} tablets of this node have no leader"));
-        }
+        self.check_started()?;
+        let (view, voters) = (self.catalog.view(), self.catalog.group().status().voters);
+        let age = self.region.age(self.clock.monotonic());
+        check_serving(&view, &voters, &self.region.get(), age)?;
         match self.log.poisoned() {
             Some(why) => Err(format!("the Raft log is poisoned: {why}")),
             None => Ok(()),
@@ -332,18 +384,8 @@ impl NodeInfo for NodeStatus {
             .map(|tablet| (tablet.group().leadership(), tablet))
             .filter(|(leadership, _)| leadership.is_leader())
             .map(|(_, tablet)| {
-                let status = tablet.group().status();
-                LeadingGroup {
-                    group: status.group,
-                    term: status.term,
-                    disk_bytes: bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0),
-                    error: tablet
-                        .error()
-                        .or_else(|| lagging_followers(&status))
-                        .unwrap_or_default(),
-                    caught_up: caught_up(&status),
-                    voters: status.voters,
-                }
+                let disk_bytes = bytes.get(&tablet.descriptor().tablet).copied().unwrap_or(0);
+                leading_group(tablet.group().status(), disk_bytes)
             })
             .collect();
         drop(bytes);
@@ -358,6 +400,7 @@ impl NodeInfo for NodeStatus {
             error: self.error(),
             leading,
             disk_low: self.is_low(),
+            health: self.health(&all),
             // Before `catching_up`: a reseed adds the replica there first, so it is always in one of them.
             damaged: self.registry.damaged().into_keys().collect(),
             catching_up: self.registry.catching_up(),
@@ -408,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_followers_are_named() {
+    fn lagging_followers_are_not_caught_up() {
         let status = GroupStatus {
             last_index: Some(100_000),
             purged_index: Some(95_000),
@@ -427,18 +470,9 @@ mod tests {
             learners: Vec::new(),
             fault: None,
         };
-        let message = lagging_followers(&status).unwrap();
-        assert!(message.starts_with("n3, n4 must catch up"), "{message}");
-        let caught_up = status.matched.keys().map(|node| (*node, 100_000)).collect();
-        let voters = (1..=3).map(NodeId).collect();
-        assert_eq!(
-            lagging_followers(&GroupStatus {
-                matched: caught_up,
-                voters,
-                ..status
-            }),
-            None
-        );
+        assert_eq!(caught_up(&status), [2, 1].map(NodeId));
+        let matched = status.matched.keys().map(|node| (*node, 100_000)).collect();
+        assert_eq!(caught_up(&GroupStatus { matched, ..status }), [2, 3, 1].map(NodeId));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

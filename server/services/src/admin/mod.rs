@@ -1,6 +1,7 @@
 //! The administrative gRPC services: tables, cluster status, replication, quarantine and salvage.
 
 pub mod cluster;
+pub mod health;
 mod nodes;
 mod probe;
 pub mod quarantine;

@@ -6,9 +6,10 @@
 
 use crate::context::ServiceContext;
 use crate::convert;
+use crate::data::read::replica_choice;
 use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::leader_of;
+use crate::rpc::forward::{ReplicaChoice, leader_of};
 use futures::stream::{self, StreamExt};
 use std::time::Duration;
 use tidemark_base::names::check_name;
@@ -179,10 +180,14 @@ impl Tables for TablesService {
     }
 
     async fn list_tables(&self, request: Request<v1::ListTablesRequest>) -> RpcResult<v1::ListTablesResponse> {
-        let (metadata, _, _) = request.into_parts();
+        let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
-            // A stale view could omit tables, so the list requires an up-to-date catalog.
-            self.context.refresh_catalog(0).await?;
+            // A stale view could omit tables, so by default the list requires an up-to-date catalog. A node that has no
+            // view at all must not list nothing.
+            let is_local = replica_choice(message.consistency)? == ReplicaChoice::Any;
+            if !is_local || self.context.catalog.view().cluster_id.is_none() {
+                self.context.refresh_catalog(0).await?;
+            }
             let view = self.context.catalog.view();
             let summary = |table| v1::Table {
                 split_at: Vec::new(),

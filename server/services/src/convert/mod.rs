@@ -7,6 +7,7 @@ pub mod aggregate;
 pub(crate) mod clock;
 mod filter;
 mod mutation;
+pub(crate) mod pong;
 pub(crate) mod quarantine;
 pub mod region;
 pub(crate) mod scrub;

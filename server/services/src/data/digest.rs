@@ -4,6 +4,7 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{row_ranges, wire_range};
+use crate::data::read::replica_choice;
 use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
@@ -88,10 +89,16 @@ pub async fn digest(
         Ok((table.name.clone(), parts))
     };
     let (table, parts) = context.with_table(&request.table, prepare).await?;
+    let whole = v1::DigestRequest {
+        table,
+        ranges: Vec::new(),
+        now_micros,
+        consistency: request.consistency,
+    };
     let permit = ScanPermit::default();
     let each = parts
         .into_iter()
-        .map(|(tablet, range)| part(context, call, &permit, &table, tablet, range, now_micros));
+        .map(|(tablet, range)| part(context, call, &permit, &whole, tablet, range));
     let sums: Vec<Sum> = stream::iter(each)
         .buffer_unordered(TABLET_CONCURRENCY)
         .try_collect()
@@ -105,15 +112,17 @@ async fn part(
     context: &ServiceContext,
     call: &Call,
     permit: &ScanPermit,
-    table: &str,
+    whole: &v1::DigestRequest,
     tablet: TabletRecord,
     range: RowRange,
-    now_micros: i64,
 ) -> Result<Sum, Failure> {
+    let (now_micros, replicas) = (whole.now_micros, replica_choice(whole.consistency)?);
     let local = |replica: Tablet| {
         let range = range.clone();
         async move {
-            context.read_index_waiters.confirm(&replica).await?;
+            if replicas == ReplicaChoice::Leader {
+                context.read_index_waiters.confirm(&replica).await?;
+            }
             let permit = permit.take(&context.admission).await?;
             let digest = replica.digest(range, now_micros, permit).await?;
             let sum = Sum {
@@ -127,9 +136,8 @@ async fn part(
     };
     let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
         let request = v1::DigestRequest {
-            table: table.to_owned(),
             ranges: vec![wire_range(&range)],
-            now_micros,
+            ..whole.clone()
         };
         async move {
             Ok(client
@@ -138,7 +146,7 @@ async fn part(
                 .into_inner())
         }
     };
-    let policy = Forwarding::read(ReplicaChoice::Leader);
+    let policy = Forwarding::read(replicas);
     let (response, _) = at_leader(context, call, &tablet, policy, local, remote).await?;
     Ok(Sum::from_wire(&response)?)
 }

@@ -19,10 +19,10 @@ use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogForward, NodeRecord};
 use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
-use tidemark_control::{LeadingGroup, Pong};
+use tidemark_control::Pong;
 use tidemark_proto::Dialer;
 use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tidemark_proto::v1::data_client::DataClient;
@@ -186,14 +186,7 @@ impl NodeClients {
         let response = call_with_timeout(node, PING_TIMEOUT, client.ping(request)).await;
         self.record_ping(node, alternative, response.as_ref().map(|pong| &pong.address[..]));
         let pong = response.inspect_err(|error| self.note_rejection(error))?;
-        let leading = pong.leading.into_iter().map(|leading| LeadingGroup {
-            group: GroupId(leading.group),
-            term: leading.term,
-            disk_bytes: leading.disk_bytes,
-            error: leading.error,
-            voters: leading.voters.into_iter().map(NodeId).collect(),
-            caught_up: leading.caught_up.into_iter().map(NodeId).collect(),
-        });
+        let leading = pong.leading.into_iter().map(crate::convert::pong::leading);
         Ok(Pong {
             version: pong.version,
             now_ms: pong.now_ms,
@@ -204,6 +197,7 @@ impl NodeClients {
             error: pong.error,
             leading: leading.collect(),
             disk_low: pong.disk_low,
+            health: crate::convert::pong::health(pong.health.unwrap_or_default()),
             damaged: pong.damaged.into_iter().map(TabletId).collect(),
             catching_up: pong.catching_up.into_iter().map(TabletId).collect(),
         })

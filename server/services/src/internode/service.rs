@@ -126,14 +126,7 @@ impl Internode for InternodeService {
         self.check_header(request.into_inner().header)?;
         let pong = self.context.node_info.pong();
         let voters = self.context.catalog.voters();
-        let leading = pong.leading.into_iter().map(|leading| wire::LeadingGroup {
-            group: leading.group.0,
-            term: leading.term,
-            disk_bytes: leading.disk_bytes,
-            error: leading.error,
-            voters: leading.voters.iter().map(|node| node.0).collect(),
-            caught_up: leading.caught_up.iter().map(|node| node.0).collect(),
-        });
+        let leading = pong.leading.into_iter().map(crate::convert::pong::wire_leading);
         Ok(Response::new(wire::PingResponse {
             version: pong.version,
             now_ms: pong.now_ms,
@@ -144,6 +137,7 @@ impl Internode for InternodeService {
             error: pong.error,
             leading: leading.collect(),
             disk_low: pong.disk_low,
+            health: Some(crate::convert::pong::wire_health(pong.health)),
             damaged: pong.damaged.iter().map(|tablet| tablet.0).collect(),
             catching_up: pong.catching_up.iter().map(|tablet| tablet.0).collect(),
             address: self.context.identity.address.clone(),

@@ -59,7 +59,7 @@ pub enum Idempotency {
 pub enum ReplicaChoice {
     /// Only the leader.
     Leader,
-    /// Any replica, preferring the local one.
+    /// Any replica that has the tablet's data, preferring an undamaged one, then the local one.
     Any,
 }
 
@@ -151,7 +151,7 @@ where
         if attempts.searched >= SEARCH_MAX || call.remaining() < 2 * ROUND_PAUSE {
             return Err(with_uncertainty(
                 damage::all_damaged(context, tablet)
-                    .unwrap_or_else(|| search_failed(tablet.id, last))
+                    .unwrap_or_else(|| search_failed(tablet.id, policy.replicas, last))
                     .into(),
                 attempts.uncertain,
             ));
@@ -212,15 +212,18 @@ where
 {
     let mut last = None;
     let here = context.tablets.get(tablet.id);
-    let is_any =
-        policy.replicas == ReplicaChoice::Any && !attempts.has_met_damage && !damage::avoids_local(context, tablet);
-    // A replica that is moving here or being reseeded may still be empty.
-    let may_serve = |replica: &Tablet| is_any && replica.group().is_voter();
-    if let Some(replica) = here.filter(|replica| may_serve(replica) || leads(context, replica)) {
-        match local(replica.clone())
-            .await
-            .map_err(|error| name_peers(context, &replica, error))
-        {
+    let is_any = policy.replicas == ReplicaChoice::Any;
+    let may_follow = is_any && !attempts.has_met_damage && !damage::avoids_local(context, tablet);
+    if let Some(replica) = here.filter(|replica| may_follow || leads(context, replica)) {
+        let checked = match is_any {
+            true => Box::pin(replica.check_local_read()).await,
+            false => Ok(()),
+        };
+        let served = match checked {
+            Ok(()) => local(replica.clone()).await,
+            Err(error) => Err(error),
+        };
+        match served.map_err(|error| name_peers(context, &replica, error)) {
             Ok(response) => return Ok(Round::Served(response, None)),
             Err(error) if error.reason() == Reason::ReplicaDamaged && !call.forwarded => {
                 return Ok(Round::Damaged(context.identity.node, error));
@@ -236,6 +239,9 @@ where
         return Err(with_hint(context, tablet, error));
     }
     let mut candidates = Candidates::new(context, tablet);
+    if is_any {
+        candidates.prefer = intact_replica(context, tablet).or(candidates.prefer);
+    }
     while let Some(target) = candidates.next() {
         let Ok(client) = context.nodes.data(target.node) else {
             continue;
@@ -346,6 +352,13 @@ fn leads(context: &ServiceContext, replica: &Tablet) -> bool {
     replica.group().leader() == Some(context.identity.node)
 }
 
+/// Another node that responds and has an undamaged replica. The last known leader may be down.
+fn intact_replica(context: &ServiceContext, tablet: &TabletRecord) -> Option<NodeId> {
+    let observed = context.region.get();
+    let is_intact = |node: &NodeId| *node != context.identity.node && observed.is_intact(*node, tablet.id);
+    tablet.replicas.iter().copied().find(is_intact)
+}
+
 /// Yields each candidate node once.
 struct Candidates<'a> {
     context: &'a ServiceContext,
@@ -407,9 +420,16 @@ fn with_hint(context: &ServiceContext, tablet: &TabletRecord, error: Error) -> F
 }
 
 /// The error after an unsuccessful leader search: the last error if its outcome is unknown, else `NO_LEADER`.
-fn search_failed(tablet: TabletId, last: Option<Error>) -> Error {
+fn search_failed(tablet: TabletId, replicas: ReplicaChoice, last: Option<Error>) -> Error {
     match last {
         Some(error) if error.kind() == ErrorKind::UnknownOutcome => error,
+        other if replicas == ReplicaChoice::Any => {
+            let cause = other.as_ref().map_or("no known replica", Error::message);
+            let message = format!("no reachable replica of {tablet} has its data: {cause}");
+            Error::unavailable(Reason::NoReplica, message, NO_LEADER_RETRY)
+                .object(tablet.to_string())
+                .action("start one of its nodes, or read only the other key ranges: tidemark cluster status --tablets")
+        }
         other => {
             let cause = other.map_or_else(|| "no known replica".to_owned(), |error| error.message().to_owned());
             Error::unavailable(

@@ -5,6 +5,7 @@
 mod admission;
 mod aggregates;
 mod joining;
+mod local_reads;
 mod long_rows;
 mod one_node;
 mod partial_outage;

@@ -48,7 +48,7 @@ async fn a_new_table_accepts_writes_immediately() {
     assert_eq!(again.code(), Code::AlreadyExists);
     let listed = node
         .tables()
-        .list_tables(v1::ListTablesRequest {})
+        .list_tables(v1::ListTablesRequest::default())
         .await
         .unwrap()
         .into_inner();

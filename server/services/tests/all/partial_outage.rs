@@ -35,7 +35,12 @@ async fn not_found_is_not_reported_while_the_catalog_is_unavailable() {
     assert_unavailable(node.data().scan(scan("u")).await.unwrap_err());
     let put_in_u = write("u", vec![put("a", "m", "q", 1, "1")]);
     assert_unavailable(node.data().write(put_in_u).await.unwrap_err());
-    assert_unavailable(node.tables().list_tables(v1::ListTablesRequest {}).await.unwrap_err());
+    assert_unavailable(
+        node.tables()
+            .list_tables(v1::ListTablesRequest::default())
+            .await
+            .unwrap_err(),
+    );
     assert_unavailable(
         node.replication()
             .list_peers(v1::ListPeersRequest {})

@@ -93,7 +93,8 @@ async fn a_request_is_forwarded_at_most_once() {
     let other = world.other(TABLET).await;
     eventually("the follower has a replica and knows the leader", || {
         let known = tidemark_services::rpc::forward::leader_of(&other.context, TABLET);
-        known == Some(leader.id) && other.context.tablets.get(TABLET).is_some()
+        let replica = other.context.tablets.get(TABLET);
+        known == Some(leader.id) && replica.is_some_and(|replica| replica.schema().is_some())
     })
     .await;
     let mut request = tonic::Request::new(read("t", &["a"]));

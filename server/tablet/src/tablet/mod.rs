@@ -3,6 +3,7 @@
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
 //! `replication.rs`, `split.rs` and `sync.rs`.
 
+mod local_read;
 mod reads;
 mod replication;
 mod split;

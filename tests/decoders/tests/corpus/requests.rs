@@ -162,6 +162,7 @@ fn reads() {
         table: "telemetry".into(),
         ranges: vec![range()],
         now_micros: 7,
+        consistency: 0,
     };
     corpus::holds(&[
         example("data-request", "read", &read),

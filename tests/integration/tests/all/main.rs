@@ -8,6 +8,7 @@ mod corruption;
 mod demo;
 mod disk_full;
 mod disk_loss;
+mod health;
 mod joining;
 mod leaders;
 mod quarantine;

@@ -363,7 +363,9 @@ impl Tablets {
                 .await
                 .unwrap();
                 let voters: BTreeSet<NodeId> = record.replicas.iter().copied().collect();
-                tablet.group().initialize(voters).await.unwrap();
+                if voters.contains(&self.node) {
+                    tablet.group().initialize(voters).await.unwrap();
+                }
                 self.running.write().insert(record.id, tablet);
             }
             self.refresh_leaders().await;
@@ -468,20 +470,24 @@ pub struct FakeNodeInfo {
 impl NodeInfo for FakeNodeInfo {
     fn pong(&self) -> Pong {
         let all = self.tablets.all();
-        let leading = all
-            .iter()
-            .map(|tablet| tablet.group().status())
-            .filter(|status| status.role == Role::Leader);
+        let leading = |group: &tidemark_consensus::Group| {
+            let status = Some(group.status()).filter(|status| status.role == Role::Leader)?;
+            Some(LeadingGroup {
+                group: status.group,
+                term: status.term,
+                caught_up: status.matched.keys().copied().chain([status.node]).collect(),
+                voters: status.voters,
+                ..LeadingGroup::default()
+            })
+        };
         Pong {
             version: "test".into(),
             tablets: all.len() as u32,
-            leading: leading
-                .map(|status| LeadingGroup {
-                    group: status.group,
-                    term: status.term,
-                    ..LeadingGroup::default()
-                })
-                .collect(),
+            leading: all.iter().filter_map(|tablet| leading(tablet.group())).collect(),
+            health: tidemark_control::NodeHealth {
+                catalog_leading: leading(self.tablets.catalog.group()),
+                ..Default::default()
+            },
             ..Pong::default()
         }
     }

@@ -1,0 +1,107 @@
+//! `tidemark cluster health`: lists the region's problems with their next steps, and succeeds only if there is none.
+
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::{OutputFormat, Printer};
+use crate::syntax::time::duration_arg;
+use clap::Args;
+use std::io::Write;
+use std::time::{Duration, Instant};
+use tidemark_client::Health as Report;
+
+const EXAMPLES: &str = "\
+Examples:
+  tidemark cluster health
+  tidemark cluster health --wait 10m && systemctl restart tidemarkd
+  tidemark cluster health --output json";
+
+/// Delay between two checks while waiting.
+const WAIT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// List the region's problems and the next steps; exit with 0 only if there is none
+#[derive(Debug, Args)]
+#[command(before_help = EXAMPLES)]
+pub(crate) struct Health {
+    /// Keep checking for up to this long, until the region is healthy
+    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
+    wait: Option<Duration>,
+}
+
+impl Health {
+    pub(crate) async fn run(self, context: &Context) -> Result<()> {
+        let report = check_until_healthy(context, self.wait.unwrap_or_default()).await?;
+        let printed = match context.format {
+            OutputFormat::Table => print_text(&report),
+            format => print_records(&report, format),
+        };
+        // The verdict comes first, because a closed pipe would exit with 0.
+        let (region, node) = (&report.region, report.node);
+        if !report.is_healthy() {
+            let problems = count(report.problems.len() as u32, "problem");
+            let message = format!("region {region} is not healthy: n{node} sees {problems}");
+            return Err(Failure::new(ExitStatus::Rejected, message));
+        }
+        let (nodes, tablets) = (count(report.nodes, "node"), count(report.tablets, "tablet"));
+        let redundancy = match report.replication_factor {
+            ..=1 => "; fewer than three nodes provide no redundancy",
+            _ => "",
+        };
+        eprintln!("region {region} is healthy: {nodes}, {tablets}{redundancy}");
+        printed
+    }
+}
+
+/// Returns the first healthy report, or else the last result. The addressed node may be restarting meanwhile.
+async fn check_until_healthy(context: &Context, wait: Duration) -> Result<Report> {
+    let (started, mut shown) = (Instant::now(), String::new());
+    loop {
+        let result: Result<Report> = async { Ok(context.admin().await?.health().await?) }.await;
+        let waiting_for = match &result {
+            Ok(report) if report.is_healthy() => return result,
+            Err(failure) if failure.code() != ExitStatus::Unavailable => return result,
+            _ if started.elapsed() >= wait => return result,
+            Ok(report) => {
+                let problems = report.problems.iter().map(|p| format!("{} ({})", p.kind, p.object));
+                problems.collect::<Vec<_>>().join(", ")
+            }
+            Err(_) => "no node responds".to_owned(),
+        };
+        if waiting_for != shown {
+            eprintln!("waiting: {waiting_for}");
+            shown = waiting_for;
+        }
+        tokio::time::sleep(WAIT_INTERVAL).await;
+    }
+}
+
+fn print_text(report: &Report) -> Result<()> {
+    let mut out = std::io::stdout().lock();
+    for problem in &report.problems {
+        writeln!(out, "{problem}\n  next: {}", problem.action)?;
+    }
+    for operation in &report.operations {
+        writeln!(out, "info: {}", operation.message)?;
+    }
+    Ok(())
+}
+
+fn print_records(report: &Report, format: OutputFormat) -> Result<()> {
+    let mut printer = Printer::stdout(format, &["level", "kind", "object", "message", "next", "tablets"])?;
+    for (level, findings) in [("problem", &report.problems), ("info", &report.operations)] {
+        for finding in findings {
+            printer.push(vec![
+                level.into(),
+                finding.kind.as_str().into(),
+                finding.object.as_str().into(),
+                finding.message.as_str().into(),
+                finding.action.as_str().into(),
+                finding.tablets.clone().into(),
+            ])?;
+        }
+    }
+    printer.finish()
+}
+
+fn count(number: u32, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

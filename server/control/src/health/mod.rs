@@ -1,0 +1,112 @@
+//! The health of a region: a pure function from the catalog, the nodes' pings and the links to a list of problems.
+//!
+//! It needs no quorum. Only positive evidence counts: a replica is healthy if its node responds and reports no fault,
+//! and a leader that reaches it has it caught up. Whatever is missing or stale is a problem.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `finding` | the kinds of problems and operations |
+//! | `groups` | the leader and the healthy replicas of each Raft group |
+//! | `nodes`, `replicas`, `operations`, `links` | the checks |
+//! | `serving` | whether a node reaches enough of the region to be ready |
+//! | `monitor`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
+
+mod alerts;
+mod finding;
+mod groups;
+mod links;
+mod monitor;
+mod nodes;
+mod operations;
+mod replicas;
+mod serving;
+#[cfg(test)]
+mod tests;
+
+pub use finding::{Finding, Kind};
+pub use groups::{GroupHealth, Groups};
+pub use links::{LinkCondition, LinkHealth};
+pub use monitor::HealthMonitor;
+pub use operations::describe_operation;
+pub use serving::check_serving;
+
+use crate::region::Observations;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidemark_base::{NodeId, TabletId};
+use tidemark_catalog::CatalogView;
+
+/// Older observations prove nothing. A round of pings normally takes less than two seconds.
+const OBSERVATIONS_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// What [`assess`] decides from.
+#[derive(Clone, Copy)]
+pub struct Inputs<'a> {
+    /// The node that made the observations.
+    pub node: NodeId,
+    /// Its view of the catalog.
+    pub view: &'a CatalogView,
+    /// The nodes' responses.
+    pub observed: &'a Observations,
+    /// The time since they were collected.
+    pub observed_ago: Duration,
+    /// The links whose state is known.
+    pub links: &'a [LinkHealth],
+    /// How long each tablet's operation has been running, at least.
+    pub operation_ages: &'a BTreeMap<TabletId, Duration>,
+}
+
+/// The result of [`assess`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The most severe first. Empty if the region is healthy.
+    pub problems: Vec<Finding>,
+    /// What is in progress and needs no operator.
+    pub operations: Vec<Finding>,
+    /// The replicas that each tablet should have.
+    pub replication_factor: usize,
+    /// Tablets with fewer healthy replicas than they should have.
+    pub under_replicated_tablets: usize,
+    /// Tablets without a leader that has a quorum.
+    pub leaderless_tablets: usize,
+}
+
+/// Finds every problem of the region.
+pub fn assess(inputs: &Inputs<'_>) -> Health {
+    let groups = Groups::of(inputs.view, inputs.observed);
+    let mut findings = Vec::new();
+    findings.extend(check_inputs(inputs));
+    findings.extend(nodes::check(inputs, &groups));
+    findings.extend(replicas::check(inputs, &groups));
+    findings.extend(operations::check(inputs, &groups));
+    findings.extend(links::check(inputs));
+    findings.sort_by_key(|finding| finding.kind);
+    let (problems, operations) = findings.into_iter().partition(|finding| finding.kind.is_problem());
+    let tablets = || groups.tablets.values();
+    Health {
+        problems,
+        operations,
+        replication_factor: groups.replication_factor,
+        under_replicated_tablets: tablets().filter(|tablet| tablet.healthy() < tablet.wanted).count(),
+        leaderless_tablets: tablets().filter(|tablet| tablet.leader.is_none()).count(),
+    }
+}
+
+/// Reports inputs that may hide a problem.
+fn check_inputs(inputs: &Inputs<'_>) -> Option<Finding> {
+    let Inputs { node, view, .. } = *inputs;
+    let pongs = inputs.observed.nodes.values().filter_map(|seen| seen.pong.as_ref());
+    let revision = pongs.map(|pong| pong.health.catalog_revision).max().unwrap_or(0);
+    let message = if !view.nodes.contains_key(&node) {
+        format!("{node} has not joined the region yet")
+    } else if inputs.observed_ago > OBSERVATIONS_AGE_MAX {
+        format!("{node} has not completed a round of pings recently")
+    } else if view.revision < revision {
+        let own = view.revision;
+        format!("{node} has revision {own} of the catalog, but another node has revision {revision}")
+    } else {
+        return None;
+    };
+    let action = "ask another node: tidemark --address HOST:PORT cluster health";
+    Some(Finding::new(Kind::ViewStale, node, message).action(action))
+}

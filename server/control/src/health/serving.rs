@@ -1,0 +1,44 @@
+//! Decides whether a node reaches enough of its region to be sent requests.
+//!
+//! Any node forwards any request, so a tablet that is down fails equally on all of them, and taking them out of a load
+//! balancer would only fail the other tablets too. A node is therefore not ready only if most Raft groups are out of
+//! its reach. Leaders play no part, so elections, moves and splits never change the result.
+
+use super::OBSERVATIONS_AGE_MAX;
+use super::finding::list;
+use crate::region::Observations;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tidemark_base::NodeId;
+use tidemark_catalog::CatalogView;
+
+/// A node counts as lost after this much silence, which takes more than one missed ping.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
+
+/// Fails, with the reason, if more than half of the Raft groups have no majority that this node can reach.
+pub fn check_serving(
+    view: &CatalogView,
+    catalog_voters: &[NodeId],
+    observed: &Observations,
+    observed_ago: Duration,
+) -> Result<(), String> {
+    if observed_ago > OBSERVATIONS_AGE_MAX {
+        return Err("this node has not completed a round of pings recently".to_owned());
+    }
+    let lost = observed.nodes.iter().filter(|(_, seen)| match &seen.pong {
+        Some(pong) => !pong.health.log_error.is_empty(),
+        None => seen.unchanged_for >= SILENCE_MIN,
+    });
+    let lost: BTreeSet<NodeId> = lost.map(|(node, _)| *node).collect();
+    let has_quorum = |voters: &[NodeId]| voters.iter().filter(|node| !lost.contains(node)).count() > voters.len() / 2;
+    let tablets = view.tablets.values().map(|tablet| &tablet.replicas[..]);
+    let without_quorum = tablets.chain([catalog_voters]).filter(|voters| !has_quorum(voters));
+    let (count, groups) = (without_quorum.count(), view.tablets.len() + 1);
+    match count * 2 > groups {
+        true => Err(format!(
+            "{count} of {groups} Raft groups have no quorum without {}: tidemark cluster health",
+            list(lost)
+        )),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads with local consistency: a replica without the tablet's data never serves one.
+
+use crate::world::request::*;
+use crate::world::{World, eventually};
+use tidemark_base::{Reason, TabletId};
+use tidemark_catalog::{Command, TabletChange};
+use tidemark_proto::v1;
+use tidemark_services::rpc::errors::from_status;
+use tidemark_tablet::Tablet;
+
+const TABLET: TabletId = TabletId(2);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_local_read_on_an_empty_learner_is_forwarded_or_fails() {
+    let world = World::start(4).await;
+    let first = &world.nodes[0];
+    first.tables().create_table(create("t", &[])).await.unwrap();
+    let row = write("t", vec![put("a", "m", "q", 1, "1")]);
+    first.data().write(row).await.unwrap();
+    let record = first.context.catalog.view().tablets[&TABLET].clone();
+    let (voters, others): (Vec<_>, Vec<_>) = world.nodes.iter().partition(|node| record.is_on(node.id));
+    // Nothing carries the move out here, so the new replica stays empty.
+    let learner = others[0];
+    let command = Command::ChangeTablet {
+        tablet: TABLET,
+        generation: record.generation,
+        change: TabletChange::Move(vec![voters[0].id, voters[1].id, learner.id]),
+    };
+    first.context.catalog.execute(command).await.unwrap();
+    eventually("the learner runs, and the voters have the row", || {
+        let has_row = |replica: Tablet| replica.replication_state().rows_applied > 0;
+        let mut replicas = voters.iter().map(|node| node.context.tablets.get(TABLET));
+        learner.context.tablets.get(TABLET).is_some() && replicas.all(|replica| replica.is_some_and(has_row))
+    })
+    .await;
+
+    let consistency = v1::Consistency::Local as i32;
+    let get = v1::ReadRequest {
+        consistency,
+        ..read("t", &["a"])
+    };
+    let digest = v1::DigestRequest {
+        table: "t".into(),
+        consistency,
+        ..v1::DigestRequest::default()
+    };
+    for voter in &voters {
+        let rows = learner.data().read(get.clone()).await.unwrap().into_inner().rows;
+        assert_eq!(format_cells(&rows), ["a=1"]);
+        assert_eq!(learner.data().digest(digest.clone()).await.unwrap().get_ref().rows, 1);
+        voter.kill().await;
+    }
+    let error = from_status(&learner.data().read(get).await.unwrap_err()).error;
+    assert_eq!(error.reason(), Reason::NoReplica, "{error}");
+}

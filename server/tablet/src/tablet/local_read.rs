@@ -1,0 +1,41 @@
+//! Decides whether a replica may serve a read with local consistency, which may be stale but must not be partial.
+
+use super::Tablet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_consensus::GroupStatus;
+
+/// How long a read waits for the replica to apply what it knows to be committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Tablet {
+    /// The counterpart of [`Tablet::read_index`] that needs no other replica. Fails with `NO_REPLICA` while this one is
+    /// empty or being filled, and with `TABLET_SPLIT` once it is sealed.
+    pub async fn check_local_read(&self) -> Result<()> {
+        let (group, status) = (self.group(), self.group().status());
+        let reject = |why: &str| {
+            let message = format!("the replica on {} {why}", status.node);
+            let error = Error::new(ErrorKind::NotLeader, Reason::NoReplica, message);
+            Err(error.object(self.descriptor().to_string()))
+        };
+        if group.is_abstaining() {
+            return reject("is being reseeded");
+        }
+        if !status.voters.contains(&status.node) {
+            return reject("is still being filled");
+        }
+        // A new voter has the log, but may have applied little of it. A full disk pauses apply for an unknown time.
+        let is_applied = |now: &GroupStatus| now.applied_index >= status.committed_index;
+        if !is_applied(&status)
+            && !self.shared().no_space.load(Ordering::Relaxed)
+            && group.wait(APPLY_TIMEOUT, "to apply", is_applied).await.is_err()
+        {
+            return reject("is still applying its log");
+        }
+        match self.schema() {
+            Some(_) => self.shared().check_not_sealed(),
+            None => reject("is empty"),
+        }
+    }
+}
