@@ -30,8 +30,10 @@ fn has_intact_replica(context: &ServiceContext, tablet: &TabletRecord, except: N
 
 /// True if a read that any replica may serve should not use this node's. A diverged replica fails no read.
 pub(crate) fn avoids_local(context: &ServiceContext, tablet: &TabletRecord) -> bool {
-    let here = context.identity.node;
-    is_reported(context, tablet, here) && has_intact_replica(context, tablet, here)
+    // By pings, because a catalog without a quorum keeps listing lost nodes as live.
+    let observed = context.region.get();
+    let is_intact = |node: &NodeId| observed.is_intact(*node, tablet.id);
+    observed.is_damaged(context.identity.node, tablet.id) && tablet.replicas.iter().any(is_intact)
 }
 
 /// Handles `REPLICA_DAMAGED` from `node`. Returns once it no longer leads, and fails if that cannot or does not happen.
