@@ -5,7 +5,7 @@ use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
 use crate::site::{NODES, REGIONS, Site, address};
 use crate::sync::{self, Story};
 use crate::workload::{COUNTER, FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
-use crate::{failover, rng, time};
+use crate::{failover, rng, time, topology};
 use futures::future::try_join_all;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -221,6 +221,7 @@ pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<S
     while control.clients() > 0 {
         tokio::time::sleep(PAUSE).await;
     }
+    topology::await_settled(seed, &sites, &control).await;
     let schedule = Schedule::of(seed, regions);
     while !schedule.is_applied(&sites) {
         control.awaits("a tablet has not applied the last TTLs and limits".to_owned());
@@ -260,6 +261,7 @@ pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<S
         });
     }
     count_links(&mut finals, &sites, &control).await;
+    topology::await_healthy(&clients, &control).await;
     control.trace.event("audit", format!("{finals:?}").as_bytes());
     control.finish(finals, rows);
     control.enter(Stage::End);
@@ -390,13 +392,16 @@ fn remote(state: &ReplicationState, origin: usize) -> u64 {
     of_origin.map(|(_, at)| at.rows_applied).sum()
 }
 
-/// The state of each tablet of the shared table in a region, from the replica that has applied the most.
+/// The state of each tablet of the shared table in a region, from the replica that has applied the most. Children
+/// divide their parent's counts between them.
 fn states(region: usize, sites: &[Arc<Site>]) -> Vec<Arc<ReplicationState>> {
     let mut most: BTreeMap<u64, (Option<u64>, Arc<ReplicationState>)> = BTreeMap::new();
+    let view = topology::newest_view(sites, region).unwrap_or_default();
     let tablets = sites
         .iter()
         .filter(|site| site.region == region)
-        .flat_map(|site| site.tablets());
+        .flat_map(|site| site.tablets())
+        .filter(|tablet| view.tablets.contains_key(&tablet.descriptor().tablet));
     for tablet in tablets.filter(|tablet| tablet.descriptor().table_name == SHARED) {
         let applied = tablet.group().status().applied_index;
         let known = most.get(&tablet.descriptor().tablet.0);

@@ -1,6 +1,6 @@
 //! State shared between the driver and the clients: the run's stage, operation counts and the final state.
 
-use crate::failover::check::Put;
+use crate::failover::check::{Outage, Put};
 use crate::trace::Trace;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +54,9 @@ struct Counts {
     streaks: BTreeMap<usize, Streak>,
     /// The row mutations of the shared table that each region has written to its feeds.
     originated: BTreeMap<usize, u64>,
+    marks: BTreeMap<&'static str, u64>,
+    /// The periods in which a region lacked a replica that the operator's story had destroyed.
+    losses: Vec<Outage>,
 }
 
 /// Consecutive successes, about a second's worth, after which a region counts as recovered. One success of each kind is
@@ -192,6 +195,41 @@ impl Control {
     /// How many there have been.
     pub fn originated(&self, region: usize) -> u64 {
         self.counts.lock().originated.get(&region).copied().unwrap_or(0)
+    }
+
+    /// Counts a coverage mark, if it was hit.
+    pub fn mark(&self, name: &'static str, is_hit: bool) {
+        *self.counts.lock().marks.entry(name).or_default() += u64::from(is_hit);
+    }
+
+    /// The coverage marks so far.
+    pub fn marks(&self) -> BTreeMap<&'static str, u64> {
+        self.counts.lock().marks.clone()
+    }
+
+    /// Records that the region has lost a node or a replica.
+    pub fn begin_loss(&self, region: usize) {
+        let (from, until) = (crate::time::elapsed(), Duration::MAX);
+        self.counts.lock().losses.push(Outage { region, from, until });
+    }
+
+    /// Records that the region has replaced all that it lost.
+    pub fn end_losses(&self, region: usize) {
+        let now = crate::time::elapsed();
+        for loss in self
+            .counts
+            .lock()
+            .losses
+            .iter_mut()
+            .filter(|loss| loss.region == region)
+        {
+            loss.until = loss.until.min(now);
+        }
+    }
+
+    /// Those periods.
+    pub fn losses(&self) -> Vec<Outage> {
+        self.counts.lock().losses.clone()
     }
 
     /// The number of attempted and of successful operations.

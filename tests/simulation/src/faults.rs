@@ -2,16 +2,18 @@
 //!
 //! A fault starts when its time has come, its target nodes are up and no other fault affects its links. It ends when
 //! its time is over and its effect has been observed; otherwise a failing disk on an idle node, or a cut across an idle
-//! link, would test nothing. Both waits are bounded, and a fault without an observed effect fails the run.
+//! link, would test nothing. Both waits are bounded, and a fault without an observed effect fails the run,
+//! unless the operator has changed its node (`hosts`).
 
 mod clock;
 mod disaster;
+mod hosts;
 
 use crate::failover::check::Outage;
 use crate::network;
 use crate::plan::{Failing, Kind, Planned};
 use crate::rng;
-use crate::site::{Shape, Site, names};
+use crate::site::{Shape, Site};
 use crate::trace::Trace;
 use clock::OffsetObserver;
 use disaster::ActiveDisaster;
@@ -106,6 +108,7 @@ impl Faults {
 
     /// Starts and ends the faults that are due.
     pub fn step(&mut self, sim: &mut Sim<'_>) {
+        self.serve_requests(sim);
         let Some(begun) = self.begun else { return };
         let now = sim.elapsed() - begun.min(sim.elapsed());
         for n in 0..self.plan.len() {
@@ -115,6 +118,8 @@ impl Faults {
             let Some(mut on) = self.on.remove(&n) else {
                 if self.plan[n].from <= now && self.has_target(n, now) {
                     self.inject(sim, n, now);
+                } else if self.plan[n].until + hosts::GRACE <= now {
+                    self.skip_if_excused(sim, n);
                 }
                 continue;
             };
@@ -122,7 +127,8 @@ impl Faults {
             if let Some(disaster) = &mut on.disaster {
                 self.advance_disaster(sim, disaster, now);
             }
-            let is_over = on.until + EFFECT_TIMEOUT <= now || (on.until <= now && self.effect_of(n, &on).is_some());
+            let timeout = || self.excuse(n).map_or(EFFECT_TIMEOUT, |_| hosts::GRACE);
+            let is_over = on.until <= now && (on.until + timeout() <= now || self.effect_of(n, &on).is_some());
             self.on.insert(n, on);
             if is_over {
                 self.recover(sim, n);
@@ -194,7 +200,7 @@ impl Faults {
 
     fn has_target(&self, n: usize, now: Duration) -> bool {
         let kind = &self.plan[n].kind;
-        let (needs, pairs) = (kind.needs(), kind.pairs());
+        let (needs, pairs) = (self.targets(kind), kind.pairs());
         let is_free = || self.on.keys().all(|on| self.plan[*on].kind.pairs().is_disjoint(&pairs));
         // A start that must fail, or a disaster, may not be masked by a restart or a clock change from another fault.
         let runs_alone = |kind: &Kind| match kind {
@@ -247,7 +253,10 @@ impl Faults {
         let storage = |site: &String| &self.sites[site].storage;
         match &planned.kind {
             Kind::Crash(site) => self.end(sim, site),
-            Kind::CrashRegion(region) => names(*region).for_each(|site| self.crash(sim, &site)),
+            Kind::CrashRegion(_) => self
+                .targets(&planned.kind)
+                .iter()
+                .for_each(|site| self.crash(sim, site)),
             Kind::FlippedBit(site) => {
                 self.crash(sim, site);
                 self.sites[site].storage.disk.flip_a_bit();
@@ -269,7 +278,7 @@ impl Faults {
                 failing => storage(site).disk.fail(failing),
             },
             Kind::Disaster(disaster) => on.disaster = Some(self.begin_disaster(sim, disaster, now)),
-            _ => apply_network_fault(sim, &planned.kind),
+            _ => self.apply_network_fault(sim, &planned.kind),
         }
         self.on.insert(n, on);
         self.times.insert(n, (sim.elapsed(), None));
@@ -293,6 +302,13 @@ impl Faults {
                     storage.disk.leave_free(FULL_BYTES);
                 }
             }
+            // A move or a snapshot may have replaced the engine before the node noticed.
+            Kind::FailedSync(site) if planned.failing == Failing::Tablet => {
+                let engines = &self.sites[site].storage.engines;
+                if engines.reopened() == on.before[0] {
+                    engines.fail_a_write();
+                }
+            }
             Kind::FailedSync(site) if planned.failing == Failing::Directory && on.until + REMOVED_WITHIN <= now => {
                 let disk = &self.sites[site].storage.disk;
                 if disk.counts().failed == on.before[0] {
@@ -309,13 +325,16 @@ impl Faults {
         tracing::info!(fault = %planned.id, "off");
         let on = self.on.remove(&n);
         let seen = on.as_ref().and_then(|on| self.effect_of(n, on));
-        let excuse = || on.as_ref()?.clock.as_ref()?.excuse();
+        let excuse = self.excuse(n).or_else(|| on.as_ref()?.clock.as_ref()?.excuse());
         self.done.insert(n);
         let back = self.files_back(&planned.kind);
         match &planned.kind {
             Kind::Crash(site) => sim.bounce(site.as_str()),
-            Kind::CrashRegion(region) => names(*region).for_each(|site| sim.bounce(site)),
-            // The node stays down because its log is corrupt.
+            Kind::CrashRegion(_) => self
+                .targets(&planned.kind)
+                .into_iter()
+                .for_each(|site| sim.bounce(site)),
+            // The node stays down until the operator wipes it.
             Kind::FlippedBit(_) => {}
             Kind::ClockOffset(site, _) => self.sites[site].clock.set_offset_micros(0),
             Kind::FullDisk(site) => {
@@ -347,7 +366,7 @@ impl Faults {
         if seen.is_none() {
             self.excused.insert(planned.id.clone());
         }
-        if let Some(mut seen) = seen.or_else(excuse) {
+        if let Some(mut seen) = seen.or(excuse) {
             let back = self.files_back(&planned.kind) - back;
             if back > 0 {
                 seen.push_str(&format!(", {back} removed files came back"));
@@ -438,31 +457,31 @@ impl Faults {
 
     /// Restores the fault's links.
     fn restore_links(&self, sim: &Sim<'_>, kind: &Kind) {
-        for (a, b) in kind.pairs() {
+        for (a, b) in self.existing(kind.pairs()) {
             match kind {
                 Kind::SlowWan(one, other, _) => sim.set_link_latency(a, b, self.shape.wan_latency(*one, *other)),
                 _ => sim.release(a, b),
             }
         }
     }
-}
 
-/// Applies a network fault. No other fault affects these links at the same time.
-fn apply_network_fault(sim: &Sim<'_>, kind: &Kind) {
-    match kind {
-        Kind::Hold(..) | Kind::HoldWan(..) => {
-            kind.pairs().into_iter().for_each(|(a, b)| sim.hold(a, b));
-        }
-        Kind::SlowWan(.., ms) => {
-            let least = Duration::from_millis(*ms);
-            for (a, b) in kind.pairs() {
-                sim.set_link_latency(a.as_str(), b.as_str(), least);
-                sim.set_link_max_message_latency(a, b, least * 3 / 2);
+    /// Applies a network fault. No other fault affects these links at the same time.
+    fn apply_network_fault(&self, sim: &Sim<'_>, kind: &Kind) {
+        match kind {
+            Kind::Hold(..) | Kind::HoldWan(..) => {
+                self.existing(kind.pairs()).for_each(|(a, b)| sim.hold(a, b));
             }
-        }
-        _ => {
-            let routes = kind.routes().into_iter();
-            routes.for_each(|(from, to)| sim.partition_oneway(from, to));
+            Kind::SlowWan(.., ms) => {
+                let least = Duration::from_millis(*ms);
+                for (a, b) in self.existing(kind.pairs()) {
+                    sim.set_link_latency(a.as_str(), b.as_str(), least);
+                    sim.set_link_max_message_latency(a, b, least * 3 / 2);
+                }
+            }
+            _ => {
+                let routes = self.existing(kind.routes());
+                routes.for_each(|(from, to)| sim.partition_oneway(from, to));
+            }
         }
     }
 }

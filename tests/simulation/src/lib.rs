@@ -10,6 +10,7 @@
 //! retention   an operator who changes TTLs and version limits, one region at a time
 //! failover    a client of all regions, with its own liveness and durability checks
 //! sync        a table that an operator links late, unlinks, lets expire and resyncs
+//! topology    lost disks, joins, drains, splits and damaged replicas, and the state in which a region must end
 //! epilogue    wiping, rollback and cloning of a region, after the audit
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
 //! time, rng   simulated clocks and random number streams
@@ -46,6 +47,7 @@ pub mod site;
 pub mod storage;
 pub mod sync;
 pub mod time;
+pub mod topology;
 pub mod trace;
 mod verify;
 pub mod watchdog;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_simulation::run::{Options, Outcome, marks, run};
 use tidemark_simulation::watchdog::Watchdog;
-use tidemark_simulation::{epilogue, logs, panics, plan, rng, sync};
+use tidemark_simulation::{epilogue, logs, panics, plan, rng, sync, topology};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
@@ -266,7 +266,11 @@ impl Runner {
         }
         let kinds = missing(
             "fault",
-            plan::KIND_NAMES.into_iter().chain(epilogue::NAMES).chain(sync::NAMES),
+            plan::KIND_NAMES
+                .into_iter()
+                .chain(epilogue::NAMES)
+                .chain(sync::NAMES)
+                .chain(topology::NAMES),
             &totals.kinds,
         );
         let marks = missing("mark", marks(), &totals.marks);

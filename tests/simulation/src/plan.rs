@@ -51,7 +51,7 @@ pub enum Kind {
     /// Restarts the node and fails one read of its log. That start must fail without losing data, and the next must
     /// succeed.
     FailedRead(String),
-    /// Kills the node and flips a bit in its log. The node must never start again.
+    /// Kills the node and flips a bit in its log. The node must not start again until it is wiped.
     FlippedBit(String),
     /// A lasting quorum loss, a freeze or a clock jump of a region.
     Disaster(Disaster),
@@ -163,7 +163,7 @@ impl Kind {
     }
 
     /// The nodes that must be up for the effect to be observable. Faults between regions need none, because some node
-    /// always sends.
+    /// always sends. Here and in [`Kind::routes`], a region includes its spare host, which few runs have.
     pub fn needs(&self) -> Vec<String> {
         match self {
             Kind::Cut(a, b) | Kind::Hold(a, b) | Kind::CutOneWay(a, b) => vec![a.clone(), b.clone()],
@@ -177,6 +177,11 @@ impl Kind {
     /// The affected region, or `None` for a fault between regions.
     pub fn region(&self) -> Option<usize> {
         self.needs().first().map(|site| region_of(site))
+    }
+
+    /// Whether it hits all nodes of a region, whichever they are.
+    pub fn is_regional(&self) -> bool {
+        self.needs().len() > 2
     }
 
     /// The affected directions, as (sender, receiver).
@@ -217,14 +222,14 @@ impl Kind {
     /// When the target nodes have recovered.
     fn is_over(&self, until: Duration) -> Duration {
         match self {
-            // Its node never comes back.
+            // Its node is replaced at a time that the plan does not know.
             Kind::FlippedBit(_) => Duration::MAX,
             _ => until + MARGIN,
         }
     }
 
     /// Whether the target nodes are down or degraded during the fault.
-    fn is_exclusive(&self) -> bool {
+    pub fn is_exclusive(&self) -> bool {
         if let Kind::Disaster(disaster) = self {
             return disaster.is_exclusive();
         }
@@ -452,12 +457,12 @@ mod tests {
     #[test]
     fn routes_are_directed_and_pairs_are_not() {
         let (there, back) = (Kind::CutWanOneWay(0, 1), Kind::CutWanOneWay(1, 0));
-        assert_eq!(there.routes().len(), 9);
+        assert_eq!(there.routes().len(), 16);
         assert!(there.routes().contains(&("e1".into(), "w3".into())));
         assert!(!there.routes().contains(&("w3".into(), "e1".into())));
         assert_eq!(there.pairs(), back.pairs());
-        assert_eq!(Kind::CutWan(0, 1).routes().len(), 18);
-        assert_eq!(Kind::Isolate("e2".into()).pairs().len(), 2);
+        assert_eq!(Kind::CutWan(0, 1).routes().len(), 32);
+        assert_eq!(Kind::Isolate("e2".into()).pairs().len(), 3);
         assert!(Kind::Crash("e2".into()).routes().is_empty());
     }
 }

@@ -3,10 +3,11 @@
 use crate::control::{Control, Stage};
 use crate::failover::check::{FAILED_OVER, STAYED_DELETED};
 use crate::faults::{EFFECT_TIMEOUT, Faults};
-use crate::invariants::Invariants;
+use crate::invariants::{self, Invariants};
 use crate::plan::{self, Planned};
-use crate::site::{self, NODES, REGIONS, Shape, Site};
+use crate::site::{NODES, REGIONS, SPARE, Shape, Site};
 use crate::sync::Ledger;
+use crate::topology::{self, Topology};
 use crate::trace::Trace;
 use crate::{audit, conflicts, epilogue, failover, lag, logs, retention, rng, sync, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -108,6 +109,8 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
         .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
         .chain(retention::MARKS)
         .chain(sync::MARKS)
+        .chain(invariants::MARKS)
+        .chain(topology::MARKS)
 }
 
 /// The in-memory buffer of the history.
@@ -138,17 +141,33 @@ pub fn run(options: &Options) -> Outcome {
     let trace = Trace::new();
     let control = Control::new(Recorder::new(buffer.clone()), trace.clone());
     let shape = Shape::of(options.seed);
-    let plan = match options.calm {
+    let mut plan = match options.calm {
         true => Vec::new(),
         false => plan::plan(options.seed, options.faults),
     };
+    let topology = Topology::of(options.seed, &plan);
+    plan.extend(topology.faults.iter().filter(|_| !options.calm).cloned());
     let mut outcome = Outcome {
         seed: options.seed,
         regions: shape.regions,
         ..Outcome::default()
     };
     let ledger = Ledger::of(options.seed, verify::clock_margin(&shape, &plan), &trace);
-    let driven = drive(options, &shape, &plan, &control, ledger.clone(), &mut outcome);
+    let driven = drive(
+        options,
+        &shape,
+        (&plan, &topology),
+        &control,
+        ledger.clone(),
+        &mut outcome,
+    );
+    outcome
+        .kinds
+        .extend(topology.names.iter().map(|name| ((*name).to_owned(), 1)));
+    control
+        .marks()
+        .into_iter()
+        .for_each(|(name, count)| outcome.add_mark(name, count));
     if let Some(ledger) = &ledger {
         outcome.kinds.insert(ledger.story.name.to_owned(), 1);
         ledger
@@ -191,6 +210,15 @@ fn save(path: &Path, history: &[u8]) {
     }
 }
 
+/// The founding nodes of all regions, and the spare host if the topology needs one.
+fn sites(shape: &Shape, topology: &Topology, trace: &Trace) -> Vec<Arc<Site>> {
+    let founders = (0..shape.regions).flat_map(|region| (1..=NODES).map(move |host| (region, host)));
+    let places = founders.chain(topology.spare.map(|region| (region, SPARE)));
+    places
+        .map(|(region, host)| Site::new(shape, region, host, trace))
+        .collect()
+}
+
 /// Creates the turmoil simulation with its node hosts and links.
 fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
     let mut rng = rng::stream(shape.seed, "world");
@@ -208,10 +236,10 @@ fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
         let own = site.clone();
         sim.host(site.name.as_str(), move || own.clone().live());
     }
-    for (a, b) in site::pairs(shape.regions) {
-        let wan = shape.wan_latency(a, b);
-        for (here, there) in site::names(a).flat_map(|here| site::names(b).map(move |there| (here.clone(), there))) {
-            sim.set_link_latency(here, there, wan);
+    for here in sites {
+        for there in sites.iter().filter(|there| here.region < there.region) {
+            let wan = shape.wan_latency(here.region, there.region);
+            sim.set_link_latency(here.name.as_str(), there.name.as_str(), wan);
         }
     }
     sim
@@ -239,16 +267,18 @@ fn clients(options: &Options, region: usize, regions: usize, control: &Control) 
     tasks
 }
 
-/// The tasks that use all regions: setup, the schema changes, the failover client, the story and the audit.
+/// The tasks that use all regions: setup, the schema changes, the failover client, the stories and the audit.
 async fn admin_tasks(
     seed: u64,
     regions: usize,
     control: Control,
     sites: Vec<Arc<Site>>,
     ledger: Option<Ledger>,
+    topology: Topology,
 ) -> turmoil::Result {
     audit::setup(seed, regions, ledger.as_ref().map(|ledger| &*ledger.story)).await?;
     control.enter(Stage::Begin);
+    let changes = topology::run(topology, regions, control.clone(), sites.clone());
     let end = control.clone();
     let audit = async move {
         end.reached(Stage::Quiet).await;
@@ -258,6 +288,7 @@ async fn admin_tasks(
     let retention = retention::run(seed, regions, control.clone());
     let schema = audit::change_schema(seed, regions, control.clone());
     let mut tasks: Vec<Task> = vec![Box::pin(schema), Box::pin(retention), Box::pin(client), Box::pin(audit)];
+    tasks.push(Box::pin(changes));
     tasks.extend(ledger.map(|ledger| Box::pin(sync::run(ledger, control)) as Task));
     join_tasks(tasks).await
 }
@@ -266,7 +297,7 @@ async fn admin_tasks(
 fn drive(
     options: &Options,
     shape: &Shape,
-    plan: &[Planned],
+    (plan, topology): (&[Planned], &Topology),
     control: &Control,
     ledger: Option<Ledger>,
     outcome: &mut Outcome,
@@ -278,10 +309,7 @@ fn drive(
         .prefix(&format!("tidemark-simulation-{}-", std::process::id()))
         .tempdir_in(files())?;
     std::env::set_current_dir(root.path())?;
-    let places = (0..regions).flat_map(|region| (1..=NODES).map(move |node| (region, node)));
-    let sites: Vec<Arc<Site>> = places
-        .map(|(region, node)| Site::new(shape, region, node, &control.trace))
-        .collect();
+    let sites = sites(shape, topology, &control.trace);
     control.recorder.write(&Record::Run(Run {
         format: tidemark_checkers::history::FORMAT,
         name: "simulation".into(),
@@ -294,7 +322,14 @@ fn drive(
     let mut sim = build_simulation(shape, &sites);
     sim.client(
         workload::ADMIN_HOST,
-        admin_tasks(seed, regions, control.clone(), sites.clone(), ledger.clone()),
+        admin_tasks(
+            seed,
+            regions,
+            control.clone(),
+            sites.clone(),
+            ledger.clone(),
+            topology.clone(),
+        ),
     );
     for region in 0..regions {
         let tasks = clients(options, region, regions, control);
@@ -313,7 +348,8 @@ fn drive(
     outcome.invariant_counts = driver.invariants.counts();
     outcome.faults = driver.faults.report(&control.recorder);
     outcome.kinds = driver.faults.kinds();
-    let (outages, preferred) = (driver.faults.outages(), failover::preferred_region(seed));
+    let outages = [driver.faults.outages(), control.losses()].concat();
+    let preferred = failover::preferred_region(seed);
     let live = failover::check::liveness(&control.puts(), &outages, regions, preferred, driver.sim.elapsed());
     if let (Err(first), Err(second)) = (&driven, &live) {
         return Err(anyhow!("{first:#}; also {second:#}"));
@@ -322,7 +358,8 @@ fn drive(
     outcome.add_mark(FAILED_OVER, live?);
     check_effects(plan, &driver.faults)?;
     let logs = logs::captured();
-    let played = epilogue::play(seed, plan, &mut driver.sim, &driver.sites, control, ledger)?;
+    let played = epilogue::play(seed, &mut driver.sim, &driver.sites, control, ledger)?;
+    verify::no_false_alarm(&logs::captured())?;
     outcome.kinds.extend(played.map(|name| (name.to_owned(), 1)));
     Ok(logs)
 }
@@ -437,7 +474,7 @@ impl Driver<'_> {
             for site in &self.sites {
                 if let Some(why) = site.rejected() {
                     ensure!(
-                        self.faults.may_fail_to_start(&site.name),
+                        self.faults.may_fail_to_start(&site.name) || site.is_fenced(),
                         "{} does not start: {why}",
                         site.name
                     );

@@ -1,5 +1,9 @@
 //! A simulated node: its persistent state, its process lifecycle, and access to the running process for the invariants.
 
+mod service;
+
+pub use service::{Request, Startup};
+
 use crate::disk::SimulatedDisk;
 use crate::logs;
 use crate::network::{PORT, SimulatedNetwork};
@@ -11,6 +15,7 @@ use crate::trace::Trace;
 use bytesize::ByteSize;
 use parking_lot::Mutex;
 use rand::Rng;
+use service::Service;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,10 +29,15 @@ use tidemark_node::serve::Node;
 use tidemark_node::settings::{self, RawSettings, SeedSection, Settings};
 use tidemark_tablet::Tablet;
 
-/// Region names; a run uses the first two or all three. A node's name is its region's initial and its ID.
+/// Region names; a run uses the first two or all three. A node's name is its region's initial and its host's number.
 pub const REGIONS: [&str; 3] = ["east", "west", "north"];
-/// Nodes of each region.
+/// The nodes that found each region, on hosts 1 to 3, and the replicas of each tablet.
 pub const NODES: u64 = 3;
+/// The host that one region may have in addition. It is off until the operator starts a node on it.
+pub const SPARE: u64 = NODES + 1;
+/// How long all nodes must respond before balancing starts, and how long a silent one takes to count as down.
+pub const STABLE_FOR: Duration = Duration::from_secs(1);
+
 /// The size of each node's disk. It is small so that leaked space shows.
 const DISK_BYTES: u64 = 64 << 20;
 
@@ -37,6 +47,9 @@ const THREE_REGIONS_EVERY: u32 = 4;
 const SMALL_QUARANTINE_BYTES: u64 = 3 << 10;
 /// The smallest shipping batch size, so that a backlog needs several batches.
 const SMALL_BATCH_BYTES: usize = 4 << 10;
+/// A scrub that runs several times during the faults, and takes several slices for a tablet.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3);
+const SCRUB_SLICE_BYTES: u64 = 8 << 10;
 
 /// The settings that the seed chooses for all nodes.
 #[derive(Clone, Debug)]
@@ -61,6 +74,21 @@ pub struct Shape {
     pub quiesces_quickly: bool,
     /// The maximum constant skew of each node's clock, within the allowed offset (R8).
     pub skew: Duration,
+    /// It is shorter than many faults, so that nodes also return after they have been replaced.
+    pub dead_node_timeout: Duration,
+    /// Every replica is scrubbed every few seconds.
+    pub scrubs: bool,
+    /// What makes tablets split by themselves, if anything does.
+    pub auto_split: Option<AutoSplit>,
+}
+
+/// A threshold that the workload exceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoSplit {
+    /// The size of a tablet.
+    Size,
+    /// Its rate of writes.
+    Load,
 }
 
 /// The maximum skew. Two clocks can differ by twice this, which must stay below the allowed offset.
@@ -75,6 +103,8 @@ impl Shape {
         let mut rng = rng::stream(seed, "shape");
         // Often keep few entries, so that logs are purged constantly and lagging followers need snapshots.
         let lag_entries_below = if rng.random_bool(0.5) { 40 } else { 200 };
+        let (mut cluster, has_story) = (rng::stream(seed, "cluster"), crate::topology::story(seed).is_some());
+        let auto_splits = [AutoSplit::Size, AutoSplit::Load];
         let mut shape = Shape {
             seed,
             regions: regions(seed),
@@ -90,6 +120,13 @@ impl Shape {
             small_quarantine: rng.random_bool(0.25),
             quiesces_quickly: rng::stream(seed, "rest").random_bool(0.5),
             skew: Duration::from_millis(if rng.random_bool(0.4) { SKEW_MAX_MS } else { 0 }),
+            dead_node_timeout: Duration::from_millis(cluster.random_range(2_000..4_000)),
+            // Only the scrub finds damage that no read meets.
+            scrubs: cluster.random_bool(0.25) || has_story,
+            auto_split: auto_splits
+                .get(cluster.random_range(0..6))
+                .copied()
+                .filter(|_| has_story),
         };
         // A wrong clock purges rows only if GC runs while it is wrong.
         if Disaster::of(seed).is_some_and(|disaster| matches!(disaster.kind, DisasterKind::ClockJump { .. })) {
@@ -101,6 +138,11 @@ impl Shape {
     /// The size of a copy's chunks. A copy takes several, so that it can resume between them.
     pub fn chunk_bytes(&self) -> usize {
         if self.small_batches { 12 << 10 } else { 3 << 10 }
+    }
+
+    /// A tablet size that the shared table exceeds in the middle of a run.
+    fn split_bytes(&self) -> u64 {
+        if self.small_batches { 64 << 10 } else { 16 << 10 }
     }
 
     /// The one-way latency of the healthy link between two regions.
@@ -123,14 +165,19 @@ pub fn regions(seed: u64) -> usize {
     }
 }
 
-/// A node.
+/// The host that the seed's story replaces, drains or relieves.
+pub fn replaced_host(seed: u64) -> u64 {
+    rng::stream(seed, "replaced host").random_range(1..=NODES)
+}
+
+/// A host and the node that it runs.
 pub struct Site {
     /// `e1`.
     pub name: String,
     /// Index into [`REGIONS`].
     pub region: usize,
     /// Its number in the region.
-    pub node: NodeId,
+    pub host: u64,
     /// Its clock.
     pub clock: SiteClock,
     /// Its disk and engines.
@@ -143,6 +190,7 @@ pub struct Site {
     incarnations: AtomicU64,
     running: Mutex<Option<Running>>,
     rejected: Mutex<Option<String>>,
+    service: Mutex<Service>,
 }
 
 /// The parts of a running node that the invariants inspect.
@@ -167,14 +215,14 @@ pub fn region_of(site: &str) -> usize {
     found.expect("a site is named after its region")
 }
 
-/// All sites of a region.
+/// All hosts that a region may have.
 pub fn names(region: usize) -> impl Iterator<Item = String> {
-    (1..=NODES).map(move |node| name(region, node))
+    (1..=SPARE).map(move |host| name(region, host))
 }
 
-/// All pairs of regions; the links form a full mesh.
-pub fn pairs(regions: usize) -> impl Iterator<Item = (usize, usize)> {
-    (0..regions).flat_map(move |a| (a + 1..regions).map(move |b| (a, b)))
+/// Whether this is the name of a spare host.
+pub fn is_spare(host: &str) -> bool {
+    (0..REGIONS.len()).any(|region| name(region, SPARE) == host)
 }
 
 /// Its address.
@@ -202,10 +250,14 @@ impl Site {
         Site::with_suffix(shape, region, node, "", trace)
     }
 
-    /// Copies this stopped node to another host, whose seeds are the copies of the region's other nodes.
-    pub fn copy(&self) -> anyhow::Result<Arc<Site>> {
-        let copy = Site::with_suffix(&self.shape, self.region, self.node.0, "-copy", &self.trace);
+    /// Copies this stopped node to another host, whose seeds are the copies of the region's `nodes`.
+    pub fn copy(&self, nodes: &[Arc<Site>]) -> anyhow::Result<Arc<Site>> {
+        let copy = Site::with_suffix(&self.shape, self.region, self.host, "-copy", &self.trace);
         copy.copy_from(self)?;
+        copy.service.lock().node = self.node();
+        copy.set_startup(Startup::Copy(
+            nodes.iter().map(|site| (site.node(), site.host)).collect(),
+        ));
         Ok(copy)
     }
 
@@ -221,8 +273,8 @@ impl Site {
 
     /// Destroys all persistent state of this stopped node.
     pub fn wipe(&self) -> anyhow::Result<()> {
-        let blank = Site::with_suffix(&self.shape, self.region, self.node.0, "-blank", &self.trace);
-        std::fs::create_dir(&blank.data_dir)?;
+        let blank = Site::with_suffix(&self.shape, self.region, self.host, "-blank", &self.trace);
+        std::fs::create_dir_all(&blank.data_dir)?;
         self.copy_from(&blank)
     }
 
@@ -231,7 +283,7 @@ impl Site {
         let rng = rng::stream(shape.seed, &format!("disk {name}"));
         Arc::new(Site {
             region,
-            node: NodeId(node),
+            host: node,
             clock: SiteClock::skewed(shape.skew_micros(&name)),
             storage: SimulatedStorage {
                 disk: SimulatedDisk::new(&name, rng, DISK_BYTES, trace.clone()),
@@ -245,12 +297,16 @@ impl Site {
             incarnations: AtomicU64::new(0),
             running: Mutex::new(None),
             rejected: Mutex::new(None),
+            service: Mutex::new(Service::first(node)),
             name,
         })
     }
 
     /// Runs one incarnation of the node's process as a turmoil host.
     pub async fn live(self: Arc<Site>) -> turmoil::Result {
+        if !self.is_in_service() {
+            return std::future::pending().await;
+        }
         logs::attribute_to(&self.name);
         let incarnation = self.incarnations.fetch_add(1, Ordering::Relaxed);
         let settings = self.settings().map_err(|e| e.to_string())?;
@@ -263,13 +319,21 @@ impl Site {
                 return std::future::pending().await;
             }
         };
+        self.service.lock().node = node.id();
         *self.running.lock() = Some(Running {
             tablets: node.tablets().clone(),
             catalog: node.catalog().clone(),
             log: node.host().log().clone(),
         });
         let why = node.ended().await;
-        Err(format!("{} ended by itself: {why}", self.name).into())
+        if !self.is_removal(&why) {
+            return Err(format!("{} ended by itself: {why}", self.name).into());
+        }
+        *self.running.lock() = None;
+        // It reports the removal as an error.
+        let _ = node.stop(&why).await;
+        *self.rejected.lock() = Some(why);
+        std::future::pending().await
     }
 
     /// Drops all references into the process before it is killed.
@@ -283,7 +347,7 @@ impl Site {
         self.running.lock().clone()
     }
 
-    /// The error of the last start, if it failed.
+    /// The error with which the process has exited, if it has.
     pub fn rejected(&self) -> Option<String> {
         self.rejected.lock().clone()
     }
@@ -298,24 +362,39 @@ impl Site {
         self.running().map_or_else(Vec::new, |running| running.tablets.all())
     }
 
+    /// The spare host is in the zone of the host that it is to replace, or in a fourth zone.
+    fn zone(&self) -> u64 {
+        let shares_zone = self.host == SPARE && rng::stream(self.shape.seed, "spare zone").random_ratio(2, 3);
+        if shares_zone {
+            replaced_host(self.shape.seed)
+        } else {
+            self.host
+        }
+    }
+
     fn settings(&self) -> anyhow::Result<Settings> {
         let address = |node| format!("{}{}:{PORT}", name(self.region, node), self.suffix);
         let mut raw = RawSettings::default();
-        raw.node.id = self.node.0;
-        raw.node.zone = format!("zone-{}", self.node.0);
+        let seed = |(id, host): (NodeId, u64)| SeedSection {
+            id: id.0,
+            address: address(host),
+        };
+        match self.service.lock().startup.clone() {
+            Startup::Off | Startup::Found => raw.seeds = (1..=NODES).map(|host| seed((NodeId(host), host))).collect(),
+            Startup::Join => raw.node.join = (1..=NODES).map(address).collect(),
+            Startup::Copy(nodes) => raw.seeds = nodes.into_iter().map(seed).collect(),
+        }
+        raw.node.bootstrap_delay = Duration::from_millis(200);
+        raw.node.zone = format!("zone-{}", self.zone());
         raw.node.data_dir.clone_from(&self.data_dir);
         raw.region.name = REGIONS[self.region].to_owned();
         raw.region.id = self.region as u16 + 1;
         raw.listen.grpc = format!("0.0.0.0:{PORT}");
         raw.listen.admin = format!("0.0.0.0:{}", PORT + 1);
-        raw.listen.advertise = address(self.node.0);
+        raw.listen.advertise = address(self.host);
         raw.listen.insecure = true;
-        raw.seeds = (1..=NODES)
-            .map(|id| SeedSection {
-                id,
-                address: address(id),
-            })
-            .collect();
+        raw.cluster.dead_node_timeout = self.shape.dead_node_timeout;
+        raw.cluster.moves_per_node = 2;
         raw.storage.disk_reserve = ByteSize::kib(256);
         raw.storage.gc_interval = Duration::from_millis(self.shape.gc_interval_ms);
         settings::check(raw, Default::default())
@@ -323,6 +402,16 @@ impl Site {
 
     fn env(&self, settings: &Settings, incarnation: u64) -> Env {
         let mut bounds = LayerSettings::of(settings);
+        bounds.planner.down_node_timeout = STABLE_FOR;
+        bounds.planner.stable_for = STABLE_FOR;
+        if self.shape.scrubs {
+            (bounds.scrub.interval, bounds.scrub.slice_bytes) = (SCRUB_INTERVAL, SCRUB_SLICE_BYTES);
+        }
+        match self.shape.auto_split {
+            Some(AutoSplit::Size) => bounds.split.size_bytes = self.shape.split_bytes(),
+            Some(AutoSplit::Load) => (bounds.split.load_rows_per_second, bounds.split.load_tablets_per_node) = (5, 1),
+            None => {}
+        }
         bounds.tablet.flush_bytes = self.shape.flush_bytes;
         bounds.consensus.snapshot_lag_entries = self.shape.lag_entries;
         bounds.consensus.snapshot_lag_bytes = self.shape.lag_entries * 512;

@@ -116,6 +116,24 @@ impl SimulatedEngines {
         }
     }
 
+    /// Makes all reads of a replica's cells fail, as a damaged file does.
+    pub fn damage(&self, tablet: TabletId) {
+        if let Some(engine) = self.memory.engine(tablet) {
+            engine.fail_reads(u64::MAX);
+        }
+    }
+
+    /// Whether the replica has such damage. The node does not learn it from this call.
+    pub fn is_damaged(&self, tablet: TabletId) -> bool {
+        let engine = self.memory.engine(tablet);
+        engine.is_some_and(|engine| engine.verify_files(0, &mut |_| true).is_err())
+    }
+
+    /// The tablets that have files.
+    pub fn tablets(&self) -> BTreeSet<TabletId> {
+        self.inner.lock().open.clone()
+    }
+
     /// Tablets that were opened again after a failed write.
     pub fn reopened(&self) -> u64 {
         self.inner.lock().reopened

@@ -6,7 +6,7 @@ use crate::run::{AUDIT_LIMIT, Outcome, SERVE_LIMIT};
 use crate::site::Shape;
 use crate::sync::Story;
 use crate::{failover, retention, workload};
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_checkers::history::PhaseName;
@@ -126,6 +126,18 @@ fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
         allowed.extend(lines.iter().map(|line| AllowedError::at(node, *line)));
     }
     allowed
+}
+
+/// INV-60: a node may find only the damage that the run has injected. Its reseed would otherwise hide a false alarm of
+/// the scrub, or a replica that has really diverged.
+pub(crate) fn no_false_alarm(logs: &[NodeLog]) -> Result<()> {
+    for log in logs {
+        let is_alarm = |line: &&str| line.contains("a replica is damaged") && !line.contains("injected checksum");
+        if let Some(line) = log.text.lines().find(is_alarm) {
+            bail!("{} reports damage that was not injected: {line}", log.node);
+        }
+    }
+    Ok(())
 }
 
 /// Closes the history, and fails if any record was lost.

@@ -11,7 +11,6 @@ use crate::failover::{TABLE, put, row_keys};
 use crate::faults::Faults;
 use crate::invariants::Invariants;
 use crate::network::{self, PORT};
-use crate::plan::{Kind, Planned};
 use crate::run::CHECK_INTERVAL;
 use crate::site::{REGIONS, Site};
 use crate::sync::Ledger;
@@ -44,16 +43,11 @@ pub(crate) fn loses_disks(seed: u64) -> bool {
 /// Plays the seed's epilogue, if it has one, and returns its name.
 pub(crate) fn play(
     seed: u64,
-    plan: &[Planned],
     sim: &mut Sim<'static>,
     sites: &[Arc<Site>],
     control: &Control,
     ledger: Option<Ledger>,
 ) -> Result<Option<&'static str>> {
-    // An epilogue restarts nodes, and a node with a corrupt log never starts again.
-    if plan.iter().any(|planned| matches!(planned.kind, Kind::FlippedBit(_))) {
-        return Ok(None);
-    }
     let mut rng = rng::stream(seed, "epilogue");
     let regions = crate::site::regions(seed);
     let mut epilogue = Epilogue {
@@ -187,7 +181,7 @@ impl Epilogue<'_> {
 
     fn originals(&self) -> Vec<Arc<Site>> {
         let own = self.sites.iter().filter(|site| site.region == self.region);
-        own.cloned().collect()
+        own.filter(|site| site.is_in_service()).cloned().collect()
     }
 
     /// The links between the region and its peers.
@@ -202,9 +196,10 @@ impl Epilogue<'_> {
 
     /// Stops the region, copies its nodes and starts it again.
     fn copy_region(&mut self) -> Result<()> {
-        for site in self.originals() {
-            self.stop(&site);
-            self.copies.push(site.copy()?);
+        let originals = self.originals();
+        for site in &originals {
+            self.stop(site);
+            self.copies.push(site.copy(&originals)?);
             self.sim.bounce(site.name.as_str());
         }
         Ok(())

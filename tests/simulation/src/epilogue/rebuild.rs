@@ -7,7 +7,7 @@ use crate::invariants::Invariants;
 use crate::site::{REGIONS, Shape};
 use crate::sync::{self, Ledger, Step};
 use crate::workload::SHARED;
-use crate::{failover, plan};
+use crate::{failover, plan, topology};
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
@@ -37,9 +37,11 @@ impl Epilogue<'_> {
             .iter()
             .for_each(|(a, b)| self.sim.partition(a.as_str(), b.as_str()));
         self.write_for(WRITING_TIME / 2)?;
-        for site in self.originals() {
-            self.stop(&site);
+        let (sites, region) = (self.sites, self.region);
+        for site in sites.iter().filter(|site| site.region == region) {
+            self.stop(site);
             site.wipe()?;
+            site.reset_startup();
             self.sim.bounce(site.name.as_str());
         }
         ledger.note_loss(self.region, 0);
@@ -75,6 +77,7 @@ impl Epilogue<'_> {
         faults.begin(self.sim.elapsed());
         self.faults = Some(faults);
         self.invariants = Some(Invariants::within_regions(self.sites.to_vec()));
+        let (sites, control) = (self.sites.to_vec(), self.control.clone());
         self.step("resyncing the region", &[], async move |operator| {
             let operator = sync::Operator::connect(&ledger, operator.control).await;
             let expected = content(&operator, survivor).await;
@@ -86,7 +89,9 @@ impl Epilogue<'_> {
             };
             ledger.with_clients(resync).await?;
             ledger.audit(&operator).await?;
-            check_other_tables(&operator, expected, restored).await
+            check_other_tables(&operator, expected, restored).await?;
+            topology::await_settled(ledger.seed, &sites, &control).await;
+            Ok(())
         })
     }
 

@@ -50,7 +50,9 @@ impl OffsetObserver {
     pub(super) fn new(site: &Arc<Site>, all: impl Iterator<Item = Arc<Site>>) -> OffsetObserver {
         OffsetObserver {
             site: site.clone(),
-            region: all.filter(|other| other.region == site.region).collect(),
+            region: all
+                .filter(|other| other.region == site.region && other.is_in_service())
+                .collect(),
             last_poll: Duration::ZERO,
             warnings_before: warnings(&site.name),
             warnings: 0,

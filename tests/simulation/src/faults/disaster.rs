@@ -5,7 +5,7 @@ use super::clock::warnings;
 use crate::failover;
 use crate::network;
 use crate::plan::{Disaster, DisasterKind};
-use crate::site::{Site, name};
+use crate::site::Site;
 use std::time::Duration;
 use tidemark_base::CommitTs;
 use turmoil::Sim;
@@ -44,20 +44,19 @@ impl Faults {
         };
         match disaster.kind {
             DisasterKind::QuorumLoss { leader_survives } => {
-                let mut nodes = disaster.nodes().into_iter();
-                let survivor = nodes.find(|node| leads_failover_table(&self.sites[node]) == leader_survives);
-                let survivor = survivor.unwrap_or_else(|| name(disaster.region, 1));
-                on.killed = disaster.nodes().into_iter().filter(|node| *node != survivor).collect();
+                on.killed = self.in_service(disaster.nodes());
+                let survives = |node: &String| leads_failover_table(&self.sites[node]) == leader_survives;
+                on.killed.remove(on.killed.iter().position(survives).unwrap_or(0));
                 on.killed.iter().for_each(|node| self.end(sim, node));
             }
             DisasterKind::FreezeNode(_) | DisasterKind::FreezeRegion { .. } => {
-                disaster.links().into_iter().for_each(|(a, b)| sim.hold(a, b));
+                self.existing(disaster.links()).for_each(|(a, b)| sim.hold(a, b));
                 on.thaw_at = Some(now + disaster.lasts - THAW);
             }
             DisasterKind::ClockJump {
                 micros, restart_after, ..
             } => {
-                disaster.links().into_iter().for_each(|(a, b)| sim.partition(a, b));
+                self.existing(disaster.links()).for_each(|(a, b)| sim.partition(a, b));
                 self.set_clocks(disaster, micros);
                 on.restart_at = restart_after.map(|after| now + after);
                 self.advance_disaster(sim, &mut on, now);
@@ -69,7 +68,7 @@ impl Faults {
     /// Restarts or thaws the region when that is due.
     pub(super) fn advance_disaster(&mut self, sim: &mut Sim<'_>, on: &mut ActiveDisaster, now: Duration) {
         if on.restart_at.take_if(|at| *at <= now).is_some() {
-            for node in on.disaster.nodes() {
+            for node in self.in_service(on.disaster.nodes()) {
                 self.end(sim, &node);
                 sim.bounce(node);
             }
@@ -82,7 +81,7 @@ impl Faults {
     /// Releases the links between nodes, and delivers the oldest message on each link to a client.
     fn thaw(&self, sim: &Sim<'_>, disaster: &Disaster) {
         let mut to_clients = Vec::new();
-        for (node, host) in disaster.links() {
+        for (node, host) in self.existing(disaster.links()) {
             if self.sites.contains_key(&host) {
                 sim.release(node, host);
             } else {
@@ -114,20 +113,20 @@ impl Faults {
 
     pub(super) fn end_disaster(&self, sim: &mut Sim<'_>, on: &ActiveDisaster) {
         on.killed.iter().for_each(|node| sim.bounce(node.as_str()));
-        on.disaster.links().into_iter().for_each(|(a, b)| sim.release(a, b));
+        self.existing(on.disaster.links()).for_each(|(a, b)| sim.release(a, b));
         if matches!(on.disaster.kind, DisasterKind::ClockJump { .. }) {
             self.set_clocks(&on.disaster, 0);
         }
     }
 
     fn set_clocks(&self, disaster: &Disaster, offset_micros: i64) {
-        for node in disaster.nodes() {
-            self.sites[&node].clock.set_offset_micros(offset_micros);
+        for site in disaster.nodes().iter().filter_map(|node| self.sites.get(node)) {
+            site.clock.set_offset_micros(offset_micros);
         }
     }
 
     fn observe(&self, disaster: &Disaster) -> Observed {
-        let (nodes, links) = (disaster.nodes(), disaster.links());
+        let (nodes, links) = (self.in_service(disaster.nodes()), disaster.links());
         let tablets = nodes.iter().flat_map(|node| self.sites[node].tablets());
         Observed {
             messages: links.iter().map(|(node, host)| network::sent(host, node)).sum(),

@@ -1,5 +1,5 @@
-//! INV-20: a tablet's commit timestamps increase along its log, across leader changes. This is checked in the feed,
-//! which holds every local write in log order; replicas must also agree on each feed record.
+//! INV-20: a tablet's commit timestamps increase along its log, across leader changes and splits. This is checked in
+//! the feed, which holds every local write in log order; replicas must also agree on each feed record.
 //!
 //! Each record of the history's tables is also written to it as [`Decided`] or [`Retention`], so that the checkers
 //! know every committed row entry.
@@ -11,17 +11,28 @@ use crate::retention::{BACKFILL, EXPIRING, VERSIONS};
 use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED};
 use anyhow::{Context, Result, anyhow, ensure};
-use std::collections::BTreeMap;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{CommitTs, FamilyId, MutationRef, RowRange, RowRef, Scope, TimestampRange};
 use tidemark_checkers::history::{Decided, Mutation, Octets, Record, Retention, RetentionChange, Timestamps};
 use tidemark_tablet::FeedEntry;
+use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) struct CommitTsMonotonic {
     control: Control,
-    /// The last commit timestamp of each record seen.
-    seen: BTreeMap<GroupKey, BTreeMap<u64, CommitTs>>,
+    feeds: BTreeMap<GroupKey, Feed>,
+    /// The region, sequence number and hash of each record in the history. Both children have their parent's records.
+    recorded: BTreeSet<(usize, u64, u64)>,
     /// The next sequence number to read from each replica.
     next: BTreeMap<(String, GroupKey, u64), u64>,
+}
+
+/// What has been seen of a tablet's feed.
+struct Feed {
+    table: String,
+    range: RowRange,
+    /// The last commit timestamp of each record.
+    records: BTreeMap<u64, CommitTs>,
 }
 
 /// Bytes of feed read per check.
@@ -31,7 +42,8 @@ impl CommitTsMonotonic {
     pub(super) fn new(control: Control) -> CommitTsMonotonic {
         CommitTsMonotonic {
             control,
-            seen: BTreeMap::new(),
+            feeds: BTreeMap::new(),
+            recorded: BTreeSet::new(),
             next: BTreeMap::new(),
         }
     }
@@ -49,62 +61,74 @@ impl Invariant for CommitTsMonotonic {
             let Some(tablet) = replica.always_linked_tablet() else {
                 continue;
             };
-            let group_key = replica.group_key();
-            let key = (replica.site.name.clone(), group_key, replica.site.incarnations());
+            let (group_key, descriptor) = (replica.group_key(), tablet.descriptor());
+            self.begin(group_key, &descriptor.table_name, &descriptor.range);
+            let key = (replica.site.name.clone(), group_key, replica.incarnation);
             let from = self.next.get(&key).copied().unwrap_or(1);
-            let records = tablet.engine()?.feed(from, CHECK_BYTES).map_err(|e| anyhow!("{e}"))?;
-            for record in records {
-                let entry = FeedEntry::decode(&record.bytes).map_err(|e| anyhow!("record {}: {e}", record.seq))?;
-                let last = entry.last_commit_ts();
-                let first = match &entry {
-                    FeedEntry::Write { first, .. } => *first,
-                    FeedEntry::ClosedTimestamp { .. } | FeedEntry::Retention(_) | FeedEntry::Entries { .. } => last,
-                };
-                let seen = self.seen.entry(group_key).or_default();
-                let before = seen.range(..record.seq).next_back();
-                let after = seen.range(record.seq + 1..).next();
-                let who = &replica.site.name;
-                ensure!(
-                    before.is_none_or(|(_, commit_ts)| *commit_ts < first)
-                        && after.is_none_or(|(_, commit_ts)| last < *commit_ts),
-                    "{who} {}: record {} spans {first:?}..{last:?} between {before:?} and {after:?}",
-                    group_key.1,
-                    record.seq
-                );
-                match seen.get(&record.seq) {
-                    Some(known) => {
-                        ensure!(
-                            *known == last,
-                            "{who} {}: record {} has two commit timestamps",
-                            group_key.1,
-                            record.seq
-                        );
-                    }
-                    None => {
-                        ensure!(
-                            record.seq == 1 || seen.contains_key(&(record.seq - 1)),
-                            "{who} {}: record {} was trimmed before the simulation saw it",
-                            group_key.1,
-                            record.seq - 1
-                        );
-                        seen.insert(record.seq, last);
-                        let table = &tablet.descriptor().table_name;
-                        if table != failover::TABLE {
-                            for decided in decided(REGIONS[group_key.0], table, &entry)? {
-                                self.control.note_originated(group_key.0, u64::from(table == SHARED));
-                                self.control.recorder.write(&Record::Decided(decided));
-                            }
-                            for retention in retention(table, &entry)? {
-                                self.control.recorder.write(&Record::Retention(retention));
-                            }
-                        }
-                    }
-                }
+            for record in tablet.engine()?.feed(from, CHECK_BYTES).map_err(|e| anyhow!("{e}"))? {
+                self.note(group_key, record.seq, &record.bytes)
+                    .with_context(|| format!("{} {}: record {}", replica.site.name, group_key.1, record.seq))?;
                 self.next.insert(key.clone(), record.seq + 1);
                 compared += 1;
             }
         }
         Ok(compared)
+    }
+}
+
+impl CommitTsMonotonic {
+    /// Starts to follow a tablet, unless it is known. A child's feed continues that of its nearest known ancestor.
+    fn begin(&mut self, group_key: GroupKey, table: &str, range: &RowRange) {
+        if self.feeds.contains_key(&group_key) {
+            return;
+        }
+        let is_ancestor = |((region, _), feed): &(&GroupKey, &Feed)| {
+            *region == group_key.0 && feed.table == table && feed.range.intersect(range) == *range
+        };
+        let ancestor = self.feeds.iter().rfind(is_ancestor);
+        let feed = Feed {
+            table: table.to_owned(),
+            range: range.clone(),
+            records: ancestor.map(|(_, feed)| feed.records.clone()).unwrap_or_default(),
+        };
+        self.feeds.insert(group_key, feed);
+    }
+
+    /// Checks a record against its neighbors, and writes it to the history if it is new.
+    fn note(&mut self, group_key: GroupKey, seq: u64, bytes: &Bytes) -> Result<()> {
+        let entry = FeedEntry::decode(bytes).map_err(|e| anyhow!("{e}"))?;
+        let last = entry.last_commit_ts();
+        let first = match &entry {
+            FeedEntry::Write { first, .. } => *first,
+            FeedEntry::ClosedTimestamp { .. } | FeedEntry::Retention(_) | FeedEntry::Entries { .. } => last,
+        };
+        let Feed { table, records, .. } = self.feeds.get_mut(&group_key).context("an unknown tablet")?;
+        let (before, after) = (records.range(..seq).next_back(), records.range(seq + 1..).next());
+        ensure!(
+            before.is_none_or(|(_, commit_ts)| *commit_ts < first)
+                && after.is_none_or(|(_, commit_ts)| last < *commit_ts),
+            "it spans {first:?}..{last:?} between {before:?} and {after:?}"
+        );
+        if let Some(known) = records.get(&seq) {
+            ensure!(*known == last, "it has two commit timestamps");
+            return Ok(());
+        }
+        ensure!(
+            seq == 1 || records.contains_key(&(seq - 1)),
+            "the previous one was trimmed before the simulation saw it"
+        );
+        records.insert(seq, last);
+        let region = group_key.0;
+        if table != failover::TABLE && self.recorded.insert((region, seq, xxh3_64(bytes))) {
+            for decided in decided(REGIONS[region], table, &entry)? {
+                self.control.note_originated(region, u64::from(table == SHARED));
+                self.control.recorder.write(&Record::Decided(decided));
+            }
+            for retention in retention(table, &entry)? {
+                self.control.recorder.write(&Record::Retention(retention));
+            }
+        }
+        Ok(())
     }
 }
 

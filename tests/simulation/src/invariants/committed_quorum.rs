@@ -1,10 +1,14 @@
-//! A committed entry stays on a quorum, unchanged: the running replicas that lack it or hold a different entry at its
+//! A committed entry stays on a quorum, unchanged: the running voters that lack it or hold a different entry at its
 //! index are a minority. This also holds after crashes, when logs are recovered from durable data.
+//!
+//! The voters are those of the replica that reported the entry; during a membership change, the old and the new ones,
+//! because either majority may have committed it. A voter that was reset counts as holding what is below its floor,
+//! since it elects no leader until it has that again (INV-55). A node whose disk was lost never runs again.
 
 use super::{GroupKey, Invariant, Replica};
-use crate::site::NODES;
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
+use tidemark_base::NodeId;
 use tidemark_consensus::LogPosition;
 
 pub(super) struct CommittedQuorum(OnQuorum);
@@ -35,8 +39,8 @@ impl Invariant for CommittedQuorum {
 pub(super) struct OnQuorum {
     /// "committed" or "applied", for messages.
     what: &'static str,
-    /// Each group's greatest such entry; it implies all earlier ones.
-    greatest: BTreeMap<GroupKey, LogPosition>,
+    /// Each group's greatest such entry, which implies all earlier ones, and its voters.
+    greatest: BTreeMap<GroupKey, (LogPosition, Vec<NodeId>)>,
 }
 
 impl OnQuorum {
@@ -50,16 +54,20 @@ impl OnQuorum {
     /// Records the position that a replica currently treats as committed.
     pub(super) fn note(&mut self, replica: &Replica, position: Option<LogPosition>) -> Result<()> {
         let Some(position) = position else { return Ok(()) };
-        let known = self.greatest.entry(replica.group_key()).or_insert(position);
+        let status = &replica.status;
+        let known = self.greatest.get(&replica.group_key()).map(|(known, _)| *known);
         ensure!(
-            position.index != known.index || position == *known,
+            known.is_none_or(|known| position.index != known.index || position == known),
             "{} {}: {position:?} is {what}, and so was {known:?}",
             replica.site.name,
             replica.status.group,
             what = self.what
         );
-        if position.index > known.index {
-            *known = position;
+        // A status that has yet to show an installed snapshot names outdated voters.
+        let is_current = status.last_index >= Some(position.index) && !status.voters.is_empty();
+        if is_current && known.is_none_or(|known| position.index > known.index) {
+            self.greatest
+                .insert(replica.group_key(), (position, status.voters.clone()));
         }
         Ok(())
     }
@@ -67,17 +75,17 @@ impl OnQuorum {
     /// Checks the running replicas, and returns how many were checked.
     pub(super) fn compare(&self, replicas: &[Replica]) -> Result<u64> {
         let mut compared = 0;
-        for (group_key, position) in &self.greatest {
+        for (group_key, (position, voters)) in &self.greatest {
             let here = replicas.iter().filter(|replica| replica.group_key() == *group_key);
             let mut missing = Vec::new();
-            for replica in here {
-                if !replica.holds(position) {
+            for replica in here.filter(|replica| voters.contains(&replica.status.node)) {
+                if !replica.holds(position) && replica.floor() < Some(*position) {
                     missing.push(&replica.site.name);
                 }
                 compared += 1;
             }
             ensure!(
-                missing.len() as u64 <= NODES / 2,
+                missing.len() <= voters.len() / 2,
                 "{} of region {}: entry {position:?} is {}, and {missing:?} lack it",
                 group_key.1,
                 group_key.0,
@@ -90,7 +98,7 @@ impl OnQuorum {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fake::{at, replicas};
+    use super::super::fake::{at, replica, replicas};
     use super::*;
 
     /// Entry 1 is in all logs, entry 2 in two, and the first replica knows that.
@@ -125,6 +133,23 @@ mod tests {
         replicas[1].restart_empty();
         let error = invariant.check(&replicas).unwrap_err().to_string();
         assert!(error.contains("is committed, and [\"e2\", \"e3\"] lack it"), "{error}");
+    }
+
+    #[test]
+    fn only_voters_count_and_a_reset_one_holds_what_is_below_its_floor() {
+        let mut invariant = CommittedQuorum::default();
+        let mut replicas = committed();
+        replicas.push(replica(4));
+        assert_eq!(invariant.check(&replicas).unwrap(), 3, "a learner may lack it");
+        replicas[1].reset();
+        replicas[2].reset();
+        invariant.check(&replicas).unwrap();
+        // Node 4 has replaced node 2, and neither it nor node 3 has the next entry.
+        replicas[0].append(at(1, 1, 3));
+        replicas[0].status.committed_index = Some(3);
+        replicas[0].status.voters = [1, 3, 4].map(NodeId).into();
+        let error = invariant.check(&replicas).unwrap_err().to_string();
+        assert!(error.contains("[\"e3\", \"e4\"] lack it"), "{error}");
     }
 
     #[test]

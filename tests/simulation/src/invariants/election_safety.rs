@@ -2,7 +2,7 @@
 //! switch to a greater node in the same term. Across all restarts of a process:
 //!
 //! ```text
-//! vote              never decreases; a lost vote could be granted twice (INV-01)
+//! vote              never decreases; a lost vote could be granted twice (INV-01, INV-55)
 //! leadership        a node does not lead the same term again after a restart, with other entries at the same indexes
 //! leader's log      holds every entry committed under earlier leaders
 //! followed leader   never decreases within one process lifetime; it need not be durable at a crash
@@ -53,9 +53,12 @@ impl Invariant for ElectionSafety {
 
 impl ElectionSafety {
     fn check_vote(&mut self, replica: &Replica) -> Result<()> {
-        let vote = replica.log.state(replica.status.group).vote;
-        let vote = vote.map(|vote| ((vote.term, vote.node), vote.committed));
+        let state = replica.log.state(replica.status.group);
+        let vote = state.vote.map(|vote| ((vote.term, vote.node), vote.committed));
         let before = self.voted.insert(replica.replica_key(), vote).flatten();
+        // A reset keeps the promise, but forgets that a quorum granted it.
+        let was_reset = state.floor.is_some() || state.last.is_none();
+        let before = before.map(|(id, committed)| (id, committed && !was_reset));
         ensure!(
             before <= vote,
             "{} {}: its vote on disk is {vote:?} after {before:?}",

@@ -4,6 +4,7 @@ use super::Replica;
 use crate::site::{NODES, Shape, Site};
 use crate::trace::Trace;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_consensus::{Entry, GroupStatus, LogPosition, MemoryLog, Payload, Role, Vote};
 
@@ -24,16 +25,17 @@ pub(super) fn replicas() -> Vec<Replica> {
     (1..=NODES).map(replica).collect()
 }
 
-fn replica(node: u64) -> Replica {
+/// An empty replica on that node.
+pub(super) fn replica(node: u64) -> Replica {
     let site = Site::new(&Shape::of(1), 0, node, &Trace::new());
     let status = GroupStatus {
         group: GROUP,
-        node: site.node,
+        node: NodeId(node),
         role: Role::Follower,
         leader: None,
         leader_ready: false,
         term: 0,
-        last_index: None,
+        last_index: Some(u64::MAX),
         committed_index: None,
         applied_index: None,
         durable_index: None,
@@ -50,6 +52,7 @@ fn replica(node: u64) -> Replica {
         status,
         tablet: None,
         catalog: None,
+        newest: Arc::default(),
         applied: None,
         log: MemoryLog::new(),
     }
@@ -74,6 +77,12 @@ impl Replica {
         };
         let saved = self.log.save_vote(GROUP, vote, Box::new(|_| {}));
         saved.expect("an in-memory log cannot fail");
+    }
+
+    /// Resets the log, as a move or a reseed does.
+    pub(super) fn reset(&self) {
+        let reset = self.log.reset(GROUP, Box::new(|_| {}));
+        reset.expect("an in-memory log cannot fail");
     }
 
     /// Restarts the process with an empty log.

@@ -9,15 +9,18 @@ mod committed_quorum;
 mod election_safety;
 #[cfg(test)]
 mod fake;
+mod placement;
 mod state_hash;
 mod watermark_truth;
+
+pub use placement::MARKS;
 
 use crate::control::Control;
 use crate::site::Site;
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{GroupId, NodeId};
+use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::CatalogView;
 use tidemark_consensus::{AppliedState, LogPosition, LogStore};
 use tidemark_tablet::{GroupStatus, Tablet};
@@ -42,6 +45,8 @@ pub(crate) struct Replica {
     pub(crate) tablet: Option<Tablet>,
     /// None for a tablet.
     pub(crate) catalog: Option<Arc<CatalogView>>,
+    /// The newest catalog that any node of the region has shown.
+    pub(crate) newest: Arc<CatalogView>,
     /// The last applied entry. For a tablet it comes from the engine's own record, not from the status.
     pub(crate) applied: Option<LogPosition>,
     pub(crate) log: Arc<dyn LogStore>,
@@ -52,11 +57,26 @@ impl Replica {
         (self.site.region, self.status.group)
     }
 
-    /// The tablet, unless it is of the synced table, whose feed and streams start and end with its links.
+    /// The tablet, unless the simulation has damaged this replica. A read would fail, and reveal that to the node.
+    fn readable_tablet(&self) -> Option<&Tablet> {
+        let is_intact = |tablet: &&Tablet| !self.site.storage.engines.is_damaged(tablet.descriptor().tablet);
+        self.tablet.as_ref().filter(is_intact)
+    }
+
+    /// The same, unless it is of the synced table, whose feed and streams start and end with its links.
     fn always_linked_tablet(&self) -> Option<&Tablet> {
-        self.tablet
-            .as_ref()
+        self.readable_tablet()
             .filter(|tablet| tablet.descriptor().table_name != crate::sync::TABLE)
+    }
+
+    /// Whether its tablet has been replaced by its children.
+    fn is_retired(&self) -> bool {
+        self.newest.retired.contains_key(&TabletId(self.status.group.0))
+    }
+
+    /// The position below which the replica abstains, if its log was reset (INV-55).
+    fn floor(&self) -> Option<LogPosition> {
+        self.log.state(self.status.group).floor
     }
 
     fn replica_key(&self) -> ReplicaKey {
@@ -96,6 +116,8 @@ trait Invariant {
 pub struct Invariants {
     sites: Vec<Arc<Site>>,
     all: Vec<Box<dyn Invariant>>,
+    /// Each region's newest catalog so far.
+    newest: BTreeMap<usize, Arc<CatalogView>>,
     counts: BTreeMap<String, u64>,
 }
 
@@ -103,12 +125,12 @@ impl Invariants {
     /// Creates the invariants. Committed writes are recorded in the history.
     pub fn new(sites: Vec<Arc<Site>>, control: Control) -> Invariants {
         let mut invariants = Invariants::within_regions(sites);
-        invariants
-            .all
-            .push(Box::new(commit_ts_monotonic::CommitTsMonotonic::new(control)));
-        invariants
-            .all
-            .push(Box::new(watermark_truth::WatermarkTruth::default()));
+        let across: [Box<dyn Invariant>; 3] = [
+            Box::new(commit_ts_monotonic::CommitTsMonotonic::new(control.clone())),
+            Box::new(watermark_truth::WatermarkTruth::default()),
+            Box::new(placement::Placement::new(control)),
+        ];
+        invariants.all.extend(across);
         invariants
     }
 
@@ -122,6 +144,7 @@ impl Invariants {
                 Box::new(committed_quorum::CommittedQuorum::default()),
                 Box::new(state_hash::StateHash::default()),
             ],
+            newest: BTreeMap::new(),
             counts: BTreeMap::new(),
         }
     }
@@ -157,7 +180,15 @@ impl Invariants {
     }
 
     fn check_due(&mut self, due: impl Fn(u64) -> bool) -> Result<()> {
-        let replicas = replicas(&self.sites)?;
+        for site in &self.sites {
+            if let Some(view) = site.running().map(|running| running.catalog.view()) {
+                let newest = self.newest.entry(site.region).or_insert_with(|| view.clone());
+                if newest.revision < view.revision {
+                    *newest = view;
+                }
+            }
+        }
+        let replicas = replicas(&self.sites, &self.newest)?;
         for invariant in &mut self.all {
             if due(invariant.every()) {
                 let name = invariant.name();
@@ -169,11 +200,12 @@ impl Invariants {
     }
 }
 
-fn replicas(sites: &[Arc<Site>]) -> Result<Vec<Replica>> {
+/// The running replicas, except those of forgotten tablets, whose logs and votes may be deleted.
+fn replicas(sites: &[Arc<Site>], newest: &BTreeMap<usize, Arc<CatalogView>>) -> Result<Vec<Replica>> {
     let mut replicas = Vec::new();
     for site in sites {
         let Some(running) = site.running() else { continue };
-        let status = running.catalog.group().status();
+        let (status, newest) = (running.catalog.group().status(), &newest[&site.region]);
         replicas.push(Replica {
             site: site.clone(),
             incarnation: site.incarnations(),
@@ -184,9 +216,13 @@ fn replicas(sites: &[Arc<Site>]) -> Result<Vec<Replica>> {
             status,
             tablet: None,
             catalog: Some(running.catalog.view()),
+            newest: newest.clone(),
             log: running.log.clone(),
         });
         for tablet in running.tablets.all() {
+            if newest.is_dropped(tablet.descriptor().tablet) {
+                continue;
+            }
             replicas.push(Replica {
                 site: site.clone(),
                 incarnation: site.incarnations(),
@@ -194,6 +230,7 @@ fn replicas(sites: &[Arc<Site>]) -> Result<Vec<Replica>> {
                 status: tablet.group().status(),
                 tablet: Some(tablet),
                 catalog: None,
+                newest: newest.clone(),
                 log: running.log.clone(),
             });
         }
@@ -230,6 +267,7 @@ mod tests {
         let mut invariants = Invariants {
             sites: Vec::new(),
             all: vec![Box::new(invariant)],
+            newest: BTreeMap::new(),
             counts: BTreeMap::new(),
         };
         invariants.check(1)?;

@@ -33,7 +33,7 @@ impl Invariant for StateHash {
     fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut compared = 0;
         for replica in replicas {
-            let (at, hash) = match (&replica.tablet, replica.applied, &replica.catalog) {
+            let (at, hash) = match (replica.readable_tablet(), replica.applied, &replica.catalog) {
                 (Some(tablet), Some(applied), _) => (applied.index, hash(tablet)?),
                 (_, _, Some(view)) => (view.revision, xxh3_64(format!("{view:?}").as_bytes())),
                 _ => continue,

@@ -1,5 +1,6 @@
 //! INV-40: the complete watermark is truthful. For each stream that a peer's replica knows, every local row entry of
-//! the origin tablet in the stream's range, at or below the watermark, is present at the peer or was garbage there.
+//! the origin region in the stream's range, at or below the watermark, is present at the peer or was garbage there.
+//! After a split, the entries of a stream's tablet are those of its descendants.
 //!
 //! ```text
 //! three regions   east deletes a row that north wrote; west receives both and its GC purges both
@@ -11,12 +12,13 @@
 //! while a tablet is down or visible only through a lagging replica, which may still hold purged entries.
 
 use super::{Invariant, Replica};
-use crate::retention;
+use crate::{retention, sync};
 use anyhow::{Result, anyhow, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CommitTs, FamilyId, RegionId, RowRange, TombstoneRef};
+use tidemark_base::{CommitTs, FamilyId, RegionId, RowRange, TabletId, TombstoneRef};
+use tidemark_catalog::CatalogView;
 use tidemark_tablet::{ReplicationState, StreamId};
 
 #[derive(Default)]
@@ -32,10 +34,19 @@ struct Seen {
     who: String,
     /// The tablet's ID as its peers know it.
     tablet: StreamId,
+    table: String,
     range: RowRange,
     applied: Option<u64>,
     state: Arc<ReplicationState>,
     row_entries: Vec<RowEntry>,
+}
+
+impl Seen {
+    /// A child keeps its sibling's rows until a compaction drops them.
+    fn own_entries(&self) -> impl Iterator<Item = &RowEntry> {
+        let is_own = |row_entry: &&RowEntry| rows(row_entry).overlaps(&self.range);
+        self.row_entries.iter().filter(is_own)
+    }
 }
 
 impl Invariant for WatermarkTruth {
@@ -50,15 +61,20 @@ impl Invariant for WatermarkTruth {
     fn check(&mut self, replicas: &[Replica]) -> Result<u64> {
         let mut all = Vec::new();
         for replica in replicas {
-            let Some(tablet) = replica.always_linked_tablet() else {
+            let region = RegionId(replica.site.region as u16 + 1);
+            if replica.catalog.is_some() {
+                self.expect(region, &replica.newest);
+            }
+            let Some(tablet) = replica.always_linked_tablet().filter(|_| !replica.is_retired()) else {
                 continue;
             };
             all.push(Seen {
                 who: replica.site.name.clone(),
                 tablet: StreamId {
-                    region: RegionId(replica.site.region as u16 + 1),
+                    region,
                     tablet: tablet.descriptor().tablet.0,
                 },
+                table: tablet.descriptor().table_name.clone(),
                 range: tablet.descriptor().range.clone(),
                 applied: replica.applied.map(|applied| applied.index),
                 state: tablet.replication_state(),
@@ -70,6 +86,17 @@ impl Invariant for WatermarkTruth {
 }
 
 impl WatermarkTruth {
+    /// Follows the region's splits: children must be visible from now on, and their parents need not be.
+    fn expect(&mut self, region: RegionId, view: &CatalogView) {
+        self.furthest
+            .retain(|id, _| id.region != region || view.tablets.contains_key(&TabletId(id.tablet)));
+        let synced = view.table(sync::TABLE).map(|table| table.id);
+        for record in view.tablets.values().filter(|record| Some(record.table) != synced) {
+            let tablet = record.id.0;
+            self.furthest.entry(StreamId { region, tablet }).or_default();
+        }
+    }
+
     /// Applies the rule, and returns the number of entries checked.
     fn check_all(&mut self, all: Vec<Seen>) -> Result<u64> {
         let origins = origins(&all);
@@ -97,9 +124,10 @@ impl WatermarkTruth {
         for seen in all.iter().filter(|seen| !seen.state.streams.is_empty()) {
             let known: BTreeSet<&RowEntry> = seen.row_entries.iter().collect();
             for (stream, at) in &seen.state.streams {
-                let Some(origin) = origins.get(stream) else { continue };
                 let range = seen.range.intersect(&at.range);
-                for row_entry in &all[*origin].row_entries {
+                let is_origin = |origin: &&Seen| origin.tablet.region == stream.region && origin.table == seen.table;
+                let tablets = origins.values().map(|n| &all[*n]).filter(is_origin);
+                for row_entry in tablets.flat_map(Seen::own_entries) {
                     let commit_ts = commit_ts(row_entry);
                     if commit_ts.region != stream.region
                         || commit_ts.hlc > at.complete_hlc
@@ -248,6 +276,7 @@ mod tests {
         Seen {
             who: who.to_owned(),
             tablet,
+            table: "t".to_owned(),
             range: RowRange::all(),
             applied: Some(applied),
             state: Arc::default(),
@@ -302,6 +331,28 @@ mod tests {
             error.contains("is complete to 5, and") && error.contains("is not there"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn the_stream_of_a_parent_covers_the_entries_of_its_children() {
+        let child = |tablet, start: &'static str, end: Option<&'static str>| Seen {
+            range: RowRange {
+                start: start.into(),
+                end: end.map(Into::into),
+            },
+            ..seen(
+                "e1",
+                StreamId { tablet, ..ORIGIN },
+                9,
+                vec![cell("a", at(4, 1)), cell("c", at(5, 1))],
+            )
+        };
+        let check = |there| {
+            let all = vec![child(5, "", Some("b")), child(6, "b", None), peer(there)];
+            WatermarkTruth::default().check_all(all)
+        };
+        assert_eq!(check(vec![cell("a", at(4, 1)), cell("c", at(5, 1))]).unwrap(), 2);
+        assert!(check(vec![cell("a", at(4, 1))]).is_err());
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub struct Disaster {
 /// What happens in a [`Disaster`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DisasterKind {
-    /// Kills two of the three nodes.
+    /// Kills all nodes but one.
     QuorumLoss {
         /// Whether the survivor leads the failover client's tablet.
         leader_survives: bool,
