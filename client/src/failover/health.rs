@@ -100,9 +100,9 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
     report
 }
 
-/// Whether a majority of the region's nodes responded.
+/// Whether a majority of the region's nodes responded. A node that has just joined does not know any yet.
 pub(crate) fn has_majority(responses: &BTreeMap<u64, v1::ProbeResponse>) -> bool {
-    newest(responses).is_some_and(|newest| responses.len() > newest.nodes.len() / 2)
+    newest(responses).is_some_and(|newest| !newest.nodes.is_empty() && responses.len() > newest.nodes.len() / 2)
 }
 
 /// The response with the newest view of the catalog. A recovering node may not know all tables yet.
@@ -178,6 +178,12 @@ mod tests {
         };
         assert_eq!(presence(&[1, 2]), (Some(Presence::Incomplete), None));
         assert_eq!(presence(&[1, 2, 3]).1, Some(Presence::Missing));
+    }
+
+    #[test]
+    fn a_node_without_the_catalog_does_not_show_that_a_table_is_missing() {
+        let report = classify(&["t".into()], &BTreeMap::from([(6, v1::ProbeResponse::default())]));
+        assert_eq!((report.health, report.tables["t"]), (Health::Electing, None));
     }
 
     #[test]
