@@ -58,7 +58,7 @@ Test for longer
            deterministic simulation of two or three regions under faults; prints how to replay a failed seed
   nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
            inject faults into real servers and check the history; needs root unless --without-root is given
-           P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, mix
+           P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, topology, mix
   mutants [--mutant NAME] [--layer rules|groups|simulation|servers]... [--json FILE] [--list]
            enable one deliberate bug at a time, and fail unless the tests detect it
   fuzz [TARGET] [--seconds N]

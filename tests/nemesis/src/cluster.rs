@@ -1,7 +1,7 @@
-//! The cluster under test: two regions of three servers, with their network, disks and clocks.
+//! The cluster under test: two regions of three servers and a spare machine, with their network, disks and clocks.
 //!
 //! ```text
-//! Cluster ─┬─ Server × 6   process, disk, sync shim, fake clock   one lock each, so one fault at a time
+//! Cluster ─┬─ Server × 8   process, disk, sync shim, fake clock   one lock each, so one fault at a time
 //!          ├─ Network      namespaces, partitions, WAN link       absent without root: servers use loopback
 //!          └─ directory    configurations, logs, data, history
 //! ```
@@ -9,9 +9,10 @@
 use crate::disk::Disk;
 use crate::network::{self, Network};
 use crate::options::{Options, Profile};
-use crate::plan::{NODES, Offsets, Plan, REGIONS, Timing};
+use crate::plan::{Fault, MACHINES, NODES, Offsets, Plan, REGIONS, Timing};
 use crate::shim::{self, SyncShim};
 use anyhow::{Context, Result, ensure};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,7 +34,7 @@ const SMALL_DISK_MIB: u32 = 160;
 pub struct NodeRef {
     /// Region index.
     pub region: usize,
-    /// Node ID, from 1.
+    /// The machine, from 1. It equals the node ID until the machine joins as a new node.
     pub node: u64,
 }
 
@@ -63,6 +64,10 @@ pub struct Cluster {
     servers: Vec<Vec<Arc<Mutex<Server>>>>,
     addresses: Vec<Vec<String>>,
     admins: Vec<Vec<String>>,
+    /// The machines that run a node of their region.
+    members: parking_lot::Mutex<BTreeSet<NodeRef>>,
+    /// The zones of the machines that have joined as new nodes.
+    zones: parking_lot::Mutex<BTreeMap<NodeRef, String>>,
     network: Option<Network>,
     dir: PathBuf,
 }
@@ -80,6 +85,7 @@ impl Cluster {
             shim: false,
             clocks: None,
             small: false,
+            machines: NODES,
         };
         Cluster::of(requirements, Timing::DEFAULT, Some(network), dir)
     }
@@ -94,25 +100,28 @@ impl Cluster {
             servers: Vec::new(),
             addresses: Vec::new(),
             admins: Vec::new(),
+            members: Default::default(),
+            zones: Default::default(),
             network,
             dir: dir.to_owned(),
         };
         for region in 0..REGIONS.len() {
             let host = |node| cluster.host(region, node);
-            let hosts: Vec<String> = (1..=NODES).map(host).collect();
+            let hosts: Vec<String> = (1..=requirements.machines).map(host).collect();
             cluster
                 .addresses
                 .push(hosts.iter().map(|h| format!("{h}:{GRPC_PORT}")).collect());
             cluster
                 .admins
                 .push(hosts.iter().map(|h| format!("{h}:{ADMIN_PORT}")).collect());
-            let servers = (1..=NODES)
+            let servers = (1..=requirements.machines)
                 .map(|node| {
                     let server = cluster.server(NodeRef { region, node }, &requirements, shim.as_deref(), timing)?;
                     Ok(Arc::new(Mutex::new(server)))
                 })
                 .collect::<Result<Vec<_>>>()?;
             cluster.servers.push(servers);
+            (1..=NODES).for_each(|node| cluster.set_member(NodeRef { region, node }, true));
         }
         Ok(cluster)
     }
@@ -151,7 +160,7 @@ impl Cluster {
         };
         let clock = match (requirements.clocks, fake_clock::library()) {
             (Some(offsets_ms), Some(library)) => {
-                let base_offset_ms = offsets_ms[at.region][at.node as usize - 1];
+                let base_offset_ms = offsets_ms[at.region][((at.node - 1) % NODES) as usize];
                 Some(FakeClock::new(&library, &dir.join("clock"), base_offset_ms)?)
             }
             _ => None,
@@ -196,10 +205,10 @@ impl Cluster {
             region: REGIONS[at.region].into(),
             region_id: at.region as u16 + 1,
             id: at.node,
-            zone: format!("{}-{}", REGIONS[at.region], (b'a' + index as u8) as char),
+            zone: self.zone(at),
             grpc: addresses[index].clone(),
             admin: self.admins[at.region][index].clone(),
-            seeds: (1..).zip(addresses.iter().cloned()).collect(),
+            seeds: (1..=NODES).zip(addresses.iter().cloned()).collect(),
             join: Vec::new(),
             extra: format!(
                 "{}[consensus]\nheartbeat_interval = \"{}ms\"\nelection_timeout_min = \"{}ms\"\n\
@@ -224,12 +233,48 @@ impl Cluster {
         Ok(())
     }
 
-    /// All servers.
+    /// The servers that run a node.
     pub fn all(&self) -> Vec<NodeRef> {
-        let regions = 0..self.servers.len();
+        self.members.lock().iter().copied().collect()
+    }
+
+    /// The servers that run a node of this region.
+    pub fn members(&self, region: usize) -> Vec<NodeRef> {
+        self.all().into_iter().filter(|at| at.region == region).collect()
+    }
+
+    /// All servers, including the spare ones.
+    pub fn machines(&self) -> Vec<NodeRef> {
+        let regions = self.servers.iter().enumerate();
         regions
-            .flat_map(|region| (1..=NODES).map(move |node| NodeRef { region, node }))
+            .flat_map(|(region, servers)| (1..=servers.len() as u64).map(move |node| NodeRef { region, node }))
             .collect()
+    }
+
+    /// The machine of a region that runs no node.
+    pub fn spare(&self, region: usize) -> NodeRef {
+        let mut machines = (1..=MACHINES).map(|node| NodeRef { region, node });
+        let spare = machines.find(|at| !self.members.lock().contains(at));
+        spare.expect("a region has more machines than nodes")
+    }
+
+    /// Records whether a machine runs a node.
+    pub fn set_member(&self, at: NodeRef, is_member: bool) {
+        match is_member {
+            true => self.members.lock().insert(at),
+            false => self.members.lock().remove(&at),
+        };
+    }
+
+    /// The zone of a machine's node.
+    pub fn zone(&self, at: NodeRef) -> String {
+        let first = || format!("{}-{}", REGIONS[at.region], (b'a' + at.node as u8 - 1) as char);
+        self.zones.lock().get(&at).cloned().unwrap_or_else(first)
+    }
+
+    /// Records the zone that a machine has joined.
+    pub fn set_zone(&self, at: NodeRef, zone: &str) {
+        self.zones.lock().insert(at, zone.to_owned());
     }
 
     /// Locks a server, so that no other fault affects it until the guard is dropped.
@@ -237,9 +282,10 @@ impl Cluster {
         self.servers[at.region][at.node as usize - 1].clone().lock_owned().await
     }
 
-    /// gRPC addresses of a region.
+    /// gRPC addresses of a region's nodes.
     pub fn addresses(&self, region: usize) -> Vec<String> {
-        self.addresses[region].clone()
+        let address = |at: &NodeRef| self.addresses[region][at.node as usize - 1].clone();
+        self.members(region).iter().map(address).collect()
     }
 
     /// HTTP admin address of a server.
@@ -303,6 +349,8 @@ struct Requirements {
     clocks: Option<Offsets>,
     /// Use small caches, memtables and log segments.
     small: bool,
+    /// Machines per region.
+    machines: u64,
 }
 
 impl Requirements {
@@ -320,6 +368,10 @@ impl Requirements {
             shim: mix || profile == Profile::Fsync,
             clocks: (mix || profile == Profile::Clock).then_some(plan.offsets_ms),
             small: true,
+            machines: match plan.faults().any(Fault::moves_replicas) {
+                true => MACHINES,
+                false => NODES,
+            },
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::fault::{SNAPSHOT_INSTALLED, STALE_LEADER_REJECTED};
 use crate::load::PRIVATE;
 use crate::operator::REPLICATED;
 use crate::options::Options;
-use crate::plan::{Fault, NODES, Plan, REGIONS, SKEW_ALLOWED_MS, Target};
+use crate::plan::{Fault, MACHINES, Plan, REGIONS, SKEW_ALLOWED_MS, Target};
 use crate::report::FaultReport;
 use std::collections::BTreeSet;
 use tidemark_checkers::history::{Outcome, PhaseName};
@@ -37,7 +37,9 @@ const REQUIRED_MARKS: &[RequiredMark] = &[
     (CONFLICT_SEEN, 0, |_| true),
     // One region writes to a new family before the other has it.
     ("quarantine used", 0, |_| true),
-    (LEADER_CHANGED, 1, |fault| fault.region().is_some()),
+    (LEADER_CHANGED, 1, |fault| {
+        fault.region().is_some() && !matches!(fault, Fault::Split { .. })
+    }),
     (SNAPSHOT_INSTALLED, 1, |fault| matches!(fault, Fault::FallBehind { .. })),
     // Only clients can still reach the old leader.
     (STALE_LEADER_REJECTED, 1, isolates_leader),
@@ -216,7 +218,7 @@ fn errors_allowed(faults: &[FaultReport]) -> Vec<AllowedError> {
     for (victim, text) in hit {
         // A fault of a region affects each of its nodes.
         let nodes = if REGIONS.contains(&victim) {
-            (1..=NODES).map(|node| format!("{victim}/n{node}")).collect()
+            (1..=MACHINES).map(|node| format!("{victim}/n{node}")).collect()
         } else {
             vec![victim.to_owned()]
         };

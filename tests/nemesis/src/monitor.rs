@@ -3,11 +3,11 @@
 //! A mark that is hit between the last poll and a kill -9 is missed. Runs are long enough for that not to matter.
 
 use crate::cluster::{Cluster, NodeRef};
-use crate::plan::{NODES, Target};
+use crate::plan::Target;
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_harness::ready::http_get;
@@ -20,6 +20,9 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(700);
 /// The relevant fields of a node's status page.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct NodeStatus {
+    /// The node's ID.
+    #[serde(default)]
+    pub node: u64,
     /// The node's error, or empty if it is healthy.
     #[serde(default)]
     pub error: String,
@@ -69,7 +72,9 @@ pub struct ReplicaStatus {
 pub struct Leadership {
     /// The term.
     pub term: u64,
-    /// The node.
+    /// The node's ID.
+    pub id: u64,
+    /// Its machine; see [`NodeRef::node`].
     pub node: u64,
 }
 
@@ -97,7 +102,7 @@ pub struct Monitor {
 impl Monitor {
     /// Polls every server until the future is dropped.
     pub async fn run(self, cluster: Arc<Cluster>) {
-        let pollers = cluster.all().into_iter().map(|at| {
+        let pollers = cluster.machines().into_iter().map(|at| {
             let (cluster, monitor) = (cluster.clone(), self.clone());
             async move {
                 loop {
@@ -121,6 +126,7 @@ impl Monitor {
         for tablet in status.tablets.iter().filter(|t| t.role == "Leader") {
             let new = Leadership {
                 term: tablet.term,
+                id: status.node,
                 node: at.node,
             };
             let old = state
@@ -145,6 +151,12 @@ impl Monitor {
             }
         }
         state.statuses.insert(at, (requested, status));
+        // A tablet that has split disappears from every node.
+        let statuses = state.statuses.iter().filter(|(other, _)| other.region == at.region);
+        let replicas = statuses.flat_map(|(_, (_, status))| &status.tablets);
+        let listed: BTreeSet<u64> = replicas.map(|replica| replica.tablet).collect();
+        let leaders = state.leaders.entry(at.region).or_default();
+        leaders.retain(|tablet, _| listed.contains(tablet));
     }
 
     /// A server's latest status, if it is not older than `age`.
@@ -198,16 +210,19 @@ impl Monitor {
     }
 
     /// Resolves a role to the node that has it now.
-    pub fn resolve(&self, target: Target) -> Result<NodeRef> {
-        let region = target.region();
-        let leaders = self.leaders(region);
-        let led = |node: u64| leaders.values().filter(|l| l.node == node).count();
-        let node = match target {
-            Target::Leader(_) => (1..=NODES).max_by_key(|n| led(*n)),
-            Target::Follower(_) => (1..=NODES).min_by_key(|n| led(*n)),
+    pub fn resolve(&self, target: Target, among: &[NodeRef]) -> Result<NodeRef> {
+        let leaders = self.leaders(target.region());
+        let led = |at: &&NodeRef| leaders.values().filter(|l| l.node == at.node).count();
+        let at = match target {
+            Target::Leader(_) => among.iter().max_by_key(led),
+            Target::Follower(_) => among.iter().min_by_key(led),
         };
-        let node = node.context("a region has nodes")?;
-        Ok(NodeRef { region, node })
+        at.copied().context("a region has nodes")
+    }
+
+    /// Drops the last status of a server that has left its region.
+    pub fn forget(&self, at: NodeRef) {
+        self.state.lock().statuses.remove(&at);
     }
 
     /// Waits until a tablet that `old` led in `before` has a new leader, and describes the change.
@@ -265,11 +280,11 @@ mod tests {
         let at = |node| NodeRef { region: 0, node };
         monitor.record(at(1), Instant::now(), status(7, "Leader", 3, 0));
         let before = monitor.leaders(0);
-        assert_eq!(monitor.resolve(Target::Leader(0)).unwrap(), at(1));
-        assert_ne!(monitor.resolve(Target::Follower(0)).unwrap(), at(1));
+        assert_eq!(monitor.resolve(Target::Leader(0), &[1, 2, 3].map(at)).unwrap(), at(1));
+        assert_ne!(monitor.resolve(Target::Follower(0), &[1, 2, 3].map(at)).unwrap(), at(1));
         monitor.record(at(2), Instant::now(), status(7, "Leader", 5, 0));
         monitor.record(at(1), Instant::now(), status(7, "Leader", 3, 0));
-        assert_eq!(monitor.resolve(Target::Leader(0)).unwrap(), at(2));
+        assert_eq!(monitor.resolve(Target::Leader(0), &[1, 2, 3].map(at)).unwrap(), at(2));
         assert!(
             monitor
                 .leader_change(at(1), &before)

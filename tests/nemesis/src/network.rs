@@ -12,7 +12,7 @@
 
 use crate::host::{attempt, run};
 use crate::options::Options;
-use crate::plan::NODES;
+use crate::plan::{MACHINES, NODES};
 use crate::wan::{self, Conditions, Wan};
 use anyhow::{Context, Result};
 use std::fs::File;
@@ -76,7 +76,7 @@ impl Network {
 
     /// Creates the network of a nemesis run.
     pub fn build_for(options: &Options, prefix: &str) -> Result<Network> {
-        Network::build(prefix, NODES as usize, options.seed, LINK).context("cannot create the network")
+        Network::build(prefix, MACHINES as usize, options.seed, LINK).context("cannot create the network")
     }
 
     /// Creates a network with the given WAN conditions.

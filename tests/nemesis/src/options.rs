@@ -13,7 +13,7 @@ Examples:
   ./x nemesis --profile partition --show-plan      print the plan without running it
 
 Needs root (namespaces, mounts) and the packages iproute2, iptables, xfsprogs, faketime, util-linux. With --without-root
-the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock.";
+the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock, topology.";
 
 const EQUAL_WITHIN_S: u64 = 90;
 
@@ -85,13 +85,15 @@ pub enum Profile {
     Fsync,
     /// Clock skew and jumps.
     Clock,
+    /// Lost disks, nodes that join or are decommissioned, and splits.
+    Topology,
     /// All of the above.
     Mix,
 }
 
 impl Profile {
     /// Every profile except [`Profile::Mix`].
-    pub const SINGLE: [Profile; 9] = [
+    pub const SINGLE: [Profile; 10] = [
         Profile::Kill,
         Profile::Pause,
         Profile::Partition,
@@ -101,6 +103,7 @@ impl Profile {
         Profile::DiskFull,
         Profile::Fsync,
         Profile::Clock,
+        Profile::Topology,
     ];
 
     /// The name on the command line.
@@ -115,6 +118,7 @@ impl Profile {
             Profile::DiskFull => "disk-full",
             Profile::Fsync => "fsync",
             Profile::Clock => "clock",
+            Profile::Topology => "topology",
             Profile::Mix => "mix",
         }
     }
@@ -122,7 +126,12 @@ impl Profile {
     /// Whether the profile needs network namespaces or mounts.
     pub fn needs_root(self) -> bool {
         match self {
-            Profile::Kill | Profile::Pause | Profile::RegionKill | Profile::Fsync | Profile::Clock => false,
+            Profile::Kill
+            | Profile::Pause
+            | Profile::RegionKill
+            | Profile::Fsync
+            | Profile::Clock
+            | Profile::Topology => false,
             Profile::Partition | Profile::WanCut | Profile::PowerLoss | Profile::DiskFull | Profile::Mix => true,
         }
     }

@@ -15,11 +15,14 @@ use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 
 mod describe;
+mod topology;
 
 /// Region names, by index.
 pub const REGIONS: [&str; 2] = ["east", "west"];
 /// Nodes per region.
 pub const NODES: u64 = 3;
+/// Machines per region: one more, for a node that joins.
+pub const MACHINES: u64 = NODES + 1;
 /// Upper bound on the length of a plan.
 const STEPS_MAX: usize = 10_000;
 /// The clock skew beyond which a leader stops assigning commit timestamps: the server's `MAX_SKEW_MS`.
@@ -149,6 +152,18 @@ pub enum Fault {
         offset_ms: i64,
         duration: Duration,
     },
+    /// The node loses its disk and joins again as a new node.
+    DiskLoss { target: Target },
+    /// A fourth node joins the target's zone, and leaves again once it has taken over replicas.
+    Join { target: Target },
+    /// A new node joins the target's zone, and the target is decommissioned.
+    Decommission { target: Target },
+    /// A table is split, `percent` of the way through its rows.
+    Split {
+        region: usize,
+        table: &'static str,
+        percent: usize,
+    },
 }
 
 /// Faults that begin together.
@@ -276,6 +291,9 @@ impl Generator {
                 }),
             }
         }
+        if profile == Profile::Mix {
+            topology::overlap(&mut steps);
+        }
         steps
     }
 
@@ -330,6 +348,7 @@ impl Generator {
                 self.sync_fails(other_leader, false),
             ],
             Profile::Clock => self.clocks(leader, other_leader),
+            Profile::Topology => self.topology_changes(leader, other_leader, follower),
             Profile::Mix => Profile::SINGLE.into_iter().flat_map(|p| self.faults(p)).collect(),
         }
     }

@@ -5,7 +5,7 @@
 //! ─> stop load ─> converge (O14) ─> read final states ─> check history and logs ─> report
 //! ```
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, NodeRef};
 use crate::expect::{self, LEADER_CHANGED};
 use crate::fault::{FaultContext, inject};
 use crate::link_counts;
@@ -314,6 +314,8 @@ impl<'a> Run<'a> {
                 text: String::from_utf8_lossy(&bytes).into_owned(),
             })
         };
-        self.cluster.all().into_iter().map(log).collect()
+        let members = self.cluster.all();
+        let has_run = |at: &NodeRef| members.contains(at) || self.cluster.log_path(*at).exists();
+        self.cluster.machines().into_iter().filter(has_run).map(log).collect()
     }
 }

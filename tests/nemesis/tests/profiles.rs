@@ -98,6 +98,11 @@ fn power_loss() -> Result<()> {
     run_profile("power-loss")
 }
 
+#[test]
+fn topology() -> Result<()> {
+    run_profile("topology")
+}
+
 /// Regression test: while the allocator replaced the C library's, a preloaded library that looks up missing symbols, as
 /// libfaketime does, crashed the server at startup.
 #[test]

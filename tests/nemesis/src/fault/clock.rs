@@ -18,7 +18,7 @@ pub(super) async fn jump(
     offset_ms: i64,
     duration: Duration,
 ) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let server = ctx.cluster.lock(at).await;
     let clock = server.clock.as_ref().context("this profile fakes the time")?;
     let log = ctx.cluster.log_path(at);

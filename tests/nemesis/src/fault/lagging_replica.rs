@@ -1,10 +1,9 @@
 //! Keeps a node down until the others have purged the log entries that it needs, which forces a snapshot transfer.
 
 use super::{EFFECT_TIMEOUT, FaultContext, Injected};
-use crate::cluster::NodeRef;
 use crate::load::{FAMILY, PROBES, RetryMode, connect};
 use crate::monitor::NodeStatus;
-use crate::plan::{NODES, Target};
+use crate::plan::Target;
 use anyhow::Result;
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -24,13 +23,11 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Kills a node, writes large values to a local table until the log is purged past the kill, and restarts the node.
 pub(super) async fn fall_behind(ctx: &FaultContext<'_>, target: Target) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let mut server = ctx.cluster.lock(at).await;
     server.process.kill()?;
-    let others: Vec<NodeRef> = (1..=NODES)
-        .filter(|node| *node != at.node)
-        .map(|node| NodeRef { node, ..at })
-        .collect();
+    let mut others = ctx.cluster.members(at.region);
+    others.retain(|other| *other != at);
     // The other nodes have every committed entry that the killed node had.
     let statuses = ctx.monitor.fresh_statuses(&others, EFFECT_TIMEOUT).await?;
     let had = last(statuses.iter().map(|(_, status)| status));

@@ -5,6 +5,7 @@
 //!                ├─ lagging_replica  downtime that forces a snapshot
 //!                ├─ network          partitions, WAN faults
 //!                ├─ storage          power loss, full disks, failing and slow fsyncs
+//!                ├─ topology         disk loss, join, decommission, split
 //!                └─ clock            clock jumps
 //! ```
 //! Each fault is healed before its function returns. A fault without an effect is not an error here; the vacuity check
@@ -15,6 +16,7 @@ mod lagging_replica;
 mod network;
 mod process;
 mod storage;
+mod topology;
 
 pub(crate) use lagging_replica::SNAPSHOT_INSTALLED;
 pub(crate) use network::STALE_LEADER_REJECTED;
@@ -22,7 +24,7 @@ pub(crate) use network::STALE_LEADER_REJECTED;
 use crate::cluster::{Cluster, NodeRef};
 use crate::load::Shared;
 use crate::monitor::Monitor;
-use crate::plan::Fault;
+use crate::plan::{Fault, Target};
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
@@ -38,6 +40,13 @@ pub struct FaultContext<'a> {
     pub monitor: &'a Monitor,
     /// The clients' observations.
     pub clients: &'a Shared,
+}
+
+impl FaultContext<'_> {
+    /// Resolves a role to the node that has it now.
+    fn resolve(&self, target: Target) -> Result<NodeRef> {
+        self.monitor.resolve(target, &self.cluster.members(target.region()))
+    }
 }
 
 /// The result of injecting a fault.
@@ -105,6 +114,10 @@ pub async fn inject(ctx: &FaultContext<'_>, fault: &Fault) -> Result<Injected> {
             offset_ms,
             duration,
         } => clock::jump(ctx, target, offset_ms, duration).await,
+        Fault::DiskLoss { target } => topology::disk_loss(ctx, target).await,
+        Fault::Join { target } => topology::join(ctx, target).await,
+        Fault::Decommission { target } => topology::decommission(ctx, target).await,
+        Fault::Split { region, table, percent } => topology::split(ctx, region, table, percent).await,
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) async fn isolate(
     total: bool,
     duration: Duration,
 ) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     // Holding the lock keeps other faults away from this node.
     let _server = ctx.cluster.lock(at).await;
     let network = ctx.cluster.network()?;
@@ -65,7 +65,7 @@ pub(super) async fn one_way(
     incoming: bool,
     duration: Duration,
 ) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let _server = ctx.cluster.lock(at).await;
     let network = ctx.cluster.network()?;
     let before = ctx.monitor.leaders(at.region);

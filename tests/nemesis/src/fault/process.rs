@@ -2,7 +2,7 @@
 
 use super::{EFFECT_TIMEOUT, FaultContext, Injected};
 use crate::cluster::{NodeRef, Server};
-use crate::plan::{NODES, REGIONS, Target};
+use crate::plan::{REGIONS, Target};
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ const ELECTS_TENTHS: u32 = 20;
 
 /// Kills a node and restarts it after `down`. For a leader, measures how long its tablets were unavailable.
 pub(super) async fn kill(ctx: &FaultContext<'_>, target: Target, down: Duration) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let mut server = ctx.cluster.lock(at).await;
     let before = ctx.monitor.leaders(at.region);
     let from = ctx.clients.now();
@@ -48,7 +48,7 @@ pub(super) async fn kill(ctx: &FaultContext<'_>, target: Target, down: Duration)
 
 /// SIGSTOP and SIGCONT.
 pub(super) async fn pause(ctx: &FaultContext<'_>, target: Target, tenths: u32, stopped: Duration) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let server = ctx.cluster.lock(at).await;
     let before = ctx.monitor.leaders(at.region);
     let from = ctx.clients.now();
@@ -88,11 +88,8 @@ pub(super) async fn pause(ctx: &FaultContext<'_>, target: Target, tenths: u32, s
 /// Kills every node of a region. The gap is the time that clients take to fail over.
 pub(super) async fn kill_region(ctx: &FaultContext<'_>, region: usize, down: Duration) -> Result<Injected> {
     let mut servers = Vec::new();
-    for node in 1..=NODES {
-        servers.push((
-            NodeRef { region, node },
-            ctx.cluster.lock(NodeRef { region, node }).await,
-        ));
+    for at in ctx.cluster.members(region) {
+        servers.push((at, ctx.cluster.lock(at).await));
     }
     let from = ctx.clients.now();
     kill_together(&mut servers)?;

@@ -4,7 +4,7 @@ use super::process::{is_stopped, kill_together};
 use super::{EFFECT_TIMEOUT, FaultContext, Injected, poll_until};
 use crate::cluster::{NodeRef, Server};
 use crate::disk::{Disk, Recovered};
-use crate::plan::{NODES, REGIONS, Target};
+use crate::plan::{REGIONS, Target};
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ pub(super) async fn power_loss(
     stopped: bool,
     down: Duration,
 ) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let mut locked = vec![(at, ctx.cluster.lock(at).await)];
     lose_power(&mut locked, stopped).await?;
     sleep(down).await;
@@ -47,11 +47,8 @@ pub(super) async fn power_loss(
 /// so they must be on its disks.
 pub(super) async fn region_power_loss(ctx: &FaultContext<'_>, region: usize, down: Duration) -> Result<Injected> {
     let mut locked = Vec::new();
-    for node in 1..=NODES {
-        locked.push((
-            NodeRef { region, node },
-            ctx.cluster.lock(NodeRef { region, node }).await,
-        ));
+    for at in ctx.cluster.members(region) {
+        locked.push((at, ctx.cluster.lock(at).await));
     }
     wait_for_stable_leaders(ctx, region).await;
     lose_power(&mut locked, true).await?;
@@ -163,7 +160,7 @@ fn disk(server: &Server) -> Result<&Disk> {
 
 /// Fills a node's disk for `duration`.
 pub(super) async fn disk_full(ctx: &FaultContext<'_>, target: Target, duration: Duration) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let server = ctx.cluster.lock(at).await;
     let disk = disk(&server)?;
     let rejected = ctx.clients.rejections("STORAGE_FULL");
@@ -197,7 +194,7 @@ pub(super) async fn disk_full(ctx: &FaultContext<'_>, target: Target, duration: 
 /// The node is then restarted. If it has a private file system, that also loses power, which discards any data that the
 /// node wrongly considered durable.
 pub(super) async fn sync_fails(ctx: &FaultContext<'_>, target: Target, skip: u64, starting: bool) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let mut server = ctx.cluster.lock(at).await;
     if starting {
         server.process.kill()?;
@@ -250,7 +247,7 @@ pub(super) async fn sync_slow(
     by: Duration,
     duration: Duration,
 ) -> Result<Injected> {
-    let at = ctx.monitor.resolve(target)?;
+    let at = ctx.resolve(target)?;
     let server = ctx.cluster.lock(at).await;
     let shim = server.syncs.as_ref().context("this profile preloads the shim")?;
     let (old, from) = (shim.syncs()?, ctx.clients.now());

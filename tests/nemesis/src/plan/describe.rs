@@ -26,6 +26,10 @@ impl Fault {
             Fault::FallBehind { .. } => Duration::from_secs(5),
             // Estimated time for the skipped fsyncs and a restart.
             Fault::SyncFails { .. } => Duration::from_secs(3),
+            // Estimated times for moving the replicas, and for a split.
+            Fault::DiskLoss { .. } | Fault::Decommission { .. } => Duration::from_secs(3),
+            Fault::Join { .. } => Duration::from_secs(6),
+            Fault::Split { .. } => Duration::from_millis(500),
         }
     }
 
@@ -47,6 +51,10 @@ impl Fault {
             Fault::SyncFails { .. } => "sync-fails",
             Fault::SyncSlow { .. } => "sync-slow",
             Fault::Clock { .. } => "clock",
+            Fault::DiskLoss { .. } => "disk-loss",
+            Fault::Join { .. } => "join",
+            Fault::Decommission { .. } => "decommission",
+            Fault::Split { .. } => "split",
         }
     }
 
@@ -64,9 +72,14 @@ impl Fault {
     pub fn region(&self) -> Option<usize> {
         match *self {
             Fault::WanCut { .. } | Fault::WanLoss { .. } | Fault::WanThrottle { .. } => None,
-            Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } => Some(region),
+            Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } | Fault::Split { region, .. } => {
+                Some(region)
+            }
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
+            | Fault::DiskLoss { target }
+            | Fault::Join { target }
+            | Fault::Decommission { target }
             | Fault::Pause { target, .. }
             | Fault::Isolate { target, .. }
             | Fault::OneWay { target, .. }
@@ -90,9 +103,14 @@ impl Fault {
                 ..
             } => "west->east".into(),
             Fault::WanCut { .. } | Fault::WanLoss { .. } | Fault::WanThrottle { .. } => "east<->west".into(),
-            Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } => REGIONS[region].into(),
+            Fault::RegionKill { region, .. } | Fault::RegionPowerLoss { region, .. } | Fault::Split { region, .. } => {
+                REGIONS[region].into()
+            }
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
+            | Fault::DiskLoss { target }
+            | Fault::Join { target }
+            | Fault::Decommission { target }
             | Fault::Pause { target, .. }
             | Fault::Isolate { target, .. }
             | Fault::OneWay { target, .. }
@@ -105,9 +123,10 @@ impl Fault {
     }
 
     /// Whether two faults may overlap: they must affect different regions, or a region and the link. Two faults in one
-    /// region would usually cost its quorum, which the region faults already cover.
+    /// region would usually cost its quorum, which the region faults already cover. Topology changes are the
+    /// exception.
     pub fn may_overlap(&self, other: &Fault) -> bool {
-        self.region() != other.region()
+        self.region() != other.region() || self.tolerates(other) || other.tolerates(self)
     }
 }
 
@@ -176,6 +195,10 @@ impl fmt::Display for Fault {
                 write!(f, "{syncs} syncs of {victim} take {} ms longer", by.as_millis())
             }
             Fault::Clock { offset_ms, .. } => write!(f, "the clock of {victim} jumps by {offset_ms} ms for {ms} ms"),
+            Fault::DiskLoss { .. } => write!(f, "wipe {victim}, which joins again as a new node"),
+            Fault::Join { .. } => write!(f, "add a node beside {victim}, decommission it after rebalancing"),
+            Fault::Decommission { .. } => write!(f, "add a node beside {victim}, decommission the old one"),
+            Fault::Split { table, percent, .. } => write!(f, "split {table} in {victim} at {percent} % of its rows"),
         }
     }
 }
@@ -249,7 +272,7 @@ mod tests {
             kinds.dedup();
             kinds.len()
         };
-        assert_eq!(kinds(&plan("--profile mix")), 15, "the mix has every kind");
+        assert_eq!(kinds(&plan("--profile mix")), 19, "the mix has every kind");
     }
 
     #[test]
@@ -261,14 +284,20 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_faults_hit_different_places() {
+    fn overlapping_faults_hit_different_places_or_a_topology_change() {
         for seed in 0..50 {
+            let mut in_one_region = 0;
             for step in plan(&format!("--profile mix --seed {seed}")).steps {
                 assert!(step.faults.len() <= 2);
-                if let [a, b] = step.faults[..] {
-                    assert_ne!(a.region(), b.region());
+                if let [a, b] = step.faults[..]
+                    && a.region() == b.region()
+                {
+                    let is_change = |fault: Fault| ["split", "join", "decommission"].contains(&fault.kind());
+                    assert!(is_change(a) || is_change(b), "{a}; {b}");
+                    in_one_region += 1;
                 }
             }
+            assert!(in_one_region > 0, "seed {seed}");
         }
     }
 
