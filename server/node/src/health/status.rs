@@ -226,7 +226,9 @@ impl NodeStatus {
         let (view, observed, catalog) = (self.catalog.view(), self.region.get(), self.catalog.group());
         let hosted = view.tablets_on(self.settings.node).map(|tablet| tablet.id.group());
         let mut leaderless: BTreeSet<GroupId> = hosted.chain([GroupId::CATALOG]).collect();
-        for group in running.iter().map(Tablet::group).chain([catalog]) {
+        // A sealed tablet serves nothing, so it counts as leaderless until the catalog lists its children.
+        let serving = running.iter().filter(|tablet| !tablet.is_sealed());
+        for group in serving.map(Tablet::group).chain([catalog]) {
             if group.leader().is_some() {
                 leaderless.remove(&group.id());
             }
