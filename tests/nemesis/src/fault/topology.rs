@@ -75,8 +75,11 @@ pub(super) async fn decommission(ctx: &FaultContext<'_>, target: Target) -> Resu
 /// Splits a table right after one of its rows, `percent` of the way through them.
 pub(super) async fn split(ctx: &FaultContext<'_>, region: usize, table: &str, percent: usize) -> Result<Injected> {
     let client = client(ctx, region).await?;
+    // Ballast rows stay in one tablet, whose log they must fill.
+    let prefix = if table == PROBES { "probe-" } else { "" };
     let (row, before) = wait_for("a row to split at", CHANGE_TIMEOUT, || async {
-        let rows: Vec<Row> = client.table(table).scan(ScanRequest::all()).try_collect().await?;
+        let mut rows: Vec<Row> = client.table(table).scan(ScanRequest::all()).try_collect().await?;
+        rows.retain(|row| row.key.starts_with(prefix.as_bytes()));
         let row = rows.get(rows.len() * percent / 100).context("the table is empty")?;
         Ok(Some((row.key.clone(), client.admin().get_table(table).await?.tablets)))
     })
