@@ -5,6 +5,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod candidacy;
+mod force;
 mod housekeeping;
 mod install;
 pub(crate) mod liveness;

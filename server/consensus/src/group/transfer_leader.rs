@@ -18,7 +18,7 @@ use std::time::Duration;
 use tidemark_base::NodeId;
 
 /// A node ID that is never assigned. Votes of one term are ordered by node ID, so this one sorts first.
-const NO_NODE: u64 = 0;
+pub(super) const NO_NODE: u64 = 0;
 
 impl Group {
     /// Transfers leadership to a voter and waits until this node no longer leads. Success does not guarantee that `to`,

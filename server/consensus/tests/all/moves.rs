@@ -272,3 +272,30 @@ async fn a_replica_that_is_not_electable_votes_but_does_not_campaign() {
     assert_eq!(cluster.leader(G).await.status().node, NodeId(2));
     cluster.stop().await;
 }
+
+/// INV-61. The survivor is the leader, a follower, a voter that was reset, or a node that never had the group.
+#[tokio::test(start_paused = true)]
+async fn a_forced_survivor_leads_alone_keeps_its_log_and_grows_again() {
+    for (survivor, kept) in [(1, 1), (2, 1), (3, 0), (4, 0)] {
+        let mut cluster = founded(&[1, 2, 3]).await;
+        wait_commands(&cluster, &[1, 2, 3], 1).await;
+        for lost in (1..=3).filter(|node| *node != survivor) {
+            cluster.kill(NodeId(lost)).await;
+        }
+        let node = NodeId(survivor);
+        if survivor == 3 {
+            cluster.reset(node, G).await;
+            cluster.start_group_on(node, G).await;
+        }
+        let group = cluster.group(node, G);
+        group.force_leader(100, Some(numbered(kept))).await.unwrap();
+        assert!(group.force_leader(100, None).await.is_err(), "a repeated order");
+        cluster.kill(node).await;
+        cluster.restart(node).await;
+        cluster.start_group_on(node, G).await;
+        move_to(&cluster, &[survivor, 5]).await;
+        cluster.propose_anywhere(G, numbered(kept + 1)).await;
+        wait_commands(&cluster, &[survivor, 5], kept + 2).await;
+        cluster.stop().await;
+    }
+}
