@@ -63,8 +63,8 @@ mod writer;
 pub use admin::{
     Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
     Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
-    QuarantineEntry, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport, StreamStatus, SyncStatus,
-    TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
+    QuarantineEntry, RecoveredTablet, Recovery, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport,
+    StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
 };
 pub use admin::{Finding, Health};
 pub use client::Client;

@@ -26,6 +26,10 @@ pub(crate) enum Command {
         #[arg(long)]
         yes: bool,
     },
+    /// Continue from the surviving replicas after a majority is lost for good; acknowledged writes may be lost
+    #[command(before_help = "Examples:\n  tidemark cluster recover --lost 2,3 --dry-run\n  \
+        tidemark cluster recover --lost 2,3 --yes")]
+    Recover(super::recover::Recover),
     /// Make a copy of a cluster independent: remove its links and peers without contacting them
     #[command(before_help = "Examples:\n  tidemark cluster detach --yes")]
     Detach {
@@ -39,6 +43,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
         Command::Health(health) => health.run(context).await,
         Command::Status { tablets } => show(tablets, context).await,
+        Command::Recover(command) => super::recover::run(command, context).await,
         Command::ConfirmMove { yes: false } => Err(Failure::usage(
             "this lets the cluster write to its peers; a copy would overwrite the original's data there",
         )

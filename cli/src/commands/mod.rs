@@ -16,6 +16,7 @@ pub(crate) mod increment;
 pub(crate) mod node;
 pub(crate) mod peer;
 pub(crate) mod put;
+pub(crate) mod recover;
 pub(crate) mod replication;
 pub(crate) mod scan;
 pub(crate) mod table;

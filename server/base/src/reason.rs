@@ -223,6 +223,10 @@ pub enum Reason {
     TabletSplit,
     /// This replica is damaged and is being replaced. The request is retried on another replica.
     ReplicaDamaged,
+    /// An unsafe recovery has not finished, or a node that is not declared lost does not respond. Run it again.
+    RecoveryIncomplete,
+    /// An unsafe recovery is not needed, or a node that is declared lost is running. Nothing more was changed.
+    RecoveryRejected,
     /// A majority of a tablet's replicas is down. Start the missing nodes; if they are lost for good, see
     /// `tidemark cluster recover`.
     QuorumLost,

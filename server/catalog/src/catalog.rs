@@ -147,6 +147,17 @@ impl Catalog {
         }
     }
 
+    /// Makes this replica the only voter, and removes the `lost` nodes in the same step. See [`Group::force_leader`].
+    pub async fn force_leader(&self, term: u64, lost: Vec<NodeId>) -> std::result::Result<(), ConsensusError> {
+        let recovery = crate::Recovery {
+            lost,
+            catalog: true,
+            tablets: Vec::new(),
+        };
+        let command = codec::encode_envelope(&self.executor.envelope(Command::Recover(recovery)));
+        self.executor.group.force_leader(term, Some(command)).await
+    }
+
     /// The catalog's Raft group.
     pub fn group(&self) -> &Group {
         &self.executor.group

@@ -6,6 +6,7 @@
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
 use crate::families::TableFamilies;
+use crate::operation::recover::Recovery;
 use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::round::{FrozenTable, RoundPlan};
 use crate::serde_adapter;
@@ -388,6 +389,8 @@ pub enum Command {
         /// The transition.
         change: TabletChange,
     },
+    /// Records an unsafe recovery.
+    Recover(Recovery),
     /// A no-op whose log position serves as a read barrier for a follower.
     Barrier,
 }
@@ -421,6 +424,7 @@ impl Command {
             Command::AdvanceRound { .. } => "advance_round",
             Command::ChangeNode { .. } => "change_node",
             Command::ChangeTablet { .. } => "change_tablet",
+            Command::Recover(_) => "recover",
             Command::Barrier => "barrier",
         }
     }

@@ -57,6 +57,7 @@ pub use families::{Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFam
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;
+pub use operation::recover::{Recovery, TabletRecovery};
 pub use operation::register_node::check_address;
 pub use placement::{Candidate, place, replica_count};
 pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};

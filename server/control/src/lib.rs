@@ -14,6 +14,7 @@
 //! | [`planner`], `controller` | where replicas and leaders go; the loop on the catalog's leader that records it |
 //! | `mover` | changes the membership of the groups that this node leads to match the catalog |
 //! | [`health`] | the region's problems, and the loop that exports and logs them |
+//! | [`recovery`] | unsafe recovery of the groups that have lost their majority for good |
 //! | `registry` | starts, reopens and destroys this node's replicas to match the catalog |
 //! | `damage` | marks damaged replicas, moves leadership off them and begins their reseeds |
 //! | `scrub` | verifies files and compares replicas, in the background and on request |
@@ -29,6 +30,7 @@ mod leader_balance;
 mod liveness;
 mod mover;
 pub mod planner;
+pub mod recovery;
 mod region;
 mod registry;
 pub mod schema_delivery;

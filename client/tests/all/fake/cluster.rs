@@ -24,6 +24,10 @@ impl v1::cluster_server::Cluster for Node {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
+    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn detach(&self, _: Request<v1::DetachRequest>) -> Result<Response<v1::DetachResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

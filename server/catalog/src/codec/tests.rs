@@ -205,6 +205,17 @@ fn golden_of_peers() -> Vec<(Command, &'static str)> {
             },
             r#"{"update_peer_addresses":{"old":{"name":"west","region":2,"addresses":[]},"addresses":["h:1"]}}"#,
         ),
+        (
+            Command::Recover(crate::Recovery {
+                lost: vec![NodeId(2)],
+                catalog: false,
+                tablets: vec![crate::TabletRecovery::Continue {
+                    tablet: tidemark_base::TabletId(7),
+                    node: NodeId(1),
+                }],
+            }),
+            r#"{"recover":{"lost":[2],"catalog":false,"tablets":[{"continue":{"tablet":7,"node":1}}]}}"#,
+        ),
         (Command::ConfirmMove, r#""confirm_move""#),
         (
             Command::Detach {

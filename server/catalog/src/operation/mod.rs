@@ -10,6 +10,7 @@ pub(crate) mod drop_table;
 pub(crate) mod family;
 pub(crate) mod merge_families;
 pub(crate) mod put_peer;
+pub(crate) mod recover;
 pub(crate) mod register_node;
 pub(crate) mod relocate;
 pub(crate) mod remove_peer;

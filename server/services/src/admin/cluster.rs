@@ -98,6 +98,12 @@ impl Cluster for ClusterService {
         handle(&self.context, "Cluster.Detach", &metadata, ADMIN_TIMEOUT, work).await
     }
 
+    async fn recover(&self, request: Request<v1::RecoverRequest>) -> RpcResult<v1::RecoverResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |call: Call| async move { Ok(super::recover::recover(&self.context, &call, message).await?) };
+        handle(&self.context, "Cluster.Recover", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move { Ok(probe::respond(&self.context, &message.tables)) };

@@ -5,6 +5,7 @@ pub mod health;
 mod nodes;
 mod probe;
 pub mod quarantine;
+mod recover;
 pub mod replication;
 mod salvage;
 mod scrub;

@@ -208,7 +208,7 @@ impl NodeClients {
         let request = wire::ReplicationReportRequest {
             header: self.header(node),
         };
-        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let mut client = self.bulk_client(node)?;
         let response = call_with_timeout(node, REPORT_TIMEOUT, client.replication_report(request)).await?;
         NodeReport::decode(&response.report)
     }
@@ -227,7 +227,7 @@ impl NodeClients {
             method: method.code(),
             body,
         };
-        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let mut client = self.bulk_client(node)?;
         let response = call_with_timeout(node, TABLET_CALL_TIMEOUT, client.call_tablet(request)).await?;
         Ok(response.body)
     }
@@ -239,7 +239,7 @@ impl NodeClients {
             tablet: tablet.0,
             command,
         };
-        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let mut client = self.bulk_client(node)?;
         Ok(call_with_timeout(node, PROPOSE_TIMEOUT, client.apply_remote(request))
             .await?
             .response)
@@ -252,7 +252,7 @@ impl NodeClients {
             tablet: tablet.0,
             schema: schema.encode().into(),
         };
-        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let mut client = self.bulk_client(node)?;
         call_with_timeout(node, PROPOSE_TIMEOUT, client.set_schema(request))
             .await
             .map(|_| ())
@@ -272,7 +272,7 @@ impl NodeClients {
             region: region.map_or(0, |region| u32::from(region.0)),
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
         };
-        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let mut client = self.bulk_client(node)?;
         quarantine::page_from(call_with_timeout(node, REPORT_TIMEOUT, client.quarantine(request)).await?)
     }
 
@@ -294,7 +294,7 @@ impl NodeClients {
             region: u32::from(region.0),
             record_ids: record_ids.collect(),
         };
-        let mut client = self.client(node, |channels| channels.bulk.clone())?;
+        let mut client = self.bulk_client(node)?;
         let done = call_with_timeout(node, PROPOSE_TIMEOUT, client.discard_quarantine(request)).await?;
         Ok(Discarded {
             entries: done.entries,
@@ -303,7 +303,7 @@ impl NodeClients {
         })
     }
 
-    fn header(&self, to: NodeId) -> Option<wire::RequestHeader> {
+    pub(super) fn header(&self, to: NodeId) -> Option<wire::RequestHeader> {
         Some(wire::RequestHeader {
             cluster: self.identity.cluster.clone(),
             from: self.identity.node.0,
@@ -314,6 +314,10 @@ impl NodeClients {
             from_address: self.identity.address.clone(),
             catalog_id: self.catalog.get().and_then(Catalog::id).unwrap_or_default(),
         })
+    }
+
+    pub(super) fn bulk_client(&self, node: NodeId) -> Result<InternodeClient<Channel>> {
+        self.client(node, |channels| channels.bulk.clone())
     }
 
     fn client(&self, node: NodeId, pick: impl Fn(&NodeChannels) -> Channel) -> Result<InternodeClient<Channel>> {
@@ -540,7 +544,7 @@ impl CatalogForward for NodeClients {
 }
 
 /// Awaits an RPC with a timeout and converts its error.
-async fn call_with_timeout<T>(
+pub(super) async fn call_with_timeout<T>(
     node: NodeId,
     limit: Duration,
     rpc: impl Future<Output = std::result::Result<Response<T>, Status>>,

@@ -4,4 +4,5 @@ pub mod client;
 mod fencing;
 pub mod join;
 pub(crate) mod raft_stream;
+mod recovery;
 pub mod service;

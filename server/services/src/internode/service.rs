@@ -5,6 +5,7 @@
 use crate::context::ServiceContext;
 use crate::convert::{quarantine, region_id, scrub};
 use crate::internode::raft_stream::is_snapshot;
+use crate::internode::recovery::{order_from, wire_report};
 use crate::internode::{fencing, join};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use crate::rpc::errors::{Failure, deadline_exceeded, to_wire};
@@ -17,6 +18,7 @@ use std::future::ready;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
+use tidemark_control::recovery;
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
 use tidemark_replication::{TabletMethod, tablet_call};
 use tidemark_runtime::CancellationToken;
@@ -296,6 +298,38 @@ impl Internode for InternodeService {
             work,
         )
         .await
+    }
+
+    async fn inspect_replicas(
+        &self,
+        request: Request<wire::InspectReplicasRequest>,
+    ) -> RpcResult<wire::InspectReplicasResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            self.check_header(message.header)?;
+            let reports = recovery::inspect(&self.context.host, &self.context.tablets.all()).await;
+            let replicas = reports.into_iter().map(wire_report).collect();
+            Ok(wire::InspectReplicasResponse { replicas })
+        };
+        handle(
+            &self.context,
+            "Internode.InspectReplicas",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
+    }
+
+    async fn force_leader(&self, request: Request<wire::ForceLeaderRequest>) -> RpcResult<wire::ForceLeaderResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let work = |_| async move {
+            let order = order_from(&message);
+            self.check_header(message.header)?;
+            recovery::force(&self.context.host, &self.context.catalog, order).await?;
+            Ok(wire::ForceLeaderResponse {})
+        };
+        handle(&self.context, "Internode.ForceLeader", &metadata, ADMIN_TIMEOUT, work).await
     }
 }
 

@@ -32,6 +32,12 @@ impl Tablet {
         }
     }
 
+    /// The split that this replica has sealed the tablet for, if any.
+    pub fn sealed_split(&self) -> Option<Split> {
+        let engine = self.engine().ok().filter(|_| self.is_sealed())?;
+        Some(seal::Seal::decode(&engine.state(seal::KEY_SEAL).ok()??).ok()?.split)
+    }
+
     /// True if this replica has applied the seal. [`Tablet::watch_replication`] reports the change.
     pub fn is_sealed(&self) -> bool {
         self.shared().is_sealed()

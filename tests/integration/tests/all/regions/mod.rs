@@ -6,6 +6,7 @@ mod failover;
 mod freeze;
 mod identity;
 mod lifecycle;
+mod recovery;
 mod schema;
 mod slow_link;
 mod status;

@@ -1,0 +1,104 @@
+//! `tidemark cluster recover`: the unsafe recovery from a majority that is lost for good.
+
+use crate::confirm::confirm;
+use crate::context::Context;
+use crate::failure::Result;
+use crate::output::Printer;
+use crate::syntax::bytes::escape;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use tidemark_client::{RecoveredTablet, Recovery};
+
+/// Ranges that are named in the question. `--dry-run` lists all.
+const RANGES_SHOWN_MAX: usize = 10;
+
+/// The arguments of `cluster recover`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Recover {
+    /// The IDs of the nodes that are gone for good; all other nodes must be running
+    #[arg(long, required = true, value_delimiter = ',', value_name = "ID,...")]
+    lost: Vec<u64>,
+    /// Only list the tablets that would be recovered
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Accept the loss without asking
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
+    let admin = context.admin().await?;
+    let plan = admin.plan_recovery(&command.lost).await?;
+    let consequences = consequences(&plan, &command.lost);
+    confirm("an unsafe recovery", &consequences, command.yes || command.dry_run)?;
+    if command.dry_run {
+        eprintln!("nothing was changed");
+        return print(&plan.tablets, context);
+    }
+    let mut done = admin.recover(&command.lost).await?;
+    // A retried request reports only the remainder.
+    let is_missing = |planned: &RecoveredTablet| done.tablets.iter().all(|tablet| tablet.id != planned.id);
+    let earlier: Vec<RecoveredTablet> = plan.tablets.into_iter().filter(is_missing).collect();
+    done.tablets.extend(earlier);
+    done.tablets.sort_by_key(|tablet| tablet.id);
+    print(&done.tablets, context)?;
+    eprintln!("recovered; every tablet has a leader. Next:");
+    eprintln!("  - replace the lost nodes: tidemarkd --data-dir DIR --zone ZONE --join ADDRESS");
+    let region = admin.cluster_status(false).await.map(|status| status.region);
+    let region = region.unwrap_or_else(|_| "THIS_REGION".to_owned());
+    let links: BTreeSet<_> = plan.links.into_iter().chain(done.links).collect();
+    for (table, peer) in links {
+        eprintln!("  - in region {peer}: tidemark replication resync {table} --peer {region}");
+    }
+    Ok(())
+}
+
+fn consequences(plan: &Recovery, lost: &[u64]) -> Vec<String> {
+    let names: Vec<String> = lost.iter().map(|node| format!("n{node}")).collect();
+    let mut lines = vec![format!(
+        "removes {} for good; their data can never be used again",
+        names.join(", ")
+    )];
+    lines.extend(plan.catalog_node.map(|node| {
+        format!("the catalog continues from n{node}; the latest changes of tables, families and links may be lost")
+    }));
+    let mut by_table: BTreeMap<&str, usize> = BTreeMap::new();
+    for tablet in plan.tablets.iter().filter(|tablet| !tablet.is_empty) {
+        *by_table.entry(&tablet.table).or_default() += 1;
+    }
+    lines.extend(by_table.iter().map(|(table, count)| {
+        format!("table {table}: {count} tablet(s) continue from one replica, and may lose acknowledged writes")
+    }));
+    let empty: Vec<&RecoveredTablet> = plan.tablets.iter().filter(|tablet| tablet.is_empty).collect();
+    lines.extend(empty.iter().take(RANGES_SHOWN_MAX).map(|tablet| {
+        let end = tablet.range.end.as_ref();
+        let end = end.map_or("the end".to_owned(), |end| format!("'{}'", escape(end)));
+        let (table, start) = (&tablet.table, escape(&tablet.range.start));
+        format!("table {table}: ALL ROWS from '{start}' to {end} are lost, because no replica has survived")
+    }));
+    if empty.len() > RANGES_SHOWN_MAX {
+        let more = empty.len() - RANGES_SHOWN_MAX;
+        lines.push(format!(
+            "ALL ROWS of {more} more tablet(s) are lost; --dry-run lists them"
+        ));
+    }
+    for (table, peer) in &plan.links {
+        lines.push(format!("table {table}: the link with {peer} is blocked until a resync"));
+    }
+    lines
+}
+
+fn print(tablets: &[RecoveredTablet], context: &Context) -> Result<()> {
+    let mut printer = Printer::stdout(context.format, &["tablet", "table", "start", "end", "node", "loss"])?;
+    for tablet in tablets {
+        printer.push(vec![
+            tablet.id.into(),
+            tablet.table.as_str().into(),
+            escape(&tablet.range.start).into(),
+            tablet.range.end.as_ref().map_or(Value::Null, |end| escape(end).into()),
+            tablet.node.into(),
+            if tablet.is_empty { "all rows" } else { "latest writes" }.into(),
+        ])?;
+    }
+    printer.finish()
+}

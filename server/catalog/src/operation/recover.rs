@@ -1,0 +1,113 @@
+//! The `Recover` command: records an unsafe recovery, after nodes were lost together with a majority of some groups.
+//!
+//! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
+
+use crate::command::CommandOutput;
+use crate::record::{RolledBack, TableRecord};
+use crate::serde_adapter;
+use crate::state::{CatalogState, Outcome};
+use crate::topology::{Operation, Origin, TabletRecord};
+use crate::view::CatalogView;
+use serde::{Deserialize, Serialize};
+use tidemark_base::{NodeId, TabletId};
+
+/// How far a catalog that has lost entries advances its counters, past any value that those entries can have used.
+const COUNTER_GAP: u64 = 100_000;
+
+/// The changes of one [`crate::Command::Recover`]. Repeating them loses nothing more.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Recovery {
+    /// The nodes to remove permanently.
+    #[serde(with = "serde_adapter")]
+    pub lost: Vec<NodeId>,
+    /// The catalog itself continues from one survivor, and may have lost its latest changes.
+    pub catalog: bool,
+    /// Changes of tablets.
+    pub tablets: Vec<TabletRecovery>,
+}
+
+/// The recovery of one tablet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TabletRecovery {
+    /// The tablet continues from one replica. A retired tablet takes the place of its children, and splits again.
+    Continue {
+        /// The tablet.
+        #[serde(with = "serde_adapter")]
+        tablet: TabletId,
+        /// The replica's node.
+        #[serde(with = "serde_adapter")]
+        node: NodeId,
+    },
+    /// The tablet is sealed for a split that the catalog has lost.
+    RestoreSplit {
+        /// The tablet.
+        #[serde(with = "serde_adapter")]
+        tablet: TabletId,
+        /// The [`Operation::Split`].
+        split: Operation,
+    },
+}
+
+/// Applies the recovery. Tablets that no longer exist are skipped.
+pub(crate) fn apply(state: &mut CatalogState, recovery: &Recovery) -> Outcome {
+    let view = &mut state.view;
+    for node in &recovery.lost {
+        view.nodes.remove(node);
+        view.removed.insert(*node);
+    }
+    if recovery.catalog {
+        // INV-61: tablets, peers and clients may have seen the lost entries.
+        view.revision += COUNTER_GAP;
+        view.next_tablet += COUNTER_GAP;
+        state.next_table += COUNTER_GAP;
+        for table in view.tables.values_mut() {
+            table.revision += COUNTER_GAP;
+            mark_rolled_back(table);
+        }
+    }
+    for change in &recovery.tablets {
+        match change {
+            TabletRecovery::Continue { tablet, node } => continue_on(view, *tablet, *node),
+            TabletRecovery::RestoreSplit { tablet, split } => {
+                if let Some(record) = view.tablets.get_mut(tablet) {
+                    record.generation += 1;
+                    record.operation = Some(split.clone());
+                }
+            }
+        }
+    }
+    Outcome::changed(CommandOutput::Done)
+}
+
+fn continue_on(view: &mut CatalogView, id: TabletId, node: NodeId) {
+    let children = view.retired.get(&id).and_then(TabletRecord::children);
+    if let Some(children) = children.filter(|both| both.iter().all(|child| view.tablets.contains_key(&child.id))) {
+        view.tablets
+            .retain(|id, _| children.iter().all(|child| child.id != *id));
+        view.tablets.extend(view.retired.remove_entry(&id));
+    }
+    let Some(record) = view.tablets.get_mut(&id) else {
+        return;
+    };
+    record.generation += 1;
+    (record.replicas, record.origin) = (vec![node], Origin::Moved);
+    // The tablet may be sealed already.
+    record
+        .operation
+        .take_if(|operation| !matches!(operation, Operation::Split { .. }));
+    if let Some(table) = view.tables.get_mut(&record.table) {
+        mark_rolled_back(table);
+    }
+}
+
+/// INV-61: the links are blocked before the tablet runs again. A peer could not detect every loss by itself.
+fn mark_rolled_back(table: &mut TableRecord) {
+    for link in table.links.values_mut() {
+        // If the peer was rolled back too, each region lacks data of the other.
+        if *link.rolled_back.get_or_insert(RolledBack::Here) == RolledBack::Peer {
+            link.incomplete = true;
+        }
+    }
+}
