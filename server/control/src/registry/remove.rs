@@ -22,6 +22,13 @@ impl TabletRegistry {
 
     /// Deletes a replica that has moved away. The tombstone remains, because the replica may return (INV-55).
     pub(super) async fn vacate(&self, id: TabletId) {
+        // A lagging view may show the time between a move away and the move back. Any other replica can be refilled,
+        // but a leader may be the only one.
+        if let Some(tablet) = self.get(id).filter(|tablet| tablet.is_leader())
+            && tablet.group().read_index().await.is_ok()
+        {
+            return;
+        }
         self.stop(id).await;
         let has_log = self.deps.host.log().state(id.group()).last.is_some();
         // The log goes first: a purged log cannot be opened without its engine.
