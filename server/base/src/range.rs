@@ -88,6 +88,29 @@ impl RowRange {
     pub fn overlaps(&self, other: &RowRange) -> bool {
         !self.intersect(other).is_empty()
     }
+
+    /// True if `other` lies within this range.
+    pub fn includes(&self, other: &RowRange) -> bool {
+        let ends_within = |end| other.end.as_ref().is_some_and(|other_end| other_end <= end);
+        self.start <= other.start && self.end.as_ref().is_none_or(ends_within)
+    }
+
+    /// True if the union of `ranges` contains this range.
+    pub fn is_covered_by<'a>(&self, ranges: impl IntoIterator<Item = &'a RowRange>) -> bool {
+        let mut sorted: Vec<&RowRange> = ranges.into_iter().collect();
+        sorted.sort_by(|a, b| a.start.cmp(&b.start));
+        let mut reached = &self.start;
+        for next in sorted {
+            if next.start > reached {
+                break;
+            }
+            match &next.end {
+                None => return true,
+                Some(end) => reached = reached.max(end),
+            }
+        }
+        self.end.as_ref().is_some_and(|end| end <= reached)
+    }
 }
 
 /// The exclusive end of a user's range of row keys or qualifiers, where an empty end is unbounded. Fails if the range

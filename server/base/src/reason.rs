@@ -486,6 +486,8 @@ pub enum Reason {
     ShipTimeout,
     /// Too many out-of-order batches are waiting for an earlier one. The shipper retries.
     StreamWindow,
+    /// The batch is from a tablet that has split since, and had no effect. The new tablets ship its records.
+    StreamSuperseded,
 
     // Client library
     /// A digest in a response has the wrong length. Check that client and server are compatible.

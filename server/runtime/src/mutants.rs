@@ -101,6 +101,10 @@ pub enum Mutant {
     OwedSweepSkipped,
     /// A third region's cell is judged as the sender's own, so a write that never arrived counts as deleted (INV-51).
     RelayedCellTrusted,
+    /// A delayed message of a tablet that has split is applied, although its children ship the same records (INV-59).
+    SupersededStreamApplied,
+    /// The cursor of a tablet that has split is dropped as soon as one child ships (INV-59).
+    AncestorDroppedEarly,
 }
 
 impl Mutant {

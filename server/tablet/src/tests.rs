@@ -5,6 +5,7 @@ mod conditional;
 mod dropped;
 mod golden;
 mod limits;
+mod lineage;
 mod links;
 mod operations;
 mod properties;

@@ -152,6 +152,7 @@ const CATALOG: &str = "tidemark-catalog";
 const REPLICATION: &str = "tidemark-replication";
 // Prefixes of the simulation's invariant failures.
 const STATE: &str = "equal state at equal position";
+const LINEAGE_MODEL: &str = "tests::lineage::streams_survive_splits_on_both_sides";
 const WATERMARK: &str = "watermark truth";
 const FEED: &str = "commit timestamps increase";
 // Prefix of the history checker's failure.
@@ -199,6 +200,8 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::PurgedDeleteForgotten
         | Mutant::OwedSweepSkipped
         | Mutant::RelayedCellTrusted => sync_tests(mutant),
+        Mutant::SupersededStreamApplied => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
+        Mutant::AncestorDroppedEarly => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::ExpiredWriteCommitted => vec![file(
             Layer::Groups,
             TABLET,

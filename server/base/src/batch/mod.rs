@@ -39,7 +39,7 @@ use crate::codec::{Malformed, Reader, put_varint};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
-use crate::range::TimestampRange;
+use crate::range::{RowRange, TimestampRange};
 use crate::row_entry::Scope;
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -113,6 +113,16 @@ impl<'a> RowRef<'a> {
         match self {
             RowRef::Mutation { row, .. } => row,
             RowRef::RangeDelete { start, .. } => start,
+        }
+    }
+
+    /// True if it affects a row of `range`, which must not be empty.
+    pub fn overlaps(&self, range: &RowRange) -> bool {
+        match self {
+            RowRef::Mutation { row, .. } => range.contains(row),
+            RowRef::RangeDelete { start, end, .. } => {
+                end.is_none_or(|end| *end > range.start[..]) && range.end.as_ref().is_none_or(|end| **start < end[..])
+            }
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::apply::idempotency::Token;
 use crate::command::codec::expect_end;
 use std::collections::{BTreeMap, VecDeque};
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{RowRef, limits};
+use tidemark_base::{RowRange, RowRef, limits};
 
 pub(crate) const PREFIX: &[u8] = b"b";
 /// How long an interval is kept after its commit timestamp, in log time: four default retry deadlines.
@@ -57,6 +57,10 @@ impl KeyInterval {
 
     pub(crate) fn contains(&self, row: &RowRef<'_>) -> bool {
         matches!(row, RowRef::Mutation { row: key, .. } if *self.first <= **key && **key <= *self.last)
+    }
+
+    pub(crate) fn lies_in(&self, range: &RowRange) -> bool {
+        range.contains(&self.first) && range.contains(&self.last)
     }
 
     fn includes(&self, other: &KeyInterval) -> bool {

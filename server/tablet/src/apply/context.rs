@@ -111,10 +111,16 @@ impl<'a> ApplyContext<'a> {
         Ok(())
     }
 
-    /// Applies the part of a peer's retention change that concerns this tablet. Entries of unknown families are stored
+    /// Applies the part of a peer's retention change that concerns `rows`. Entries of unknown families are stored
     /// too: they hide nothing until the family's rows leave the quarantine.
-    pub(crate) fn put_remote_retention(&mut self, stream: StreamId, change: &RetentionChange, schema: &TableSchema) {
-        if let Some(part) = change.clip(&self.state.range, |family| !schema.is_dropped(family)) {
+    pub(crate) fn put_remote_retention(
+        &mut self,
+        stream: StreamId,
+        rows: &RowRange,
+        change: &RetentionChange,
+        schema: &TableSchema,
+    ) {
+        if let Some(part) = change.clip(rows, |family| !schema.is_dropped(family)) {
             self.put_retention(&part);
             self.summarize_retention(&part);
             self.store_report(stream, part.report);

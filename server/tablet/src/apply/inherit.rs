@@ -51,6 +51,7 @@ fn rewrite(ctx: &mut ApplyContext<'_>, seal: Seal, is_left: bool) -> Result<(), 
     // The left child reports the local rows. Both keep the total, which says whether the tablet may hold any.
     let remote_rows = |state: &TabletState| state.cursors.values().map(|cursor| cursor.rows_applied).sum::<u64>();
     let local_rows = ctx.state.rows_reported().saturating_sub(remote_rows(ctx.state));
+    crate::peer::inherit::narrow(ctx, is_left)?;
     let reported = remote_rows(ctx.state) + if is_left { local_rows } else { 0 };
     let elsewhere = ctx.state.apply_state.rows_applied.saturating_sub(reported);
     ctx.state.rows_elsewhere = elsewhere;

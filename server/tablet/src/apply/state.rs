@@ -314,7 +314,8 @@ impl TabletState {
     pub(crate) fn complete_hlc(&self, stream: StreamId) -> u64 {
         let applied = self.cursors.get(&stream).map_or(0, |c| c.applied_hlc);
         mutant!(QuarantineNotCounted => return applied);
-        let below = self.pins.oldest_hlc(stream).map(|hlc| hlc.saturating_sub(1));
+        let below = self.quarantines_of(stream).filter_map(|id| self.pins.oldest_hlc(id));
+        let below = below.min().map(|hlc| hlc.saturating_sub(1));
         below.map_or(applied, |below| applied.min(below))
     }
 

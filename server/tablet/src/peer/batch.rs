@@ -97,7 +97,7 @@ pub struct RemoteOutcome {
     pub complete_hlc: u64,
     /// Rows applied by this call.
     pub rows_applied: u64,
-    /// Rows of this stream that are in quarantine after this call.
+    /// Rows of this stream and of its ancestors that are in quarantine after this call.
     pub rows_quarantined_now: u64,
     /// True if every covered record had already been accepted.
     pub duplicate: bool,

@@ -105,6 +105,15 @@ impl Cursor {
         }
     }
 
+    /// The cursor from which the stream of a descendant with these rows starts.
+    pub(crate) fn for_child(&self, range: &RowRange) -> Cursor {
+        Cursor {
+            range: range.clone(),
+            rows_applied: 0,
+            ..self.clone()
+        }
+    }
+
     /// True if the record has been received.
     pub(crate) fn has(&self, seq: u64) -> bool {
         seq <= self.contiguous_seq || self.ahead.iter().any(|t| t.first <= seq && seq <= t.last)

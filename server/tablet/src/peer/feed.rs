@@ -20,7 +20,7 @@ use crate::command::codec::{expect_end, get_batch, get_chunk, get_commit_ts, put
 use crate::peer::retention::RetentionChange;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{CommitTs, PackedBatch, limits};
+use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
 use tidemark_engine::chunk::Chunk;
 
 const KIND_WRITE: u8 = 1;
@@ -116,6 +116,42 @@ impl FeedEntry {
     /// How many milliseconds an encoded record's commit timestamps were ahead of the clock when it was written.
     pub fn lead_ms(bytes: &[u8]) -> u64 {
         clock_lead::split(bytes).map_or(0, |(lead_ms, _)| lead_ms)
+    }
+
+    /// Shortens an encoded write that a tablet with the rows `range` has inherited. Returns the record and its number
+    /// of rows in `range`, or `None` if it has no other rows.
+    ///
+    /// The record keeps its greatest commit timestamp, which the peer compares with the parent's (INV-46). So its last
+    /// row stays even if it is the sibling's; the receiver drops it.
+    pub fn clip(bytes: &Bytes, range: &RowRange) -> Option<(Bytes, usize)> {
+        let entry = FeedEntry::decode(bytes).ok()?;
+        let commit_ts = entry.last_commit_ts();
+        let FeedEntry::Write {
+            first,
+            offsets,
+            token,
+            batch,
+        } = entry
+        else {
+            return None;
+        };
+        let mut is_kept: Vec<bool> = batch.rows().map(|row| row.overlaps(range)).collect();
+        let rows = is_kept.iter().filter(|is_kept| **is_kept).count();
+        if rows == is_kept.len() {
+            return None;
+        }
+        let offsets = offsets.unwrap_or_else(|| (0..is_kept.len() as u32).collect());
+        let last = (0..offsets.len()).max_by_key(|row| offsets[*row])?;
+        is_kept[last] = rows > 0;
+        let record = match batch.subset(|row| is_kept[row]) {
+            Some(batch) => {
+                let kept = offsets.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
+                let offsets: Vec<u32> = kept.map(|(offset, _)| *offset).collect();
+                encode_write(first, Some(&offsets), token, &batch)
+            }
+            None => encode_closed_timestamp(commit_ts),
+        };
+        Some((clock_lead::prefix(FeedEntry::lead_ms(bytes), record.into()), rows))
     }
 
     /// The greatest commit timestamp in the record. A peer that has applied the record is complete through it.

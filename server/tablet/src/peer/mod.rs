@@ -4,6 +4,8 @@ pub mod batch;
 pub(crate) mod cursor;
 pub mod feed;
 pub(crate) mod history;
+pub(crate) mod inherit;
+pub(crate) mod lineage;
 pub mod quarantine;
 pub(crate) mod reports;
 pub mod retention;

@@ -343,6 +343,11 @@ impl Pins {
         self.streams.is_empty()
     }
 
+    /// The streams that have entries.
+    pub(crate) fn streams(&self) -> impl Iterator<Item = StreamId> {
+        self.streams.keys().copied()
+    }
+
     /// Number of quarantined rows of a stream.
     pub(crate) fn rows(&self, stream: StreamId) -> u64 {
         self.streams.get(&stream).map_or(0, |p| p.rows)

@@ -62,6 +62,14 @@ impl PeerReports {
         self.by_stream.insert(stream, report);
     }
 
+    pub(crate) fn get(&self, stream: StreamId) -> Option<&RetentionReport> {
+        self.by_stream.get(&stream)
+    }
+
+    pub(crate) fn remove(&mut self, stream: StreamId) {
+        self.by_stream.remove(&stream);
+    }
+
     /// Removes a peer's reports and returns their streams.
     pub(crate) fn remove_peer(&mut self, peer: RegionId) -> Vec<StreamId> {
         let streams: Vec<StreamId> = self.of_peer(peer).map(|(stream, _)| *stream).collect();

@@ -96,7 +96,7 @@ impl ReplicationState {
     fn safe_hlc(&self, peer: RegionId, range: &RowRange) -> u64 {
         let streams = self.streams.iter().filter(|(id, _)| id.region == peer);
         let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
-        if !covers(range, relevant.iter().map(|s| &s.range)) {
+        if !range.is_covered_by(relevant.iter().map(|s| &s.range)) {
             return 0;
         }
         let through = |s: &&StreamState| mutant!(QuarantineNotPinned => s.applied_hlc, else s.complete_hlc);
@@ -114,24 +114,6 @@ impl ReplicationState {
     pub fn slowest_peer(&self, schema: &TableSchema) -> Option<RegionId> {
         schema.peers.iter().copied().min_by_key(|peer| self.acked.get(peer))
     }
-}
-
-/// True if the union of the ranges contains `range`.
-fn covers<'a>(range: &RowRange, ranges: impl Iterator<Item = &'a RowRange>) -> bool {
-    let mut sorted: Vec<&RowRange> = ranges.collect();
-    sorted.sort_by(|a, b| a.start.cmp(&b.start));
-    let mut reached = range.start.clone();
-    for next in sorted {
-        if next.start > reached {
-            return false;
-        }
-        match &next.end {
-            None => return true,
-            Some(end) if *end > reached => reached = end.clone(),
-            Some(_) => {}
-        }
-    }
-    range.end.as_ref().is_some_and(|end| *end <= reached)
 }
 
 #[cfg(test)]
@@ -168,11 +150,11 @@ mod tests {
     fn ranges_cover_only_without_a_gap() {
         let whole = range(b"c", Some(b"p"));
         let (a, b, c) = (range(b"", Some(b"f")), range(b"f", Some(b"m")), range(b"m", None));
-        assert!(covers(&whole, [&c, &a, &b].into_iter()));
-        assert!(!covers(&whole, [&a, &c].into_iter()));
-        assert!(!covers(&whole, [&a, &b].into_iter()));
-        assert!(!covers(&RowRange::all(), [&a, &b].into_iter()));
-        assert!(covers(&RowRange::all(), [&RowRange::all()].into_iter()));
+        assert!(whole.is_covered_by([&c, &a, &b]));
+        assert!(!whole.is_covered_by([&a, &c]));
+        assert!(!whole.is_covered_by([&a, &b]));
+        assert!(!RowRange::all().is_covered_by([&a, &b]));
+        assert!(RowRange::all().is_covered_by([&RowRange::all()]));
     }
 
     #[test]

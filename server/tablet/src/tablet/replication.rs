@@ -22,7 +22,7 @@ impl Tablet {
     /// be retried and reordered.
     ///
     /// These rejections have no effect: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8),
-    /// `ORIGIN_ROLLED_BACK`, `TARGET_ROLLED_BACK`, `SYNC_PENDING`.
+    /// `ORIGIN_ROLLED_BACK`, `TARGET_ROLLED_BACK`, `SYNC_PENDING`, `STREAM_SUPERSEDED`, `TABLET_SPLIT`.
     ///
     /// [`tidemark_base::limits::RANGE_TOMBSTONES_MAX`] does not apply here. Tombstones are purged only below the GC
     /// safe point (R12), which waits for the very message that a limit would reject. After a partition, two regions

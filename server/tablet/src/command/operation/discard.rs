@@ -11,6 +11,7 @@
 use crate::apply::context::ApplyContext;
 use crate::command::response;
 use crate::peer::cursor::StreamId;
+use crate::peer::lineage;
 use crate::peer::quarantine::{self, Discarded};
 use bytes::Bytes;
 use tidemark_base::RegionId;
@@ -67,6 +68,7 @@ pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Byte
             discarded.bytes += bytes;
         }
     }
+    lineage::drop_ancestor_cursors(ctx);
     // The peers have rows that this tablet will now never get, so the next copy must not skip old entries.
     if let Some(schema) = ctx.state.schema.clone().filter(|_| discarded.entries > 0) {
         let horizon = ctx.state.apply_state.purge_horizon;

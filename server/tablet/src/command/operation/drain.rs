@@ -13,6 +13,7 @@ use crate::apply::state::{KEY_DRAIN, cursor_key, fault};
 use crate::command::response;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::at_offset;
+use crate::peer::lineage;
 use crate::peer::quarantine::{self, Entry, EntryContent, unknown_family};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
@@ -85,6 +86,7 @@ fn drain_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachin
         if page.len() < PAGE {
             ctx.state.drain_from = None;
             ctx.batch().delete_state(KEY_DRAIN);
+            lineage::drop_ancestor_cursors(ctx);
             return Ok(());
         }
     }

@@ -8,11 +8,11 @@
 //! discarded, since a dropped ID never returns. A rejected batch changes nothing, and the shipper resends it.
 
 use crate::apply::context::ApplyContext;
-use crate::apply::state::cursor_key;
 use crate::command::response;
 use crate::mutants;
 use crate::peer::batch::{REMOTE_BYTES_MAX, RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
+use crate::peer::lineage;
 use crate::peer::quarantine::{self, Entry, EntryContent, charge, unknown_family};
 use bytes::Bytes;
 use std::time::Duration;
@@ -63,20 +63,22 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         }
     };
     let stream = batch.stream;
-    let before = ctx.state.cursors.get(&stream).cloned();
-    let before = before.unwrap_or_else(|| Cursor::new(batch.range.clone()));
+    let before = match ctx.state.cursor_for(stream, &batch.range) {
+        Ok(cursor) => cursor,
+        Err(error) => return Ok(response::failed(&error)),
+    };
     // INV-46: before the test for a duplicate, because an origin that was rolled back reuses sequence numbers.
     let checked = batch.history.check(batch.first_seq, batch.last_seq, &before);
     if let Err(error) = mutant!(OriginShippedBack => checked.or(Ok(())), else checked) {
         return Ok(response::failed(&error));
     }
     if before.has_all(batch.first_seq, batch.last_seq) {
-        let outcome = outcome(ctx, stream, &before, 0, true);
-        return Ok(response::ok(&outcome.encode()));
+        // A child's first message may repeat only what its parent has shipped.
+        lineage::store_cursor(ctx, stream, before);
+        return Ok(outcome(ctx, stream, 0, true));
     }
     let quarantined = to_quarantine(&schema, &batch, &before);
     let mut cursor = before.clone();
-    cursor.range = batch.range.clone();
     let unreadable_seq = batch.unreadable.last().map_or(0, |record| record.seq);
     cursor.unreadable_seq = cursor.unreadable_seq.max(unreadable_seq);
     cursor.record(ReceivedRange {
@@ -89,8 +91,10 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         return Ok(response::failed(&error));
     }
     ctx.settle_before(batch.least_hlc())?;
+    // INV-59: a record that the origin has inherited may have rows of its sibling too.
+    let shared_rows = batch.range.intersect(&ctx.state.range);
     for (_, chunk) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
-        ctx.import(&chunk.clip(&ctx.state.range));
+        ctx.import(&chunk.clip(&shared_rows));
     }
     let mut rows = 0;
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
@@ -99,7 +103,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         mutant!(DeleteShippedBack => mutants::feed_remote_deletes(ctx, stream, part));
     }
     for (_, change) in batch.retention.iter().filter(|(seq, _)| !before.has(*seq)) {
-        ctx.put_remote_retention(stream, change, &schema);
+        ctx.put_remote_retention(stream, &shared_rows, change, &schema);
     }
     // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).
     let apply_state = &mut ctx.state.apply_state;
@@ -111,9 +115,8 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     }
     ctx.evict_batch_tokens();
     cursor.rows_applied += rows;
-    ctx.batch().put_state(&cursor_key(stream), &cursor.encode());
-    let outcome = outcome(ctx, stream, &cursor, rows, false);
-    Ok(response::ok(&outcome.encode()))
+    lineage::store_cursor(ctx, stream, cursor);
+    Ok(outcome(ctx, stream, rows, false))
 }
 
 /// Accepts rows only from a current peer, because the GC safe point depends on knowing every source of writes (R12).
@@ -215,14 +218,15 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
     rows
 }
 
-/// Stores the cursor in the in-memory state and builds the response.
-fn outcome(ctx: &mut ApplyContext<'_>, stream: StreamId, cursor: &Cursor, rows: u64, duplicate: bool) -> RemoteOutcome {
-    ctx.state.cursors.insert(stream, cursor.clone());
-    RemoteOutcome {
-        contiguous_seq: cursor.contiguous_seq,
-        complete_hlc: ctx.state.complete_hlc(stream),
+/// The response, once the stream's cursor is stored.
+fn outcome(ctx: &ApplyContext<'_>, stream: StreamId, rows: u64, duplicate: bool) -> Bytes {
+    let state = &*ctx.state;
+    let outcome = RemoteOutcome {
+        contiguous_seq: state.cursors.get(&stream).map_or(0, |cursor| cursor.contiguous_seq),
+        complete_hlc: state.complete_hlc(stream),
         rows_applied: rows,
-        rows_quarantined_now: ctx.state.pins.rows(stream),
+        rows_quarantined_now: state.quarantines_of(stream).map(|id| state.pins.rows(id)).sum(),
         duplicate,
-    }
+    };
+    response::ok(&outcome.encode())
 }

@@ -156,7 +156,9 @@ fn is_token_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
         .flat_map(|token| ctx.state.batch_tokens.intervals(token));
     known.any(|(keys, written)| {
         let sent = Fingerprint::of(client.batch.rows().filter(|row| keys.contains(row)));
-        !sent.may_repeat(written, client.server_timestamps, client.partial)
+        // An interval that was inherited in a split also counts the sibling's rows.
+        let partial = client.partial || !keys.lies_in(&ctx.state.range);
+        !sent.may_repeat(written, client.server_timestamps, partial)
     })
 }
 
