@@ -10,8 +10,8 @@
 //!           | crc32c u32           over the preceding bytes of the record
 //! slice  := length varint | bytes
 //! ```
-//! Sequence numbers increase strictly. Record bodies are copied verbatim, so rows that the client encoded are never
-//! re-encoded. The per-record checksum detects corruption in transit before anything is decoded. Corruption that
+//! Sequence numbers increase strictly. Record bodies are copied verbatim, unless they have been inherited in a
+//! split. The per-record checksum detects corruption in transit before anything is decoded. Corruption that
 //! happened earlier is caught by the checksum inside the client's packed batch: such a record is sent as kind 1 and
 //! quarantined at the target, and the other records are applied (R17).
 //!

@@ -6,8 +6,10 @@
 use crate::protocol::{PeerLink, RegionIdentity, TabletAccess};
 use bytes::Bytes;
 use prost::Message;
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
+use tidemark_catalog::{Catalog, CatalogView};
 use tidemark_runtime::SharedClock;
 
 /// How long a call waits for a tablet to elect a leader, which takes about a second. Failing instead would cost a peer
@@ -161,6 +163,30 @@ where
             response => return response,
         }
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+}
+
+/// Runs an idempotent request with the current catalog view. If it meets a tablet that has split, it is repeated with
+/// the next view, for a few seconds.
+pub(crate) async fn across_splits<T, F>(catalog: &Catalog, attempt: impl Fn(Arc<CatalogView>) -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut deadline = None;
+    loop {
+        let view = catalog.view();
+        let revision = view.revision;
+        let error = match attempt(view).await {
+            Err(error) if error.reason() == Reason::TabletSplit => error,
+            response => return response,
+        };
+        let now = tokio::time::Instant::now();
+        let deadline = *deadline.get_or_insert(now + LEADER_WAIT_TIMEOUT);
+        let mut revisions = catalog.watch();
+        let changed = async { revisions.wait_for(|latest| *latest > revision).await.is_ok() };
+        if now >= deadline || tokio::time::timeout_at(deadline, changed).await != Ok(true) {
+            return Err(error);
+        }
     }
 }
 

@@ -220,6 +220,12 @@ pub trait PeerConnector: Send + Sync {
 pub trait TabletAccess: Send + Sync {
     /// Every replica on this node, leader or follower.
     fn local(&self) -> Vec<Tablet>;
+    /// The replicas on this node that have not split. The children of the others have all their state (INV-59).
+    fn unsealed(&self) -> Vec<Tablet> {
+        let mut tablets = self.local();
+        tablets.retain(|tablet| !tablet.is_sealed());
+        tablets
+    }
     /// Sends an encoded `RemoteBatch` to the tablet's leader and returns an encoded `RemoteOutcome`.
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes>;
     /// Calls a method at the tablet's leader, once. [`crate::call::call_tablet`] also waits out a leader change.

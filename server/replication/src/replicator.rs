@@ -365,7 +365,7 @@ impl Inner {
     fn incoming(&self) -> Vec<IncomingReport> {
         let view = self.catalog.view();
         let mut reports = Vec::new();
-        for tablet in self.tablets.local() {
+        for tablet in self.tablets.unsealed() {
             let leadership = tablet.group().leadership();
             let Some(table) = view.table_by_id(tablet.descriptor().table) else {
                 continue;

@@ -153,7 +153,7 @@ impl Copier {
         if view.tables.values().all(|table| table.unfinished_round().is_none()) {
             return owed;
         }
-        for tablet in self.deps.tablets.local() {
+        for tablet in self.deps.tablets.unsealed() {
             let Some(table) = view.table_by_id(tablet.descriptor().table) else {
                 continue;
             };

@@ -3,14 +3,16 @@
 //! Each tablet stores its own part. The list belongs to the table, so it outlives links.
 
 use super::{compute, corrupt_chunk};
-use crate::call::{TabletMethod, call_tablet, from_body, to_body};
+use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
 use crate::protocol::TabletAccess;
 use crate::status::report::SalvageReport;
 use bytes::Bytes;
 use prost::Message;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{Error, Reason, Result, TabletId};
-use tidemark_catalog::CatalogView;
+use tidemark_catalog::{Catalog, CatalogView};
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::{Chunk, Tablet};
 
@@ -70,7 +72,7 @@ pub(crate) async fn read(
     let (index, position) = found.ok_or_else(|| {
         Error::invalid(
             Reason::ResumeTokenInvalid,
-            "the page token is not of this table's salvage list",
+            "the page token is not of this table's salvage list, or its tablet has split since",
         )
         .action("start again without a token")
     })?;
@@ -125,16 +127,20 @@ fn cells_after(chunks: Vec<Bytes>, mut skip: u64) -> Result<(Vec<RowEntry>, bool
 
 /// Empties the list and returns the number of cells. Not atomic across tablets.
 pub(crate) async fn clear(
-    view: &CatalogView,
+    catalog: &Catalog,
     tablets: &dyn TabletAccess,
     clock: &SharedClock,
     table: &str,
 ) -> Result<u64> {
-    let mut cells = 0;
-    for tablet in tablet_ids(view, table)? {
-        cells += call_tablet::<u64>(tablets, clock, tablet, TabletMethod::ClearSalvage, &()).await?;
-    }
-    Ok(cells)
+    let cells = &AtomicU64::new(0);
+    let attempt = |view: Arc<CatalogView>| async move {
+        for tablet in tablet_ids(&view, table)? {
+            let cleared = call_tablet(tablets, clock, tablet, TabletMethod::ClearSalvage, &()).await?;
+            cells.fetch_add(cleared, Ordering::Relaxed);
+        }
+        Ok(cells.load(Ordering::Relaxed))
+    };
+    across_splits(catalog, attempt).await
 }
 
 fn tablet_ids(view: &CatalogView, table: &str) -> Result<Vec<TabletId>> {
@@ -151,7 +157,7 @@ pub(crate) fn reports(tablets: &dyn TabletAccess) -> Vec<SalvageReport> {
             cells,
         })
     };
-    tablets.local().into_iter().filter_map(of).collect()
+    tablets.unsealed().into_iter().filter_map(of).collect()
 }
 
 /// Serves [`TabletMethod::Salvage`].

@@ -11,7 +11,7 @@
 
 use super::{CopyScope, ShipCopy, compute, corrupt_chunk};
 use crate::batch::decompress;
-use crate::call::{TabletMethod, call_tablet, from_body, to_body};
+use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
 use crate::link::rollback::check_not_rolled_back;
 use crate::protocol::{RegionIdentity, TabletAccess};
 use crate::receive::receiver::check_peer;
@@ -114,9 +114,13 @@ impl CopyTarget {
     /// Serves [`crate::PeerMethod::CopyFilter`].
     pub(crate) async fn on_filter(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
         let scope: CopyScope = from_body(body)?;
-        let request = TabletRequest::new(from, &scope, Bytes::new());
+        across_splits(&self.catalog, |view| self.merge_filters(view, from, &scope)).await
+    }
+
+    async fn merge_filters(&self, view: Arc<CatalogView>, from: &RegionIdentity, scope: &CopyScope) -> Result<Bytes> {
+        let request = TabletRequest::new(from, scope, Bytes::new());
         let mut merged: Option<CopyFilter> = None;
-        for group in targets(&self.catalog.view(), from, &scope)?.chunks(TABLET_CALLS_MAX) {
+        for group in targets(&view, from, scope)?.chunks(TABLET_CALLS_MAX) {
             let ask = |(tablet, _): &Target| self.call::<FilterResponse>(*tablet, TabletMethod::CopyFilter, &request);
             for response in try_join_all(group.iter().map(ask)).await? {
                 let filter = CopyFilter::decode(&response.filter).map_err(corrupt_chunk)?;
@@ -133,8 +137,12 @@ impl CopyTarget {
     /// Serves [`crate::PeerMethod::FinishCopy`].
     pub(crate) async fn on_finish(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
         let scope: CopyScope = from_body(body)?;
-        let request = TabletRequest::new(from, &scope, Bytes::new());
-        for group in targets(&self.catalog.view(), from, &scope)?.chunks(TABLET_CALLS_MAX) {
+        across_splits(&self.catalog, |view| self.finish(view, from, &scope)).await
+    }
+
+    async fn finish(&self, view: Arc<CatalogView>, from: &RegionIdentity, scope: &CopyScope) -> Result<Bytes> {
+        let request = TabletRequest::new(from, scope, Bytes::new());
+        for group in targets(&view, from, scope)?.chunks(TABLET_CALLS_MAX) {
             let finish = |(tablet, _): &Target| self.call::<()>(*tablet, TabletMethod::FinishImport, &request);
             try_join_all(group.iter().map(finish)).await?;
         }
@@ -152,9 +160,13 @@ impl CopyTarget {
 
     /// Imports an admitted chunk. Returns when every affected tablet has committed its part.
     pub(crate) async fn on_chunk(&self, message: ShipCopy, _memory: Permit) -> Result<()> {
-        let ShipCopy { from, scope, .. } = &message;
+        across_splits(&self.catalog, |view| self.import(view, &message)).await
+    }
+
+    async fn import(&self, view: Arc<CatalogView>, message: &ShipCopy) -> Result<()> {
+        let ShipCopy { from, scope, .. } = message;
         // The catalog may have changed during the transfer.
-        let tablets = targets(&self.catalog.view(), from, scope)?;
+        let tablets = targets(&view, from, scope)?;
         let (codec, packed, declared) = (message.codec, message.chunk.clone(), message.chunk_bytes);
         let unpack = move || {
             let bytes = decompress(codec, &packed, declared).map_err(|error| corrupt_chunk(error.message()))?;

@@ -19,6 +19,12 @@ pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shi
     match response {
         Err(error) if error.reason() == Reason::OriginRolledBack => Some(RolledBack::Here),
         Err(error) if error.reason() == Reason::TargetRolledBack => Some(RolledBack::Peer),
+        // INV-59: the peer knows a child of this tablet. That is possible only if the tablet is sealed.
+        Err(error) if error.reason() == Reason::StreamSuperseded => {
+            let confirmed = tokio::time::timeout(READ_INDEX_TIMEOUT, wait_for_whole_feed(tablet)).await;
+            confirmed.ok()??;
+            (!tablet.is_sealed()).then_some(RolledBack::Here)
+        }
         Ok(shipped) if shipped.applied_seq > last_seq => {
             let confirmed = tokio::time::timeout(READ_INDEX_TIMEOUT, wait_for_whole_feed(tablet)).await;
             confirmed.ok()??;

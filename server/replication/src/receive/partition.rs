@@ -13,6 +13,9 @@
 //! tablet that it overlaps and keeps its commit timestamp. Commit timestamps are offsets from the record's first one,
 //! so rows can be omitted. A retention change goes to every tablet, which clips it at apply.
 //!
+//! A record that the origin has inherited in a split may have rows outside the stream's range. They are dropped,
+//! because the sibling ships them (INV-59).
+//!
 //! A record that cannot be decoded may contain rows of any overlapping tablet. Each of them therefore quarantines it,
 //! which holds back its `complete` watermark and its GC (R12, R17). Otherwise a watermark could pass a row that its
 //! tablet lacks (INV-40). Only the first tablet stores the record's bytes, for diagnosis.
@@ -208,6 +211,8 @@ pub struct ShipBatch {
 /// Returns one batch per tablet. `tablets` are the tablets that overlap the stream's range, in key order, and must not
 /// be empty.
 pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> Vec<(TabletId, RemoteBatch)> {
+    let shared = |(tablet, rows): &(TabletId, RowRange)| (*tablet, rows.intersect(&shipped.range));
+    let tablets = &tablets.iter().map(shared).collect::<Vec<_>>();
     let mut batches: Vec<(TabletId, RemoteBatch)> = tablets
         .iter()
         .map(|(tablet, _)| {
@@ -290,8 +295,8 @@ fn quarantine_in_all(batches: &mut [(TabletId, RemoteBatch)], record: Unreadable
     first.unreadable.push(record);
 }
 
-/// Partitions one write into parts, each with its tablet's index. Fails if a row is outside the stream's range or
-/// outside every tablet; the caller then quarantines the whole record instead of applying some of it.
+/// Partitions one write into parts, each with its tablet's index. Fails if a row of the stream's range is outside
+/// every tablet; the caller then quarantines the whole record instead of applying some of it.
 fn partition_write(
     seq: u64,
     first: CommitTs,
@@ -359,7 +364,7 @@ enum Route {
     Whole(usize),
     /// A range delete that overlaps tablets `from..to` and is clipped to each.
     Clipped(usize, usize),
-    /// The record has no rows.
+    /// The row is not of this stream.
     None,
 }
 
@@ -374,11 +379,11 @@ impl Route {
 }
 
 fn route(row: &RowRef<'_>, range: &RowRange, tablets: &[(TabletId, RowRange)]) -> std::result::Result<Route, String> {
+    if !row.overlaps(range) {
+        return Ok(Route::None);
+    }
     match row {
         RowRef::Mutation { row, .. } => {
-            if !range.contains(row) {
-                return Err("a row lies outside the range of its stream".to_owned());
-            }
             let after = tablets.partition_point(|(_, range)| range.start[..] <= **row);
             let at = after
                 .checked_sub(1)
@@ -391,9 +396,6 @@ fn route(row: &RowRef<'_>, range: &RowRange, tablets: &[(TabletId, RowRange)]) -
                 start: Bytes::copy_from_slice(start),
                 end: end.map(Bytes::copy_from_slice),
             };
-            if deleted.intersect(range) != deleted {
-                return Err("a deleted range reaches outside the range of its stream".to_owned());
-            }
             let reached: Vec<usize> = (0..tablets.len())
                 .filter(|at| tablets[*at].1.overlaps(&deleted))
                 .collect();

@@ -164,16 +164,31 @@ fn a_range_delete_is_clipped_and_keeps_its_commit_ts() {
 
 #[test]
 fn an_unroutable_record_is_quarantined_whole() {
-    let outside = write(4, 100, &[0, 1], &[put("d"), put("x")]);
+    let outside = write(4, 100, &[0, 1], &[put("d"), put("l")]);
     let lost = Decoded::Unreadable(UnreadableRecord {
         seq: 5,
         cause: "sum".into(),
         bytes: Some(Bytes::new()),
     });
-    let batches = partition_batch(ship_batch(range("c", "k"), vec![outside, lost]), &tablets()[1..2]);
+    let batches = partition_batch(ship_batch(range("c", "m"), vec![outside, lost]), &tablets()[1..2]);
     let seqs: Vec<u64> = batches[0].1.unreadable.iter().map(|record| record.seq).collect();
     assert_eq!(seqs, [4, 5]);
     assert!(batches[0].1.parts.is_empty());
+}
+
+/// INV-59.
+#[test]
+fn an_inherited_record_is_clipped_to_its_stream() {
+    let delete = |start: &str, end: &str| Row::DeleteRange(start.into(), Some(end.into()));
+    let rows = [put("d"), put("h"), delete("a", "z"), delete("h", "j"), put("x")];
+    let records = vec![write(4, 100, &[0, 1, 2, 3, 4], &rows), write(5, 200, &[0], &[put("j")])];
+    let batches = partition_batch(ship_batch(range("c", "g"), records), &tablets()[1..2]);
+    let [(_, RemoteBatch { parts, unreadable, .. })] = &batches[..] else {
+        panic!("{batches:?}");
+    };
+    assert!(unreadable.is_empty());
+    assert_eq!((parts.len(), &parts[0].offsets[..]), (1, &[0, 2][..]));
+    assert_eq!(parts[0].batch.bytes(), batch(&[put("d"), delete("c", "g")]).bytes());
 }
 
 /// A batch stores each column name once, so a re-encoded subset of its rows can be larger than the whole.

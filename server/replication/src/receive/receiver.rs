@@ -6,14 +6,14 @@
 //!      -> the records arrive; the checks above need only the header, so a rejection wastes no bandwidth
 //!      -> decompress (bounded), decode, verify checksums
 //!      -> commit timestamps within the clock offset?        else clock_quarantine; nothing is applied (R8)
-//!      -> partition -> each tablet's leader, concurrently, waiting out leader changes
+//!      -> partition -> each tablet's leader, concurrently, waiting out leader changes and splits
 //!      -> all committed?                                    else the first error; a retry skips applied parts (R16)
 //! ```
 //! The response is sent only after every tablet has committed its part, so the origin never trims a record that a
 //! tablet still needs.
 
 use crate::batch::{corrupt, decode_batch, decompress};
-use crate::call::across_leader_changes;
+use crate::call::{across_leader_changes, across_splits};
 use crate::link::rollback::check_not_rolled_back;
 use crate::memory::BatchMemory;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
@@ -43,8 +43,8 @@ const BUSY_DELAY: Duration = Duration::from_millis(200);
 /// A lag that arrives later than this after it was measured counts as an upper bound. Either the message was delayed,
 /// or the response from which the sender estimated our clock was, and the receiver cannot tell which.
 const EXACT_LAG_TRANSIT_MS_MAX: u64 = 2_000;
-/// Maximum streams tracked per link: twice the tablets that a table can be created with.
-const TRACKED_STREAMS_MAX: usize = 2 * tidemark_base::limits::TABLETS_AT_CREATE_MAX;
+/// Maximum streams tracked per link: the most tablets of a table, and all their ancestors.
+const TRACKED_STREAMS_MAX: usize = 2 * tidemark_catalog::limits::TABLETS_MAX;
 
 struct ReportedLag {
     range: RowRange,
@@ -98,11 +98,14 @@ impl Receiver {
 
     /// Applies an admitted message. Validates it again, because the catalog may have changed during the transfer.
     pub(crate) async fn on_ship(&self, ship: Ship, _memory: Permit) -> Result<Shipped> {
-        let view = self.catalog.view();
-        let (link, tablets) = validate(&view, &ship)?;
+        across_splits(&self.catalog, |view| self.deliver(view, &ship)).await
+    }
+
+    async fn deliver(&self, view: Arc<CatalogView>, ship: &Ship) -> Result<Shipped> {
+        let (link, tablets) = validate(&view, ship)?;
         let link_number = link.2;
-        self.record_lag(link.clone(), &ship);
-        let shipped = unpack(&ship, link_number).await?;
+        self.record_lag(link.clone(), ship);
+        let shipped = unpack(ship, link_number).await?;
         mutant!(QueueStuckOnBadRecord => crate::mutants::reject_unreadable(&shipped)?);
         if let Some(cause) = self.check_clock_offset(shipped.decoded.hlc_max) {
             return Ok(Shipped {
@@ -115,7 +118,7 @@ impl Receiver {
         let batches = partition_batch(shipped, &tablets);
         let outcomes = join_all(batches.into_iter().map(|(tablet, batch)| self.apply(tablet, batch))).await;
         let outcomes: Vec<RemoteOutcome> = outcomes.into_iter().collect::<Result<_>>()?;
-        self.record_progress(&link, &ship, closed_ms, &outcomes);
+        self.record_progress(&link, ship, closed_ms, &outcomes);
         let duplicate = outcomes.iter().any(|outcome| outcome.duplicate);
         self.metrics.record_received(&ship.table, &ship.from.name, duplicate);
         let rows_quarantined = outcomes.iter().map(|outcome| outcome.rows_quarantined_now).sum();

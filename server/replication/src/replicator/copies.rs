@@ -1,7 +1,7 @@
 //! The entry points of [`Replicator`] for copies and the salvage list.
 
 use super::Replicator;
-use crate::call::{PeerMethod, call_peer, from_body, to_body};
+use crate::call::{PeerMethod, across_splits, call_peer, from_body, to_body};
 use crate::copy::{SalvagedCells, ShipCopy, salvage};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
@@ -42,13 +42,17 @@ impl Replicator {
     /// Returns one page of the table's salvage list. The empty token starts the list.
     pub async fn salvage(&self, table: &str, token: Bytes) -> Result<SalvagedCells> {
         let inner = &self.inner;
-        salvage::read(&inner.catalog.view(), &*inner.tablets, &inner.clock, table, token).await
+        let read = |view: std::sync::Arc<CatalogView>| {
+            let token = token.clone();
+            async move { salvage::read(&view, &*inner.tablets, &inner.clock, table, token).await }
+        };
+        across_splits(&inner.catalog, read).await
     }
 
     /// Empties the table's salvage list and returns the number of cells. Not atomic across tablets.
     pub async fn clear_salvage(&self, table: &str) -> Result<u64> {
         let inner = &self.inner;
-        salvage::clear(&inner.catalog.view(), &*inner.tablets, &inner.clock, table).await
+        salvage::clear(&inner.catalog, &*inner.tablets, &inner.clock, table).await
     }
 
     /// Serves [`PeerMethod::CopyProgress`].

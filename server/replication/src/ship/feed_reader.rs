@@ -8,7 +8,7 @@ use crate::protocol::ShipCodec;
 use crate::receive::partition::{Decoded, decode_records};
 use crate::settings::SHIP_BATCH_RECORDS_MAX;
 use bytes::Bytes;
-use tidemark_tablet::Tablet;
+use tidemark_tablet::{FeedEntry, Tablet};
 
 /// Maximum bytes scanned by one [`peek`].
 const PEEK_BYTES: usize = 256 << 10;
@@ -89,7 +89,15 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
             "record {seq} does not decode; asking the other replicas for theirs"
         ));
     }
+    let (range, mut rows) = (&tablet.descriptor().range, decoded.rows);
     for (record, decoded) in records.iter_mut().zip(&decoded.records) {
+        if let Decoded::Write { batch, .. } = decoded
+            && !batch.rows().all(|row| row.overlaps(range))
+            && let Some((body, own_rows)) = FeedEntry::clip(&record.body, range)
+        {
+            record.body = body;
+            rows -= (batch.rows_len() - own_rows) as u64;
+        }
         if let Decoded::Unreadable(unreadable) = decoded {
             tracing::error!(
                 tablet = %tablet.descriptor().tablet, seq = record.seq, cause = %unreadable.cause,
@@ -107,7 +115,7 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
         codec,
         records,
         records_bytes,
-        rows: decoded.rows,
+        rows,
         oldest_rows_ms: decoded.oldest_rows_ms,
         closed_hlc: decoded.closed_hlc,
         closed_ms: decoded.closed_ms,

@@ -62,6 +62,7 @@ struct Identity {
 }
 
 struct RunningStream {
+    tablet: Tablet,
     identity: Identity,
     /// Identifies the tablet handle. A reopened tablet may lead in the same term, but its old handle refers to an
     /// engine that no longer receives writes.
@@ -105,7 +106,7 @@ impl Shipper {
             let now = self.deps.clock.monotonic();
             if now >= due || self.is_outdated(&terms) {
                 let term = |tablet: &Tablet| Some((tablet.descriptor().tablet, self.linked_term(tablet)?));
-                terms = self.deps.tablets.local().iter().filter_map(term).collect();
+                terms = self.deps.tablets.unsealed().iter().filter_map(term).collect();
                 due = now + FULL_PASS_HEARTBEATS * self.deps.settings.heartbeat_interval();
                 self.reconcile();
             }
@@ -130,7 +131,9 @@ impl Shipper {
             let view = stream.view.lock().clone();
             view.with_feed(&stream.feed.borrow())
         };
-        running.values().map(current).collect()
+        // INV-43: a sealed tablet knows nothing of its children's writes.
+        let unsealed = running.values().filter(|stream| !stream.tablet.is_sealed());
+        unsealed.map(current).collect()
     }
 
     /// The status of each link without a stream, for the tablets led here. While a link is PREPARING its feed is
@@ -170,7 +173,7 @@ impl Shipper {
     fn is_outdated(&self, terms: &BTreeMap<TabletId, u64>) -> bool {
         let differs = |tablet: &Tablet| self.linked_term(tablet) != terms.get(&tablet.descriptor().tablet).copied();
         let has_ended = |stream: &RunningStream| stream.ended.load(Ordering::Relaxed);
-        let tablets = self.deps.tablets.local();
+        let tablets = self.deps.tablets.unsealed();
         let mut awake = tablets
             .iter()
             .filter(|tablet| !tablet.group().is_dormant(Duration::from_secs(1)));
@@ -265,7 +268,7 @@ impl Shipper {
             let leadership = tablet.group().leadership();
             leadership.ready.then_some((tablet, table, leadership.term))
         };
-        self.deps.tablets.local().into_iter().filter_map(led).collect()
+        self.deps.tablets.unsealed().into_iter().filter_map(led).collect()
     }
 
     /// The status of a link before its stream has run.
@@ -296,7 +299,7 @@ impl Shipper {
         let (feed, ended) = (tablet.watch_replication(), Arc::new(AtomicBool::new(false)));
         let memory = self.memory_for(&identity.peer.name, tablet.descriptor().table);
         let stream = stream::run(StreamDeps {
-            tablet,
+            tablet: tablet.clone(),
             term: identity.term,
             from: RegionIdentity::of(view),
             catalog: deps.catalog.clone(),
@@ -324,6 +327,7 @@ impl Shipper {
             flag.store(true, Ordering::Relaxed);
         });
         RunningStream {
+            tablet,
             identity,
             feed,
             ended,

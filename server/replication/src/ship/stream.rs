@@ -110,6 +110,9 @@ pub async fn run(deps: StreamDeps) {
             // The shipper restarts the stream from the persisted position.
             return;
         }
+        if deps.tablet.is_sealed() {
+            return;
+        }
         let wait = start_steps(&deps, &mut core, &mut running);
         publish_view(&deps, &core, &feed);
         let tick = until_refresh(&deps, &core);
@@ -372,7 +375,7 @@ fn leads_in(tablet: &Tablet, term: u64) -> bool {
 
 fn send(deps: &StreamDeps, core: &StreamCore, running: &Running, mut ship: Ship) {
     let leadership = deps.tablet.group().leadership();
-    let unconfirmed = match leadership.is_leader() {
+    let unconfirmed = match leadership.is_leader() && !deps.tablet.is_sealed() {
         true => leadership.unconfirmed,
         false => Duration::MAX,
     };

@@ -110,7 +110,9 @@ impl Cause {
                 Cause::LinkMissing(message)
             }
             (_, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => Cause::LinkMissing(message),
-            (_, ErrorKind::Busy) | (Reason::StreamWindow | Reason::PeerNotLinked, _) => Cause::PeerBusy(message),
+            (_, ErrorKind::Busy) | (Reason::StreamWindow | Reason::PeerNotLinked | Reason::TabletSplit, _) => {
+                Cause::PeerBusy(message)
+            }
             (
                 _,
                 ErrorKind::Unavailable
@@ -131,6 +133,7 @@ impl Cause {
                 Reason::NoLeader
                     | Reason::LeaderMoved
                     | Reason::TabletStopped
+                    | Reason::TabletSplit
                     | Reason::SchemaPending
                     | Reason::StreamWindow
                     | Reason::PeerNotLinked

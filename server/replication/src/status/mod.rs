@@ -22,6 +22,7 @@ use crate::status::report::{
     IncomingReport, IncomingTotals, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport, StreamState,
 };
 use crate::status::watermark::Watermark;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::TabletId;
@@ -99,11 +100,18 @@ impl LagCache {
         }
     }
 
-    /// Evicts the streams of links that no longer exist.
+    /// Evicts the streams of links and tablets that no longer exist.
     fn retain(&mut self, links: &[LinkInputs]) {
-        let current: BTreeSet<(&str, &str)> = links.iter().map(|l| (l.table.as_str(), l.peer.as_str())).collect();
+        let current: BTreeSet<(&str, &str, u64)> = links
+            .iter()
+            .flat_map(|link| {
+                link.tablets
+                    .iter()
+                    .map(|tablet| (&link.table[..], &link.peer[..], tablet.0))
+            })
+            .collect();
         self.streams
-            .retain(|(table, peer, _), _| current.contains(&(table.as_str(), peer.as_str())));
+            .retain(|(table, peer, tablet), _| current.contains(&(table.as_str(), peer.as_str(), *tablet)));
     }
 }
 
@@ -284,19 +292,50 @@ fn of_latest_leaders<'a, T>(
     latest.into_iter().map(|(tablet, (_, one))| (tablet, one)).collect()
 }
 
+/// Keeps the reports of these tablets. During a split, nodes may report a parent as well as its children.
+fn of_tablets<T>(tablets: &[TabletId], mut reports: BTreeMap<u64, T>) -> BTreeMap<u64, T> {
+    tablets
+        .iter()
+        .filter_map(|tablet| reports.remove_entry(&tablet.0))
+        .collect()
+}
+
+/// INV-59: the last report of a tablet that has split counts until its descendants have reported on all its rows.
+fn without_ancestors(mut streams: Vec<&RpoReport>) -> Vec<&RpoReport> {
+    // In this order, the descendants of a stream follow its reports.
+    streams.sort_by_key(|&stream| (&stream.start, Reverse((stream.end.is_none(), &stream.end))));
+    let is_replaced = |at: usize| {
+        let (start, end) = (&streams[at].start[..], streams[at].end.as_deref());
+        let later = streams[at..]
+            .iter()
+            .map(|stream| (&stream.start[..], stream.end.as_deref()));
+        let inside = later.take_while(|(from, _)| end.is_none_or(|end| *from < end));
+        let descendants: Vec<_> = inside.filter(|range| *range != (start, end)).collect();
+        covers(&descendants, start, end)
+    };
+    (0..streams.len())
+        .filter(|at| !is_replaced(*at))
+        .map(|at| streams[at])
+        .collect()
+}
+
 fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, now: Now) -> IncomingTotals {
     let of_link = |table: &str, peer: &str| table == link.table && peer == link.peer;
     let incoming = reports
         .iter()
         .flat_map(|report| report.incoming.iter().map(|tablet| (report.node, tablet)));
     let incoming = incoming.filter(|(_, tablet)| of_link(&tablet.table, &tablet.peer));
-    let newest = of_latest_leaders(incoming, |tablet| (tablet.tablet, tablet.term));
+    let newest = of_tablets(
+        &link.tablets,
+        of_latest_leaders(incoming, |tablet| (tablet.tablet, tablet.term)),
+    );
     let covered = link
         .tablets
         .iter()
         .all(|tablet| newest.get(&tablet.0).is_some_and(|report| report.covered));
     let received = reports.iter().flat_map(|report| &report.rpo);
-    let received = || received.clone().filter(|stream| of_link(&stream.table, &stream.peer));
+    let received = without_ancestors(received.filter(|stream| of_link(&stream.table, &stream.peer)).collect());
+    let received = || received.iter().copied();
     let least = |hlc: fn(&IncomingReport) -> u64, watermark: fn(&RpoReport) -> Watermark| {
         let hlc = newest.values().map(|report| hlc(report)).min().unwrap_or(0);
         if covered {

@@ -244,6 +244,30 @@ fn rpo_is_that_of_the_worst_stream_and_unknown_with_a_gap() {
     assert_eq!((merged.incoming.rpo_ms, merged.incoming.rpo_exact), (600_000, false));
 }
 
+/// INV-59.
+#[test]
+fn a_tablet_that_has_split_holds_the_rpo_until_all_its_rows_are_reported() {
+    let of = |rpo: &[RpoReport]| {
+        // Each stream may go to another node.
+        let one = |stream: &RpoReport| NodeReport {
+            rpo: vec![stream.clone()],
+            ..NodeReport::default()
+        };
+        let reports: Vec<NodeReport> = rpo.iter().map(one).collect();
+        merged(&[link()], &reports, &mut LagCache::default(), NOW)
+            .incoming
+            .rpo_ms
+    };
+    let streams = [
+        rpo_report(7, "", None, 9_000),
+        rpo_report(8, "", Some("m"), 5_000),
+        rpo_report(10, "", Some("c"), 10),
+        rpo_report(9, "m", None, 20),
+        rpo_report(11, "c", Some("m"), 30),
+    ];
+    assert_eq!([3, 4, 5].map(|count| of(&streams[..count])), [9_000, 5_000, 30]);
+}
+
 #[test]
 fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
     let incoming = |tablet, covered, complete_ms: u64| IncomingReport {

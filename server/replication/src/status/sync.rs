@@ -81,7 +81,7 @@ impl CopySummary {
             .flat_map(|report| report.copies.iter().map(|copy| (report.node, copy)));
         let of_link = all.filter(|(_, copy)| copy.table == table && copy.peer == peer && copy.round == round);
         let copies = of_latest_leaders(of_link, |copy| (copy.tablet, copy.term));
-        let copies: Vec<&CopyReport> = copies.into_values().collect();
+        let copies: Vec<&CopyReport> = super::of_tablets(&inputs.tablets, copies).into_values().collect();
         let unreported = inputs.tablets.len().saturating_sub(copies.len());
         let left: Vec<&CopyReport> = copies.iter().copied().filter(|copy| !copy.done).collect();
         let whole = CopySummary {

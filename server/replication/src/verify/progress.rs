@@ -96,6 +96,21 @@ impl Progress {
         }
     }
 
+    /// Restricts a unit to the rows around its cursor that `splits` do not divide, and queues the rows after them.
+    pub(super) fn shrink_unit(&mut self, at: usize, splits: Vec<Bytes>) {
+        let Unit { rows, cursor, .. } = &mut self.units[at];
+        let position = cursor.after.as_ref().map_or(&rows.start, |after| &after.row).clone();
+        let (passed, ahead): (Vec<_>, Vec<_>) = splits.into_iter().partition(|split| *split <= position);
+        if let Some(start) = passed.into_iter().max() {
+            rows.start = start;
+        }
+        if let Some(start) = ahead.into_iter().min() {
+            let end = rows.end.replace(start.clone());
+            let index = self.queued.partition_point(|queued| queued.start < start);
+            self.queued.insert(index, Rows { start, end });
+        }
+    }
+
     /// Removes the finished units. After the last one of a repair, begins the second pass.
     pub(super) fn retire(&mut self, repairs: bool) -> Result<()> {
         let done = self.units.extract_if(.., |unit| unit.cursor.is_done);
@@ -228,6 +243,19 @@ pub(super) fn add(count: &mut u64, more: impl Into<u64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_unit_shrinks_to_the_tablet_of_its_cursor() {
+        let mut progress = Progress::start(&RowRange::all());
+        progress.divide(Vec::new());
+        progress.units[0].cursor.after = Some(crate::verify::messages::Position {
+            row: "h".into(),
+            ..Default::default()
+        });
+        progress.shrink_unit(0, ["s", "c", "m", "h"].map(Bytes::from).into());
+        let remaining: Vec<_> = progress.remaining().map(|rows| (rows.start, rows.end)).collect();
+        assert_eq!(remaining, [("h".into(), Some("m".into())), ("m".into(), None)]);
+    }
 
     #[test]
     fn units_cover_the_rows_once_and_end_at_the_splits_of_both_regions() {

@@ -7,6 +7,7 @@ use super::region::{Verifier, blocked, check_link, no_tablet};
 use super::{DIFFERENCES_MAX, VerifyPage, VerifyRequest};
 use crate::call::{PeerMethod, TabletMethod, call_tablet, from_body, to_body};
 use crate::protocol::{PeerLink, RegionIdentity};
+use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -186,22 +187,37 @@ impl<'a> Run<'a> {
             units.push(self.compare(unit, &reached, until));
         }
         let results: Vec<Result<()>> = stream::iter(units).buffer_unordered(UNIT_CONCURRENCY).collect().await;
-        let mut findings = self.findings.lock();
-        progress.tally = findings.tally;
-        progress.retire(self.source.is_some())?;
-        findings.tally = progress.tally;
+        {
+            let mut findings = self.findings.lock();
+            progress.tally = findings.tally;
+            progress.retire(self.source.is_some())?;
+            findings.tally = progress.tally;
+        }
+        let has_split = |result: &Result<()>| result.as_ref().is_err_and(|e| e.reason() == Reason::TabletSplit);
+        if results.iter().any(has_split) {
+            for at in 0..progress.units.len() {
+                let splits = self.splits(&progress.units[at].rows).await?;
+                progress.shrink_unit(at, splits);
+            }
+        }
         results.into_iter().collect()
+    }
+
+    /// The first few tablet boundaries of each region inside `rows`.
+    async fn splits(&self, rows: &Rows) -> Result<Vec<Bytes>> {
+        let task = Task {
+            rows: vec![rows.clone()],
+            step: Some(Step::Splits(UNITS_MAX as u32)),
+            ..Task::default()
+        };
+        let (here, peer): (Splits, Splits) = try_join(self.call(HERE, task.clone()), self.call(PEER, task)).await?;
+        Ok([here.rows, peer.rows].concat())
     }
 
     async fn add_units(&self, progress: &mut Progress) -> Result<()> {
         while let Some(rows) = progress.queued.first().filter(|_| progress.units.len() < UNITS_MAX) {
-            let task = Task {
-                rows: vec![rows.clone()],
-                step: Some(Step::Splits(UNITS_MAX as u32)),
-                ..Task::default()
-            };
-            let (here, peer): (Splits, Splits) = try_join(self.call(HERE, task.clone()), self.call(PEER, task)).await?;
-            progress.divide([here.rows, peer.rows].concat());
+            let splits = self.splits(rows).await?;
+            progress.divide(splits);
         }
         Ok(())
     }

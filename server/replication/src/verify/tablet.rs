@@ -67,6 +67,9 @@ fn schema_at(tablet: &Tablet, revision: u64) -> Result<Arc<TableSchema>> {
 async fn wait(tablet: &Tablet, task: &Task, here: RegionId, peers: &[RegionId]) -> Result<Waiting> {
     let mut waiting = Waiting::default();
     for pause_ms in WAIT_PAUSES_MS {
+        if tablet.is_sealed() {
+            return Err(stale_cut(tablet, "the tablet has split"));
+        }
         if tablet.replication_state().closed_hlc < task.cut.hlc {
             // This closes a timestamp now; an idle tablet would take its time.
             tablet.hold_purge_horizon(task.cut.held_until_hlc).await?;
@@ -153,8 +156,12 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
 
 fn read_spec(tablet: &RowRange, rows: &[Rows], scan: &Scan) -> Result<ReadSpec> {
     let mut range = match rows {
-        [rows] if rows.range().intersect(tablet) == rows.range() => rows.range(),
-        _ => return Err(Error::invalid(Reason::RequestInvalid, "a scan must lie in one tablet")),
+        [rows] if tablet.includes(&rows.range()) => rows.range(),
+        [_] => {
+            let why = "a tablet has split inside the rows of a scan";
+            return Err(Error::unavailable(Reason::TabletSplit, why, Duration::from_millis(100)));
+        }
+        _ => return Err(Error::invalid(Reason::RequestInvalid, "a scan must have one range")),
     };
     let resume_after = scan.after.clone().map(|after| {
         range = range.intersect(&RowRange {

@@ -88,6 +88,35 @@ async fn a_copy_resumes_after_a_crash_of_either_side() {
     west.stop().await;
 }
 
+/// INV-59.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_continues_across_splits_of_either_side() {
+    let (wires, east, west) = east_and_west(1).await;
+    let bytes = load(&east, 100).await;
+    west.create_table("t", &["m"], &[]).await;
+    let wire = wires.wire("east", "west");
+    wire.chunks_max.store(25, Ordering::Relaxed);
+    east.replicator.enable("t", "west").await.unwrap();
+    until_held(&wire, &east, &west).await;
+    // The cursor lies after the first child, and before the last.
+    east.split("t", "r005").await;
+    east.split("t", "r090").await;
+    west.split("t", "r010").await;
+    assert!(west.status("t").await.incomplete);
+    wire.chunks_max.store(0, Ordering::Relaxed);
+    west.split("t", "r070").await;
+
+    until_equal("t", &[&east, &west]).await;
+    assert_eq!(west.digest("t").await.0, 200);
+    assert!(
+        bytes_sent(&wire) < bytes + bytes / 6,
+        "{} of {bytes}",
+        bytes_sent(&wire)
+    );
+    east.stop().await;
+    west.stop().await;
+}
+
 /// INV-43.
 #[tokio::test(flavor = "multi_thread")]
 async fn both_sides_show_a_slow_copy_while_new_writes_pass_it() {

@@ -142,6 +142,23 @@ async fn a_rolled_back_origin_is_named_in_both_regions_for_good() {
     west.stop().await;
 }
 
+/// INV-46, INV-59: west has records of a child of east's tablet, which has not split as far as east knows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_origin_that_was_rolled_back_to_before_a_split_is_named() {
+    let (_wires, east, west) = linked(5).await;
+    let mut of_child = from_another_history(&east, &west, 1_000_000);
+    (of_child.tablet.0, of_child.range.end) = (900, Some("m".into()));
+    west.replicator.on_ship(of_child).await.unwrap();
+    east.put("t", "x", "m", "2").await;
+    until("both are marked", || {
+        (mark(&east, "west"), mark(&west, "east")) == (Some(RolledBack::Here), Some(RolledBack::Peer))
+    })
+    .await;
+    assert_eq!(west.cells("t").len(), 1);
+    east.stop().await;
+    west.stop().await;
+}
+
 /// INV-46: east has an acknowledgement for a record that west lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolled_back_target_is_named_in_both_regions() {

@@ -11,6 +11,7 @@ mod links;
 mod receiving;
 mod rounds;
 mod schema;
+mod splits;
 mod status;
 mod support;
 mod verify;

@@ -64,9 +64,13 @@ fn ship(west: &Region, records: &[BatchRecord]) -> Ship {
     }
 }
 
-/// Links east and west. East runs its real streams; the tests use a stream ID that it does not have.
+/// Links east and west. East's real streams never arrive, so the tests can send one of their own.
 async fn linked(seed: u64) -> (Region, Region) {
-    let (_wires, east, west) = east_and_west(seed).await;
+    let (wires, east, west) = east_and_west(seed).await;
+    wires
+        .wire("east", "west")
+        .hold
+        .store(true, std::sync::atomic::Ordering::Relaxed);
     east.create_table("t", &["m"], &["h"]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;

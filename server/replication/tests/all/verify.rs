@@ -120,6 +120,29 @@ fn value(region: &Region, row: &str) -> Option<String> {
     String::from_utf8(value).ok()
 }
 
+/// The run has divided the rows by the old tablets when it waits for its cut.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_compares_every_cell_once_across_splits() {
+    let (wires, east, west) = east_and_west(9).await;
+    link_tables(&east, &west).await;
+    for row in ["a", "d", "r", "z"] {
+        east.put(TABLE, row, "m", "same").await;
+    }
+    until_equal(TABLE, &[&east, &west]).await;
+    plant(&east, ("e", "m", 1), "only here", OLD);
+    let (back, calls) = (wires.wire("west", "east"), wires.wire("east", "west"));
+    back.hold.store(true, Ordering::Relaxed);
+    let splitting = async {
+        until("the run has begun", || calls.verify_calls.load(Ordering::Relaxed) >= 2).await;
+        tokio::join!(east.split(TABLE, "c"), west.split(TABLE, "t"));
+        back.hold.store(false, Ordering::Relaxed);
+    };
+    let (page, ()) = tokio::join!(run(&east, request(None)), splitting);
+    assert_eq!((page.totals.cells, found(&page)), (5, vec![("e", 1, Missing)]));
+    east.stop().await;
+    west.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_difference_is_named_and_repaired_from_either_region() {
     for source in ["east", "west"] {

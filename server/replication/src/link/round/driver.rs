@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, FrozenTable, LinkChange, LinkRecord, PeerRecord, RoundStep, SyncPhase, SyncRecord,
@@ -294,7 +295,12 @@ fn join_request(view: &CatalogView, table: &TableRecord, round: &SyncRecord) -> 
     let mut plan = round.plan.clone();
     let remains = |name: &String| *name == view.region_name || table.live_links().any(|(peer, _)| peer == name);
     plan.members.retain(|member| remains(&member.name));
-    let starts = view.tablets_of(table.id).map(|tablet| tablet.range.start.clone());
+    // Splits may have given the table more tablets than a new one can have.
+    let step = view.tablets_of(table.id).count().div_ceil(TABLETS_AT_CREATE_MAX).max(1);
+    let starts = view
+        .tablets_of(table.id)
+        .step_by(step)
+        .map(|tablet| tablet.range.start.clone());
     Ok(JoinRequest {
         table: table.name.clone(),
         round: round.id,

@@ -15,8 +15,8 @@ use tidemark_base::{
     TabletId,
 };
 use tidemark_catalog::{
-    Catalog, CatalogForward, CatalogOptions, CatalogView, Command, FamilyChange, FamilySpec, PeerRecord, RequestId,
-    SyncPhase,
+    Catalog, CatalogForward, CatalogOptions, CatalogView, Command, FamilyChange, FamilySpec, Origin, PeerRecord,
+    RequestId, SyncPhase, TabletChange,
 };
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
@@ -27,7 +27,7 @@ use tidemark_replication::{
 use tidemark_replication::{PeerMethod, ShipCopy, TabletMethod, tablet_call};
 use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_tablet::storage::factory::MemoryFactory;
-use tidemark_tablet::{Tablet, TabletDescriptor, TabletOptions, TabletSettings};
+use tidemark_tablet::{Split, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 
 /// Deadline for conditions; generous, for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -505,6 +505,33 @@ impl Region {
         self.table_ready(table).await;
     }
 
+    /// Splits the tablet that holds `at`. The parent keeps running, as a retired tablet does.
+    pub async fn split(&self, table: &str, at: &str) {
+        let (view, at) = (self.view(), Bytes::copy_from_slice(at.as_bytes()));
+        let record = view.route(view.table(table).unwrap().id, &at).unwrap();
+        let change = |steps, change| Command::ChangeTablet {
+            tablet: record.id,
+            generation: record.generation + steps,
+            change,
+        };
+        let begin = TabletChange::Split {
+            at: at.clone(),
+            tablets_max: None,
+        };
+        self.catalog.execute(change(0, begin)).await.unwrap();
+        let [left, right] = self.view().tablets[&record.id]
+            .children()
+            .unwrap()
+            .map(|child| child.id);
+        let parent = self.local.get(record.id).unwrap();
+        parent.seal(&Split { at, left, right }).await.unwrap();
+        for child in [left, right] {
+            parent.clone_child(child).await.unwrap();
+        }
+        self.catalog.execute(change(1, TabletChange::Finish)).await.unwrap();
+        self.table_ready(table).await;
+    }
+
     /// The phase of the table's latest sync round.
     pub fn phase(&self, table: &str) -> Option<SyncPhase> {
         Some(self.view().table(table)?.sync.as_ref()?.phase)
@@ -707,7 +734,9 @@ async fn run_tablets(
             })
             .await
             .unwrap();
-            tablet.group().initialize(BTreeSet::from([NODE])).await.unwrap();
+            if record.origin == Origin::Founded {
+                tablet.group().initialize(BTreeSet::from([NODE])).await.unwrap();
+            }
             local.tablets.write().insert(record.id, tablet);
         }
         for tablet in local.local() {
