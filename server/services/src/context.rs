@@ -3,6 +3,7 @@
 use crate::internode::client::NodeClients;
 use crate::node_info::{NodeIdentity, NodeInfo};
 use crate::rpc::admission::{Admission, ReadIndexWaiters};
+use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::metrics::CallMetrics;
 use std::sync::Arc;
@@ -69,7 +70,7 @@ pub struct ServiceContext {
     pub node_info: Arc<dyn NodeInfo>,
 }
 
-/// A table resolved against one catalog snapshot, which a request uses from start to finish.
+/// A table resolved against one catalog snapshot. A request moves to a later one only to follow a split.
 #[derive(Clone)]
 pub struct TableView {
     /// The catalog snapshot.
@@ -92,6 +93,22 @@ impl TableView {
 }
 
 impl ServiceContext {
+    /// The table in the current view, if `failure` says that `tablet` has split and that view has its successors.
+    /// Otherwise returns the failure. A forwarded request is rerouted by its sender.
+    pub fn after_split(
+        &self,
+        call: &Call,
+        table: &TableView,
+        tablet: TabletId,
+        failure: Failure,
+    ) -> std::result::Result<TableView, Failure> {
+        let view = self.catalog.view();
+        match failure.error.reason() == Reason::TabletSplit && !call.forwarded && has_split(&view, table.id, tablet) {
+            true => Ok(TableView { view, ..table.clone() }),
+            false => Err(failure),
+        }
+    }
+
     /// Resolves a table and runs `work` on it.
     ///
     /// If the table or a family is not found, the local view may be stale: another node may have just created it. The
@@ -173,9 +190,17 @@ impl ServiceContext {
     }
 }
 
+/// True if a tablet that the table had in an earlier view has been replaced by its children.
+pub fn has_split(view: &CatalogView, table: TableId, tablet: TabletId) -> bool {
+    !view.tablets.contains_key(&tablet) && view.tables.contains_key(&table)
+}
+
 /// True if a stale catalog view could have caused the error.
 pub fn may_be_stale_view(error: &Error) -> bool {
-    matches!(error.reason(), Reason::TableNotFound | Reason::FamilyNotFound)
+    matches!(
+        error.reason(),
+        Reason::TableNotFound | Reason::FamilyNotFound | Reason::TabletNotFound
+    )
 }
 
 fn catalog_unavailable(cause: &str) -> Error {

@@ -99,28 +99,35 @@ pub async fn discard(
     let region = *peers.keys().next().ok_or_else(|| not_linked(table, peer))?;
     let named = record_ids_by_tablet(&request.ids, region)?;
     if let Some(foreign_id) = named.keys().find(|id| tablets.iter().all(|(tablet, _)| tablet != *id)) {
-        let message = format!("{foreign_id} does not belong to table {table}");
+        let message = format!("{foreign_id} does not belong to table {table}, or has split");
         return Err(Error::invalid(Reason::EntryInvalid, message)
             .action("use the IDs from: tidemark replication quarantine list")
             .into());
     }
     let mut total = Discarded::default();
-    for placement in tablets
+    for (tablet, _) in tablets
         .iter()
         .filter(|(tablet, _)| named.is_empty() || named.contains_key(tablet))
     {
-        let record_ids = named.get(&placement.0).map_or(&[][..], Vec::as_slice);
-        match discard_at_leader(context, call, placement, region, record_ids).await {
-            Ok(done) => {
-                total.entries += done.entries;
-                total.rows += done.rows;
-                total.bytes += done.bytes;
-                if done.entries > 0 {
-                    tracing::warn!(%table, %peer, tablet = %placement.0, entries = done.entries, rows = done.rows,
+        let record_ids = named.get(tablet).map_or(&[][..], Vec::as_slice);
+        let mut pending = vec![*tablet];
+        while let Some(tablet) = pending.pop() {
+            match discard_at_leader(context, call, tablet, region, record_ids).await {
+                Ok(done) => {
+                    total.entries += done.entries;
+                    total.rows += done.rows;
+                    total.bytes += done.bytes;
+                    if done.entries > 0 {
+                        tracing::warn!(%table, %peer, %tablet, entries = done.entries, rows = done.rows,
                         bytes = done.bytes, "an operator discarded quarantined rows; they are lost in this region");
+                    }
                 }
+                // Each child has its rows of an entry under the entry's stream and sequence number.
+                Err(error) => match children_of(context, tablet).filter(|_| error.kind().is_retryable()) {
+                    Some(children) => pending.extend(children),
+                    None => return Err(partial_discard_error(error, total).into()),
+                },
             }
-            Err(error) => return Err(partial_discard_error(error, total).into()),
         }
     }
     Ok(v1::DiscardQuarantineResponse {
@@ -144,7 +151,10 @@ async fn tablets_and_peers(
             return Err(not_linked(table, peer).into());
         }
         let tablets = view.view.tablets_of(view.id);
-        Ok((tablets.map(|t| (t.id, t.replicas.clone())).collect(), peers))
+        Ok((
+            tablets.map(|t| (t.id, t.hosts().into_iter().collect())).collect(),
+            peers,
+        ))
     };
     context.with_table(table, find).await
 }
@@ -197,36 +207,41 @@ async fn page(
 async fn discard_at_leader(
     context: &ServiceContext,
     call: &Call,
-    (tablet, _): &Placement,
+    tablet: TabletId,
     region: RegionId,
     record_ids: &[(StreamId, u64)],
 ) -> Result<Discarded> {
     let mut retries_left = RETRIES_MAX;
     loop {
-        let result = match leader_of(context, *tablet) {
-            Some(node) if node == context.identity.node => match context.tablets.get(*tablet) {
+        let result = match leader_of(context, tablet) {
+            Some(node) if node == context.identity.node => match context.tablets.get(tablet) {
                 Some(replica) => replica.discard_quarantine(region, record_ids).await,
-                None => Err(no_leader(*tablet)),
+                None => Err(no_leader(tablet)),
             },
-            Some(node) => {
-                context
-                    .nodes
-                    .discard_quarantine(node, *tablet, region, record_ids)
-                    .await
-            }
-            None => Err(no_leader(*tablet)),
+            Some(node) => context.nodes.discard_quarantine(node, tablet, region, record_ids).await,
+            None => Err(no_leader(tablet)),
         };
         let error = match result {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
         let retryable = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable);
-        if !retryable || retries_left == 0 || call.remaining() < 2 * RETRY_DELAY {
+        if !retryable
+            || children_of(context, tablet).is_some()
+            || retries_left == 0
+            || call.remaining() < 2 * RETRY_DELAY
+        {
             return Err(error);
         }
         retries_left -= 1;
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// The tablets that have just replaced `tablet`.
+fn children_of(context: &ServiceContext, tablet: TabletId) -> Option<[TabletId; 2]> {
+    let children = context.catalog.view().retired.get(&tablet)?.children()?;
+    Some(children.map(|child| child.id))
 }
 
 fn no_leader(tablet: TabletId) -> Error {

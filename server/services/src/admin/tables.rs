@@ -11,6 +11,7 @@ use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{ReplicaChoice, leader_of};
 use futures::stream::{self, StreamExt};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
@@ -105,22 +106,30 @@ impl TablesService {
             return;
         };
         let limit = SCHEMA_PUSH_TIMEOUT.min(call.remaining().mul_f64(0.8));
-        let tablets: Vec<TabletId> = view.tablets_of(table).map(|tablet| tablet.id).collect();
-        let count = tablets.len();
-        let each = tablets
-            .into_iter()
-            .map(|tablet| self.push_schema_to(tablet, schema.clone()));
-        let all = stream::iter(each)
-            .buffer_unordered(SCHEMA_PUSH_CONCURRENCY)
-            .collect::<Vec<()>>();
-        if tokio::time::timeout(limit, all).await.is_err() {
-            tracing::info!(table = %record.name, count, "some tablets are not ready yet");
+        let push_to_all = async {
+            let mut done = BTreeSet::new();
+            // A later pass finds the children of the tablets that have split meanwhile.
+            loop {
+                let view = self.context.catalog.view();
+                let tablets = view.tablets_of(table).map(|tablet| tablet.id);
+                let tablets: Vec<TabletId> = tablets.filter(|tablet| done.insert(*tablet)).collect();
+                if tablets.is_empty() {
+                    return;
+                }
+                let push = |tablet| self.push_schema_to(tablet, schema.clone());
+                stream::iter(tablets)
+                    .for_each_concurrent(SCHEMA_PUSH_CONCURRENCY, push)
+                    .await;
+            }
+        };
+        if tokio::time::timeout(limit, push_to_all).await.is_err() {
+            tracing::info!(table = %record.name, "some tablets are not ready yet");
         }
     }
 
-    /// Sends the schema to a tablet's leader, retrying until it succeeds. The caller applies the timeout.
+    /// Sends the schema to a tablet's leader, retrying until it succeeds or the tablet is gone. It has no timeout.
     async fn push_schema_to(&self, tablet: TabletId, schema: std::sync::Arc<tidemark_base::TableSchema>) {
-        loop {
+        while self.context.catalog.view().tablets.contains_key(&tablet) {
             let result = match leader_of(&self.context, tablet) {
                 Some(node) if node == self.context.identity.node => match self.context.tablets.get(tablet) {
                     Some(replica) => replica.set_schema(schema.clone()).await,

@@ -15,6 +15,7 @@ use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, at_leader, forwarded_request};
 use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::VecDeque;
 use tidemark_base::ReadSpec;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, PassResult, Passes, Window};
 use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
@@ -78,24 +79,29 @@ impl Aggregation {
     /// Merges the tablets' results for a window. Later tablets get the window as far as it has shrunk by then.
     async fn pass(&self, window: Window) -> Result<PassResult, Failure> {
         let mut all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
-        let mut parts = self.query.parts.iter();
+        let mut parts = VecDeque::from(self.query.parts.clone());
         let mut running = FuturesUnordered::new();
         loop {
             while running.len() < AGGREGATE_TABLET_CONCURRENCY
-                && let Some(part) = parts.next()
+                && let Some(part) = parts.pop_front()
             {
                 if let Some(part) = Part::of(&part.tablet, &part.ranges, &all.rows()) {
-                    running.push(self.tablet(part, all.window().clone()));
+                    let window = all.window().clone();
+                    running.push(async move { (self.tablet(&part, window).await, part) });
                 }
             }
             match running.next().await {
-                Some(result) => all.merge(result?),
+                Some((Ok(result), _)) => all.merge(result),
+                Some((Err(failure), part)) => {
+                    let children = self.query.after_split(&part, failure)?;
+                    children.into_iter().rev().for_each(|child| parts.push_front(child));
+                }
                 None => return Ok(all.finish()),
             }
         }
     }
 
-    async fn tablet(&self, part: Part, window: Window) -> Result<PassResult, Failure> {
+    async fn tablet(&self, part: &Part, window: Window) -> Result<PassResult, Failure> {
         let query = &self.query;
         let local = |replica: Tablet| {
             let schema = replica.schema().unwrap_or_else(|| query.table.schema.clone());

@@ -38,25 +38,38 @@ pub async fn count(
 
 /// The number of rows and cells.
 async fn total(query: &Query, request: &v1::CountRequest) -> Result<(u64, u64), Failure> {
-    let mut parts = query.parts.clone();
-    let add = |total: (u64, u64), part: (u64, u64)| (total.0 + part.0, total.1 + part.1);
-    if request.rows_limit == 0 {
-        let counts = stream::iter(parts).map(|part| count_part(query, request, part, None));
-        let counts: Vec<_> = counts
-            .buffer_unordered(AGGREGATE_TABLET_CONCURRENCY)
-            .try_collect()
-            .await?;
-        return Ok(counts.into_iter().fold((0, 0), add));
+    if request.rows_limit > 0 {
+        return count_in_order(query, request, query.parts.clone()).await;
     }
-    // Each tablet's limit depends on the tablets before it.
-    if request.reverse {
-        parts.reverse();
-    }
-    let mut total = (0, 0);
-    for part in parts {
-        match request.rows_limit.saturating_sub(total.0) {
-            0 => break,
-            left => total = add(total, count_part(query, request, part, Some(left)).await?),
+    let counts = stream::iter(query.parts.clone()).map(|part| count_in_order(query, request, vec![part]));
+    let counts: Vec<_> = counts
+        .buffer_unordered(AGGREGATE_TABLET_CONCURRENCY)
+        .try_collect()
+        .await?;
+    Ok(counts.into_iter().fold((0, 0), add))
+}
+
+fn add(total: (u64, u64), part: (u64, u64)) -> (u64, u64) {
+    (total.0 + part.0, total.1 + part.1)
+}
+
+/// Counts one part at a time, because each tablet's limit depends on the tablets before it.
+async fn count_in_order(query: &Query, request: &v1::CountRequest, parts: Vec<Part>) -> Result<(u64, u64), Failure> {
+    let as_stack = |mut parts: Vec<Part>| {
+        if !request.reverse {
+            parts.reverse();
+        }
+        parts
+    };
+    let (mut stack, mut total) = (as_stack(parts), (0, 0));
+    while let Some(part) = stack.pop() {
+        let left = (request.rows_limit > 0).then(|| request.rows_limit.saturating_sub(total.0));
+        if left == Some(0) {
+            break;
+        }
+        match count_part(query, request, &part, left).await {
+            Ok(counts) => total = add(total, counts),
+            Err(failure) => stack.extend(as_stack(query.after_split(&part, failure)?)),
         }
     }
     Ok(total)
@@ -65,7 +78,7 @@ async fn total(query: &Query, request: &v1::CountRequest) -> Result<(u64, u64), 
 async fn count_part(
     query: &Query,
     request: &v1::CountRequest,
-    part: Part,
+    part: &Part,
     rows_limit: Option<u64>,
 ) -> Result<(u64, u64), Failure> {
     let local = |replica| {

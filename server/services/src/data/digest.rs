@@ -86,11 +86,11 @@ pub async fn digest(
             clipped.map(|range| (tablet.clone(), range)).collect::<Vec<_>>()
         };
         let parts: Vec<_> = table.view.tablets_of(table.id).flat_map(parts).collect();
-        Ok((table.name.clone(), parts))
+        Ok((table.clone(), parts))
     };
     let (table, parts) = context.with_table(&request.table, prepare).await?;
     let whole = v1::DigestRequest {
-        table,
+        table: table.name.clone(),
         ranges: Vec::new(),
         now_micros,
         consistency: request.consistency,
@@ -98,7 +98,7 @@ pub async fn digest(
     let permit = ScanPermit::default();
     let each = parts
         .into_iter()
-        .map(|(tablet, range)| part(context, call, &permit, &whole, tablet, range));
+        .map(|first| across_splits(context, call, &permit, &table, &whole, first));
     let sums: Vec<Sum> = stream::iter(each)
         .buffer_unordered(TABLET_CONCURRENCY)
         .try_collect()
@@ -108,13 +108,36 @@ pub async fn digest(
     Ok(total.wire())
 }
 
+/// Digests a range of a tablet, or of the tablets that have replaced it.
+async fn across_splits(
+    context: &ServiceContext,
+    call: &Call,
+    permit: &ScanPermit,
+    table: &TableView,
+    whole: &v1::DigestRequest,
+    first: (TabletRecord, RowRange),
+) -> Result<Sum, Failure> {
+    let (mut pending, mut total) = (vec![first], Sum::default());
+    while let Some((tablet, range)) = pending.pop() {
+        match part(context, call, permit, whole, &tablet, &range).await {
+            Ok(sum) => total.add(sum),
+            Err(failure) => {
+                let table = context.after_split(call, table, tablet.id, failure)?;
+                let children = table.view.overlapping(table.id, &range).into_iter();
+                pending.extend(children.map(|child| (child.clone(), range.intersect(&child.range))));
+            }
+        }
+    }
+    Ok(total)
+}
+
 async fn part(
     context: &ServiceContext,
     call: &Call,
     permit: &ScanPermit,
     whole: &v1::DigestRequest,
-    tablet: TabletRecord,
-    range: RowRange,
+    tablet: &TabletRecord,
+    range: &RowRange,
 ) -> Result<Sum, Failure> {
     let (now_micros, replicas) = (whole.now_micros, replica_choice(whole.consistency)?);
     let local = |replica: Tablet| {
@@ -136,7 +159,7 @@ async fn part(
     };
     let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
         let request = v1::DigestRequest {
-            ranges: vec![wire_range(&range)],
+            ranges: vec![wire_range(range)],
             ..whole.clone()
         };
         async move {
@@ -147,7 +170,7 @@ async fn part(
         }
     };
     let policy = Forwarding::read(replicas);
-    let (response, _) = at_leader(context, call, &tablet, policy, local, remote).await?;
+    let (response, _) = at_leader(context, call, tablet, policy, local, remote).await?;
     Ok(Sum::from_wire(&response)?)
 }
 

@@ -11,6 +11,7 @@ pub mod scan_message;
 mod scan_position;
 pub mod single_row;
 pub mod write;
+pub mod write_order;
 pub mod write_stream;
 
 use crate::context::ServiceContext;

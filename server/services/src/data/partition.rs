@@ -254,7 +254,8 @@ fn inside(range: &RowRange, of: &RowRange) -> bool {
     range.intersect(of) == *range
 }
 
-fn no_tablet() -> Error {
+/// The error for a row that no tablet holds.
+pub fn no_tablet() -> Error {
     Error::internal("no tablet covers this row: the table's ranges in the catalog have a gap")
 }
 

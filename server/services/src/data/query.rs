@@ -45,6 +45,14 @@ pub(super) struct Part {
 }
 
 impl Part {
+    /// The parts of the same ranges in a later view, in key order.
+    pub(super) fn divide(&self, table: &TableView) -> Vec<Part> {
+        let tablets = table.view.overlapping(table.id, &self.tablet.range).into_iter();
+        tablets
+            .filter_map(|tablet| Part::of(tablet, &self.ranges, &tablet.range))
+            .collect()
+    }
+
     /// The part of `ranges` that lies in `rows`, if any.
     pub(super) fn of(tablet: &TabletRecord, ranges: &[RowRange], rows: &RowRange) -> Option<Part> {
         let ranges = ranges.iter().map(|range| range.intersect(rows));
@@ -102,6 +110,14 @@ impl Query {
             })
         };
         context.with_table(selection.table, prepare).await
+    }
+
+    /// The parts that replace `part`, in key order, if `failure` says that its tablet has split.
+    pub(super) fn after_split(&self, part: &Part, failure: Failure) -> std::result::Result<Vec<Part>, Failure> {
+        let table = self
+            .context
+            .after_split(&self.call, &self.table, part.tablet.id, failure)?;
+        Ok(part.divide(&table))
     }
 
     /// Adds the cells of a local replica to `out`.

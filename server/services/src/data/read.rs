@@ -14,6 +14,7 @@ use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{
@@ -134,6 +135,7 @@ struct PartResult {
     bytes: usize,
 }
 
+#[derive(Clone, Copy)]
 struct Part<'a> {
     context: &'a ServiceContext,
     call: &'a Call,
@@ -143,12 +145,35 @@ struct Part<'a> {
     replicas: ReplicaChoice,
 }
 
-impl Part<'_> {
-    async fn read(
-        self,
-        tablet: TabletId,
-        rows: Vec<Bytes>,
-    ) -> std::result::Result<(PartResult, Option<v1::Redirect>), Failure> {
+type PartOutcome = std::result::Result<(PartResult, Option<v1::Redirect>), Failure>;
+
+impl<'a> Part<'a> {
+    async fn read(self, tablet: TabletId, rows: Vec<Bytes>) -> PartOutcome {
+        match self.read_tablet(tablet, &rows).await {
+            Err(failure) => {
+                let table = self.context.after_split(self.call, self.table, tablet, failure)?;
+                self.read_children(table, rows).await
+            }
+            served => served,
+        }
+    }
+
+    /// Reads the rows of a tablet that has split.
+    fn read_children(self, table: TableView, rows: Vec<Bytes>) -> BoxFuture<'a, PartOutcome> {
+        Box::pin(async move {
+            let (mut all, mut redirect) = (PartResult::default(), None);
+            for (tablet, rows) in group(&rows, &table) {
+                let (part, served_by) = Part { table: &table, ..self }.read(tablet, rows).await?;
+                all.rows.extend(part.rows);
+                all.packed.extend(part.packed);
+                all.bytes += part.bytes;
+                redirect = served_by.or(redirect);
+            }
+            Ok((all, redirect))
+        })
+    }
+
+    async fn read_tablet(&self, tablet: TabletId, rows: &[Bytes]) -> PartOutcome {
         let record = self.table.view.tablets.get(&tablet);
         let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
         let local = |replica: Tablet| {
@@ -161,7 +186,7 @@ impl Part<'_> {
         };
         let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::ReadRequest {
-                rows: rows.clone(),
+                rows: rows.to_vec(),
                 ..self.request.clone()
             };
             async move {

@@ -1,7 +1,7 @@
 //! `Scan`: reads the tablets that overlap the ranges one at a time and returns their cells as one stream.
 //!
 //! ```text
-//! segments:   one per tablet, in the scan's direction
+//! segments:   one per tablet, in the scan's direction; a tablet that has split is replaced by its children
 //! local:      read index -> a blocking thread reads the engine -> a short channel -> the stream
 //! remote:     the same Scan with `tablet` and the token set, sent to the leader -> its messages are relayed
 //! keepalive:  a segment that produces nothing for 500 ms sends an empty message with the last resume token
@@ -10,16 +10,18 @@
 //! read for a minute, or on the first error. The error is always delivered as the last message, however late the client
 //! reads it, and the client can resume with the last token (ADR 27).
 
-use crate::context::{ServiceContext, TableView};
+use crate::context::{ServiceContext, TableView, has_split};
 use crate::convert::{filter, row_ranges};
+use crate::data::query::Part;
 use crate::data::read::{FamilyNames, blocking, replica_choice};
 use crate::data::scan_message::Assembler;
 use crate::data::scan_position::{ScanPosition, TabletRead};
 use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT, spawn_stream};
 use crate::rpc::errors::{Failure, from_status};
-use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request, tablet_split};
 use bytes::Bytes;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, ReadSpec, Reason, Result, RowRange, TabletId};
@@ -53,6 +55,7 @@ pub async fn scan(
         let out = ClientSink {
             client: sender,
             token: scan.request.resume_token.clone(),
+            row_continues: false,
         };
         let outcome = scan.run(first, out).await;
         if let Err(failure) = &outcome {
@@ -63,13 +66,6 @@ pub async fn scan(
     Ok(ReceiverStream::new(receiver))
 }
 
-/// One tablet's part of a scan.
-#[derive(Clone, Debug)]
-struct Segment {
-    tablet: TabletId,
-    ranges: Vec<RowRange>,
-}
-
 /// Where a segment is read.
 enum Source {
     Local(Tablet),
@@ -78,6 +74,7 @@ enum Source {
 
 /// A segment that is ready to be read.
 struct OpenSegment {
+    segment: Part,
     read: TabletRead,
     source: Source,
     permit: Arc<Permit>,
@@ -90,7 +87,7 @@ struct Scan {
     table: TableView,
     spec: ReadSpec,
     replicas: ReplicaChoice,
-    segments: std::vec::IntoIter<Segment>,
+    segments: VecDeque<Part>,
     permit: ScanPermit,
     /// The position at the start of the current segment. `request` has the same token.
     position: ScanPosition,
@@ -114,7 +111,7 @@ impl Scan {
         spec.filter = filter;
         Ok(Scan {
             position: ScanPosition::of(&request)?,
-            segments: segments.into_iter(),
+            segments: segments.into(),
             context,
             call,
             request,
@@ -127,14 +124,31 @@ impl Scan {
 
     async fn run(&mut self, first: Option<OpenSegment>, mut out: ClientSink) -> std::result::Result<(), Failure> {
         let mut next = first;
-        while let Some(OpenSegment { read, source, permit }) = next {
-            match source {
-                Source::Local(tablet) => self.read_local(tablet, read, permit, &mut out).await?,
+        while let Some(OpenSegment {
+            segment,
+            read,
+            source,
+            permit,
+        }) = next
+        {
+            let outcome = match source {
+                Source::Local(tablet) => self
+                    .read_local(tablet, read, permit, &mut out)
+                    .await
+                    .map_err(Failure::from),
                 Source::Remote(stream, redirect) => {
                     // Release the permit after this segment: finding the next tablet's leader may take a while.
                     let _permit = permit;
-                    relay_remote(*stream, redirect, &mut out).await?;
+                    relay_remote(*stream, redirect, &mut out).await
                 }
+            };
+            if let Err(failure) = outcome {
+                // The rest of a row must come from the same snapshot, so only the client can resume inside one.
+                let may_resume = !out.row_continues && is_replica_failure(&failure.error);
+                if !may_resume || !has_split(&self.context.catalog.view(), self.table.id, segment.tablet.id) {
+                    return Err(failure);
+                }
+                self.segments.push_front(segment);
             }
             self.position.advance(&out.token)?;
             self.request.resume_token = out.token.clone();
@@ -145,21 +159,31 @@ impl Scan {
 
     /// Opens the next segment that has something left to read.
     async fn open_next(&mut self, call: &Call) -> std::result::Result<Option<OpenSegment>, Failure> {
-        let remaining = |segment: Segment| {
-            let read = self.position.remaining(&self.spec, &segment.ranges)?;
-            Some((segment.tablet, read))
-        };
-        match self.segments.find_map(remaining) {
-            Some((tablet, read)) => Ok(Some(self.open(tablet, read, call).await?)),
-            None => Ok(None),
+        while let Some(segment) = self.segments.pop_front() {
+            let Some(read) = self.position.remaining(&self.spec, &segment.ranges) else {
+                continue;
+            };
+            let failure = match self.open(&segment, read, call).await {
+                Ok(open) => return Ok(Some(open)),
+                Err(failure) => failure,
+            };
+            let mut children = segment.divide(&self.context.after_split(
+                call,
+                &self.table,
+                segment.tablet.id,
+                failure,
+            )?);
+            if !self.spec.reverse {
+                children.reverse();
+            }
+            children.into_iter().for_each(|child| self.segments.push_front(child));
         }
+        Ok(None)
     }
 
     /// Finds the replica that serves a segment and, for a linearizable scan, waits for its read index. The scan permit
     /// is acquired only afterwards.
-    async fn open(&self, tablet: TabletId, read: TabletRead, call: &Call) -> std::result::Result<OpenSegment, Failure> {
-        let record = self.table.view.tablets.get(&tablet);
-        let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
+    async fn open(&self, segment: &Part, read: TabletRead, call: &Call) -> std::result::Result<OpenSegment, Failure> {
         let (replicas, read_index_waiters) = (self.replicas, &self.context.read_index_waiters);
         let local = |replica: Tablet| async move {
             if replicas == ReplicaChoice::Leader {
@@ -169,7 +193,7 @@ impl Scan {
         };
         let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::ScanRequest {
-                tablet: tablet.0,
+                tablet: segment.tablet.id.0,
                 ..self.request.clone()
             };
             async move {
@@ -181,13 +205,18 @@ impl Scan {
             }
         };
         let policy = Forwarding::read(replicas);
-        let (source, redirect) = at_leader(&self.context, call, record, policy, local, remote).await?;
+        let (source, redirect) = at_leader(&self.context, call, &segment.tablet, policy, local, remote).await?;
         let source = match source {
             Source::Remote(stream, _) => Source::Remote(stream, redirect),
             local_source => local_source,
         };
         let permit = self.permit.take(&self.context.admission).await?;
-        Ok(OpenSegment { read, source, permit })
+        Ok(OpenSegment {
+            segment: segment.clone(),
+            read,
+            source,
+            permit,
+        })
     }
 
     /// Reads a segment on a blocking thread.
@@ -233,7 +262,10 @@ async fn relay_remote(
 }
 
 /// The tablets that a scan visits, in scan order, each with its part of the ranges.
-fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Vec<Segment>, Failure> {
+fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Vec<Part>, Failure> {
+    if table.view.retired.contains_key(&TabletId(only)) {
+        return Err(tablet_split(TabletId(only)).into());
+    }
     let mut segments = Vec::new();
     let mut known = only == 0;
     for tablet in table
@@ -244,8 +276,8 @@ fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Resul
         known = true;
         let ranges = clip(&spec.ranges, &tablet.range);
         if !ranges.is_empty() {
-            segments.push(Segment {
-                tablet: tablet.id,
+            segments.push(Part {
+                tablet: tablet.clone(),
                 ranges,
             });
         }
@@ -275,10 +307,13 @@ struct ClientSink {
     client: mpsc::Sender<Message>,
     /// The last token sent, or at first the request's.
     token: Bytes,
+    /// The last message ended inside a row.
+    row_continues: bool,
 }
 
 impl ClientSink {
     async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
+        self.row_continues = message.row_continues;
         match message.resume_token.is_empty() {
             true => message.resume_token.clone_from(&self.token),
             false => self.token.clone_from(&message.resume_token),
@@ -315,6 +350,11 @@ async fn relay(
             Err(_) => out.send(keepalive.clone()).await?,
         }
     }
+}
+
+/// True if the replica that was being read has stopped or become unreachable.
+fn is_replica_failure(error: &Error) -> bool {
+    error.kind() == ErrorKind::Unavailable && error.reason() != Reason::ScanStalled
 }
 
 /// Converts the failure of a remote segment. A scan has no side effects, so an unknown outcome becomes retryable.
@@ -393,6 +433,7 @@ mod tests {
         let mut out = ClientSink {
             client: out,
             token: Bytes::new(),
+            row_continues: false,
         };
         let relaying = tokio::spawn(async move { relay(receiver, false, &mut out).await });
         for row_continues in [true, false] {

@@ -5,14 +5,12 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token, wire_cell};
-use crate::data::partition::RowMap;
 use crate::data::read::FamilyNames;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
+use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader_of_row, forwarded_request};
 use prost::Message;
-use tidemark_base::{Error, Reason, TabletId, limits};
-use tidemark_catalog::TabletRecord;
+use tidemark_base::{Error, Reason, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, Tablet};
 
@@ -71,8 +69,7 @@ pub async fn check_and_mutate(
                 .matched)
         }
     };
-    let record = tablet_of(&table, &request.row)?;
-    let (matched, redirect) = at_leader(context, call, record, POLICY, local, remote).await?;
+    let (matched, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
     Ok(v1::CheckAndMutateResponse { matched, redirect })
 }
 
@@ -134,8 +131,7 @@ pub async fn read_modify_write(
             Ok(response.row.map(|row| row.cells).unwrap_or_default())
         }
     };
-    let record = tablet_of(&table, &request.row)?;
-    let (mut cells, redirect) = at_leader(context, call, record, POLICY, local, remote).await?;
+    let (mut cells, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
     cells.sort_by(|a, b| (&a.family, &a.qualifier).cmp(&(&b.family, &b.qualifier)));
     let key = request.row.clone();
     Ok(v1::ReadModifyWriteResponse {
@@ -148,12 +144,4 @@ fn make_token(context: &ServiceContext) -> [u8; limits::TOKEN_BYTES] {
     let mut token = [0; limits::TOKEN_BYTES];
     context.rng_source.fill(&mut token);
     token
-}
-
-fn tablet_of<'a>(table: &'a TableView, row: &[u8]) -> Result<&'a TabletRecord, Failure> {
-    let id: Option<TabletId> = table.route(row).map(|(id, _)| id);
-    let record = id.and_then(|id| table.view.tablets.get(&id));
-    record.ok_or_else(|| {
-        Error::internal("no tablet covers this row: the table's ranges in the catalog have a gap").into()
-    })
 }

@@ -1,7 +1,8 @@
 //! `Write`: partitions a request by tablet, sends each part to its tablet's leader and merges the results per row.
 //!
 //! Tablets are written concurrently, and a failing tablet fails only its own rows. A row counts as written once every
-//! tablet that it touches has committed it. Only a range delete can touch more than one.
+//! tablet that it touches has committed it. Only a range delete can touch more than one. A part that a split
+//! has rejected is partitioned again and written to the children.
 //!
 //! ```text
 //! results of the row's tablets                result of the row
@@ -13,11 +14,12 @@
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
 use crate::convert::{check_range_deletes, commit_deadline, token};
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
+use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{Call, record_leader_time};
 use crate::rpc::errors::{Failure, from_wire, row_failures};
-use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request};
-use futures::future::join_all;
+use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request, hint, tablet_split};
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -25,72 +27,22 @@ use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::{Tablet, WriteOptions};
 use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::TryRecvError;
 
 /// A validated and partitioned write request.
 pub struct Plan {
     table: TableView,
     partitioned: Partitioned,
     options: WriteOptions,
+    /// The tablet that the sender expected to hold the rows, if it no longer exists.
+    outdated: Option<TabletId>,
 }
 
 impl Plan {
-    /// The tablets that the request touches.
-    pub fn tablets(&self) -> impl Iterator<Item = TabletId> + '_ {
-        self.partitioned.tablets.keys().copied()
+    /// Gives the request its place in a stream.
+    pub fn append_to(&self, order: &mut StreamOrder) -> (Turn, OrderSlots) {
+        order.append(&self.table, self.partitioned.tablets.keys().copied())
     }
 }
-
-/// The signal from a stream's write to the next write for the same tablet: `Ok` once the write was enqueued or has
-/// finished, or the error if no leader was found.
-type Submitted = Result<(), Error>;
-
-/// Resolves when the stream's most recent write to one tablet has been enqueued.
-pub type OrderTail = Option<oneshot::Receiver<Submitted>>;
-
-/// Keeps a stream's writes to one tablet in order. A write waits until its predecessor has been enqueued, and then
-/// signals its successor.
-#[derive(Debug, Default)]
-pub struct OrderSlot {
-    predecessor: OrderTail,
-    submitted: Option<oneshot::Sender<Submitted>>,
-}
-
-impl OrderSlot {
-    /// Appends a slot after `tail`.
-    pub fn next(tail: &mut OrderTail) -> OrderSlot {
-        let (sender, receiver) = oneshot::channel();
-        OrderSlot {
-            predecessor: tail.replace(receiver),
-            submitted: Some(sender),
-        }
-    }
-
-    /// Waits for the predecessor.
-    ///
-    /// Fails if the predecessor's leader search failed while this write was waiting. If every waiting write repeated
-    /// that search in turn, most would time out. A search that failed before this call is outdated and ignored.
-    async fn wait(&mut self) -> Submitted {
-        let Some(mut predecessor) = self.predecessor.take() else {
-            return Ok(());
-        };
-        match predecessor.try_recv() {
-            Err(TryRecvError::Empty) => predecessor.await.unwrap_or(Ok(())),
-            // The predecessor finished earlier, or was dropped without being enqueued.
-            Ok(_) | Err(TryRecvError::Closed) => Ok(()),
-        }
-    }
-
-    fn signal(&mut self, submitted: Submitted) {
-        if let Some(sender) = self.submitted.take() {
-            let _ = sender.send(submitted);
-        }
-    }
-}
-
-/// A request's order slots by tablet. `None` means that order does not matter, so a write that the local replica
-/// rejects may be retried on another node.
-pub type OrderSlots = Option<BTreeMap<TabletId, OrderSlot>>;
 
 /// Handles `Write`.
 pub async fn write(
@@ -139,10 +91,15 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             Some(batch) => partition_packed(batch.clone(), table)?,
             None => partition_rows(&request.rows, &table.schema, &table.name, table),
         };
+        let is_outdated = |tablet: &TabletId| {
+            let view = &table.view;
+            !view.tablets.contains_key(tablet) && (view.retired.contains_key(tablet) || view.is_dropped(*tablet))
+        };
         Ok(Plan {
             table: table.clone(),
             partitioned,
             options,
+            outdated: Some(TabletId(request.tablet)).filter(is_outdated),
         })
     };
     let mut plan = context.with_table(&request.table, partition).await?;
@@ -162,19 +119,25 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
     Ok(plan)
 }
 
-/// Writes the sub-batches of a plan and merges their results.
+/// Writes the sub-batches of a plan and merges their results. Without an `order`, a write that the local replica
+/// rejects may be retried on another node.
 pub async fn execute(
     context: &ServiceContext,
     call: &Call,
     plan: Plan,
-    mut slots: OrderSlots,
+    order: Option<(&Turn, OrderSlots)>,
 ) -> Result<v1::WriteResponse, Failure> {
     let Plan {
         table,
         partitioned,
         options,
+        outdated,
     } = plan;
-    let ordered = slots.is_some();
+    // This node may lead only some of the children, and cannot forward the rest.
+    if let Some(parent) = outdated.filter(|_| call.forwarded) {
+        return Err(tablet_split(parent).into());
+    }
+    let (turn, mut slots) = order.unzip();
     let parts = partitioned.tablets.iter().map(|(tablet, sub_batches)| {
         let slot = slots
             .as_mut()
@@ -191,12 +154,18 @@ pub async fn execute(
                 token: options.token.filter(|_| is_whole),
                 ..options
             },
-            ordered,
+            turn,
         };
         tablet_write.write(sub_batches, slot)
     });
     let parts: Vec<TabletResult> = join_all(parts).await;
-    merge(&partitioned, parts)
+    let mut response = merge(&partitioned, parts)?;
+    // A redirect to a tablet that the client does not know makes it refresh its routing.
+    if outdated.is_some() && response.redirect.is_none() {
+        let child = partitioned.tablets.keys().find_map(|tablet| hint(context, *tablet));
+        response.redirect = child.map(|child| child.redirect());
+    }
+    Ok(response)
 }
 
 /// The result of one tablet's part of a request.
@@ -217,8 +186,12 @@ struct TabletWrite<'a> {
     table: &'a TableView,
     tablet: TabletId,
     options: WriteOptions,
-    ordered: bool,
+    /// Set for a write of a stream.
+    turn: Option<&'a Turn>,
 }
+
+/// The failed rows of a sub-batch by their index in it, and the node that served it if it was forwarded.
+type Written = Result<(Vec<(u32, Error)>, Option<v1::Redirect>), Failure>;
 
 impl TabletWrite<'_> {
     async fn write(self, sub_batches: &[SubBatch], mut slot: OrderSlot) -> TabletResult {
@@ -235,7 +208,10 @@ impl TabletWrite<'_> {
             // Only the last sub-batch unblocks the next request. The earlier ones complete before it starts.
             let signal = (at + 1 == sub_batches.len()).then_some(&submitted);
             let written = match &predecessor_result {
-                Ok(()) => self.write_sub_batch(sub_batch, signal).await,
+                Ok(()) => match self.write_sub_batch(sub_batch, signal).await {
+                    Err(failure) => self.reroute(sub_batch, failure).await,
+                    written => written,
+                },
                 Err(leaderless) => Err(leaderless.clone().into()),
             };
             match written {
@@ -266,17 +242,35 @@ impl TabletWrite<'_> {
         part
     }
 
+    /// Writes a sub-batch to the tablet's children, if `failure` says that it has split.
+    fn reroute<'b>(&'b self, sub_batch: &'b SubBatch, failure: Failure) -> BoxFuture<'b, Written> {
+        Box::pin(async move {
+            let table = self.context.after_split(self.call, self.table, self.tablet, failure)?;
+            if let Some(turn) = self.turn {
+                turn.wait_for_earlier().await;
+            }
+            let plan = Plan {
+                partitioned: partition_packed(sub_batch.batch.clone(), &table)?,
+                table,
+                options: self.options,
+                outdated: Some(self.tablet),
+            };
+            let response = execute(self.context, self.call, plan, None).await?;
+            Ok((failed_rows(response.failures), response.redirect))
+        })
+    }
+
     async fn write_sub_batch(
         &self,
         sub_batch: &SubBatch,
         signal: Option<&Mutex<Option<oneshot::Sender<Submitted>>>>,
-    ) -> Result<(Vec<(u32, Error)>, Option<v1::Redirect>), Failure> {
+    ) -> Written {
         let record = self.table.view.tablets.get(&self.tablet);
         let record = record.ok_or_else(|| Error::internal("the tablet is missing from the catalog view"))?;
         let policy = Forwarding {
             idempotency: Idempotency::None,
             replicas: ReplicaChoice::Leader,
-            retry_elsewhere: !self.ordered,
+            retry_elsewhere: self.turn.is_none(),
         };
         let local = |tablet: Tablet| {
             let batch = sub_batch.batch.clone();
@@ -312,13 +306,16 @@ impl TabletWrite<'_> {
                     .await
                     .inspect_err(|status| record_leader_time(self.context, status))?
                     .into_inner();
-                let failures = response.failures.into_iter();
-                let failures = failures.map(|row| (row.index, from_wire(&row.error.unwrap_or_default())));
-                Ok(failures.collect::<Vec<_>>())
+                Ok(failed_rows(response.failures))
             }
         };
         at_leader(self.context, self.call, record, policy, local, remote).await
     }
+}
+
+fn failed_rows(failures: Vec<v1::RowFailure>) -> Vec<(u32, Error)> {
+    let decode = |row: v1::RowFailure| (row.index, from_wire(&row.error.unwrap_or_default()));
+    failures.into_iter().map(decode).collect()
 }
 
 /// Submits a batch to the local replica. The first poll of the write enqueues it, so the signal is sent after that poll
@@ -527,38 +524,5 @@ mod tests {
             response.failures[1].error.as_ref().unwrap().reason,
             Reason::FamilyNotFound.name()
         );
-    }
-
-    #[tokio::test]
-    async fn order_slots_are_released_in_order() {
-        let mut tail = None;
-        let (mut first, mut second, mut third) = (
-            OrderSlot::next(&mut tail),
-            OrderSlot::next(&mut tail),
-            OrderSlot::next(&mut tail),
-        );
-        first.wait().await.unwrap();
-        {
-            let waiting = second.wait();
-            tokio::pin!(waiting);
-            assert!(futures::poll!(waiting.as_mut()).is_pending());
-            first.signal(Ok(()));
-            waiting.await.unwrap();
-        }
-        drop(second);
-        third.wait().await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn waiting_writes_share_a_failed_leader_search() {
-        let mut tail = None;
-        let (mut first, mut second) = (OrderSlot::next(&mut tail), OrderSlot::next(&mut tail));
-        let leaderless = Error::unavailable(Reason::NoLeader, "m", std::time::Duration::ZERO);
-        first.wait().await.unwrap();
-        let (result, ()) = tokio::join!(second.wait(), async { first.signal(Err(leaderless.clone())) });
-        assert_eq!(result.unwrap_err().reason(), Reason::NoLeader);
-        // The second write propagates the error, but a write that arrives later searches again.
-        second.signal(Err(leaderless));
-        OrderSlot::next(&mut tail).wait().await.unwrap();
     }
 }

@@ -9,18 +9,18 @@
 //! ```
 //! While the window is full the stream is not read, so HTTP/2 flow control pushes back on the client. Requests for the
 //! same tablet are submitted in stream order. A local tablet receives the next request as soon as the previous one is
-//! enqueued; a remote tablet receives it after the previous one has completed.
+//! enqueued; a remote tablet receives it after the previous one has completed. The order also holds across a split.
 
 use crate::context::ServiceContext;
-use crate::data::write::{OrderSlot, OrderTail, Plan, execute, plan};
+use crate::data::write::{execute, plan};
+use crate::data::write_order::StreamOrder;
 use crate::rpc::call::{Call, DATA_TIMEOUT, spawn_stream};
 use crate::rpc::errors::{Failure, deadline_exceeded, from_write_status, to_wire};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use prost::Message;
-use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, TabletId};
+use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_proto::v1::{self, write_stream_response};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -53,7 +53,7 @@ pub fn serve(
             context: &context,
             metadata,
             stall_timeout,
-            tails: BTreeMap::new(),
+            order: StreamOrder::default(),
             bytes: 0,
         };
         stream.run(incoming, &sender).await
@@ -66,8 +66,7 @@ struct WriteStream<'a> {
     metadata: MetadataMap,
     /// How long the client may go without reading a response.
     stall_timeout: Duration,
-    /// The most recent order slot of each tablet that the stream has written to.
-    tails: BTreeMap<TabletId, OrderTail>,
+    order: StreamOrder,
     /// Bytes of in-flight requests.
     bytes: usize,
 }
@@ -122,7 +121,7 @@ impl<'a> WriteStream<'a> {
         let started_at = self.context.clock.monotonic();
         self.bytes += bytes;
         let plan = plan(self.context, &request.write.unwrap_or_default()).await;
-        let slots = plan.as_ref().map(|plan| self.slots(plan)).unwrap_or_default();
+        let planned = plan.map(|plan| (plan.append_to(&mut self.order), plan));
         let context = self.context;
         // The stream's deadline does not apply to individual requests. Each gets the default timeout of a unary write.
         let mut metadata = self.metadata.clone();
@@ -130,9 +129,10 @@ impl<'a> WriteStream<'a> {
         let call = Call::new(&context.clock, &metadata, DATA_TIMEOUT);
         Box::pin(async move {
             let work = async {
-                let plan = plan?;
+                let ((turn, slots), plan) = planned?;
+                turn.wait_for_fence().await;
                 let _bytes = context.admission.write_with_timeout(bytes, ADMISSION_TIMEOUT).await?;
-                execute(context, &call, plan, Some(slots)).await
+                execute(context, &call, plan, Some((&turn, slots))).await
             };
             let outcome = tokio::time::timeout(DATA_TIMEOUT, work).await;
             Completed {
@@ -142,11 +142,6 @@ impl<'a> WriteStream<'a> {
                 outcome: outcome.unwrap_or_else(|_| Err(deadline_exceeded(DATA_TIMEOUT).into())),
             }
         })
-    }
-
-    fn slots(&mut self, plan: &Plan) -> BTreeMap<TabletId, OrderSlot> {
-        let slot = |tablet| (tablet, OrderSlot::next(self.tails.entry(tablet).or_default()));
-        plan.tablets().map(slot).collect()
     }
 
     fn complete(&mut self, completed: Completed) -> v1::WriteStreamResponse {

@@ -11,11 +11,13 @@
 //!              connection lost         -> try the next candidate if idempotent (reads, tokens); else unknown outcome
 //!              no response, new leader -> the same, without waiting for the keepalive to close the connection
 //!              REPLICA_DAMAGED         -> no effect: wait for the leader transfer and start over (`damage`)
+//!              TABLET_SPLIT            -> no effect: once the view has the children, the caller reroutes
 //!              any other error         -> return it; unknown outcome if an earlier attempt may have been applied
 //!              no candidates left      -> no leader: pause and start over, for up to 1.5 s including failed connects
 //! ```
 
-use crate::context::ServiceContext;
+use crate::context::{ServiceContext, TableView, has_split};
+use crate::data::partition::no_tablet;
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{CLUSTER_ID, Call, FORWARDED};
 use crate::rpc::channel::CONNECT_TIMEOUT;
@@ -39,6 +41,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// How long to search for a leader before failing with `NO_LEADER`: twice the duration of an election. The limit is a
 /// time rather than a number of rounds, because a round takes a second for each powered-off host.
 const SEARCH_MAX: Duration = Duration::from_millis(1_500);
+/// How long a request that a sealed tablet has rejected waits for the catalog to publish the children.
+const SPLIT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a deposed leader is given to respond to the request or to a ping.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(250);
 
@@ -120,6 +124,8 @@ fn address_of(context: &ServiceContext, node: NodeId) -> Option<String> {
 ///
 /// A tablet is leaderless for well under a second after its leader dies. The request waits here during that time, which
 /// is faster than a retry by the caller and is safe because no attempt has had an effect that a retry could duplicate.
+///
+/// After `TABLET_SPLIT`, [`ServiceContext::after_split`] gives the view in which to route the request again.
 pub async fn at_leader<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,
@@ -135,31 +141,123 @@ where
     RF: Future<Output = std::result::Result<T, Status>>,
 {
     let mut attempts = Attempts::default();
+    let served = search(context, call, tablet, policy, &mut attempts, &local, &remote).await;
+    served.map_err(|failure| with_uncertainty(failure, attempts.uncertain))
+}
+
+/// Like [`at_leader`] for the tablet that holds `row`, and follows the row through splits. The children inherit the
+/// idempotency tokens, so an attempt with an unknown outcome can be repeated there.
+pub async fn at_leader_of_row<T, L, LF, R, RF>(
+    context: &ServiceContext,
+    call: &Call,
+    (mut table, row): (TableView, &[u8]),
+    policy: Forwarding,
+    local: L,
+    remote: R,
+) -> std::result::Result<(T, Option<Redirect>), Failure>
+where
+    L: Fn(Tablet) -> LF,
+    LF: Future<Output = Result<T>>,
+    R: Fn(DataClient<Channel>, Duration) -> RF,
+    RF: Future<Output = std::result::Result<T, Status>>,
+{
+    let mut attempts = Attempts::default();
     loop {
-        let last = match round(context, call, tablet, policy, &mut attempts, &local, &remote).await {
+        let tablet = table.view.route(table.id, row).ok_or_else(no_tablet)?;
+        let rerouted = match search(context, call, tablet, policy, &mut attempts, &local, &remote).await {
+            Ok(served) => return Ok(served),
+            Err(failure) => context.after_split(call, &table, tablet.id, failure),
+        };
+        table = rerouted.map_err(|failure| with_uncertainty(failure, attempts.uncertain))?;
+    }
+}
+
+/// Repeats rounds until the request is served, fails, or its tablet has left the view.
+async fn search<T, L, LF, R, RF>(
+    context: &ServiceContext,
+    call: &Call,
+    tablet: &TabletRecord,
+    policy: Forwarding,
+    attempts: &mut Attempts,
+    local: &L,
+    remote: &R,
+) -> std::result::Result<(T, Option<Redirect>), Failure>
+where
+    L: Fn(Tablet) -> LF,
+    LF: Future<Output = Result<T>>,
+    R: Fn(DataClient<Channel>, Duration) -> RF,
+    RF: Future<Output = std::result::Result<T, Status>>,
+{
+    let mut sealed_at = None;
+    loop {
+        let view = context.catalog.view();
+        if has_split(&view, tablet.table, tablet.id) {
+            return Err(tablet_split(tablet.id).into());
+        }
+        // The replicas may have moved since the request began.
+        let record = view.tablets.get(&tablet.id).unwrap_or(tablet);
+        let outcome = round(context, call, record, policy, attempts, local, remote).await;
+        let is_gone = || has_split(&context.catalog.view(), tablet.table, tablet.id);
+        let is_late = || call.remaining() < 2 * ROUND_PAUSE;
+        let last = match outcome {
             Ok(Round::Served(response, redirect)) => return Ok((response, redirect)),
+            // Either this node's view or that of the node that responded lacks the children.
+            Err(failure) if matches!(failure.error.reason(), Reason::TabletSplit | Reason::TabletNotFound) => {
+                let now = context.clock.monotonic();
+                let has_waited = now >= *sealed_at.get_or_insert(now) + SPLIT_WAIT_MAX;
+                if call.forwarded || ((is_late() || has_waited) && !is_gone()) {
+                    return Err(failure);
+                }
+                pause_until_next_view(context, view.revision).await;
+                continue;
+            }
+            // The parent's replicas stop soon after a split.
+            Err(failure) if policy.retry_elsewhere && had_no_effect(&failure.error) && is_gone() => continue,
+            Err(failure) => return Err(failure),
             Ok(Round::NoLeader(last)) => last,
             // Boxed to keep the future of every request small.
             Ok(Round::Damaged(node, error)) => {
                 attempts.has_met_damage = true;
-                let waited = Box::pin(damage::await_successor(context, call, tablet, node, error.clone())).await;
-                waited.map_err(|error| with_uncertainty(error.into(), attempts.uncertain))?;
+                Box::pin(damage::await_successor(context, call, record, node, error.clone())).await?;
                 Some(error)
             }
-            Err(failure) => return Err(with_uncertainty(failure, attempts.uncertain)),
         };
-        if attempts.searched >= SEARCH_MAX || call.remaining() < 2 * ROUND_PAUSE {
-            return Err(with_uncertainty(
-                damage::all_damaged(context, tablet)
-                    .unwrap_or_else(|| search_failed(tablet.id, policy.replicas, last))
-                    .into(),
-                attempts.uncertain,
-            ));
+        if (is_late() || attempts.searched >= SEARCH_MAX) && !is_gone() {
+            let damaged = damage::all_damaged(context, record);
+            return Err(damaged
+                .unwrap_or_else(|| search_failed(tablet.id, policy.replicas, last))
+                .into());
         }
         let started_at = context.clock.monotonic();
-        tokio::time::sleep(ROUND_PAUSE).await;
+        pause_until_next_view(context, view.revision).await;
         attempts.searched += context.clock.monotonic().saturating_sub(started_at);
     }
+}
+
+/// Pauses between two rounds, but only until the catalog is past `revision`.
+async fn pause_until_next_view(context: &ServiceContext, revision: u64) {
+    let mut revisions = context.catalog.watch();
+    let changed = async {
+        if revisions.wait_for(|latest| *latest > revision).await.is_err() {
+            std::future::pending().await
+        }
+    };
+    let _ = tokio::time::timeout(ROUND_PAUSE, changed).await;
+}
+
+fn had_no_effect(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable)
+}
+
+/// The error for a request to a tablet that has been replaced by its children.
+pub fn tablet_split(tablet: TabletId) -> Error {
+    Error::unavailable(
+        Reason::TabletSplit,
+        format!("{tablet} has split"),
+        Duration::from_millis(10),
+    )
+    .object(tablet.to_string())
+    .action("refresh the table's routing and retry")
 }
 
 /// State carried across the attempts of one request.

@@ -10,6 +10,7 @@ mod long_rows;
 mod one_node;
 mod partial_outage;
 mod ranges;
+mod splits;
 mod three_nodes;
 mod two_regions;
 mod unreachable_nodes;

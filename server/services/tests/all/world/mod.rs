@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
-use tidemark_catalog::{Catalog, CatalogOptions, Command, LeaderCache};
+use tidemark_catalog::{Catalog, CatalogOptions, Command, LeaderCache, Origin, TabletChange, TabletRecord};
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog, Role};
 use tidemark_proto::Dialer;
 use tidemark_proto::v1::cluster_client::ClusterClient;
@@ -27,7 +27,7 @@ use tidemark_services::{
     Admission, CallMetrics, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, ReadIndexWaiters,
     RegionClients, ServiceContext, TabletDirectory, serve,
 };
-use tidemark_tablet::{MemoryFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
+use tidemark_tablet::{MemoryFactory, Split, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 
@@ -94,6 +94,38 @@ impl World {
         })
         .await;
         &self.nodes[found.unwrap()]
+    }
+
+    /// Seals a tablet, and waits until its children have leaders. They serve after [`World::finish_split`].
+    pub async fn seal(&self, tablet: TabletId, at: &str) -> [TabletId; 2] {
+        let (leader, at) = (self.leader(tablet).await, Bytes::copy_from_slice(at.as_bytes()));
+        let begin = TabletChange::Split {
+            at: at.clone(),
+            tablets_max: None,
+        };
+        leader.change_tablet(tablet, begin).await;
+        let children = leader.context.catalog.view().tablets[&tablet].children();
+        let [left, right] = children.unwrap().map(|child| child.id);
+        let split = Split { at, left, right };
+        while let Err(error) = self
+            .leader(tablet)
+            .await
+            .tablets
+            .get(tablet)
+            .unwrap()
+            .seal(&split)
+            .await
+        {
+            assert!(error.kind().is_retryable(), "{error}");
+        }
+        self.leader(left).await;
+        self.leader(right).await;
+        [left, right]
+    }
+
+    /// Publishes the children of a sealed tablet.
+    pub async fn finish_split(&self, tablet: TabletId) {
+        self.nodes[0].change_tablet(tablet, TabletChange::Finish).await;
     }
 
     /// Returns a node that has a replica of the tablet but does not lead it.
@@ -224,6 +256,20 @@ impl Node {
         }
     }
 
+    async fn change_tablet(&self, tablet: TabletId, change: TabletChange) {
+        let catalog = &self.context.catalog;
+        catalog.read_barrier().await.unwrap();
+        let generation = catalog.view().tablets[&tablet].generation;
+        catalog
+            .execute(Command::ChangeTablet {
+                tablet,
+                generation,
+                change,
+            })
+            .await
+            .unwrap();
+    }
+
     async fn register(&self) {
         let command = Command::RegisterNode {
             id: self.id,
@@ -340,10 +386,15 @@ impl Tablets {
     async fn reconcile(self: Arc<Self>, deps: TabletDeps, shutdown: CancellationToken) {
         while !shutdown.is_cancelled() {
             let view = self.catalog.view();
-            for record in view
-                .tablets_on(self.node)
-                .filter(|record| self.get(record.id).is_none())
-            {
+            let children = view.tablets_on(self.node).filter_map(TabletRecord::children).flatten();
+            let records: Vec<TabletRecord> = view.tablets_on(self.node).cloned().chain(children).collect();
+            for record in records.iter().filter(|record| self.get(record.id).is_none()) {
+                if let Origin::Split(parent) = record.origin {
+                    let Some(parent) = self.get(parent).filter(Tablet::is_sealed) else {
+                        continue;
+                    };
+                    parent.clone_child(record.id).await.unwrap();
+                }
                 let tablet = Tablet::start(TabletOptions {
                     descriptor: TabletDescriptor {
                         tablet: record.id,
@@ -363,7 +414,7 @@ impl Tablets {
                 .await
                 .unwrap();
                 let voters: BTreeSet<NodeId> = record.replicas.iter().copied().collect();
-                if voters.contains(&self.node) {
+                if record.origin == Origin::Founded && voters.contains(&self.node) {
                     tablet.group().initialize(voters).await.unwrap();
                 }
                 self.running.write().insert(record.id, tablet);
