@@ -241,7 +241,7 @@ impl Shared {
         let (Some(view), Some(tablet)) = (&target.view, target.tablet) else {
             return std::future::pending().await;
         };
-        let tablet = view.tablets[tablet].id;
+        let rows = &view.tablets[tablet].range;
         let mut generation = view.generation;
         let mut pause = LEADER_CHECK_INTERVAL;
         tokio::time::sleep(LEADER_CHECK_AFTER).await;
@@ -251,12 +251,10 @@ impl Shared {
             let newer = self.routing(target.region, &view.table, Some(generation), self.deadline());
             if let Ok(newer) = newer.await {
                 generation = newer.generation;
-                let leader = newer
-                    .tablets
-                    .iter()
-                    .find(|t| t.id == tablet)
-                    .and_then(TabletView::leader);
-                if leader.is_some_and(|leader| leader != target.address) {
+                // After a split, several tablets have the rows.
+                let tablets = newer.tablets.iter().filter(|tablet| tablet.range.overlaps(rows));
+                let leaders: Vec<_> = tablets.filter_map(TabletView::leader).collect();
+                if !leaders.is_empty() && !leaders.contains(&target.address) {
                     return;
                 }
             }

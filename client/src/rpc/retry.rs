@@ -98,7 +98,7 @@ pub(crate) fn suggests_stale_schema(failure: &Failure) -> bool {
     names_missing_object(failure)
         || matches!(
             failure.error.reason(),
-            Reason::FamilyIdNotFound | Reason::RoutingIncomplete
+            Reason::FamilyIdNotFound | Reason::RoutingIncomplete | Reason::TabletSplit
         )
 }
 

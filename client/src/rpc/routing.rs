@@ -51,8 +51,8 @@ pub(crate) struct RoutingView {
     pub(crate) families: Vec<FamilyView>,
     /// The addresses of the region's nodes.
     pub(crate) nodes: Vec<Arc<str>>,
-    /// A leader is not among `nodes`, so nodes have joined and others may leave.
-    lacks_node: AtomicBool,
+    /// A server has named a tablet or a node that is not in this view.
+    outdated: AtomicBool,
 }
 
 impl RoutingView {
@@ -84,7 +84,7 @@ impl RoutingView {
             tablets,
             families: wire.families.iter().map(family).collect(),
             nodes: nodes.into_values().collect(),
-            lacks_node: AtomicBool::new(false),
+            outdated: AtomicBool::new(false),
         }
     }
 
@@ -100,21 +100,27 @@ impl RoutingView {
         if address.is_empty() {
             return;
         }
-        if let Some(tablet) = self.tablets.iter().find(|t| t.id == tablet) {
-            let known = tablet.leader.read().as_deref() == Some(address);
-            if !known {
-                *tablet.leader.write() = Some(address.into());
-                if !self.nodes.iter().any(|node| **node == *address) {
-                    self.lacks_node.store(true, Ordering::Relaxed);
-                }
+        let Some(tablet) = self.tablets.iter().find(|t| t.id == tablet) else {
+            return self.outdated.store(true, Ordering::Relaxed);
+        };
+        let known = tablet.leader.read().as_deref() == Some(address);
+        if !known {
+            *tablet.leader.write() = Some(address.into());
+            if !self.nodes.iter().any(|node| **node == *address) {
+                self.outdated.store(true, Ordering::Relaxed);
             }
         }
     }
 
-    /// True, for one caller, after a redirect to an unknown node. That caller refreshes the view while known nodes
-    /// still run.
-    pub(crate) fn take_lacks_node(&self) -> bool {
-        self.lacks_node.load(Ordering::Relaxed) && self.lacks_node.swap(false, Ordering::Relaxed)
+    /// Whether a tablet has split or a node has joined. Servers reroute requests, so no failure would refresh the view
+    /// until all its nodes have left.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.outdated.load(Ordering::Relaxed)
+    }
+
+    /// Like [`RoutingView::is_outdated`], but true for only one caller, which then refreshes the view.
+    pub(crate) fn take_outdated(&self) -> bool {
+        self.is_outdated() && self.outdated.swap(false, Ordering::Relaxed)
     }
 
     /// Clears the cached leader if it is `address`, which is unreachable or no longer leads.
@@ -188,8 +194,8 @@ mod tests {
         );
         view.clear_leader(1, "b:1");
         assert_eq!(leader(1), None);
-        assert!(!view.take_lacks_node());
+        assert!(!view.take_outdated());
         view.set_leader(8, "new:1");
-        assert!(view.take_lacks_node() && !view.take_lacks_node());
+        assert!(view.take_outdated() && !view.take_outdated());
     }
 }

@@ -233,6 +233,8 @@ impl Shared {
             Delivery::Responded => {
                 target.node.record_response();
                 match failure.error.kind() {
+                    // A scan of a tablet that has just split shows only that the routing is stale.
+                    _ if failure.error.reason() == Reason::TabletSplit && idempotency == Idempotency::ReadOnly => {}
                     ErrorKind::Unavailable | ErrorKind::NotLeader | ErrorKind::StorageFull => {
                         self.record_stall(target.region)
                     }
@@ -311,7 +313,7 @@ impl Shared {
         let slot = self.slot(region, table);
         let mut stale = stale.max(slot.deferred_refresh.lock().take());
         match slot.newer_than(stale) {
-            Some(view) if view.take_lacks_node() => stale = Some(view.generation),
+            Some(view) if view.take_outdated() => stale = Some(view.generation),
             Some(view) => return Ok(view),
             None => {}
         }

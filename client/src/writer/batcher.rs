@@ -19,7 +19,7 @@
 use super::WriterOptions;
 use super::flushes::Flushes;
 use super::rows::Rows;
-use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::error::{ClientError, Failure, Result};
 use crate::options::RetryPolicy;
 use crate::rpc::retry::{Idempotency, RetryDecision, backoff_after, decide_retry, suggests_stale_routing};
 use crate::rpc::routing::RoutingView;
@@ -108,7 +108,9 @@ impl Batcher {
         match self.usable_view() {
             None if self.is_idle() => None,
             None => Some(None),
-            Some(view) => (self.stale || self.rows.has_unrouted()).then_some(Some(view.generation)),
+            Some(view) => {
+                (self.stale || view.is_outdated() || self.rows.has_unrouted()).then_some(Some(view.generation))
+            }
         }
     }
 
@@ -185,7 +187,9 @@ impl Batcher {
         }
         self.send_at = Some(now);
         let overtaken = overtaken(&result);
-        let token = retry_token(&result);
+        // INV-23: even if the rows fared differently, which happens when the server divides a batch after a split. A
+        // tablet remembers the token only if it has applied all its rows.
+        let token = result.token;
         let mut finished = Vec::with_capacity(result.rows.len());
         let mut rows = Vec::new();
         let mut backoff = Duration::ZERO;
@@ -385,24 +389,6 @@ impl Batcher {
 
 fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
     a.into_iter().chain(b).min()
-}
-
-/// The token for the retry of a batch's failed writes.
-///
-/// If the server treated the rows differently, it may remember the token for an interval that includes rows that it did
-/// not apply. A retry with that token would skip them, so it gets a new one.
-fn retry_token(result: &BatchResult) -> Token {
-    let failures = || result.rows.iter().map(|(_, outcome)| outcome.as_ref().err());
-    let mut reasons = failures().map(|failure| failure.map(|failure| failure.error.reason()));
-    let first = reasons.next().flatten();
-    let same_outcome = reasons.all(|reason| reason == first);
-    // A request that omits a row carries no token.
-    let token_unused = || failures().flatten().any(|failure| failure.delivery == Delivery::Local);
-    if same_outcome || token_unused() {
-        result.token
-    } else {
-        new_token()
-    }
 }
 
 /// The indexes of failed writes for which a later write to the same row succeeded in the same batch.

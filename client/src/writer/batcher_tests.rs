@@ -373,15 +373,31 @@ fn writes_keep_their_token_across_retries_regions_and_tablets() {
 }
 
 #[test]
-fn a_retry_gets_a_new_token_if_the_server_may_have_applied_only_other_rows() {
-    for (outcomes, kept) in [("+~+", false), ("?~?", false), ("?!?", true), ("+!+", true)] {
+fn a_retry_keeps_its_token_if_the_children_of_a_split_fared_differently() {
+    for outcomes in ["++?", "+~+", "?~?", "?!?", "+!+"] {
         let mut harness = Harness::new();
         harness.write("a1 b1 c1");
         let batch = harness.poll_at(0).pop().unwrap();
         let token = batch.token;
         harness.complete_batch(batch, outcomes);
-        assert_eq!(harness.poll_at(50)[0].token == token, kept, "{outcomes}");
+        assert_eq!(harness.poll_at(50)[0].token, token, "{outcomes}");
     }
+}
+
+#[test]
+fn a_redirect_to_an_unknown_tablet_refreshes_the_routing_and_keeps_the_order_of_rows() {
+    let mut harness = Harness::new();
+    harness.write("a1 c1");
+    let batch = harness.poll_at(0).pop().unwrap();
+    assert_eq!(harness.batcher.needs_view(), None);
+    batch.view.set_leader(999, "child:7311");
+    assert_eq!(harness.batcher.needs_view(), Some(Some(batch.view.generation)));
+    harness.batcher.set_view(view(0, 9, &["", "b"]), harness.now());
+    harness.write("a2 c2");
+    assert!(harness.poll_at(10).is_empty(), "the rows are in flight to the parent");
+    harness.complete_batch(batch, "++");
+    assert_eq!(rows(&harness.poll_at(20)), ["a", "c"]);
+    assert_eq!(harness.batcher.needs_view(), None);
 }
 
 #[test]
