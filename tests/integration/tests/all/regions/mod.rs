@@ -9,6 +9,7 @@ mod lifecycle;
 mod recovery;
 mod schema;
 mod slow_link;
+mod splits;
 mod status;
 mod verify;
 
