@@ -18,13 +18,14 @@ use crate::data::scan_message::Assembler;
 use crate::data::scan_position::{ScanPosition, TabletRead};
 use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT, spawn_stream};
+use crate::rpc::damage::await_successor;
 use crate::rpc::errors::{Failure, from_status};
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request, tablet_split};
 use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, ReadSpec, Reason, Result, RowRange, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, RowRange, TabletId};
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::blocking::{BlockingSender, blocking_channel};
@@ -88,6 +89,8 @@ struct Scan {
     spec: ReadSpec,
     replicas: ReplicaChoice,
     segments: VecDeque<Part>,
+    /// The replicas that have failed this scan with `REPLICA_DAMAGED`.
+    damaged: BTreeSet<(TabletId, NodeId)>,
     permit: ScanPermit,
     /// The position at the start of the current segment. `request` has the same token.
     position: ScanPosition,
@@ -112,6 +115,7 @@ impl Scan {
         Ok(Scan {
             position: ScanPosition::of(&request)?,
             segments: segments.into(),
+            damaged: BTreeSet::new(),
             context,
             call,
             request,
@@ -131,6 +135,10 @@ impl Scan {
             permit,
         }) = next
         {
+            let node = match &source {
+                Source::Remote(_, Some(redirect)) => NodeId(redirect.node),
+                _ => self.context.identity.node,
+            };
             let outcome = match source {
                 Source::Local(tablet) => self
                     .read_local(tablet, read, permit, &mut out)
@@ -143,9 +151,9 @@ impl Scan {
                 }
             };
             if let Err(failure) = outcome {
+                let has_successor = self.has_successor(&segment, node, &failure.error).await?;
                 // The rest of a row must come from the same snapshot, so only the client can resume inside one.
-                let may_resume = !out.row_continues && is_replica_failure(&failure.error);
-                if !may_resume || !has_split(&self.context.catalog.view(), self.table.id, segment.tablet.id) {
+                if !has_successor || out.row_continues {
                     return Err(failure);
                 }
                 self.segments.push_front(segment);
@@ -155,6 +163,21 @@ impl Scan {
             next = self.open_next(&self.call.renewed(DATA_TIMEOUT)).await?;
         }
         Ok(())
+    }
+
+    /// True if a segment that failed on `node` can continue elsewhere: on the tablet's children, or on the replica that
+    /// takes over from a damaged one.
+    async fn has_successor(&mut self, segment: &Part, node: NodeId, error: &Error) -> Result<bool> {
+        if has_split(&self.context.catalog.view(), self.table.id, segment.tablet.id) {
+            return Ok(is_replica_failure(error));
+        }
+        let is_damaged = error.reason() == Reason::ReplicaDamaged && !self.call.forwarded;
+        if !is_damaged || !self.damaged.insert((segment.tablet.id, node)) {
+            return Ok(false);
+        }
+        let call = self.call.renewed(DATA_TIMEOUT);
+        await_successor(&self.context, &call, &segment.tablet, node, error.clone()).await?;
+        Ok(true)
     }
 
     /// Opens the next segment that has something left to read.
@@ -184,7 +207,12 @@ impl Scan {
     /// Finds the replica that serves a segment and, for a linearizable scan, waits for its read index. The scan permit
     /// is acquired only afterwards.
     async fn open(&self, segment: &Part, read: TabletRead, call: &Call) -> std::result::Result<OpenSegment, Failure> {
-        let (replicas, read_index_waiters) = (self.replicas, &self.context.read_index_waiters);
+        // A local read would choose the damaged replica again, until the node has reported it.
+        let replicas = match self.damaged.contains(&(segment.tablet.id, self.context.identity.node)) {
+            true => ReplicaChoice::Leader,
+            false => self.replicas,
+        };
+        let read_index_waiters = &self.context.read_index_waiters;
         let local = |replica: Tablet| async move {
             if replicas == ReplicaChoice::Leader {
                 read_index_waiters.confirm(&replica).await?;
