@@ -63,7 +63,8 @@ impl TabletRegistry {
         let state = match &replica {
             Some(replica) if replica.is_sealed() => Parent::Sealed,
             _ if self.is_damaged(parent.id) && !is_running => Parent::Useless,
-            Some(replica) if replica.group().status().last_index.is_none() => Parent::Useless,
+            // Not from the group's status, which is blank for a moment after a start.
+            Some(_) if self.deps.host.log().state(parent.id.group()).last.is_none() => Parent::Useless,
             Some(replica) => Parent::Behind {
                 has_leader: replica.group().leader().is_some(),
             },
@@ -89,12 +90,12 @@ impl TabletRegistry {
             return;
         }
         let group = child.group().clone();
+        let term = self.deps.host.log().state(group.id()).vote.map_or(0, |vote| vote.term);
         self.deps.tasks.spawn(format!("campaign {}", record.id), async move {
-            let term = group.status().term;
             for attempt in 1..=CAMPAIGNS_MAX {
                 // A new term means that a pre-vote has succeeded. Another one would only disturb that election.
                 let status = group.status();
-                if status.leader.is_some() || status.term != term || group.campaign().await.is_err() {
+                if status.leader.is_some() || status.term > term || group.campaign().await.is_err() {
                     return;
                 }
                 tokio::time::sleep(CAMPAIGN_INTERVAL * attempt).await;

@@ -148,6 +148,8 @@ impl TabletRegistry {
             .map(|g| TabletId(g.0))
             .collect();
         known.extend(self.running.read().keys());
+        // A clone that failed to start has files, but no log.
+        known.extend(self.failures.read().keys());
         let records = view.tablets.values().chain(view.retired.values());
         let placed: BTreeSet<TabletId> = records.filter(|t| t.is_on(self.deps.node)).map(|t| t.id).collect();
         let action = |id: &TabletId| Some((*id, decide(&view, is_current, *id, &self.local(*id))?));
