@@ -60,7 +60,7 @@ impl Group {
                         "no longer retaining the log for a lagging replica; it will need a snapshot"
                     );
                 }
-                Err(_) => {}
+                Err(_) => inner.needs.lock().give_up(),
             }
         }
         inner.retention.release(inner.id);

@@ -18,6 +18,8 @@ pub(crate) struct MemberNeeds {
     members: BTreeMap<NodeId, Option<Need>>,
     /// The last index that every member has, except those that need a snapshot. A follower learns it from the leader.
     replicated: u64,
+    /// The value of `replicated` for which a follower was denied retention.
+    given_up: Option<u64>,
     /// The index up to which a purge was requested. openraft postpones it while it is sending those entries.
     purged: u64,
 }
@@ -80,13 +82,19 @@ impl MemberNeeds {
         needs
     }
 
-    /// The need that the leader has reported, if this replica's log can still meet it.
+    /// The need that the leader has reported, unless this replica has given up on it. A report from before a restart is
+    /// lost, and a new leader's may be too low, so a report below the purged index stands for that index.
     pub(crate) fn as_follower(&mut self) -> Option<Need> {
         self.members.clear();
-        (self.replicated >= self.purged).then_some(Need {
-            index: self.replicated,
+        (self.given_up != Some(self.replicated)).then_some(Need {
+            index: self.replicated.max(self.purged),
             follows_snapshot: false,
         })
+    }
+
+    /// A follower stops retaining until the leader reports another index.
+    pub(crate) fn give_up(&mut self) {
+        self.given_up = Some(self.replicated);
     }
 }
 
@@ -116,6 +124,20 @@ mod tests {
         assert_eq!(lead(&mut needs, &[(B, Some(50))]), [(50, false)]);
         assert_eq!(lead(&mut needs, &[]), []);
         assert_eq!(needs.replicated(), 1_000);
+    }
+
+    #[test]
+    fn a_follower_keeps_its_log_without_a_report_and_gives_up_only_once_per_report() {
+        let mut needs = MemberNeeds::default();
+        let index = |needs: &mut MemberNeeds| needs.as_follower().map(|need| need.index);
+        needs.record_purge(40);
+        assert_eq!(index(&mut needs), Some(40));
+        needs.set_replicated(50);
+        needs.give_up();
+        needs.record_purge(900);
+        assert_eq!(index(&mut needs), None);
+        needs.set_replicated(950);
+        assert_eq!(index(&mut needs), Some(950));
     }
 
     #[test]
