@@ -339,6 +339,8 @@ fn identity() -> Vec<u8> {
         region: "east".into(),
         region_id: 1,
         node: 3,
+        zone: "a".into(),
+        catalog_id: None,
         incarnation: "ab".into(),
         log_begun: true,
     };
