@@ -261,7 +261,7 @@ pub async fn audit(seed: u64, regions: usize, control: Control, sites: Vec<Arc<S
         });
     }
     count_links(&mut finals, &sites, &control).await;
-    topology::await_healthy(&clients, &control).await;
+    topology::await_healthy(seed, &clients, &control).await;
     control.trace.event("audit", format!("{finals:?}").as_bytes());
     control.finish(finals, rows);
     control.enter(Stage::End);

@@ -35,6 +35,9 @@ const EXPIRY_ERRORS: [&str; 2] = [
     "this region needs a resync table=\"synced\"",
 ];
 
+/// Part of the error of each read of a replica that the run has damaged.
+const INJECTED: &str = "injected checksum mismatch";
+
 /// Checks the history and the regions' final states.
 pub(crate) fn verify(
     shape: &Shape,
@@ -103,7 +106,7 @@ fn clients_learn(history: &History) -> Result<()> {
 
 /// The ERROR lines that the planned faults explain. Only the affected node may log them.
 fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
-    let mut allowed = Vec::new();
+    let mut allowed = vec![AllowedError::anywhere(INJECTED)];
     if Story::of(seed).is_some_and(|story| story.expires_a_link()) {
         allowed.extend(EXPIRY_ERRORS.map(AllowedError::anywhere));
     }
@@ -132,7 +135,7 @@ fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
 /// the scrub, or a replica that has really diverged.
 pub(crate) fn no_false_alarm(logs: &[NodeLog]) -> Result<()> {
     for log in logs {
-        let is_alarm = |line: &&str| line.contains("a replica is damaged") && !line.contains("injected checksum");
+        let is_alarm = |line: &&str| line.contains("a replica is damaged") && !line.contains(INJECTED);
         if let Some(line) = log.text.lines().find(is_alarm) {
             bail!("{} reports damage that was not injected: {line}", log.node);
         }

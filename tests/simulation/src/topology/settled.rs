@@ -3,14 +3,14 @@
 use super::story::story;
 use crate::audit::PAUSE;
 use crate::control::Control;
-use crate::site::{NODES, REGIONS, Running, STABLE_FOR, Site};
+use crate::site::{NODES, REGIONS, Running, STABLE_FOR, Shape, Site};
 use crate::time;
 use anyhow::{Context, Result, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{CatalogView, NodeLiveness, TabletRecord};
-use tidemark_client::Client;
+use tidemark_client::{Client, Finding};
 use tidemark_tablet::{GroupStatus, Role};
 
 /// The nodes of a region that are in service. All of them run.
@@ -161,12 +161,19 @@ pub(crate) async fn await_settled(seed: u64, sites: &[Arc<Site>], control: &Cont
     }
 }
 
-/// Waits until no region reports a problem or an operation.
-pub(crate) async fn await_healthy(clients: &[Client], control: &Control) {
+/// Waits until no region reports an operation, or a problem other than those that a run does leave behind: the constant
+/// skew of its clocks, and salvaged cells that await review.
+pub(crate) async fn await_healthy(seed: u64, clients: &[Client], control: &Control) {
+    let is_skewed = !Shape::of(seed).skew.is_zero();
+    let remains = |problem: &Finding| match problem.kind.as_str() {
+        "CLOCK_OFFSET" => is_skewed,
+        "LINK_DEGRADED" => problem.message.contains("replication salvage export synced"),
+        _ => false,
+    };
     for (client, region) in clients.iter().zip(REGIONS) {
         loop {
             match client.admin().health().await {
-                Ok(health) if health.is_settled() => break,
+                Ok(health) if health.operations.is_empty() && health.problems.iter().all(remains) => break,
                 other => control.awaits(format!("{region} is not healthy: {other:?}")),
             }
             tokio::time::sleep(PAUSE).await;
