@@ -38,6 +38,8 @@ pub(super) fn start(env: &StoreEnv, layout: Layout) -> Result<Tidemark> {
     env.runtime.block_on(async {
         let options = WorldOptions {
             dir: Some(env.dir.clone()),
+            // Runs of any length must have the same tablets.
+            extra_config: "[cluster]\nsplit_load = 0\n".to_owned(),
             ..WorldOptions::one(NODES)
         };
         let world = World::start(options).await?;
@@ -64,7 +66,7 @@ impl Store for Tidemark {
             copies: NODES as u32,
             durability: "fsync on a majority before responding",
             how: "Rust client, one call per batch; a row per device, a column per metric; \
-                  3 servers, 4 tablets, defaults",
+                  3 servers, 4 fixed tablets, defaults",
         }
     }
 
