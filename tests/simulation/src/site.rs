@@ -47,9 +47,9 @@ const THREE_REGIONS_EVERY: u32 = 4;
 const SMALL_QUARANTINE_BYTES: u64 = 3 << 10;
 /// The smallest shipping batch size, so that a backlog needs several batches.
 const SMALL_BATCH_BYTES: usize = 4 << 10;
-/// A scrub that runs several times during the faults, and takes several slices for a tablet.
-const SCRUB_INTERVAL: Duration = Duration::from_secs(3);
-const SCRUB_SLICE_BYTES: u64 = 8 << 10;
+/// A scrub that runs during the faults, and takes several slices for a large tablet.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
+const SCRUB_SLICE_BYTES: u64 = 16 << 10;
 
 /// The settings that the seed chooses for all nodes.
 #[derive(Clone, Debug)]

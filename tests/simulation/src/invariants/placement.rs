@@ -12,6 +12,7 @@
 use super::{Invariant, Replica};
 use crate::control::Control;
 use crate::site::NODES;
+use crate::topology::is_in_round;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -138,7 +139,7 @@ impl Placement {
                 .values()
                 .any(|seq| seq + BACKLOG_RECORDS <= state.last_rows_seq)
         });
-        let is_syncing = view.table_by_id(parent.table).is_some_and(|table| table.sync.is_some());
+        let is_syncing = view.table_by_id(parent.table).is_some_and(is_in_round);
         self.control.mark(SPLIT, true);
         self.control.mark(SPLIT_WITH_BACKLOG, has_backlog);
         self.control.mark(SPLIT_IN_ROUND, is_syncing);

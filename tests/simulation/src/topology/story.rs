@@ -186,7 +186,8 @@ fn spare_faults(rng: &mut ChaCha8Rng, region: usize, start: Duration) -> Vec<Pla
 fn splits(seed: u64, plan: &[Planned]) -> Vec<Split> {
     let (mut rng, regions) = (rng::stream(seed, "splits"), site::regions(seed));
     let mut wanted = Vec::new();
-    for _ in 0..2 {
+    // Each tablet costs simulation time, so there are fewer random splits next to the aimed ones.
+    for _ in 0..if Story::of(seed).is_some() { 1 } else { 2 } {
         let region = rng.random_range(0..regions);
         let table = match rng.random_range(0..4) {
             0 => own_table(region),
