@@ -1,8 +1,9 @@
 //! The catalog's Raft state machine: applies commands, publishes views, flushes, and creates and installs snapshots.
 //!
 //! The state file is rewritten after every [`FLUSH_COMMANDS`] changes, when consensus requests it, and when a new
-//! incarnation registers or a link stops being usable or complete, because that must be known before the log is
-//! replayed. Between flushes the Raft log provides durability: a restart loads the file and replays the rest.
+//! incarnation registers, a table changes, or a link stops being usable or complete, because that must be known before
+//! the log is replayed. Between flushes the Raft log provides durability: a restart loads the file and replays the
+//! rest, the last entries only once a quorum confirms them.
 
 use crate::codec;
 use crate::command::Response;
@@ -148,8 +149,9 @@ impl Machine {
     }
 }
 
-/// Counts the facts that must hold from the first instant after a restart: incarnations, removals and marks on links.
-fn urgent_facts(view: &CatalogView) -> (usize, usize, [usize; 3]) {
+/// Counts the facts that must hold from the first instant after a restart: incarnations, removals, marks on links,
+/// and the tables, which local reads need without a quorum.
+fn urgent_facts(view: &CatalogView) -> (usize, usize, [usize; 3], [u64; 3]) {
     let links = view.tables.values().flat_map(|table| table.links.values());
     (
         view.nodes.values().filter(|node| !node.incarnation.is_empty()).count(),
@@ -158,6 +160,11 @@ fn urgent_facts(view: &CatalogView) -> (usize, usize, [usize; 3]) {
             links.clone().filter(|link| link.rolled_back.is_some()).count(),
             links.clone().filter(|link| link.expired).count(),
             links.filter(|link| link.incomplete).count(),
+        ],
+        [
+            view.next_tablet,
+            view.tablets.len() as u64,
+            view.tables.values().map(|table| table.revision).sum(),
         ],
     )
 }

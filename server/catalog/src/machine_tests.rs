@@ -354,6 +354,24 @@ fn a_new_incarnation_is_flushed_immediately() {
     assert_eq!(reopened.published().view().nodes[&NodeId(9)].incarnation, "life");
 }
 
+/// A node that restarts without a quorum does not learn that its last entry is committed, but serves local reads.
+#[test]
+fn a_new_table_is_flushed_immediately() {
+    let home = tempfile::tempdir().unwrap();
+    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let create = Command::CreateTable {
+        request_id: RequestId([1; 16]),
+        name: "t".into(),
+        families: Vec::new(),
+        split_at: Vec::new(),
+        max_future_micros: None,
+        if_not_exists: false,
+    };
+    machine.apply(log(vec![(77, create)])).unwrap();
+    let reopened = Machine::open(home.path(), &identity()).unwrap();
+    assert!(reopened.published().view().table("t").is_some());
+}
+
 #[test]
 fn another_clusters_state_is_rejected() {
     let home = tempfile::tempdir().unwrap();
