@@ -14,7 +14,7 @@ use futures::stream::{self, StreamExt};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
+use tidemark_base::{Error, NodeId, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{Command, CommandOutput, RequestId};
 use tidemark_proto::v1::{self, tables_server::Tables};
 use tonic::Request;
@@ -155,6 +155,10 @@ impl TablesService {
     }
 
     async fn routing(&self, name: &str) -> std::result::Result<v1::Routing, Failure> {
+        // Without a quorum, a replica names its lost leader for ever, and clients would try no other node.
+        let observed = self.context.region.get();
+        let may_respond = |node: &NodeId| observed.nodes.get(node).is_none_or(|seen| seen.pong.is_some());
+        let leader = |tablet: TabletId| leader_of(&self.context, tablet).filter(may_respond);
         let build = |table: &crate::context::TableView| {
             let view = &table.view;
             let record = view.table_or_error(&table.name)?;
@@ -162,7 +166,7 @@ impl TablesService {
                 tablet: tablet.id.0,
                 range: Some(convert::wire_range(&tablet.range)),
                 replicas: tablet.replicas.iter().map(|node| node.0).collect(),
-                leader: leader_of(&self.context, tablet.id).map_or(0, |node| node.0),
+                leader: leader(tablet.id).map_or(0, |node| node.0),
             });
             Ok(v1::Routing {
                 table: record.name.clone(),
