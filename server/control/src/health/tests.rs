@@ -413,6 +413,7 @@ fn every_link_of_the_catalog_must_be_known_and_healthy() {
 fn one_tablet_without_a_quorum_leaves_the_node_ready() {
     let mut region = Region::of("abcab", 1);
     region.first().replicas = ids([1, 4, 5]);
+    region.pong(1).leading.clear();
     region.kill(4);
     region.kill(5);
     assert!(region.kinds().contains(&Kind::TabletQuorumLost));
