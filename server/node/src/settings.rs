@@ -123,7 +123,7 @@ sections! {
         snapshot_rate: ByteSize = ByteSize::mib(128),
         /// The size on disk at which a tablet splits; 0 for never, otherwise at least 1MiB.
         split_size: ByteSize = ByteSize::gib(16),
-        /// The rows per second that a tablet must take for ten seconds to split; 0 for never.
+        /// The rows per second that a tablet must take for 12 s to split; 0 for never.
         split_load: u64 = 20_000,
         /// Load splits a table only until it has this many tablets per node; at most 64.
         load_split_tablets_per_node: usize = 2,

@@ -1,14 +1,15 @@
 //! Decides whether a tablet's write load calls for a split, and at which row.
 //!
-//! The load must last, and the key must divide it in both halves of that time. That rules out a burst, a single hot
-//! row, and sequential keys, whose load would stay in one child.
+//! The load must last, and the key must divide it in each third of that time. That rules out a burst, a single hot row,
+//! and sequential keys, whose load would stay in one child. Halves would not do: keys that start over pass the median
+//! twice.
 
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The numbers of intervals that are judged. The longer span covers devices that take many seconds to write in turn.
-const SPANS: [usize; 2] = [10, 60];
+const SPANS: [usize; 2] = [12, 90];
 /// The keys to sample per interval.
 const KEYS_PER_INTERVAL: u64 = 64;
 /// Each child must get at least one in this many writes.
@@ -46,14 +47,14 @@ impl LoadHistory {
     pub(super) fn split_key(&self, threshold: u64) -> Option<Bytes> {
         SPANS.into_iter().find_map(|span| {
             let latest: Vec<&Interval> = self.0.range(self.0.len().checked_sub(span)?..).collect();
-            let mut halves = latest.chunks(span / 2);
-            if !halves.clone().all(|half| is_busy(half, threshold)) {
+            let mut thirds = latest.chunks(span / 3);
+            if !thirds.clone().all(|third| is_busy(third, threshold)) {
                 return None;
             }
             let mut sorted: Vec<&Bytes> = keys(&latest).collect();
             sorted.sort_unstable();
             let median = *sorted.get(sorted.len() / 2)?;
-            halves.all(|half| divides(median, half)).then(|| median.clone())
+            thirds.all(|third| divides(median, third)).then(|| median.clone())
         })
     }
 }
@@ -98,14 +99,13 @@ mod tests {
 
     #[test]
     fn a_lasting_load_splits_at_its_median() {
-        assert_eq!(first_split(|_| THRESHOLD, |n| n * 37 % 64), Some((10, 32)));
+        assert_eq!(first_split(|_| THRESHOLD, |n| n * 37 % 64), Some((12, 32)));
         assert_eq!(first_split(|_| THRESHOLD - 1, |n| n * 37 % 64), None);
     }
 
     #[test]
     fn devices_that_take_half_a_minute_to_write_in_turn_split_later() {
-        let (second, _) = first_split(|_| THRESHOLD, |n| n % (30 * 64)).unwrap();
-        assert_eq!(second, 60);
+        assert_eq!(first_split(|_| THRESHOLD, |n| n % (30 * 64)), Some((90, 15 * 64)));
     }
 
     #[test]

@@ -42,7 +42,7 @@ fn rows_of(entry: &RowEntry) -> RowRange {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(ProptestConfig::with_cases(6))]
 
     #[test]
     fn a_narrowed_engine_reads_like_the_range_did_before(

@@ -143,11 +143,8 @@ fn retries_find_the_tokens_of_the_parent() {
     let mut right = open(parent().engine.fork(), false);
     let count = |body: Bytes| Replica::cells(&body)[0].value.clone();
     let retried = count(right.apply(increment(10, 1, "x")).unwrap());
-    assert_eq!(retried, 1i64.to_be_bytes()[..]);
-    assert_eq!(
-        count(right.apply(increment(11, 2, "x")).unwrap()),
-        2i64.to_be_bytes()[..]
-    );
+    assert_eq!(retried, "1");
+    assert_eq!(count(right.apply(increment(11, 2, "x")).unwrap()), "2");
     right.write(12, puts(&[("z", "f", "2")]));
     assert_eq!(write_batch(&mut right, 13, &[("z", "f", "1")]), []);
     assert_eq!(right.value("z", "f").unwrap(), "2", "the retry was applied again");
