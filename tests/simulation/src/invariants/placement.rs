@@ -12,7 +12,6 @@
 use super::{Invariant, Replica};
 use crate::control::Control;
 use crate::site::NODES;
-use crate::topology::is_in_round;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -139,7 +138,9 @@ impl Placement {
                 .values()
                 .any(|seq| seq + BACKLOG_RECORDS <= state.last_rows_seq)
         });
-        let is_syncing = view.table_by_id(parent.table).is_some_and(is_in_round);
+        let is_syncing = view
+            .table_by_id(parent.table)
+            .is_some_and(|table| table.unfinished_round().is_some());
         self.control.mark(SPLIT, true);
         self.control.mark(SPLIT_WITH_BACKLOG, has_backlog);
         self.control.mark(SPLIT_IN_ROUND, is_syncing);

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use story::Split;
-use tidemark_catalog::{Origin, SyncPhase, TableRecord};
+use tidemark_catalog::Origin;
 use tidemark_client::Client;
 
 const FENCED: &str = "removed node fenced";
@@ -68,7 +68,10 @@ pub(crate) async fn run(
 async fn split(wanted: &Split, began: Duration, client: &Client, sites: &[Arc<Site>], control: &Control) {
     let is_syncing = || {
         let view = newest_view(sites, wanted.region);
-        view.is_some_and(|view| view.table(&wanted.table).is_some_and(is_in_round))
+        view.is_some_and(|view| {
+            view.table(&wanted.table)
+                .is_some_and(|table| table.unfinished_round().is_some())
+        })
     };
     while time::elapsed() < began + wanted.after && !(wanted.awaits_round && is_syncing()) {
         tokio::time::sleep(ROUND_POLL).await;
@@ -78,11 +81,6 @@ async fn split(wanted: &Split, began: Duration, client: &Client, sites: &[Arc<Si
         control.awaits(format!("{wanted:?}: {error}"));
         tokio::time::sleep(PAUSE).await;
     }
-}
-
-/// Whether a sync round of the table is running.
-pub(crate) fn is_in_round(table: &TableRecord) -> bool {
-    table.sync.as_ref().is_some_and(|round| round.phase != SyncPhase::Done)
 }
 
 /// Whether two siblings meet at a key that the operator did not ask for.
