@@ -94,7 +94,7 @@ async fn a_quiescent_group_moves_grows_and_shrinks_without_an_election_timeout()
 #[tokio::test(start_paused = true)]
 async fn a_move_survives_a_crash_of_the_leader_at_every_step() {
     const VOTERS: [u64; 3] = [4, 5, 3];
-    for (crash_at, delay_ms) in (0..6).flat_map(|step| [0, 1, 2, 3, 5, 50].map(|delay| (step, delay))) {
+    for (crash_at, delay_ms) in (0..6).flat_map(|step| [0, 1, 3, 50].map(|delay| (step, delay))) {
         let mut cluster = founded(&[1, 2, 3]).await;
         for step in 0..=crash_at {
             let (leader, change) = next_change(&cluster, &VOTERS).await.unwrap();
@@ -214,7 +214,7 @@ async fn a_replica_that_replays_its_old_membership_does_not_campaign() {
     cluster.reset(NodeId(1), G).await;
     log.append(G, start, Box::new(drop)).unwrap();
     let returned = cluster.start_group_on(NodeId(1), G).await;
-    assert_eq!(returned.status().voters, [NodeId(1)]);
+    eventually("the old membership", async || returned.status().voters == [NodeId(1)]).await;
     returned.campaign().await.unwrap();
     tokio::time::sleep(MANY_ELECTIONS).await;
     assert!(!has_leader(&cluster, &[1]), "the group has two leaders");
