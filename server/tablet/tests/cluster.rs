@@ -552,7 +552,7 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
                 let message = RemoteBatch {
                     stream: StreamId { region: WEST, tablet },
                     link: 0,
-                    range: RowRange::all(),
+                    range: RowRange::prefix(&[tablet as u8]),
                     first_seq: seq,
                     last_seq: seq,
                     closed_hlc: seq,
