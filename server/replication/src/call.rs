@@ -15,6 +15,8 @@ use tidemark_runtime::SharedClock;
 /// How long a call waits for a tablet to elect a leader, which takes about a second. Failing instead would cost a peer
 /// a WAN round trip and a backoff per attempt, and would block its later messages.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The catalog views with which a request is tried while it meets sealed tablets.
+const SPLIT_VIEWS_MAX: u32 = 10;
 /// Interval between attempts to reach the new leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -167,12 +169,12 @@ where
 }
 
 /// Runs an idempotent request with the current catalog view. If it meets a tablet that has split, it is repeated with
-/// the next view, for a few seconds.
+/// the next view, unless that takes more than a few seconds to arrive.
 pub(crate) async fn across_splits<T, F>(catalog: &Catalog, attempt: impl Fn(Arc<CatalogView>) -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let mut deadline = None;
+    let mut views_left = SPLIT_VIEWS_MAX;
     loop {
         let view = catalog.view();
         let revision = view.revision;
@@ -180,11 +182,10 @@ where
             Err(error) if error.reason() == Reason::TabletSplit => error,
             response => return response,
         };
-        let now = tokio::time::Instant::now();
-        let deadline = *deadline.get_or_insert(now + LEADER_WAIT_TIMEOUT);
+        views_left -= 1;
         let mut revisions = catalog.watch();
         let changed = async { revisions.wait_for(|latest| *latest > revision).await.is_ok() };
-        if now >= deadline || tokio::time::timeout_at(deadline, changed).await != Ok(true) {
+        if views_left == 0 || tokio::time::timeout(LEADER_WAIT_TIMEOUT, changed).await != Ok(true) {
             return Err(error);
         }
     }

@@ -185,7 +185,9 @@ async fn streams_flow_soon_after_an_unfinished_enable_is_finished() {
 /// The receiver waits out a local leader change instead of failing the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_receiver_waits_out_a_leader_change() {
-    let (_wires, east, west) = east_and_west(25).await;
+    let (wires, east, west) = east_and_west(25).await;
+    // The message below is from a tablet that east does not have, so east's own stream must not arrive.
+    wires.wire("east", "west").hold.store(true, Ordering::Relaxed);
     east.create_table("t", &["m"], &[]).await;
     east.replicator.enable("t", "west").await.unwrap();
     west.table_ready("t").await;

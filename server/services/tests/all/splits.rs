@@ -168,7 +168,8 @@ async fn retries_take_effect_once() {
             .unwrap()
             .into_inner()
             .row;
-        i64::from_be_bytes(stored(&row.unwrap().cells[0]).try_into().unwrap())
+        let digits = String::from_utf8(stored(&row.unwrap().cells[0])).unwrap();
+        digits.parse::<i64>().unwrap()
     };
     let node = &world.nodes[0];
     write_all(node, batch.clone()).await;

@@ -164,16 +164,7 @@ impl Node {
         let (clock, rng_source) = (SystemClock::shared(), RngSource::from_os());
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let shutdown = CancellationToken::new();
-        let identity = NodeIdentity {
-            cluster: CLUSTER.into(),
-            region_name: region_name.into(),
-            region,
-            node: id,
-            address: seeds[&id].clone(),
-            version: "test".into(),
-            // Unique, because a concurrent test may be assigned the port of a node that was killed here.
-            incarnation: format!("incarnation {:x}", rng_source.next_u64()),
-        };
+        let identity = identity(id, region_name, region, &seeds[&id], &rng_source);
         let nodes = NodeClients::new(identity.clone(), seeds.clone(), Dialer::system());
         let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = Catalog::start(CatalogOptions {
@@ -344,6 +335,19 @@ impl Node {
             host.stop_group(group).await;
         }
         host.shutdown(Duration::ZERO).await;
+    }
+}
+
+fn identity(id: NodeId, region_name: &str, region: RegionId, address: &str, rng_source: &RngSource) -> NodeIdentity {
+    NodeIdentity {
+        cluster: CLUSTER.into(),
+        region_name: region_name.into(),
+        region,
+        node: id,
+        address: address.to_owned(),
+        version: "test".into(),
+        // Unique, because a concurrent test may be assigned the port of a node that was killed here.
+        incarnation: format!("incarnation {:x}", rng_source.next_u64()),
     }
 }
 
