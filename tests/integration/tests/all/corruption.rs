@@ -93,9 +93,11 @@ async fn damaged_replicas_heal_and_no_scan_fails() {
 
         // No request reads a follower's files.
         restart_with(&mut cluster, second, |dir| flip_a_bit(dir).map(drop)).await?;
-        let found = cli.run(&scrub).await?;
-        let is_named = |line: &str| line.contains("is damaged") && line.contains(&NodeId(second).to_string());
-        ensure!(found.code == 1 && found.stdout.lines().any(is_named), "{found:?}");
+        let finding = format!("the replica on {} is damaged", NodeId(second));
+        // Until the replica has started, the scrub only says that it was not verified.
+        let finds_it = || async { Ok(Some(cli.run(&scrub).await?).filter(|found| found.stdout.contains(&finding))) };
+        let found = wait_for("the scrub's finding", TIMEOUT, finds_it).await?;
+        ensure!(found.code == 1, "{found:?}");
         wait_for_reseed(&mut cluster, second).await?;
 
         // A deleted directory is rebuilt from the log if that is complete, and otherwise reseeded.
@@ -181,7 +183,7 @@ async fn wait_for_reseed(cluster: &mut TestCluster, id: u64) -> Result<()> {
     );
     wait_for("the reseed", TIMEOUT, || async {
         let (_, metrics) = http_get(admin, "/metrics").await?;
-        Ok((metrics.contains("tidemark_replica_reseeds_total 1") && !aside.exists()).then_some(()))
+        Ok((metrics.contains("tidemark_replica_reseeds_total{} 1") && !aside.exists()).then_some(()))
     })
     .await
 }
