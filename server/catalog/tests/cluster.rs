@@ -136,6 +136,7 @@ impl Cluster {
             settings,
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: tidemark_runtime::Metrics::new(),
+            clock: SystemClock::shared(),
         };
         std::fs::create_dir_all(&home).unwrap();
         let host = Host::open(options).await.unwrap();

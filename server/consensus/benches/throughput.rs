@@ -116,6 +116,7 @@ async fn cluster(dir: &Path, groups: u64, writers: u64, bytes: usize, seconds: u
             settings: ConsensusSettings::default(),
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: tidemark_runtime::Metrics::new(),
+            clock: tidemark_runtime::SystemClock::shared(),
         };
         let host = Host::open(options).await.expect("the host opens");
         network.attach(node, host.clone());
@@ -198,6 +199,7 @@ async fn leader_gap(dir: &Path, kills: u64) {
             settings: ConsensusSettings::default(),
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: tidemark_runtime::Metrics::new(),
+            clock: tidemark_runtime::SystemClock::shared(),
         }
     };
     let id = GroupId(1);

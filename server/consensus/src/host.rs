@@ -32,7 +32,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::{Metrics, RngSource};
+use tidemark_runtime::{Metrics, RngSource, SharedClock};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Number of groups whose housekeeping runs concurrently.
@@ -54,6 +54,8 @@ pub struct HostOptions {
     pub rng_source: RngSource,
     /// The registry for the metrics of snapshots and log retention.
     pub metrics: Metrics,
+    /// Measures the rates of snapshot transfers.
+    pub clock: SharedClock,
 }
 
 /// The Raft groups of this node. Cheap to clone.
@@ -112,7 +114,7 @@ impl Host {
                 transport: options.transport,
                 raft_config,
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
-                snapshots: NodeSnapshots::new(options.snapshot_dir, first_id, rate, metrics.clone()),
+                snapshots: NodeSnapshots::new(options.snapshot_dir, first_id, rate, options.clock, metrics.clone()),
                 retention: Arc::new(RetentionBudget::new(settings.clone(), metrics)),
                 settings,
                 groups: Mutex::new(Groups::default()),

@@ -82,6 +82,7 @@ impl Layers {
             settings: shared.layer_settings.consensus.clone(),
             rng_source: shared.rng_source.fork(),
             metrics: shared.metrics.clone(),
+            clock: shared.clock.clone(),
         })
         .await
         .map_err(|e| anyhow!("cannot start consensus: {e}"))?;

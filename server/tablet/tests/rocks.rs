@@ -165,6 +165,7 @@ async fn a_tablet_restarts_from_its_files_and_log() {
         settings: ConsensusSettings::default(),
         rng_source: tidemark_runtime::RngSource::from_os(),
         metrics: tidemark_runtime::Metrics::new(),
+        clock: SystemClock::shared(),
     })
     .await
     .unwrap();

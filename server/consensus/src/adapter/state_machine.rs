@@ -2,8 +2,8 @@
 //! fault.
 //!
 //! Snapshots that openraft builds are metadata only. The state machine has its own files, so the position up to which
-//! the log *could* be replaced is the applied position. A checkpoint (the files) is created only when a follower accepts
-//! one. Housekeeping decides what to purge, based on the durable index (INV-05).
+//! the log *could* be replaced is the applied position. A checkpoint (the files) is created only when a follower
+//! accepts one. Housekeeping decides what to purge, based on the durable index (INV-05).
 
 use crate::adapter::log_storage::DurableFloor;
 use crate::adapter::types::{self, LogId, OpaqueBytes, SnapshotMeta, StoredMembership, Types};
@@ -154,7 +154,7 @@ impl MachineShared {
         result
     }
 
-    /// Runs a call that involves a checkpoint. The inner error means that nothing changed, and does not poison the replica.
+    /// Runs a checkpoint or install call. The inner error means that nothing changed, and does not poison the replica.
     fn call_checkpoint<T>(
         &self,
         f: impl FnOnce(&mut dyn StateMachine) -> Result<T, CheckpointError>,

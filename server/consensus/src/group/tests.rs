@@ -33,6 +33,7 @@ async fn isolated_host(dir: &Path, log: Arc<dyn LogStore>) -> Host {
         settings: ConsensusSettings::default(),
         rng_source: tidemark_runtime::RngSource::from_os(),
         metrics: tidemark_runtime::Metrics::new(),
+        clock: tidemark_runtime::SystemClock::shared(),
     };
     Host::open(options).await.unwrap()
 }

@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
+use tidemark_runtime::SharedClock;
 
 /// Housekeeping rounds (about a minute) for which both sides keep the files of an interrupted transfer.
 const KEEP_ROUNDS: u32 = 120;
@@ -67,17 +68,25 @@ pub(crate) struct NodeSnapshots {
     root: PathBuf,
     next_id: AtomicU64,
     throttle: Throttle,
+    clock: SharedClock,
     pub(crate) reservations: Arc<Reservations>,
     pub(crate) metrics: Arc<ConsensusMetrics>,
 }
 
 impl NodeSnapshots {
     /// `first_id` should be random, so that a restarted node does not reuse the IDs of its transfers.
-    pub(crate) fn new(root: PathBuf, first_id: u64, rate_bytes: u64, metrics: Arc<ConsensusMetrics>) -> Arc<Self> {
+    pub(crate) fn new(
+        root: PathBuf,
+        first_id: u64,
+        rate_bytes: u64,
+        clock: SharedClock,
+        metrics: Arc<ConsensusMetrics>,
+    ) -> Arc<Self> {
         Arc::new(NodeSnapshots {
             root,
             next_id: AtomicU64::new(first_id),
             throttle: Throttle::new(rate_bytes),
+            clock,
             reservations: Arc::default(),
             metrics,
         })
@@ -85,7 +94,8 @@ impl NodeSnapshots {
 
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn for_tests(root: &Path) -> Arc<Self> {
-        NodeSnapshots::new(root.to_path_buf(), 9, 0, Arc::default())
+        let clock = tidemark_runtime::ManualClock::new(0).shared();
+        NodeSnapshots::new(root.to_path_buf(), 9, 0, clock, Arc::default())
     }
 
     fn next_id(&self) -> u64 {

@@ -17,7 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
-use tokio::time::Instant;
 
 /// Chunks in flight per transfer. They cover the round trip and the receiver's syncs.
 const WINDOW_CHUNKS: usize = 16;
@@ -108,7 +107,7 @@ impl Transfer<'_> {
         let resumed_at = Reader::new(&self.request(MessageKind::SnapshotBegin, begin).await?).u64()?;
         let bytes: u64 = list.iter().map(|file| file.bytes).sum();
         tracing::info!(%group, %target, index, files = list.len(), bytes, resumed_at, "sending a snapshot");
-        let began = Instant::now();
+        let began = network.snapshots.clock.monotonic();
         self.send_files(&dir, &list, resumed_at).await?;
         let timeout = Duration::from_millis(network.settings.snapshot_install_timeout_ms)
             + Duration::from_secs(bytes / VERIFY_RATE_MIN);
@@ -123,7 +122,8 @@ impl Transfer<'_> {
             Outcome::Corrupt(reason) => return Err(SnapshotError::Corrupt(reason)),
         };
         network.snapshots.metrics.sent.completed.inc();
-        let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let elapsed = network.snapshots.clock.monotonic().saturating_sub(began);
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let bytes_per_second = bytes.saturating_sub(resumed_at) * 1_000 / elapsed_ms.max(1);
         tracing::info!(%group, %target, index, bytes, elapsed_ms, bytes_per_second, "snapshot sent");
         Ok(SnapshotResponse::new(types::raft_vote(&vote)))

@@ -1,25 +1,30 @@
 //! Limits the rate at which a node sends snapshots, over all its transfers.
 
-use parking_lot::Mutex;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::sync::Mutex;
+use tokio::time::{Interval, MissedTickBehavior};
 
-/// Unused time up to this long is made up for, because timers fire late.
-const BURST: Duration = Duration::from_millis(50);
+const REFILLS_PER_SECOND: u32 = 50;
 
-/// A rate limit that serves its callers in order.
+/// A token bucket that serves its callers in order. It is refilled only while one of them waits.
 pub(crate) struct Throttle {
     /// 0 means no limit.
     bytes_per_second: u64,
-    /// When the bytes admitted so far will have been paid for.
-    paid_at: Mutex<Option<Instant>>,
+    bucket: Mutex<Bucket>,
+}
+
+#[derive(Default)]
+struct Bucket {
+    bytes: u64,
+    /// Created on first use, because a timer needs a runtime.
+    refills: Option<Interval>,
 }
 
 impl Throttle {
     pub(crate) fn new(bytes_per_second: u64) -> Throttle {
         Throttle {
             bytes_per_second,
-            paid_at: Mutex::default(),
+            bucket: Mutex::default(),
         }
     }
 
@@ -28,17 +33,19 @@ impl Throttle {
         if self.bytes_per_second == 0 {
             return;
         }
-        let now = Instant::now();
-        let start = {
-            let mut paid_at = self.paid_at.lock();
-            let start = paid_at.map_or(now, |at| at.max(now.checked_sub(BURST).unwrap_or(now)));
-            *paid_at = Some(start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64));
-            start
-        };
-        if start > now {
-            tokio::time::sleep_until(start).await;
+        let mut bucket = self.bucket.lock().await;
+        while bucket.bytes < bytes {
+            bucket.refills.get_or_insert_with(refills).tick().await;
+            bucket.bytes += self.bytes_per_second.div_ceil(u64::from(REFILLS_PER_SECOND));
         }
+        bucket.bytes -= bytes;
     }
+}
+
+fn refills() -> Interval {
+    let mut refills = tokio::time::interval(Duration::from_secs(1) / REFILLS_PER_SECOND);
+    refills.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    refills
 }
 
 #[cfg(test)]
@@ -50,7 +57,7 @@ mod tests {
         let throttle = Throttle::new(1_000);
         throttle.admit(1).await;
         tokio::time::sleep(Duration::from_secs(100)).await;
-        let began = Instant::now();
+        let began = tokio::time::Instant::now();
         let transfer = async || {
             for _ in 0..50 {
                 throttle.admit(100).await;
@@ -58,6 +65,6 @@ mod tests {
         };
         tokio::join!(transfer(), transfer());
         let elapsed = began.elapsed().as_millis();
-        assert!((9_800..10_000).contains(&elapsed), "{elapsed}");
+        assert!((9_800..10_100).contains(&elapsed), "{elapsed}");
     }
 }

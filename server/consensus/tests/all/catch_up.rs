@@ -115,6 +115,8 @@ async fn a_corrupt_snapshot_is_discarded_and_its_sender_learns_of_the_damage() {
 async fn a_throttled_transfer_resumes_after_a_partition_while_writes_continue() {
     let settings = ConsensusSettings {
         snapshot_rate_bytes: 10_000,
+        // The files of an interrupted transfer are kept for 120 rounds.
+        housekeeping_ms: 500,
         ..without_retention()
     };
     let (mut cluster, leader, absent) = with_an_absent_replica(settings).await;

@@ -105,6 +105,7 @@ impl Cluster {
             settings: self.settings.clone(),
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: metrics.clone(),
+            clock: tidemark_runtime::SystemClock::shared(),
         };
         let host = Host::open(options).await.unwrap();
         self.network.attach(node, host.clone());

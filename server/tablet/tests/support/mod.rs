@@ -133,6 +133,7 @@ impl Cluster {
             settings: self.consensus.clone(),
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: tidemark_runtime::Metrics::new(),
+            clock: tidemark_runtime::SystemClock::shared(),
         })
         .await
         .unwrap();

@@ -361,6 +361,7 @@ impl Region {
             settings: consensus(),
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: tidemark_runtime::Metrics::new(),
+            clock: SystemClock::shared(),
         })
         .await
         .unwrap();

@@ -365,6 +365,7 @@ async fn open_host(node: NodeId, dir: &Path, nodes: Arc<NodeClients>) -> Host {
         },
         rng_source: tidemark_runtime::RngSource::from_os(),
         metrics: tidemark_runtime::Metrics::new(),
+        clock: SystemClock::shared(),
     };
     Host::open(options).await.unwrap()
 }
