@@ -98,13 +98,18 @@ fn adopt(settings: &mut Settings, identity: &Identity) -> Result<()> {
             && [0, identity.region_id.into()].contains(&given.region)
             && agrees(&given.region_name, &identity.region)
             && agrees(&given.cluster, &identity.cluster),
-        "the data directory {} belongs to node {} of cluster {:?} (region {}, ID {}), but the settings name another; \
-         point --data-dir at the right one, or remove node.id and [region] from the settings",
+        "the data directory {} belongs to node {} of cluster {:?} (region {}, ID {}), but the settings name node {} of \
+         cluster {:?} (region {}, ID {}); point --data-dir at the right one, or remove node.id and [region] from the \
+         settings",
         settings.raw.node.data_dir.display(),
         identity.node,
         identity.cluster,
         identity.region,
-        identity.region_id
+        identity.region_id,
+        settings.node.0,
+        settings.cluster,
+        settings.raw.region.name,
+        settings.region.0
     );
     if !has_zone(settings) {
         settings.raw.node.zone.clone_from(&identity.zone);

@@ -60,10 +60,10 @@ async fn a_directory_belongs_to_one_process_and_one_cluster() {
             |c: String| with_other_ip(c, node).replace("name = \"east\"", "name = \"east\"\ncluster = \"other\"");
         ensure_rejects(node, &scratch, other, &["other", "east"])?;
         let other = |c: String| {
-            c.replace("[node]\nid = 1", "[node]\nid = 2")
+            c.replace("id = 1\n\n[region]", "id = 2\n\n[region]")
                 .replace("[[seeds]]\nid = 1", "[[seeds]]\nid = 2")
         };
-        ensure_rejects(node, &scratch, other, &["node"])?;
+        ensure_rejects(node, &scratch, other, &["belongs to node 1"])?;
         // The directory's owner still starts.
         node.start()?;
         world.regions[0].wait_ready(TIMEOUT).await
