@@ -63,7 +63,7 @@ fn alter() -> Command {
 
 /// Every command with its JSON.
 fn golden() -> Vec<(Command, &'static str)> {
-    [golden_of_tables(), golden_of_peers()].concat()
+    [golden_of_tables(), golden_of_peers(), golden_of_nodes()].concat()
 }
 
 fn golden_of_tables() -> Vec<(Command, &'static str)> {
@@ -118,10 +118,6 @@ fn golden_of_tables() -> Vec<(Command, &'static str)> {
             r#"{"drop_table":{"name":"t"}}"#,
         ),
     ]
-}
-
-fn golden_of_links() -> Vec<(Command, &'static str)> {
-    vec![]
 }
 
 fn golden_of_peers() -> Vec<(Command, &'static str)> {
@@ -183,6 +179,11 @@ fn golden_of_peers() -> Vec<(Command, &'static str)> {
             },
             r#"{"advance_round":{"table":1,"round":9,"step":{"copy":{"west":{"table":5,"had_rows":true}}}}}"#,
         ),
+    ]
+}
+
+fn golden_of_nodes() -> Vec<(Command, &'static str)> {
+    vec![
         (
             Command::JoinNode {
                 id: NodeId(0),
@@ -283,7 +284,7 @@ fn envelope(command: Command) -> Envelope {
 #[test]
 fn commands_have_the_documented_text() {
     let bootstrap = r#""bootstrap":{"cluster":"tides","region":{"name":"east","number":1},"seeds":[1,2]},"#;
-    for (command, text) in golden().into_iter().chain(golden_of_links()) {
+    for (command, text) in golden() {
         let bootstrap = if matches!(command, Command::Bootstrap { .. }) {
             bootstrap
         } else {

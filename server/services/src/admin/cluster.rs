@@ -49,7 +49,7 @@ impl ClusterService {
 impl Cluster for ClusterService {
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
         let (metadata, _, _) = request.into_parts();
-        let work = |_| async move { Ok(super::nodes::list(&self.context).await) };
+        let work = |call: Call| async move { Ok(super::nodes::list(&self.context, call.remaining()).await) };
         handle(&self.context, "Cluster.ListNodes", &metadata, ADMIN_TIMEOUT, work).await
     }
 

@@ -3,6 +3,7 @@
 use crate::context::ServiceContext;
 use crate::convert;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
 use tidemark_catalog::{
     CatalogView, Command, NodeChange, NodeLiveness, NodeRecord, NodeState, TabletRecord, check_may_leave,
@@ -10,11 +11,15 @@ use tidemark_catalog::{
 use tidemark_control::{LeadingGroup, Observations};
 use tidemark_proto::v1;
 
+/// How long a listing waits for the catalog's leader. It covers an election on a busy machine.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(4);
+
 type Leaders<'a> = BTreeMap<TabletId, (NodeId, &'a LeadingGroup)>;
 
 /// Lists the nodes. It works without a quorum too, because that is when an operator needs it most.
-pub(super) async fn list(context: &ServiceContext) -> v1::ListNodesResponse {
-    let stale = context.refresh_catalog(0).await.is_err();
+pub(super) async fn list(context: &ServiceContext, remaining: Duration) -> v1::ListNodesResponse {
+    let barrier = tokio::time::timeout(BARRIER_TIMEOUT.min(remaining / 2), context.catalog.read_barrier());
+    let stale = !matches!(barrier.await, Ok(Ok(())));
     let (view, observed, voters) = (context.catalog.view(), context.region.get(), context.catalog.voters());
     let leaders = observed.leaders();
     let describe = |node| describe(&view, &observed, &leaders, &voters, node);
