@@ -20,7 +20,6 @@ use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, Command, Operation, TabletChange, TabletRecord};
 use tidemark_consensus::{Group, MemberChange, MemberStep, MemberTarget, Members};
 use tidemark_runtime::CancellationToken;
-use tokio::time::Instant;
 use tracing::{debug, info};
 
 /// Interval between searches for work when the catalog does not change.
@@ -94,7 +93,7 @@ impl Mover {
 
     /// Steps one group until this node has nothing to do for it.
     async fn drive(&self, id: GroupId) -> GroupId {
-        let (mut pause, mut progressed_at) = (PAUSE_MIN, Instant::now());
+        let (mut pause, mut waited) = (PAUSE_MIN, Duration::ZERO);
         loop {
             let group = match id {
                 GroupId::CATALOG => Some(self.catalog.group().clone()),
@@ -104,15 +103,15 @@ impl Mover {
             let progress = match led {
                 Some((group, mut members)) => {
                     if !members.learners.is_subset(&members.caught_up) {
-                        progressed_at = Instant::now();
-                    } else if progressed_at.elapsed() > SUCCESSOR_WAIT_MAX {
+                        waited = Duration::ZERO;
+                    } else if waited > SUCCESSOR_WAIT_MAX {
                         members.behind.clear();
                     }
                     self.step(group, &members).await
                 }
                 // Every host of a moving tablet stands by, so that a new leader continues at once.
                 None if self.is_moving_here(id) => {
-                    progressed_at = Instant::now();
+                    waited = Duration::ZERO;
                     if let Some(group) = &group {
                         let _ = group.wait_leader_ready(PAUSE_MAX).await;
                         pause = PAUSE_MIN;
@@ -123,10 +122,11 @@ impl Mover {
             };
             match progress {
                 Progress::Idle => return id,
-                Progress::Changed => (pause, progressed_at) = (PAUSE_MIN, Instant::now()),
+                Progress::Changed => (pause, waited) = (PAUSE_MIN, Duration::ZERO),
                 Progress::Waiting => pause = (pause * 2).min(PAUSE_MAX),
             }
             tokio::time::sleep(pause).await;
+            waited += pause;
         }
     }
 

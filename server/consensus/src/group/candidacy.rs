@@ -19,7 +19,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_runtime::mutant;
-use tokio::time::Instant;
+use tokio::time::MissedTickBehavior;
 
 /// The reasons that keep a replica from campaigning.
 #[derive(Default)]
@@ -81,23 +81,26 @@ impl Group {
         let (group, mut metrics) = (Arc::downgrade(&self.inner), self.inner.raft.metrics());
         let interval = Duration::from_millis(self.inner.settings.election_timeout_max_ms);
         tokio::spawn(async move {
-            let mut wake_at = Instant::now();
+            let (mut wakes, mut is_due) = (tokio::time::interval(interval), false);
+            wakes.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while let Some(inner) = group.upgrade() {
                 let state = inner.log.state(inner.id);
                 if !state.is_below_floor() {
                     return inner.change_candidacy(|candidacy| candidacy.floor = None);
                 }
                 // A quiescent leader would never notice the reset. It is the one that this replica last followed.
-                if wake_at <= Instant::now() {
-                    wake_at = Instant::now() + interval;
-                    if let Some(vote) = state.vote.filter(|vote| vote.node != inner.node) {
-                        inner.send_detached(vote.node, MessageKind::Wake, Bytes::new());
-                    }
+                if let Some(vote) = state.vote.filter(|vote| is_due && vote.node != inner.node) {
+                    inner.send_detached(vote.node, MessageKind::Wake, Bytes::new());
                 }
                 drop(inner);
-                if let Ok(Err(_)) = tokio::time::timeout_at(wake_at, metrics.changed()).await {
-                    return;
-                }
+                is_due = tokio::select! {
+                    biased;
+                    _ = wakes.tick() => true,
+                    changed = metrics.changed() => match changed {
+                        Ok(()) => false,
+                        Err(_) => return,
+                    },
+                };
             }
         });
     }

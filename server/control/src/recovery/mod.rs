@@ -26,7 +26,6 @@ use tidemark_base::{Error, ErrorKind, GroupId, NodeId, Reason, Result, TabletId}
 use tidemark_catalog::{Catalog, CatalogView, Command, Operation, Recovery, TabletRecovery};
 use tidemark_consensus::{Host, LogPosition};
 use tidemark_tablet::{Split, Tablet};
-use tokio::time::Instant;
 use tracing::warn;
 
 /// Pause between two rounds.
@@ -146,15 +145,19 @@ impl Recoverer<'_> {
     /// Recovers, and returns the groups that it has forced. Call [`Recoverer::preview`] first, which rejects a
     /// needless run. Fails with `RECOVERY_INCOMPLETE` after `timeout`.
     pub async fn run(&self, timeout: Duration) -> Result<Vec<Forced>> {
-        let deadline = Instant::now() + timeout;
         let (mut done, mut obstacle) = (Vec::new(), "the first round has not ended".to_owned());
-        while let Ok(outcome) = tokio::time::timeout_at(deadline, self.round(&mut done)).await {
-            match outcome {
-                Ok(()) => return Ok(done),
-                Err(error) if error.reason() == Reason::RecoveryRejected => return Err(error),
-                Err(error) => error.message().clone_into(&mut obstacle),
+        let rounds = async {
+            loop {
+                match self.round(&mut done).await {
+                    Err(error) if error.reason() != Reason::RecoveryRejected => obstacle = error.message().to_owned(),
+                    outcome => return outcome,
+                }
+                tokio::time::sleep(ROUND_PAUSE).await;
             }
-            tokio::time::sleep(ROUND_PAUSE).await;
+        };
+        let ended = tokio::time::timeout(timeout, rounds).await;
+        if let Ok(outcome) = ended {
+            return outcome.map(|()| done);
         }
         let message = format!("the recovery has not finished: {obstacle}");
         Err(Error::unavailable(Reason::RecoveryIncomplete, message, ROUND_PAUSE)
