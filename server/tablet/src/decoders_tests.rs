@@ -163,6 +163,7 @@ fn commands() {
         command("hold", hold::encode(held)),
         command("clear-salvage", clear_salvage::encode()),
         command("seal", seal::encode(&split())),
+        command("compare", compare::encode(&first_slice())),
         command("drain", drain::encode(0x0102)),
         command("discard", discard::encode(RegionId(2), &[(STREAM, 258)])),
     ]);
@@ -196,6 +197,13 @@ fn replication_messages() {
         example("remote-batch", "copy-filter", CopyFilter::default().encode()),
         example("remote-batch", "outcome", outcome.encode()),
     ]);
+}
+
+fn first_slice() -> compare::Compare {
+    compare::Compare {
+        bytes_max: 0x0102,
+        after: None,
+    }
 }
 
 fn split() -> seal::Split {
