@@ -52,7 +52,12 @@ async fn a_new_table_accepts_writes_immediately() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(listed.tables, vec![table]);
+    assert_eq!(table.split_at, ["g", "p"]);
+    let summary = v1::Table {
+        split_at: Vec::new(),
+        ..table
+    };
+    assert_eq!(listed.tables, [summary], "a listing omits the split keys");
     let routing = v1::GetRoutingRequest {
         table: "telemetry".into(),
     };
