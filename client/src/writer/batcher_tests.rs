@@ -388,7 +388,7 @@ fn a_retry_keeps_its_token_if_the_children_of_a_split_fared_differently() {
 fn a_redirect_to_an_unknown_tablet_refreshes_the_routing_and_keeps_the_order_of_rows() {
     let mut harness = Harness::new();
     harness.write("a1 c1");
-    let batch = harness.poll_at(0).pop().unwrap();
+    let batch = harness.poll_at(5).pop().unwrap();
     assert_eq!(harness.batcher.needs_view(), None);
     batch.view.set_leader(999, "child:7311");
     assert_eq!(harness.batcher.needs_view(), Some(Some(batch.view.generation)));

@@ -1,12 +1,16 @@
 //! Runs openraft's storage test suite against both log stores and the state machine adapter.
 
 use crate::adapter::log_storage::RaftLog;
-use crate::adapter::state_machine::{Machine, MachineShared};
-use crate::adapter::types::Types;
+use crate::adapter::state_machine::{Machine, MachineShared, MetadataSnapshotBuilder};
+use crate::adapter::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, Types};
 use crate::log::{FileLog, FileLogOptions, LogStore, MemoryLog};
+use crate::snapshot::{SnapshotDir, SnapshotFiles};
 use crate::testing::MachineDisk;
-use openraft::StorageError;
+use futures::Stream;
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EmptyNode, OptionalSend, Snapshot, StorageError};
+use std::io;
 use std::sync::Arc;
 use tempfile::TempDir;
 use tidemark_base::GroupId;
@@ -14,7 +18,48 @@ use tidemark_base::GroupId;
 struct MemoryStores;
 struct FileStores;
 
-fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Machine) {
+/// Adds the files to a snapshot, as `snapshot::send` does. The suite installs snapshots without a transfer.
+struct Sender {
+    machine: Machine,
+    dir: TempDir,
+    checkpoints: u32,
+}
+
+impl RaftStateMachine<Types> for Sender {
+    type SnapshotData = SnapshotFiles;
+    type SnapshotBuilder = MetadataSnapshotBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        self.machine.applied_state().await
+    }
+
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+    {
+        self.machine.apply(entries).await
+    }
+
+    async fn get_snapshot_builder(&mut self) -> MetadataSnapshotBuilder {
+        self.machine.get_snapshot_builder().await
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> io::Result<()> {
+        self.machine.install_snapshot(meta, snapshot).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, u64, EmptyNode, SnapshotFiles>>> {
+        let Some(mut current) = self.machine.get_current_snapshot().await? else {
+            return Ok(None);
+        };
+        self.checkpoints += 1;
+        let dir = SnapshotDir::new(self.dir.path().join(self.checkpoints.to_string()));
+        current.snapshot = self.machine.shared.checkpoint(dir).map_err(io::Error::other)?;
+        Ok(Some(current))
+    }
+}
+
+fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Sender) {
     let group = GroupId(9);
     let log = RaftLog {
         store,
@@ -28,17 +73,25 @@ fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Machine)
     disk.flush_every(1);
     let shared = MachineShared::open(group, disk.machine()).unwrap();
     shared.set_running();
-    (dir, log.clone(), Machine { shared, log })
+    let sender = Sender {
+        machine: Machine {
+            shared,
+            log: log.clone(),
+        },
+        dir: tempfile::tempdir().unwrap(),
+        checkpoints: 0,
+    };
+    (dir, log, sender)
 }
 
-impl StoreBuilder<Types, RaftLog, Machine, TempDir> for MemoryStores {
-    async fn build(&self) -> Result<(TempDir, RaftLog, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, RaftLog, Sender, TempDir> for MemoryStores {
+    async fn build(&self) -> Result<(TempDir, RaftLog, Sender), StorageError<Types>> {
         Ok(stores(tempfile::tempdir().unwrap(), MemoryLog::new()))
     }
 }
 
-impl StoreBuilder<Types, RaftLog, Machine, TempDir> for FileStores {
-    async fn build(&self) -> Result<(TempDir, RaftLog, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, RaftLog, Sender, TempDir> for FileStores {
+    async fn build(&self) -> Result<(TempDir, RaftLog, Sender), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let log = FileLog::open(&dir.path().join("log"), FileLogOptions::default()).unwrap();
         Ok(stores(dir, log))
