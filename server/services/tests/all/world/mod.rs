@@ -33,8 +33,8 @@ use tonic::transport::Channel;
 
 /// A generous deadline that turns a hang into a failure.
 pub const DEADLINE: Duration = Duration::from_secs(30);
-/// Each node's limit of concurrent scans.
-pub const SCANS_MAX: usize = 8;
+/// Each node's limit of concurrent scans. The tests of splits send dozens to one leader.
+pub const SCANS_MAX: usize = 64;
 const CLUSTER: &str = "test";
 
 /// The nodes of one region.
