@@ -97,7 +97,9 @@ async fn a_child_survives_a_crash_at_each_step_and_any_replica_can_lead_it() {
     for node in [2, 3, 1] {
         children.push(start_right(&cluster, node).await);
     }
-    let sealed_at = children[0].group().status().purged_index;
+    let purged = || children[0].group().status().purged_index;
+    until("the child has published its status", || purged().is_some()).await;
+    let sealed_at = purged();
     assert!(sealed_at.is_some_and(|index| index > 2), "{sealed_at:?}");
 
     // The wall clock stands still, so only the inherited clock can order the writes.
