@@ -100,7 +100,7 @@ impl Marks {
         true
     }
 
-    /// Records that the replica's engine is opened anew.
+    /// Records that the replica's engine is reopened.
     pub(crate) fn reopening(&mut self, id: TabletId, now: Duration) {
         if self.marks.contains_key(&id) {
             self.retried_at.insert(id, now);

@@ -127,7 +127,7 @@ impl Scrubber {
         true
     }
 
-    /// The saved progress. A replica without any, or with a date too far ahead, is scheduled anew.
+    /// The saved progress. A replica without any, or with a date too far ahead, is rescheduled.
     async fn load(&self, id: TabletId) -> Progress {
         let read = move |factory: &dyn EngineFactory| factory.read_note(id, Note::Scrub);
         let note = self.tablets.with_factory(read).await.ok().flatten();
