@@ -92,7 +92,7 @@ pub(crate) struct Sweep {
 pub(crate) struct PeerHistory {
     /// This tablet has had all of the peer's entries through this hlc, and has gained no others that old.
     pub(crate) common_hlc: u64,
-    /// No write of the peer above this hlc had arrived before the round.
+    /// No write of the peer above this hlc had arrived before the round. At least 1 once a link with it has ended.
     pub(crate) received_hlc: u64,
     /// The greatest hlc of its cells in the copies so far.
     pub(crate) copied_hlc: u64,
@@ -281,6 +281,9 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
         // A third region may hold writes that the removed peer lost in a rollback, at any time below our watermark.
         sync.diverge_above(&old.peers, if old.peers.len() > 1 { 0 } else { horizon.hlc });
         record_received(&mut sync, ctx.state, *peer);
+        // An idle link may end before any record has arrived. The next one is not a first link all the same.
+        let history = sync.peers.entry(*peer).or_default();
+        history.received_hlc = history.received_hlc.max(1);
         sync.relinked = true;
     }
     let round = |schema: &TableSchema| schema.sync.map(|round| round.id);

@@ -296,6 +296,24 @@ fn a_first_link_merges_everything_whatever_was_purged() {
     }
 }
 
+/// INV-51: an idle link may end before any of its records has arrived.
+#[test]
+fn a_link_that_carried_nothing_still_counts_as_an_earlier_link() {
+    let mut pair = Pair::new();
+    pair.freeze(EAST);
+    for side in [EAST, WEST] {
+        pair.alter(side, |schema| schema.sync = None);
+        pair.unlink(side);
+    }
+    pair.put(WEST, "a", 1);
+    pair.delete(EAST, "a", 0, 9);
+    pair.collect_garbage(EAST);
+    let round = pair.freeze(EAST);
+    pair.finish(round, EAST);
+    pair.assert_visible(&[]);
+    assert_eq!(pair.sides[EAST].state.sync.salvage.cells, 1);
+}
+
 #[test]
 fn a_delete_that_overtakes_its_copied_cell_is_not_purged() {
     let mut pair = Pair::new();
