@@ -162,12 +162,13 @@ pub(crate) async fn await_settled(seed: u64, sites: &[Arc<Site>], control: &Cont
 }
 
 /// Waits until no region reports an operation, or a problem other than those that a run does leave behind: the constant
-/// skew of its clocks, and salvaged cells that await review.
+/// skew of its clocks, and salvaged cells that await review. The checkers accept those as missing only in the
+/// synced table; in any other they must be cells that were really deleted.
 pub(crate) async fn await_healthy(seed: u64, clients: &[Client], control: &Control) {
     let is_skewed = !Shape::of(seed).skew.is_zero();
     let remains = |problem: &Finding| match problem.kind.as_str() {
         "CLOCK_OFFSET" => is_skewed,
-        "LINK_DEGRADED" => problem.message.contains("replication salvage export synced"),
+        "LINK_DEGRADED" => problem.message.contains("replication salvage export"),
         _ => false,
     };
     for (client, region) in clients.iter().zip(REGIONS) {
