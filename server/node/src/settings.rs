@@ -159,7 +159,7 @@ sections! {
         closed_timestamp_interval: Duration = Duration::from_millis(200),
         /// The same for an idle tablet; at most 1h. Lag and RPO do not depend on it, but garbage collection does.
         #[serde(with = "duration")]
-        idle_closed_timestamp_interval: Duration = Duration::from_secs(300),
+        idle_closed_timestamp_interval: Duration = Duration::from_secs(900),
         /// Share of the disk, less `storage.disk_reserve`, that one link's backlog may take on this node before the
         /// link expires, unless the link has its own budget; 1 to 100.
         backlog_budget_percent: u64 = 25,

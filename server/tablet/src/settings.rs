@@ -52,7 +52,7 @@ impl Default for TabletSettings {
             token_ttl_ms: 600_000,
             write_timeout_ms: 10_000,
             closed_timestamp_interval_ms: 200,
-            idle_closed_timestamp_interval_ms: 5 * 60 * 1_000,
+            idle_closed_timestamp_interval_ms: 15 * 60 * 1_000,
             quarantine_bytes_max: 32 << 20,
             gc_interval_ms: 3_600_000,
         }

@@ -96,7 +96,11 @@ mod tests {
 
     /// The times of the closes in the first 1,000 s, in milliseconds. A row arrives at each of `rows_ms`.
     fn closes(phase_ms: u64, rows_ms: &[u64]) -> Vec<u64> {
-        let mut schedule = CloseSchedule::with_phase(&TabletSettings::default(), phase_ms);
+        let settings = TabletSettings {
+            idle_closed_timestamp_interval_ms: 300_000,
+            ..TabletSettings::default()
+        };
+        let mut schedule = CloseSchedule::with_phase(&settings, phase_ms);
         let (mut now_ms, mut closes) = (0, Vec::new());
         while now_ms < 1_000_000 {
             let due_in = schedule.due_in(CloseInputs {
