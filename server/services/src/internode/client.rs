@@ -8,7 +8,7 @@
 mod scrub;
 
 use crate::convert::{clock, quarantine};
-use crate::internode::raft_stream::{RaftStream, SendError, is_snapshot};
+use crate::internode::raft_stream::{RaftStream, SendError, is_one_way, is_snapshot};
 use crate::node_info::NodeIdentity;
 use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel};
 use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, name_node, never_sent};
@@ -433,7 +433,7 @@ impl Transport for NodeClients {
         message: RaftMessage,
         timeout: Duration,
     ) -> BoxFuture<'static, std::result::Result<Bytes, TransportError>> {
-        let group = message.group.0;
+        let (group, kind) = (message.group.0, message.kind);
         let stream = self.channels(target).map(|channels| match message.kind {
             kind if is_snapshot(kind) => channels.snapshots,
             kind if is_priority(kind, message.body.len()) => channels.small,
@@ -444,11 +444,17 @@ impl Transport for NodeClients {
             group,
             kind: u32::from(message.kind.code()),
             body: message.body,
+            // A message on a stream cannot be cancelled like a unary RPC, so the receiver needs the timeout.
+            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
             ..wire::RaftRequest::default()
         };
         let fatal_rejection = self.fatal_rejection.clone();
         Box::pin(async move {
             let stream = stream.map_err(|error| TransportError::Unreachable(error.to_string()))?;
+            if is_one_way(kind) {
+                stream.notify(request);
+                return Ok(Bytes::new());
+            }
             match stream.send(request, timeout).await {
                 Ok(response) if response.error.is_empty() => Ok(response.body),
                 Ok(response) => Err(rejection_error(&fatal_rejection, &response.error)),

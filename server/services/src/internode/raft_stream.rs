@@ -34,6 +34,11 @@ pub(crate) fn is_snapshot(kind: MessageKind) -> bool {
     )
 }
 
+/// True for a message whose success gets no response. Those would be a third of an idle node's messages.
+pub(crate) fn is_one_way(kind: MessageKind) -> bool {
+    kind == MessageKind::CoalescedHeartbeat
+}
+
 /// Why a message got no response.
 #[derive(Clone, Debug)]
 pub(crate) enum SendError {
@@ -86,8 +91,6 @@ impl RaftStream {
         let open = self.get_or_open();
         let message = Pending::register(&open.pending);
         request.id = message.id;
-        // A message on a stream cannot be cancelled like a unary RPC, so the receiver needs the timeout.
-        request.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let exchange = async {
             let broken = || SendError::Broken(open.pending.close_status());
             open.sender.send(request).await.map_err(|_| broken())?;
@@ -99,6 +102,11 @@ impl RaftStream {
         tokio::time::timeout(timeout, exchange)
             .await
             .unwrap_or(Err(SendError::Timeout))
+    }
+
+    /// Sends a message that gets no response. Drops it if the queue is full or the stream is broken.
+    pub(crate) fn notify(&self, request: wire::RaftRequest) {
+        let _ = self.get_or_open().sender.try_send(request);
     }
 
     fn get_or_open(&self) -> OpenStream {

@@ -4,14 +4,13 @@
 
 use crate::context::ServiceContext;
 use crate::convert::{quarantine, region_id, scrub};
-use crate::internode::raft_stream::is_snapshot;
+use crate::internode::raft_stream::{is_one_way, is_snapshot};
 use crate::internode::recovery::{order_from, wire_report};
 use crate::internode::{fencing, join};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use crate::rpc::errors::{Failure, deadline_exceeded, to_wire};
 use crate::rpc::forward::{hint, not_leader};
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use prost::Message;
 use std::future::ready;
@@ -64,26 +63,28 @@ impl InternodeService {
     }
 
     /// Handles one message of a Raft stream. An error is returned in the response and does not end the stream.
-    async fn raft_response(self, request: wire::RaftRequest) -> wire::RaftResponse {
+    async fn raft_response(self, request: wire::RaftRequest) -> Option<wire::RaftResponse> {
         let id = request.id;
+        let kind = message_kind(&request);
         let timeout = raft_timeout(&request);
         let failure = match tokio::time::timeout(timeout, self.raft_message(request)).await {
+            Ok(Ok(_)) if kind.is_some_and(is_one_way) => return None,
             Ok(Ok(body)) => {
-                return wire::RaftResponse {
+                return Some(wire::RaftResponse {
                     id,
                     body,
                     ..wire::RaftResponse::default()
-                };
+                });
             }
             Ok(Err(failure)) => failure,
             // The sender has stopped waiting. Responding frees this message's concurrency slot.
             Err(_) => deadline_exceeded(timeout).into(),
         };
-        wire::RaftResponse {
+        Some(wire::RaftResponse {
             id,
             error: to_wire(&failure.error).encode_to_vec().into(),
             ..wire::RaftResponse::default()
-        }
+        })
     }
 
     fn check_header(&self, header: Option<wire::RequestHeader>) -> Result<(), Failure> {
@@ -114,8 +115,9 @@ impl Internode for InternodeService {
             .into_inner()
             .take_until(shutdown)
             .filter_map(|message| ready(message.ok()));
-        let responses = requests.map(move |request| service.clone().raft_response(request).map(Ok));
-        Ok(Response::new(responses.buffer_unordered(RAFT_CONCURRENCY).boxed()))
+        let responses = requests.map(move |request| service.clone().raft_response(request));
+        let responses = responses.buffer_unordered(RAFT_CONCURRENCY).filter_map(ready);
+        Ok(Response::new(responses.map(Ok).boxed()))
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
