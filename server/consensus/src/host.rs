@@ -32,7 +32,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::{Metrics, RngSource, SharedClock};
+use tidemark_runtime::{Metrics, RngSource, SharedClock, next_tick};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Number of groups whose housekeeping runs concurrently.
@@ -114,16 +114,23 @@ impl Host {
                 transport: options.transport,
                 raft_config,
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
-                snapshots: NodeSnapshots::new(options.snapshot_dir, first_id, rate, options.clock, metrics.clone()),
+                snapshots: NodeSnapshots::new(
+                    options.snapshot_dir,
+                    first_id,
+                    rate,
+                    options.clock.clone(),
+                    metrics.clone(),
+                ),
                 retention: Arc::new(RetentionBudget::new(settings.clone(), metrics)),
                 settings,
                 groups: Mutex::new(Groups::default()),
                 liveness: Arc::new(NodeLiveness::new(options.node, options.rng_source.next_u64())),
                 rng_source: options.rng_source,
             });
-            tokio::spawn(housekeeping(Arc::downgrade(&inner)));
+            tokio::spawn(housekeeping(Arc::downgrade(&inner), options.clock.clone()));
             tokio::spawn(tick_loop(
                 Arc::downgrade(&inner),
+                options.clock,
                 liveness::tick_interval(&inner.settings),
             ));
             Ok(Host { inner })
@@ -394,13 +401,13 @@ pub(crate) async fn durably(submit: impl FnOnce(Completion) -> Result<(), LogErr
 }
 
 /// Runs housekeeping rounds over all groups until the host is shut down or dropped.
-async fn housekeeping(host: Weak<HostInner>) {
+async fn housekeeping(host: Weak<HostInner>, clock: SharedClock) {
     loop {
         let interval = match host.upgrade() {
             Some(inner) if !inner.groups.lock().closed => Duration::from_millis(inner.settings.housekeeping_ms),
             _ => return,
         };
-        tokio::time::sleep(interval).await;
+        next_tick(&clock, interval).await;
         let groups: Vec<Group> = match host.upgrade() {
             Some(inner) => {
                 inner.snapshots.reservations.count_round();
@@ -419,10 +426,13 @@ async fn housekeeping(host: Weak<HostInner>) {
 
 /// Ticks quiescent groups, sends coalesced heartbeats, and fails leaders if the log is poisoned. Runs until the host is
 /// shut down or dropped.
-async fn tick_loop(host: Weak<HostInner>, interval: Duration) {
+async fn tick_loop(host: Weak<HostInner>, clock: SharedClock, interval: Duration) {
     loop {
-        tokio::time::sleep(interval).await;
+        next_tick(&clock, interval).await;
         let Some(inner) = host.upgrade() else { return };
+        if !inner.liveness.advance(&inner.settings) {
+            continue;
+        }
         let groups: Vec<Group> = {
             let groups = inner.groups.lock();
             if groups.closed {

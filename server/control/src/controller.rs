@@ -6,7 +6,7 @@ use crate::planner::{self, PlannerSettings};
 use crate::region::RegionState;
 use std::time::Duration;
 use tidemark_catalog::{Catalog, Command, NodeChange};
-use tidemark_runtime::CancellationToken;
+use tidemark_runtime::{CancellationToken, SharedClock, next_tick};
 use tracing::{debug, info};
 
 /// Interval between rounds when the catalog does not change.
@@ -18,6 +18,8 @@ pub struct Controller {
     pub catalog: Catalog,
     /// The latest ping responses.
     pub region: RegionState,
+    /// Monotonic time.
+    pub clock: SharedClock,
     /// Timeouts and limits.
     pub settings: PlannerSettings,
 }
@@ -29,8 +31,10 @@ impl Controller {
             let mut changes = self.catalog.watch();
             loop {
                 self.round().await;
-                if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, changes.changed()).await {
-                    return;
+                tokio::select! {
+                    biased;
+                    changed = changes.changed() => if changed.is_err() { return },
+                    () = next_tick(&self.clock, INTERVAL) => {}
                 }
             }
         };

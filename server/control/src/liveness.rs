@@ -20,7 +20,7 @@ use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
 use tidemark_consensus::Group;
-use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, SharedClock};
+use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, SharedClock, next_tick};
 use tracing::{info, warn};
 
 /// Delay between two rounds of pings.
@@ -92,7 +92,7 @@ impl Liveness {
             }
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(PING_INTERVAL) => {}
+                () = next_tick(&self.clock, PING_INTERVAL) => {}
             }
         }
     }

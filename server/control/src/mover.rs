@@ -19,7 +19,7 @@ use std::time::Duration;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, Command, Operation, TabletChange, TabletRecord};
 use tidemark_consensus::{Group, MemberChange, MemberStep, MemberTarget, Members};
-use tidemark_runtime::CancellationToken;
+use tidemark_runtime::{CancellationToken, next_tick};
 use tracing::{debug, info};
 
 /// Interval between searches for work when the catalog does not change.
@@ -59,16 +59,14 @@ impl Mover {
                 for id in self.groups_with_work().into_iter().filter(|id| active.insert(*id)) {
                     running.push(self.drive(id));
                 }
-                let next = tokio::time::timeout(SEARCH_INTERVAL, changes.changed());
+                let next = next_tick(self.tablets.clock(), SEARCH_INTERVAL);
                 tokio::pin!(next);
                 loop {
                     tokio::select! {
                         biased;
                         Some(id) = running.next() => drop(active.remove(&id)),
-                        changed = &mut next => match changed {
-                            Ok(Err(_)) => return,
-                            _ => break,
-                        },
+                        changed = changes.changed() => if changed.is_err() { return } else { break },
+                        () = &mut next => break,
                     }
                 }
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TableSchema;
 use tidemark_catalog::{Catalog, CatalogView};
-use tidemark_runtime::CancellationToken;
+use tidemark_runtime::{CancellationToken, SharedClock, next_tick};
 use tidemark_tablet::Tablet;
 
 /// Interval between rounds when the catalog does not change.
@@ -17,7 +17,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delivers schemas until `shutdown`. `local_tablets` returns the replicas that currently run on this node.
-pub async fn run(catalog: Catalog, local_tablets: impl Fn() -> Vec<Tablet>, shutdown: CancellationToken) {
+pub async fn run(
+    catalog: Catalog,
+    local_tablets: impl Fn() -> Vec<Tablet>,
+    clock: SharedClock,
+    shutdown: CancellationToken,
+) {
     let mut changes = catalog.watch();
     loop {
         let view = catalog.view();
@@ -34,7 +39,7 @@ pub async fn run(catalog: Catalog, local_tablets: impl Fn() -> Vec<Tablet>, shut
         tokio::select! {
             _ = shutdown.cancelled() => return,
             changed = changes.changed() => if changed.is_err() { return },
-            _ = tokio::time::sleep(POLL_INTERVAL) => {}
+            _ = next_tick(&clock, POLL_INTERVAL) => {}
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_control::SavedTime;
 use tidemark_runtime::fs::replace_file;
-use tidemark_runtime::{CancellationToken, ClockVerdict, Holdback, Metrics};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Holdback, Metrics, next_tick};
 
 /// The file's name in the data directory.
 pub(crate) const FILE: &str = "clock.json";
@@ -80,7 +80,7 @@ pub(crate) async fn run(path: PathBuf, verdict: Arc<ClockVerdict>, metrics: Metr
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = next_tick(verdict.wall(), CHECK_INTERVAL) => {}
         }
     }
 }

@@ -229,7 +229,12 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
     tasks.spawn("tablets", layers.registry.clone().run(stop()));
     tasks.spawn("liveness", liveness.run(pinger(layers.peers.clone()), stop()));
     let local = layers.registry.clone();
-    let delivery = schema_delivery::run(layers.catalog.clone(), move || local.all(), stop());
+    let delivery = schema_delivery::run(
+        layers.catalog.clone(),
+        move || local.all(),
+        shared.clock.clone(),
+        stop(),
+    );
     tasks.spawn("schema-delivery", delivery);
     let splitter = Splitter {
         catalog: layers.catalog.clone(),
@@ -241,6 +246,7 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
     let controller = Controller {
         catalog: layers.catalog.clone(),
         region: context.region.clone(),
+        clock: shared.clock.clone(),
         settings: shared.layer_settings.planner.clone(),
     };
     let mover = Mover {

@@ -441,7 +441,7 @@ fn spawn_monitors(inner: &Arc<Inner>, tasks: &Tasks, mut heartbeats: Heartbeats)
             heartbeats.start(&inner.catalog.view(), &sample, &views);
             inner.update_gauges(&sample, views);
             drop((inner, sample));
-            heartbeats.run_for(interval).await;
+            heartbeats.run_until_tick(interval).await;
         }
     };
     tasks.spawn("heartbeats", async move {

@@ -63,6 +63,18 @@ impl Clock for SystemClock {
     }
 }
 
+/// The pause of a periodic loop: sleeps until a multiple of `interval`, for between half and one and a half intervals.
+///
+/// The loops of a process then wake together. Waking a thread with cold caches costs more than most of their rounds.
+pub fn next_tick(clock: &SharedClock, interval: Duration) -> tokio::time::Sleep {
+    tokio::time::sleep(until_tick(clock.monotonic(), interval))
+}
+
+fn until_tick(now: Duration, interval: Duration) -> Duration {
+    let past_nanos = (now + interval / 2).as_nanos().checked_rem(interval.as_nanos());
+    interval + interval / 2 - Duration::from_nanos(past_nanos.unwrap_or(0) as u64)
+}
+
 /// A wall time tied to a monotonic reading. The monotonic clock cannot be set, so the anchor tells what the wall clock
 /// should read later, and reveals its jumps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -183,6 +195,13 @@ fn micros(duration: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ticks_are_multiples_of_the_interval_and_never_follow_at_once() {
+        let until = |now_ms| until_tick(Duration::from_millis(now_ms), Duration::from_millis(200)).as_millis();
+        assert_eq!([0, 1, 99, 100, 199, 1_030].map(until), [200, 199, 101, 300, 201, 170]);
+        assert_eq!(until_tick(Duration::from_secs(1), Duration::ZERO), Duration::ZERO);
+    }
 
     #[test]
     fn an_anchor_detects_jumps_but_not_elapsed_time() {

@@ -3,7 +3,7 @@
 //! Must not depend on cells, storage or protocols: everything here would suit any replicated server.
 //!
 //! ```text
-//! clock     wall and monotonic time, a manual clock for tests, detection of clock jumps
+//! clock     wall and monotonic time, aligned periodic wake-ups, a manual clock for tests, detection of clock jumps
 //! clock_verdict  whether the wall clock is trusted, and the checked times that replace it
 //! hlc       hybrid logical clock (R7): strictly increasing commit timestamps
 //! rng       the only source of randomness; one seed reproduces a run
@@ -33,7 +33,7 @@ pub mod tasks;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
-pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock};
+pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock, next_tick};
 pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind};
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};

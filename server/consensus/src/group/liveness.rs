@@ -12,7 +12,7 @@ use crate::transport::{MessageKind, RaftMessage};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
@@ -28,6 +28,8 @@ pub(crate) struct NodeLiveness {
     /// Ticks so far: the clock for timeouts.
     ticks: AtomicU64,
     heard: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
+    /// Another node's epoch has changed since the last tick.
+    has_new_epoch: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +53,7 @@ impl NodeLiveness {
             epoch: AtomicU64::new(epoch),
             ticks: AtomicU64::new(0),
             heard: Mutex::default(),
+            has_new_epoch: AtomicBool::new(false),
         }
     }
 
@@ -80,16 +83,24 @@ impl NodeLiveness {
             at: self.now(),
         };
         // Bounded by the number of nodes: the sender's ID is checked before its message gets here.
-        self.heard.lock().insert(sender.node, heard);
+        let before = self.heard.lock().insert(sender.node, heard);
+        if before.is_some_and(|before| before.epoch != sender.epoch) {
+            self.has_new_epoch.store(true, Ordering::SeqCst);
+        }
     }
 
     pub(super) fn last_heard(&self, node: NodeId) -> Option<LastHeartbeat> {
         self.heard.lock().get(&node).copied()
     }
 
-    /// Advances the clock by one tick and returns the new count.
-    pub(super) fn advance(&self) -> u64 {
-        self.ticks.fetch_add(1, Ordering::SeqCst) + 1
+    /// Advances the clock by one tick. Returns true if the groups need this tick: a heartbeat is due, or another node
+    /// has just timed out or changed its epoch.
+    pub(crate) fn advance(&self, settings: &ConsensusSettings) -> bool {
+        let tick = self.ticks.fetch_add(1, Ordering::SeqCst) + 1;
+        let timeout = to_ticks(settings.election_timeout_range().0, settings);
+        self.has_new_epoch.swap(false, Ordering::SeqCst)
+            || tick.is_multiple_of(TICKS_PER_HEARTBEAT)
+            || self.heard.lock().values().any(|heard| heard.at + timeout == tick)
     }
 
     pub(super) fn now(&self) -> u64 {

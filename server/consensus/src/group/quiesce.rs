@@ -583,9 +583,8 @@ impl NodeLiveness {
     /// Ticks all groups. Returns the nodes that are due a coalesced heartbeat, and its body. `jitter` returns values in
     /// `0.0..1.0`.
     pub(crate) fn tick(&self, groups: &[Group], mut jitter: impl FnMut() -> f64) -> (Vec<NodeId>, Bytes) {
-        let tick = self.advance();
         let mut targets = BTreeSet::new();
-        let is_heartbeat = tick.is_multiple_of(TICKS_PER_HEARTBEAT);
+        let is_heartbeat = self.now().is_multiple_of(TICKS_PER_HEARTBEAT);
         for group in groups {
             // Followers learn what a leader's tick finds only from the next heartbeat.
             if !is_heartbeat && group.inner.quiescence.has_quiescent_followers.load(Ordering::SeqCst) {

@@ -108,10 +108,26 @@ fn timeouts_are_counted_in_ticks() {
         (12, 8)
     );
     let liveness = NodeLiveness::new(NodeId(1), 1);
-    liveness.tick(&[], || 0.0);
+    liveness.advance(&settings);
     liveness.record(sender(9));
     for _ in 0..5 {
+        liveness.advance(&settings);
         assert!(liveness.tick(&[], || 0.0).0.is_empty(), "no group is quiescent");
     }
     assert_eq!(liveness.now() - liveness.last_heard(NodeId(3)).unwrap().at, 5);
+}
+
+#[test]
+fn groups_are_ticked_for_heartbeats_timeouts_and_new_epochs() {
+    let (settings, liveness) = (ConsensusSettings::default(), NodeLiveness::new(NodeId(1), 1));
+    let needed = |ticks: std::ops::RangeInclusive<u64>| Vec::from_iter(ticks.filter(|_| liveness.advance(&settings)));
+    assert_eq!(needed(1..=4), [3]);
+    liveness.record(sender(9));
+    assert_eq!(
+        needed(5..=18),
+        [6, 9, 12, 15, 16, 18],
+        "the sender times out after 12 ticks"
+    );
+    liveness.record(sender(10));
+    assert_eq!(needed(19..=21), [19, 21]);
 }

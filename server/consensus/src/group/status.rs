@@ -176,7 +176,9 @@ impl Leadership {
 
 fn unconfirmed(metrics: &RaftMetrics<Types>, lease: Duration) -> Duration {
     // A sole voter is its own quorum.
-    if metrics.membership_config.membership().voter_ids().count() == 1 {
+    let configurations = metrics.membership_config.membership().get_joint_config();
+    let mut voters = configurations.iter().flatten();
+    if voters.next().is_some_and(|first| voters.all(|voter| voter == first)) {
         return Duration::ZERO;
     }
     // Measured from when the acknowledged message was sent, which is no later than the start of the followers' leases.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::{Catalog, Operation, TabletRecord};
 use tidemark_consensus::GroupStatus;
-use tidemark_runtime::{CancellationToken, SharedClock};
+use tidemark_runtime::{CancellationToken, SharedClock, next_tick};
 use tidemark_tablet::Tablet;
 use tracing::info;
 
@@ -53,7 +53,7 @@ impl Healer {
     }
 
     async fn round(&self, watched: &mut BTreeMap<TabletId, Watch>) {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        next_tick(&self.clock, ROUND_INTERVAL).await;
         for tablet in self.tablets.all() {
             self.tablets.collect_corruption(&tablet);
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, NodeLiveness, NodeRecord};
-use tidemark_runtime::{CancellationToken, GaugeFamily, Metrics, SharedClock};
+use tidemark_runtime::{CancellationToken, GaugeFamily, Metrics, SharedClock, next_tick};
 use tracing::{info, warn};
 
 /// Delay between two assessments.
@@ -49,7 +49,7 @@ impl HealthMonitor {
             let (mut alerts, mut started, mut links) = (Alerts::default(), BTreeMap::new(), Vec::new());
             let mut polled_at = Duration::ZERO;
             loop {
-                tokio::time::sleep(INTERVAL).await;
+                next_tick(&self.clock, INTERVAL).await;
                 let is_due = self.clock.monotonic().saturating_sub(polled_at) >= LINKS_INTERVAL;
                 if needs_poll(&self.catalog.view(), &links, is_due) {
                     let polling = tokio::time::timeout(LINKS_TIMEOUT, poll_links());

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{ConsensusError, Host};
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks, next_tick};
 use tidemark_tablet::{EngineFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tracing::{error, info, warn};
 
@@ -95,6 +95,11 @@ impl TabletRegistry {
         &self.deps
     }
 
+    /// The node's clock.
+    pub fn clock(&self) -> &SharedClock {
+        &self.deps.clock
+    }
+
     /// The local replica of a tablet, if it is running.
     pub fn get(&self, tablet: TabletId) -> Option<Tablet> {
         self.running.read().get(&tablet).cloned()
@@ -125,7 +130,7 @@ impl TabletRegistry {
                 () = shutdown.cancelled() => return,
                 _ = changes.changed() => {}
                 () = self.round_requested.notified() => {}
-                () = tokio::time::sleep(Self::RECONCILE_INTERVAL) => {}
+                () = next_tick(&self.deps.clock, Self::RECONCILE_INTERVAL) => {}
             }
         }
     }

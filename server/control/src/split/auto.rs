@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{NodeId, TabletId};
 use tidemark_catalog::{CatalogView, Command, NodeRecord, Origin, TabletChange, TabletRecord};
+use tidemark_runtime::next_tick;
 use tidemark_tablet::{GroupStatus, Tablet};
 use tracing::{debug, info};
 
@@ -36,7 +37,7 @@ impl Splitter {
         }
         let mut watched: BTreeMap<TabletId, Watched> = BTreeMap::new();
         for round in 0u64.. {
-            tokio::time::sleep(INTERVAL).await;
+            next_tick(&self.clock, INTERVAL).await;
             let (view, mut before) = (self.catalog.view(), std::mem::take(&mut watched));
             let mut request = None;
             for tablet in self.tablets.all().into_iter().filter(Tablet::is_leader) {

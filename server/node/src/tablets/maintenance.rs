@@ -15,7 +15,7 @@ use tidemark_base::TabletId;
 use tidemark_consensus::Host;
 use tidemark_control::TabletRegistry;
 use tidemark_replication::{DiskSpace, Replicator};
-use tidemark_runtime::CancellationToken;
+use tidemark_runtime::{CancellationToken, next_tick};
 use tracing::{info, warn};
 
 /// Interval between disk measurements.
@@ -55,7 +55,7 @@ pub(crate) async fn monitor_disk(
         registry.relieve_memory();
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(DISK_INTERVAL) => {}
+            () = next_tick(registry.clock(), DISK_INTERVAL) => {}
         }
     }
 }
@@ -73,7 +73,7 @@ pub(crate) async fn maintain_tablets(
         join_all(tablets.iter().map(|tablet| tablet.maintenance_tick())).await;
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(TABLET_INTERVAL) => {}
+            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: Cance
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(FEED_INTERVAL) => {}
+            () = next_tick(registry.clock(), FEED_INTERVAL) => {}
         }
     }
 }
@@ -103,7 +103,7 @@ pub(crate) async fn collect_garbage(registry: Arc<TabletRegistry>, shutdown: Can
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(TABLET_INTERVAL) => {}
+            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
         }
     }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_catalog::{Catalog, Command, LinkChange};
-use tidemark_runtime::{GaugeFamily, Metrics, SharedClock};
+use tidemark_runtime::{GaugeFamily, Metrics, SharedClock, next_tick};
 
 /// How long the space of a released backlog may take to return. Meanwhile no other link expires for a full disk.
 const RELEASE_TIME: Duration = Duration::from_secs(40);
@@ -116,7 +116,7 @@ impl BacklogGuard {
             {
                 self.expire(&backlog, why).await;
             }
-            tokio::time::sleep(self.settings.heartbeat_interval()).await;
+            next_tick(&self.clock, self.settings.heartbeat_interval()).await;
         }
     }
 

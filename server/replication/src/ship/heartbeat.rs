@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TabletId;
 use tidemark_catalog::CatalogView;
-use tidemark_runtime::SharedClock;
+use tidemark_runtime::{SharedClock, next_tick};
 use tidemark_tablet::Tablet;
 
 /// How long a heartbeat waits for its response.
@@ -116,9 +116,9 @@ impl Heartbeats {
         }
     }
 
-    /// Drives the heartbeats in flight for `time`.
-    pub(crate) async fn run_for(&mut self, time: Duration) {
-        let mut end = std::pin::pin!(tokio::time::sleep(time));
+    /// Drives the heartbeats in flight until the next round is due.
+    pub(crate) async fn run_until_tick(&mut self, interval: Duration) {
+        let mut end = std::pin::pin!(next_tick(&self.clock, interval));
         loop {
             tokio::select! {
                 biased;

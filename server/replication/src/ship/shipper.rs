@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkState, PeerRecord, TableRecord};
-use tidemark_runtime::{CancellationToken, RngSource, SharedClock, Tasks};
+use tidemark_runtime::{CancellationToken, RngSource, SharedClock, Tasks, next_tick};
 use tidemark_tablet::{ReplicationState, Tablet};
 use tokio::sync::watch;
 
@@ -116,7 +116,7 @@ impl Shipper {
                     Ok(()) => due = Duration::ZERO,
                     Err(_) => break,
                 },
-                _ = tokio::time::sleep(interval) => {}
+                _ = next_tick(&self.deps.clock, interval) => {}
             }
         }
         for running in std::mem::take(&mut *self.running.lock()).into_values() {

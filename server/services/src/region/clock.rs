@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_catalog::PeerRecord;
-use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, Metrics, PeerClock};
+use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, Metrics, PeerClock, next_tick};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time allowed for one peer, over all its addresses. A slower response could not be dated usefully.
@@ -56,7 +56,7 @@ pub async fn monitor_peer_clocks(context: ServiceContext, metrics: Metrics, shut
                 }
             }
             exported = readings;
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_tick(&context.clock, POLL_INTERVAL).await;
         }
     };
     tokio::select! {

@@ -395,8 +395,12 @@ impl Region {
             ),
         );
         let replicas = local.clone();
-        let delivery =
-            tidemark_control::schema_delivery::run(catalog.clone(), move || replicas.local(), Default::default());
+        let delivery = tidemark_control::schema_delivery::run(
+            catalog.clone(),
+            move || replicas.local(),
+            shared.clone(),
+            Default::default(),
+        );
         tasks.spawn("schema-delivery", delivery);
         let replicator = Replicator::start(ReplicatorOptions {
             address: format!("{name}.example:7311"),

@@ -231,8 +231,12 @@ impl Node {
             metrics: metrics.clone(),
         };
         let replicas = tablets.clone();
-        let delivery =
-            tidemark_control::schema_delivery::run(context.catalog.clone(), move || replicas.local(), shutdown.clone());
+        let delivery = tidemark_control::schema_delivery::run(
+            context.catalog.clone(),
+            move || replicas.local(),
+            context.clock.clone(),
+            shutdown.clone(),
+        );
         tasks.spawn("schema-delivery", delivery);
         tasks.spawn("tablets", tablets.clone().reconcile(deps, shutdown.clone()));
         Node {
