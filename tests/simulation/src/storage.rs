@@ -182,6 +182,10 @@ impl EngineFactory for SimulatedEngines {
         self.memory.has_engine(tablet)
     }
 
+    fn stored(&self) -> Result<BTreeSet<TabletId>, EngineError> {
+        self.memory.stored()
+    }
+
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
         let mut inner = self.inner.lock();
         if inner.full {

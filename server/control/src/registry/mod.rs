@@ -66,8 +66,12 @@ pub struct TabletRegistry {
     pending_flush: Mutex<Option<(TabletId, u64, u32)>>,
     /// The tablets of which this process has left only a tombstone.
     vacated: Mutex<BTreeSet<TabletId>>,
+    /// The tablets that had files at startup, until those are deleted. A clone has files before it has a log.
+    stored: Mutex<BTreeSet<TabletId>>,
     /// This process has completed a catalog barrier, so its view is not older than any that an earlier process had.
     has_current_view: AtomicBool,
+    /// The node is shutting down, so a start may fail without anything being wrong.
+    is_stopping: AtomicBool,
     damage: reseed::Damage,
     round_requested: tokio::sync::Notify,
 }
@@ -78,7 +82,10 @@ impl TabletRegistry {
 
     /// Creates a registry with no tablets running.
     pub fn new(deps: TabletDeps, catalog: Catalog) -> Arc<TabletRegistry> {
+        let stored = deps.factory.stored();
+        let stored = stored.inspect_err(|error| warn!(%error, "cannot look for the files of removed tablets"));
         Arc::new(TabletRegistry {
+            stored: Mutex::new(stored.unwrap_or_default()),
             damage: reseed::Damage::load(&deps),
             deps,
             catalog,
@@ -153,6 +160,7 @@ impl TabletRegistry {
             .map(|g| TabletId(g.0))
             .collect();
         known.extend(self.running.read().keys());
+        known.extend(self.stored.lock().iter());
         // A clone that failed to start has files, but no log.
         known.extend(self.failures.read().keys());
         let records = view.tablets.values().chain(view.retired.values());

@@ -59,8 +59,9 @@ impl TabletRegistry {
     async fn remove_files(&self, id: TabletId) -> bool {
         self.forget_damage(id);
         let removed = self.with_factory(move |factory| factory.destroy(id)).await;
-        if let Err(error) = &removed {
-            warn!(tablet = %id, %error, "cannot remove the files of a replica; will retry");
+        match &removed {
+            Ok(()) => drop(self.stored.lock().remove(&id)),
+            Err(error) => warn!(tablet = %id, %error, "cannot remove the files of a replica; will retry"),
         }
         removed.is_ok()
     }

@@ -58,6 +58,10 @@ impl EngineFactory for PairedStorage {
         self.engines.has_engine(tablet)
     }
 
+    fn stored(&self) -> Result<BTreeSet<TabletId>, EngineError> {
+        self.engines.stored()
+    }
+
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
         self.engines.clone_engine(parent, child)
     }
@@ -152,6 +156,39 @@ async fn dropped_tablets_free_space_while_the_log_is_out_of_space() {
     );
     storage.log.set_no_space(false);
     node.stop("the test is over").await.unwrap();
+}
+
+/// A crash between a clone and its first start leaves files without a log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_files_of_a_dropped_tablet_are_deleted_although_it_has_no_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, _) = node_with_two(dir.path()).await;
+    both_run(&node).await;
+    let id = node.tablets().all()[0].descriptor().tablet;
+    let drop = Command::DropTable { name: "t".into() };
+    node.catalog().execute(drop).await.unwrap();
+    node.stop("restart").await.unwrap();
+    // Completes the drop, which the first storage's full disk has interrupted.
+    for has_leftover in [false, true] {
+        let storage = PairedStorage::default();
+        if has_leftover {
+            storage.engines.open(id).unwrap();
+        }
+        let settings = settings::single_node(dir.path());
+        let env = Env {
+            storage: Arc::new(storage.clone()),
+            ..Env::system(&settings)
+        };
+        let node = Node::start_in(settings, env).await.unwrap();
+        let gone = async {
+            while storage.engines.has_engine(id) || node.host().log().groups().contains(&id.group()) {
+                storage.log.set_no_space(false);
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, gone).await.unwrap();
+        node.stop("the test is over").await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

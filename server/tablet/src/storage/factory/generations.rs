@@ -15,10 +15,12 @@
 //! `CURRENT` is corruption, and nothing is deleted in that case. Directories have mode 0700, files 0600.
 
 use super::Note;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use tidemark_base::TabletId;
 use tidemark_engine::EngineError;
 use tidemark_runtime::fs::{ReplaceError, replace_file};
 
@@ -269,6 +271,16 @@ impl Generations {
     }
 }
 
+/// The tablets that have a directory under `root`, with any extension.
+pub(crate) fn tablets_in(root: &Path) -> Result<BTreeSet<TabletId>, EngineError> {
+    let entries = fs::read_dir(root).map_err(|e| failed("list", root, &e))?;
+    let id = |path: PathBuf| path.file_stem()?.to_str()?.strip_prefix("tablet-")?.parse().ok();
+    Ok(entries
+        .filter_map(|entry| id(entry.ok()?.path()))
+        .map(TabletId)
+        .collect())
+}
+
 fn parse(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?;
     let generation = digits.parse().ok()?;
@@ -432,6 +444,21 @@ mod tests {
         generations.create_from(write).unwrap();
         assert_eq!(marked(&generations.open(|_| false).unwrap()), "parent");
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn every_kind_of_directory_counts_as_stored() {
+        let root = tempfile::tempdir().unwrap();
+        for name in [
+            "tablet-7",
+            "tablet-8.cloning",
+            "tablet-9.removed",
+            "tablet-10.damaged",
+            "lost+found",
+        ] {
+            fs::create_dir(root.path().join(name)).unwrap();
+        }
+        assert_eq!(tablets_in(root.path()).unwrap(), [7, 8, 9, 10].map(TabletId).into());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::{EngineFactory, Note};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
@@ -66,6 +66,10 @@ impl EngineFactory for MemoryFactory {
 
     fn has_engine(&self, tablet: TabletId) -> bool {
         self.engines.lock().contains_key(&tablet)
+    }
+
+    fn stored(&self) -> Result<BTreeSet<TabletId>, EngineError> {
+        Ok(self.engines.lock().keys().copied().collect())
     }
 
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {

@@ -8,6 +8,7 @@ pub use memory::MemoryFactory;
 pub use rocks::RocksFactory;
 
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
@@ -40,6 +41,9 @@ pub trait EngineFactory: Send + Sync + 'static {
 
     /// True if the tablet has been opened or cloned here, and not destroyed since.
     fn has_engine(&self, tablet: TabletId) -> bool;
+
+    /// The tablets that have any files here, including those that an interrupted clone or removal has left.
+    fn stored(&self) -> Result<BTreeSet<TabletId>, EngineError>;
 
     /// Gives `child`, which has no engine, one with at least the flushed state of the open engine of `parent`. They
     /// share their files. After a crash or an error, `child` has the whole clone or no engine.

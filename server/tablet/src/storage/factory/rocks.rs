@@ -5,7 +5,7 @@ use super::{EngineFactory, Note};
 use crate::apply::log_clock::LogClock;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tidemark_base::TabletId;
@@ -116,6 +116,10 @@ impl EngineFactory for RocksFactory {
 
     fn has_engine(&self, tablet: TabletId) -> bool {
         self.generations(tablet).exists()
+    }
+
+    fn stored(&self) -> Result<BTreeSet<TabletId>, EngineError> {
+        generations::tablets_in(&self.root)
     }
 
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
