@@ -244,6 +244,7 @@ impl Node {
     pub async fn stop(self, why: &str) -> Result<()> {
         info!(why, "stopping");
         self.status.set_stopping();
+        self.registry.set_stopping();
         self.host.shutdown(SHUTDOWN_TIMEOUT / 3).await;
         self.shutdown.cancel();
         self.replicator.stop();

@@ -94,6 +94,7 @@ impl TabletRegistry {
             pending_flush: Mutex::default(),
             vacated: Mutex::default(),
             has_current_view: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             round_requested: tokio::sync::Notify::new(),
         })
     }
@@ -140,6 +141,11 @@ impl TabletRegistry {
                 () = next_tick(&self.deps.clock, Self::RECONCILE_INTERVAL) => {}
             }
         }
+    }
+
+    /// Tells the registry that the Raft host is about to shut down.
+    pub fn set_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Starts the next round at once.
@@ -260,6 +266,7 @@ impl TabletRegistry {
                 self.campaign_for_child(view, record, &tablet);
                 self.running.write().insert(record.id, tablet);
             }
+            Err(_) if self.is_stopping.load(Ordering::Relaxed) => {}
             Err(e) if e.reason() == Reason::ReplicaDamaged => {
                 self.suspect(record.id, e.message());
                 self.record_failure(record.id, e.to_string());
