@@ -272,6 +272,9 @@ pub enum Reason {
     TableReplicated,
     /// The split keys would create more than 1,024 tablets. Give fewer.
     TabletsTooMany,
+    /// Each tablet of a split inherits the replication backlog, which would then exceed its budget. Let the peer catch
+    /// up, raise the budget, or split at fewer keys.
+    BacklogTooLarge,
     /// The time block of a series family is not between 1 second and 31 days. Choose one that holds a few hundred
     /// points per row, such as `1h`.
     TimeBlockInvalid,

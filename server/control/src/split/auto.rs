@@ -19,6 +19,8 @@ const GROWTH_DIVISOR: u64 = 16;
 const LAG_ENTRIES_MAX: u64 = 1_024;
 /// Both children keep and read the whole feed.
 const FEED_BYTES_MAX: u64 = 256 << 20;
+/// The feed must also be below this part of a link's own budget, so that a few splits in a row cannot expire the link.
+const BUDGET_DIVISOR: u64 = 16;
 
 /// What the leader remembers of a tablet.
 #[derive(Default)]
@@ -141,8 +143,13 @@ fn is_ready(view: &CatalogView, record: &TabletRecord, status: &GroupStatus, fee
         let is_near = *node == status.node || status.matched.get(node).is_some_and(|at| lag(at) <= LAG_ENTRIES_MAX);
         is_near && view.nodes.get(node).is_some_and(NodeRecord::is_available)
     };
+    let links = view
+        .table_by_id(record.table)
+        .into_iter()
+        .flat_map(|table| table.links.values());
+    let shares = links.filter_map(|link| Some(link.backlog_budget? / BUDGET_DIVISOR));
     record.operation.is_none()
         && !has_parent
-        && feed_bytes <= FEED_BYTES_MAX
+        && feed_bytes <= shares.fold(FEED_BYTES_MAX, u64::min)
         && record.replicas.iter().all(is_caught_up)
 }

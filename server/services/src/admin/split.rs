@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidemark_base::{Error, Reason, Result, TableId, TabletId, limits};
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId, TabletId, limits};
 use tidemark_catalog::{CatalogView, Command, Operation, TabletChange, TabletRecord};
 
 /// Splits of one request that run at a time. Each flushes, and opens two engines on each of its nodes.
@@ -27,6 +27,7 @@ pub(super) async fn split_table(context: &ServiceContext, call: &Call, name: &st
     keys.iter().try_for_each(|key| convert::row_key(key))?;
     let keys: BTreeSet<&Bytes> = keys.iter().collect();
     context.refresh_catalog(0).await?;
+    check_backlogs(context, name, &keys).await?;
     let deadline = context.clock.monotonic() + call.remaining().mul_f64(0.8);
     let mut changes = context.catalog.watch();
     loop {
@@ -51,16 +52,54 @@ pub(super) async fn split_table(context: &ServiceContext, call: &Call, name: &st
     }
 }
 
+/// Rejects a split that could expire a link. Each new tablet keeps its parent's whole backlog until it has shipped it.
+async fn check_backlogs(context: &ServiceContext, name: &str, keys: &BTreeSet<&Bytes>) -> Result<()> {
+    let view = context.catalog.view();
+    let table = view.table_or_error(name)?;
+    let most_keys = keys_by_tablet(&view, table.id, keys)
+        .values()
+        .map(|(_, keys)| keys.len())
+        .max();
+    let Some(copies) = most_keys
+        .filter(|_| !table.links.is_empty())
+        .map(|keys| keys as u64 + 1)
+    else {
+        return Ok(());
+    };
+    for link in context.replicator.status(Some(name), false).await? {
+        let (bytes, peer) = (link.outgoing.backlog_node_bytes, link.peer);
+        let is_exceeded = |budget: &u64| bytes.saturating_mul(copies) > *budget;
+        if let Some(budget) = link.outgoing.backlog_budget_bytes.filter(is_exceeded) {
+            let message = format!(
+                "the split could multiply the backlog of {bytes} bytes for {peer} by {copies}, beyond its budget of \
+                 {budget} bytes"
+            );
+            let action = format!("let {peer} catch up, raise the link's budget, or split at fewer keys");
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::BacklogTooLarge, message).action(action));
+        }
+    }
+    Ok(())
+}
+
 /// The tablets that contain a key, each with the middle one. Halving takes the fewest rounds.
 fn pending<'a>(view: &'a CatalogView, table: TableId, keys: &BTreeSet<&Bytes>) -> Vec<(&'a TabletRecord, Bytes)> {
+    let middle = |(tablet, keys): (&'a TabletRecord, Vec<&Bytes>)| (tablet, keys[keys.len() / 2].clone());
+    keys_by_tablet(view, table, keys).into_values().map(middle).collect()
+}
+
+/// The keys that do not start a tablet yet.
+fn keys_by_tablet<'a, 'k>(
+    view: &'a CatalogView,
+    table: TableId,
+    keys: &BTreeSet<&'k Bytes>,
+) -> BTreeMap<TabletId, (&'a TabletRecord, Vec<&'k Bytes>)> {
     let mut inside: BTreeMap<TabletId, (&TabletRecord, Vec<&Bytes>)> = BTreeMap::new();
     for key in keys {
         if let Some(tablet) = view.route(table, key).filter(|tablet| tablet.range.start != **key) {
-            inside.entry(tablet.id).or_insert((tablet, Vec::new())).1.push(key);
+            inside.entry(tablet.id).or_insert((tablet, Vec::new())).1.push(*key);
         }
     }
-    let middle = |(tablet, keys): (&'a TabletRecord, Vec<&Bytes>)| (tablet, keys[keys.len() / 2].clone());
-    inside.into_values().map(middle).collect()
+    inside
 }
 
 async fn reserve(context: &ServiceContext, pending: &[(&TabletRecord, Bytes)]) -> Result<()> {

@@ -77,6 +77,8 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
             Ok(Some(()))
         })
         .await?;
+        let split = ["table", "split", TABLE, "--at", "m"];
+        east.rejected(&split, 1, &["BACKLOG_TOO_LARGE", "west"]).await?;
         east.ok(&["replication", "resume", TABLE]).await?;
         cluster.wait_equal().await?;
         wait_size(&mut cluster, "space to return after catching up", |bytes| {
