@@ -248,14 +248,17 @@ impl<'a> Round<'a> {
         (is_stuck && is_settled && voters.iter().all(|node| tablet.is_on(*node))).then_some(voters)
     }
 
-    /// True once no replica needs the parent to clone its children. A node that is only down gets the time to return.
+    /// True once no replica needs the parent to clone its children. That includes a dead node until it is replaced,
+    /// because the parent is its only copy of the rows. But a node that is leaving does not wait for a dead one.
     fn is_cloned(&self, parent: &TabletRecord) -> bool {
+        let is_leaving = |node: &NodeId| self.view.nodes.get(node).is_some_and(|node| !node.is_active());
+        let is_abandoned = |node| self.liveness(node) == NodeLiveness::Dead && parent.replicas.iter().any(is_leaving);
         parent.children().into_iter().flatten().all(|child| {
             let Some(child) = self.view.tablets.get(&child.id).or(self.view.retired.get(&child.id)) else {
                 return true;
             };
             let is_done = |node: &NodeId, led: &LeadingGroup| {
-                !child.is_on(*node) || self.liveness(*node) == NodeLiveness::Dead || led.caught_up.contains(node)
+                !child.is_on(*node) || is_abandoned(*node) || led.caught_up.contains(node)
             };
             // A leader that has committed an entry proves that a majority has the child.
             let leader = self.leaders.get(&child.id).filter(|(_, led)| !led.caught_up.is_empty());

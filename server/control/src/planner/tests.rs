@@ -317,6 +317,20 @@ fn a_split_parent_is_kept_for_a_replica_that_is_down() {
     assert!(region.view().is_dropped(parent.id));
 }
 
+#[test]
+fn a_split_parent_is_kept_for_a_dead_replica_until_that_is_replaced() {
+    let mut region = Region::of("abc", 1);
+    let (parent, at, tablets_max) = (region.first_tablet(), "m".into(), None);
+    region.silent.insert(NodeId(3), 10 * MINUTE);
+    region.change(&parent, TabletChange::Split { at, tablets_max });
+    region.change(&region.first_tablet(), TabletChange::Finish);
+    region.settle();
+    assert!(!region.view().is_dropped(parent.id));
+    region.join("c");
+    region.settle();
+    assert!(region.view().is_dropped(parent.id));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
