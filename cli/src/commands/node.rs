@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// An unchanged progress line is repeated after this long.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a wait goes on without a current node list, unless `--timeout` is given.
+/// How long a wait goes on without a current node list or a tablet's leader, unless `--timeout` is given.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `node` subcommands.
@@ -108,6 +108,8 @@ fn consequences(node: &NodePlacement) -> [String; 2] {
 enum Progress {
     Done(String),
     Running(String),
+    /// A tablet has no leader, so its replica cannot move.
+    Stalled(String),
     Cancelled(NodeState),
     /// The list may be from before the command.
     Unknown,
@@ -131,9 +133,11 @@ fn progress(list: &NodeList, id: u64, goal: NodeState) -> Progress {
         ));
     }
     let (replicas, size, awaited) = (node.replicas, format_size(node.replica_bytes), &node.waiting_for);
-    Progress::Running(format!(
-        "n{id}: {replicas} replicas ({size}) left; waiting for {awaited}"
-    ))
+    let line = format!("n{id}: {replicas} replicas ({size}) left; waiting for {awaited}");
+    match awaited.starts_with("a leader of") {
+        true => Progress::Stalled(line),
+        false => Progress::Running(line),
+    }
 }
 
 /// Reports the progress until the goal is reached. Only an outage has a time limit, because a drain can take hours.
@@ -154,6 +158,10 @@ async fn wait(admin: &Admin, id: u64, goal: NodeState, outage_timeout: Duration)
                 show(&mut shown, line, goal);
                 current_at = Instant::now();
                 None
+            }
+            Ok(Progress::Stalled(line)) => {
+                show(&mut shown, line, goal);
+                Some("one of its tablets has no leader".to_owned())
             }
             Ok(Progress::Unknown) => Some("the catalog has no leader".to_owned()),
             Err(error) => Some(error.to_string()),
@@ -259,6 +267,10 @@ mod tests {
         let drain = |state, waiting_for, stale| progress(&list(state, waiting_for, stale), 4, Draining);
         assert!(matches!(drain(Draining, "", false), Progress::Done(_)));
         assert!(matches!(drain(Draining, "copies", false), Progress::Running(_)));
+        assert!(matches!(
+            drain(Draining, "a leader of tablet-2", false),
+            Progress::Stalled(_)
+        ));
         assert_eq!(drain(Active, "", false), Progress::Cancelled(Active));
         assert_eq!(drain(Active, "", true), Progress::Unknown);
         assert_eq!(drain(Draining, "", true), Progress::Unknown);
