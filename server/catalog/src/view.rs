@@ -23,6 +23,8 @@ pub struct CatalogView {
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Nodes that were removed permanently.
     pub removed: BTreeSet<NodeId>,
+    /// The region had three nodes before an unsafe recovery, so it is not healthy with fewer.
+    pub needs_redundancy: bool,
     /// Tables.
     pub tables: BTreeMap<TableId, TableRecord>,
     /// Tablets of all tables.

@@ -4,7 +4,7 @@
 //! state := {"v":1, "applied":"<base64: what consensus stores verbatim>", "cluster":"…", "cluster_id":"…"?,
 //!           "region":{"name":"…", "number":N}, "seeds":[N…], "revision":N, "next_table":N, "next_tablet":N,
 //!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "removed":[N…]?, "retired":[…]?,
-//!           "requests":[{"id":"<hex>", "response":{…}}…]}
+//!           "needs_redundancy":true?, "requests":[{"id":"<hex>", "response":{…}}…]}
 //! ```
 
 use super::{Malformed, RegionJson, ResponseJson, VERSION, from_versioned};
@@ -58,6 +58,8 @@ struct StateJson {
     retired: Vec<TabletRecord>,
     #[serde(default, skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
     removed: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    needs_redundancy: bool,
     #[serde(default)]
     peers: Vec<PeerRecord>,
     #[serde(default)]
@@ -88,6 +90,7 @@ impl Stored {
             tablets: view.tablets.values().cloned().collect(),
             retired: view.retired.values().cloned().collect(),
             removed: view.removed.iter().copied().collect(),
+            needs_redundancy: view.needs_redundancy,
             peers: view.peers.values().cloned().collect(),
             requests: state.requests.iter().map(request).collect(),
         };
@@ -112,6 +115,7 @@ impl Stored {
         view.tablets = json.tablets.into_iter().map(|tablet| (tablet.id, tablet)).collect();
         view.retired = json.retired.into_iter().map(|tablet| (tablet.id, tablet)).collect();
         view.removed = json.removed.into_iter().collect();
+        view.needs_redundancy = json.needs_redundancy;
         if json.requests.len() > REQUESTS_MAX {
             return Err(Malformed::new("too many cached responses"));
         }

@@ -3,6 +3,7 @@
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
 use crate::command::CommandOutput;
+use crate::limits::REPLICAS;
 use crate::record::{RolledBack, TableRecord};
 use crate::serde_adapter;
 use crate::state::{CatalogState, Outcome};
@@ -53,6 +54,7 @@ pub enum TabletRecovery {
 /// Applies the recovery. Tablets that no longer exist are skipped.
 pub(crate) fn apply(state: &mut CatalogState, recovery: &Recovery) -> Outcome {
     let view = &mut state.view;
+    view.needs_redundancy |= view.nodes.len() >= REPLICAS;
     for node in &recovery.lost {
         view.nodes.remove(node);
         view.removed.insert(*node);

@@ -6,6 +6,7 @@
 use crate::region::{LeadingGroup, Observations};
 use std::collections::BTreeMap;
 use tidemark_base::{GroupId, NodeId, TabletId};
+use tidemark_catalog::limits::REPLICAS;
 use tidemark_catalog::{CatalogView, TabletRecord, replica_count};
 
 /// Why a replica is not healthy.
@@ -111,7 +112,12 @@ pub struct Groups {
 impl Groups {
     /// Judges the catalog and every tablet of `view`.
     pub fn of(view: &CatalogView, observed: &Observations) -> Groups {
-        let replication_factor = replica_count(view.nodes.values().filter(|node| node.is_active()).count());
+        let active = view.nodes.values().filter(|node| node.is_active()).count();
+        let replication_factor = if view.needs_redundancy {
+            REPLICAS
+        } else {
+            replica_count(active)
+        };
         let leaders = observed.leaders();
         let tablet = |record: &TabletRecord| {
             let claim = leaders.get(&record.id).copied();

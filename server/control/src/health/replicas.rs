@@ -44,7 +44,7 @@ pub(super) fn check(inputs: &Inputs<'_>, groups: &Groups) -> Vec<Finding> {
     }
     for (node, seen) in &inputs.observed.nodes {
         if let Some(pong) = &seen.pong {
-            findings.extend(damaged(groups, *node, pong));
+            findings.extend(damaged(inputs, groups, *node, pong));
             findings.extend(failed(*node, pong));
         }
     }
@@ -75,12 +75,18 @@ fn action(inputs: &Inputs<'_>, group: &GroupHealth) -> String {
     ]);
     if group.leader.is_none() && !group.has_quorum() && !silent.is_empty() {
         format!(
-            "start {silent} again; to read what is left: tidemark export TABLE --consistency local; if the nodes are \
-             lost for good: {}",
+            "start {silent} again, or list them in seeds if their addresses have changed; to read what is left: \
+             tidemark export TABLE --consistency local; if the nodes are lost for good: {}",
             recover(inputs)
+        )
+    } else if !group.has_quorum() && group.healthy() > 0 && !with(&[Fault::Failed]).is_empty() {
+        format!(
+            "resolve the problem of {broken}; if their files are damaged for good: tidemark cluster recover --dry-run"
         )
     } else if !broken.is_empty() {
         format!("stop no other node, and resolve the problem of {broken}; then: {WAIT}")
+    } else if inputs.view.nodes.len() < group.wanted && inputs.view.needs_redundancy {
+        "add nodes until there are three: tidemarkd --data-dir DIR --zone ZONE --join ADDRESS".to_owned()
     } else if group.leader.is_none() {
         "if this persists, check the network and the logs of the replicas: tidemark cluster status --tablets".to_owned()
     } else {
@@ -96,12 +102,17 @@ enum Outlook {
     Heals,
 }
 
-fn damaged(groups: &Groups, node: NodeId, pong: &Pong) -> Vec<Finding> {
+fn damaged(inputs: &Inputs<'_>, groups: &Groups, node: NodeId, pong: &Pong) -> Vec<Finding> {
     let mut by_outlook: BTreeMap<Outlook, Vec<TabletId>> = BTreeMap::new();
     for id in &pong.damaged {
         // A split parent or a dropped tablet serves nothing.
         let Some(group) = groups.tablets.get(id) else { continue };
-        let may_be_intact = |other: &NodeId| *other != node && group.fault(*other) != Some(Fault::Damaged);
+        let may_be_intact = |other: &NodeId| {
+            let lacks_data = |pong: &Pong| pong.damaged.contains(id) || pong.catching_up.contains(id);
+            *other != node
+                && !inputs.view.removed.contains(other)
+                && !inputs.observed.pong(*other).is_some_and(lacks_data)
+        };
         let has_source = group.leader.is_some_and(|leader| group.fault(leader).is_none());
         let outlook = match group.voters.iter().any(may_be_intact) {
             false => Outlook::NoCopy,

@@ -175,6 +175,17 @@ fn healthy_regions_have_no_findings() {
 }
 
 #[test]
+fn a_recovered_region_is_not_healthy_until_it_has_three_nodes_again() {
+    let mut region = Region::of("a", 4);
+    region.view.needs_redundancy = true;
+    assert_eq!(
+        region.kinds(),
+        [Kind::CatalogUnderReplicated, Kind::TabletUnderReplicated]
+    );
+    region.assert_says(Kind::TabletUnderReplicated, &["add nodes"]);
+}
+
+#[test]
 fn a_lost_node_gives_three_lines_for_many_tablets() {
     let mut region = Region::of("abc", 200);
     region.kill(3);
@@ -306,6 +317,10 @@ fn a_damaged_replica_says_whether_it_can_heal() {
     region.pong(1).damaged.push(FIRST);
     region.pong(2).damaged.push(FIRST);
     region.assert_says(Kind::ReplicaDamaged, &["cannot heal"]);
+    // A replica was discarded before the damage of its source was found.
+    region.pong(2).damaged.clear();
+    region.pong(2).catching_up.push(FIRST);
+    region.assert_says(Kind::ReplicaDamaged, &["cannot heal"]);
 }
 
 #[test]
@@ -316,7 +331,7 @@ fn failed_replicas_and_logs_do_not_vote() {
     region.assert_says(Kind::ReplicaFailed, &["on n2 has failed: no engine"]);
     region.pong(3).health.log_error = "I/O error".into();
     region.assert_says(Kind::NodeFailed, &["n3: I/O error"]);
-    assert!(region.kinds().contains(&Kind::TabletQuorumLost));
+    region.assert_says(Kind::TabletQuorumLost, &["tidemark cluster recover --dry-run"]);
     region.pong(2).health.log_error = "I/O error".into();
     assert!(region.serving().is_err());
 }

@@ -12,8 +12,10 @@ use tidemark_catalog::{NodeLiveness, TabletRecord};
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// True if the node reports its replica as damaged, or as discarded and not yet reseeded.
 fn is_reported(context: &ServiceContext, tablet: &TabletRecord, node: NodeId) -> bool {
-    context.region.get().is_damaged(node, tablet.id)
+    let observed = context.region.get();
+    observed.pong(node).is_some() && !observed.is_intact(node, tablet.id)
 }
 
 /// True if a live replica other than `except` is not known to be damaged.

@@ -55,6 +55,8 @@ async fn a_stale_survivor_is_recovered_and_its_peer_returns_what_it_missed() {
         let repeated = cli.ok(&recover("2,3")).await?;
         ensure!(!repeated.contains("latest writes"), "{repeated}");
 
+        let health = cli.run(&["cluster", "health"]).await?;
+        ensure!(health.code == 1 && health.stdout.contains("add nodes"), "{health:?}");
         expect_rows(&east, "early-", 10).await?;
         expect_rows(&east, "missed-", 0).await?;
         put_rows(&east, "new-", 10).await?;
