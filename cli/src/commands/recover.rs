@@ -2,7 +2,7 @@
 
 use crate::confirm::confirm;
 use crate::context::Context;
-use crate::failure::Result;
+use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::Printer;
 use crate::syntax::bytes::escape;
 use serde_json::Value;
@@ -15,8 +15,9 @@ const RANGES_SHOWN_MAX: usize = 10;
 /// The arguments of `cluster recover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Recover {
-    /// The IDs of the nodes that are gone for good; all other nodes must be running
-    #[arg(long, required = true, value_delimiter = ',', value_name = "ID,...")]
+    /// The IDs of the nodes that are gone for good; all other nodes must be running. Replicas that are too damaged to
+    /// start count as lost too
+    #[arg(long, value_delimiter = ',', value_name = "ID,...")]
     lost: Vec<u64>,
     /// Only list the tablets that would be recovered
     #[arg(long, conflicts_with = "yes")]
@@ -42,23 +43,34 @@ pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
     done.tablets.extend(earlier);
     done.tablets.sort_by_key(|tablet| tablet.id);
     print(&done.tablets, context)?;
-    eprintln!("recovered; every tablet has a leader. Next:");
-    eprintln!("  - replace the lost nodes: tidemarkd --data-dir DIR --zone ZONE --join ADDRESS");
+    match done.damaged_tables.is_empty() {
+        true => eprintln!("recovered; every tablet has a leader. Next:"),
+        false => eprintln!("recovered, except for the tablets that cannot start. Next:"),
+    }
+    match command.lost.is_empty() {
+        true => eprintln!("  - wait for the new replicas: tidemark cluster health --wait 30m"),
+        false => eprintln!("  - replace the lost nodes: tidemarkd --data-dir DIR --zone ZONE --join ADDRESS"),
+    }
     let region = admin.cluster_status(false).await.map(|status| status.region);
     let region = region.unwrap_or_else(|_| "THIS_REGION".to_owned());
     let links: BTreeSet<_> = plan.links.into_iter().chain(done.links).collect();
     for (table, peer) in links {
         eprintln!("  - in region {peer}: tidemark replication resync {table} --peer {region}");
     }
-    Ok(())
+    if done.damaged_tables.is_empty() {
+        return Ok(());
+    }
+    let message = format!("rows of {} are still unavailable", done.damaged_tables.join(", "));
+    Err(Failure::new(ExitStatus::Rejected, message).hint("repair or rebuild them: see docs/operations/corruption.md"))
 }
 
 fn consequences(plan: &Recovery, lost: &[u64]) -> Vec<String> {
     let names: Vec<String> = lost.iter().map(|node| format!("n{node}")).collect();
-    let mut lines = vec![format!(
+    let removal = format!(
         "removes {} for good; their data can never be used again",
         names.join(", ")
-    )];
+    );
+    let mut lines = Vec::from_iter((!lost.is_empty()).then_some(removal));
     lines.extend(plan.catalog_node.map(|node| {
         format!("the catalog continues from n{node}; the latest changes of tables, families and links may be lost")
     }));
@@ -82,6 +94,9 @@ fn consequences(plan: &Recovery, lost: &[u64]) -> Vec<String> {
             "ALL ROWS of {more} more tablet(s) are lost; --dry-run lists them"
         ));
     }
+    lines.extend(plan.damaged_tables.iter().map(|table| {
+        format!("table {table}: some rows STAY UNAVAILABLE, because their remaining replicas are too damaged to start")
+    }));
     for (table, peer) in &plan.links {
         lines.push(format!("table {table}: the link with {peer} is blocked until a resync"));
     }

@@ -16,6 +16,8 @@ pub struct Recovery {
     pub tablets: Vec<RecoveredTablet>,
     /// The table and peer of each link that is blocked until a resync.
     pub links: Vec<(String, String)>,
+    /// The tables with a tablet that stays unavailable, because every remaining replica is too damaged to start.
+    pub damaged_tables: Vec<String>,
 }
 
 /// A tablet that continues from one replica.
@@ -71,6 +73,7 @@ impl Admin {
             catalog_node: Some(response.catalog_node).filter(|node| *node != 0),
             tablets: response.tablets.into_iter().map(tablet).collect(),
             links: response.links.into_iter().map(|link| (link.table, link.peer)).collect(),
+            damaged_tables: response.damaged_tables,
         })
     }
 }

@@ -141,6 +141,19 @@ impl CatalogView {
             && !self.tablets.values().any(is_reserved)
     }
 
+    /// The tablets that have come from a retired one, over any number of splits. `None` if it is not retired, or if one
+    /// of them has been forgotten.
+    pub fn descendants(&self, tablet: TabletId) -> Option<BTreeSet<TabletId>> {
+        let mut all = BTreeSet::new();
+        for child in self.retired.get(&tablet)?.children()? {
+            all.insert(child.id);
+            if !self.tablets.contains_key(&child.id) {
+                all.extend(self.descendants(child.id)?);
+            }
+        }
+        Some(all)
+    }
+
     /// The node with that ID; otherwise `NODE_REMOVED` or `NODE_NOT_FOUND`.
     pub fn node_or_error(&self, node: NodeId) -> Result<&NodeRecord> {
         self.check_not_removed(node)?;

@@ -7,7 +7,7 @@ use crate::limits::REPLICAS;
 use crate::record::{RolledBack, TableRecord};
 use crate::serde_adapter;
 use crate::state::{CatalogState, Outcome};
-use crate::topology::{Operation, Origin, TabletRecord};
+use crate::topology::{Operation, Origin};
 use crate::view::CatalogView;
 use serde::{Deserialize, Serialize};
 use tidemark_base::{NodeId, TabletId};
@@ -32,7 +32,7 @@ pub struct Recovery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TabletRecovery {
-    /// The tablet continues from one replica. A retired tablet takes the place of its children, and splits again.
+    /// The tablet continues from one replica. A retired tablet takes the place of its descendants, and splits again.
     Continue {
         /// The tablet.
         #[serde(with = "serde_adapter")]
@@ -84,10 +84,9 @@ pub(crate) fn apply(state: &mut CatalogState, recovery: &Recovery) -> Outcome {
 }
 
 fn continue_on(view: &mut CatalogView, id: TabletId, node: NodeId) {
-    let children = view.retired.get(&id).and_then(TabletRecord::children);
-    if let Some(children) = children.filter(|both| both.iter().all(|child| view.tablets.contains_key(&child.id))) {
-        view.tablets
-            .retain(|id, _| children.iter().all(|child| child.id != *id));
+    if let Some(descendants) = view.descendants(id) {
+        view.tablets.retain(|id, _| !descendants.contains(id));
+        view.retired.retain(|id, _| !descendants.contains(id));
         view.tablets.extend(view.retired.remove_entry(&id));
     }
     let Some(record) = view.tablets.get_mut(&id) else {

@@ -7,7 +7,7 @@
 //!     otherwise: record the plan in the catalog, then force each tablet
 //! ```
 //!
-//! **INV-61** A group continues from the greatest surviving log, and only once the catalog has removed the lost nodes
+//! **INV-61** A group continues from the greatest usable log, and only once the catalog has removed the lost nodes
 //! and marked the table's links as rolled back. Each round starts from the reports alone, so a run can be repeated.
 
 mod plan;
@@ -44,6 +44,8 @@ pub struct ReplicaReport {
     pub last: Option<LogPosition>,
     /// It votes for no log below this one (INV-55).
     pub floor: Option<LogPosition>,
+    /// It is too damaged to start, so it can neither vote nor be continued from.
+    pub is_unusable: bool,
     /// The replica runs. The remaining fields are empty otherwise.
     pub is_running: bool,
     /// The voter sets of its last membership.
@@ -78,7 +80,7 @@ pub trait RecoveryRpc: Send + Sync {
 }
 
 /// Reports every group of which this node has any state or a running replica.
-pub async fn inspect(host: &Host, tablets: &[Tablet]) -> BTreeMap<GroupId, ReplicaReport> {
+pub async fn inspect(host: &Host, tablets: &[Tablet], damaged: &[TabletId]) -> BTreeMap<GroupId, ReplicaReport> {
     let ids: BTreeSet<GroupId> = host.log().groups().into_iter().chain(host.groups()).collect();
     let report = async |id: GroupId| {
         let (state, group) = (host.log().state(id), host.group(id));
@@ -86,6 +88,7 @@ pub async fn inspect(host: &Host, tablets: &[Tablet]) -> BTreeMap<GroupId, Repli
             term: state.vote.map_or(0, |vote| vote.term),
             last: state.last,
             floor: state.floor,
+            is_unusable: group.is_none() && damaged.contains(&TabletId(id.0)),
             ..ReplicaReport::default()
         };
         if let Some(group) = group {
@@ -112,11 +115,26 @@ pub async fn force(host: &Host, catalog: &Catalog, order: ForceOrder) -> Result<
         Some(_) if id == GroupId::CATALOG => catalog.force_leader(order.term, order.lost).await,
         // INV-61: this node must know that the links are blocked before it ships from the tablet.
         Some(group) if catalog.view().revision >= order.revision => group.force_leader(order.term, None).await,
-        _ => return Err(not_yet(format!("its replica on {} is not running yet", host.node()))),
+        _ => {
+            return Err(not_yet(format!(
+                "its replica on {} is not running; see tidemark cluster health",
+                host.node()
+            )));
+        }
     };
     forced.map_err(|error| not_yet(error.to_string()))?;
     warn!(group = %id, "unsafe recovery: this replica is now the only voter");
     Ok(())
+}
+
+/// What a recovery would do.
+pub struct Preview {
+    /// The catalog from which it was planned.
+    pub view: Arc<CatalogView>,
+    /// The groups that it would force.
+    pub forced: Vec<Forced>,
+    /// The tablets that would stay unavailable, because none of their replicas can start.
+    pub unusable: Vec<TabletId>,
 }
 
 /// One run of the recovery.
@@ -130,16 +148,31 @@ pub struct Recoverer<'a> {
 }
 
 impl Recoverer<'_> {
-    /// The groups that a run would force, as of the returned view. It changes nothing.
-    pub async fn preview(&self) -> Result<(Arc<CatalogView>, Vec<Forced>)> {
-        let (view, plan) = self.survey().await?;
-        let present = self.lost.iter().find(|node| view.nodes.contains_key(node));
-        if let Some(node) = present.filter(|_| plan.forced.is_empty()) {
-            let message = "the catalog and every tablet still have a majority, so nothing needs an unsafe recovery";
-            return Err(rejected(message.to_owned())
-                .action(format!("remove the node safely: tidemark node decommission {}", node.0)));
+    /// What a run would do. It changes nothing.
+    ///
+    /// If the catalog is among them, only the node from which it continues has a view that can be trusted.
+    pub async fn preview(&self) -> Result<Preview> {
+        let (mut view, mut plan) = self.survey().await?;
+        if plan
+            .forced
+            .first()
+            .is_none_or(|forced| forced.group != GroupId::CATALOG)
+        {
+            self.catalog.read_barrier().await?;
+            (view, plan) = self.survey().await?;
         }
-        Ok((view, plan.forced))
+        let present = self.lost.iter().find(|node| view.nodes.contains_key(node));
+        if plan.forced.is_empty() && (present.is_some() || self.lost.is_empty()) {
+            check_usable(&plan.unusable)?;
+            let message = "the catalog and every tablet still have a majority, so nothing needs an unsafe recovery";
+            let action = match present {
+                Some(node) => format!("remove the node safely: tidemark node decommission {}", node.0),
+                None => "see tidemark cluster health".to_owned(),
+            };
+            return Err(rejected(message.to_owned()).action(action));
+        }
+        let (forced, unusable) = (plan.forced, plan.unusable);
+        Ok(Preview { view, forced, unusable })
     }
 
     /// Recovers, and returns the groups that it has forced. Call [`Recoverer::preview`] first, which rejects a
@@ -248,7 +281,7 @@ impl Recoverer<'_> {
                         error.message()
                     ),
                 )
-                .action("start it, or add it to --lost if it is gone for good")),
+                .action("start it, list it in seeds if it has moved, or add it to --lost if it is gone")),
             },
         };
         let responses = join_all(view.nodes.keys().copied().map(ask)).await;
@@ -259,6 +292,15 @@ impl Recoverer<'_> {
         let plan = plan::plan(&view, &reports);
         Ok((view, plan))
     }
+}
+
+/// Fails if any tablet is beyond a recovery.
+fn check_usable(unusable: &[TabletId]) -> Result<()> {
+    let Some(first) = unusable.first() else { return Ok(()) };
+    let count = unusable.len();
+    let message =
+        format!("{count} tablet(s), such as {first}, have no replica that can start; no other needs a recovery");
+    Err(rejected(message).action("repair or rebuild them: see docs/operations/corruption.md"))
 }
 
 fn rejected(message: String) -> Error {

@@ -34,6 +34,8 @@ pub(super) struct Plan {
     pub(super) splits: Vec<TabletRecovery>,
     /// The other groups that have no leader or are splitting. They may need a later round.
     pub(super) unsettled: Vec<GroupId>,
+    /// The tablets of which no replica can start.
+    pub(super) unusable: Vec<TabletId>,
 }
 
 /// The survivors' replicas of one group.
@@ -48,10 +50,11 @@ impl<'a> Survivors<'a> {
         nodes.filter_map(move |(node, replicas)| Some((*node, replicas.get(&group)?)))
     }
 
-    /// INV-61: the greatest log has every entry that any survivor knows to be committed.
+    /// INV-61: the greatest log has every entry that any usable survivor knows to be committed. An unusable one
+    /// is returned only if there is no other.
     fn best(&self) -> Option<(NodeId, &'a ReplicaReport)> {
         let with_log = self.replicas().filter(|(_, replica)| replica.last.is_some());
-        with_log.max_by_key(|(node, replica)| (replica.last, replica.is_running, Reverse(*node)))
+        with_log.max_by_key(|(node, replica)| (!replica.is_unusable, replica.last, replica.is_running, Reverse(*node)))
     }
 
     fn has_leader(&self) -> bool {
@@ -62,9 +65,10 @@ impl<'a> Survivors<'a> {
     fn has_majority(&self, recorded: &[NodeId]) -> bool {
         let best = self.best().map(|(_, replica)| replica);
         let would_vote = |node: &&NodeId| {
-            let floor = |replicas: &BTreeMap<GroupId, ReplicaReport>| replicas.get(&self.group)?.floor;
+            let is_able =
+                |replica: &ReplicaReport| !replica.is_unusable && replica.floor <= best.and_then(|best| best.last);
             let replicas = self.reports.get(node);
-            replicas.is_some_and(|replicas| floor(replicas) <= best.and_then(|best| best.last))
+            replicas.is_some_and(|replicas| replicas.get(&self.group).is_none_or(is_able))
         };
         let is_majority = |voters: &BTreeSet<NodeId>| voters.iter().filter(would_vote).count() > voters.len() / 2;
         self.has_leader()
@@ -80,7 +84,11 @@ impl<'a> Survivors<'a> {
             group: self.group,
             node,
             term: term + TERM_GAP,
-            is_empty: self.best().is_none(),
+            // A founder that was down starts its log by itself, with the membership alone.
+            is_empty: self
+                .best()
+                .and_then(|(_, best)| best.last)
+                .is_none_or(|last| last.index == 0),
         }
     }
 
@@ -98,19 +106,18 @@ pub(super) fn plan(view: &CatalogView, reports: &Reports) -> Plan {
         _ if !catalog.has_leader() => plan.unsettled.push(GroupId::CATALOG),
         _ => {}
     }
-    // A parent whose survivor has missed the seal is the only copy of its children's rows.
+    // A parent whose survivor has missed the seal is the only copy of its descendants' rows.
     let mut replaced: BTreeSet<TabletId> = BTreeSet::new();
     for parent in view.retired.values() {
-        let (survivors, children) = (of(parent.id.group()), parent.children().into_iter().flatten());
-        let children: Vec<TabletId> = children.map(|child| child.id).collect();
-        let is_lost = |child: &TabletId| view.tablets.contains_key(child) && of(child.group()).best().is_none();
-        if let Some((node, _)) = survivors.best()
-            && children.iter().all(is_lost)
+        let survivors = of(parent.id.group());
+        if let Some((node, _)) = survivors.best().filter(|(_, best)| !best.is_unusable)
+            && let Some(descendants) = view.descendants(parent.id)
+            && descendants.iter().all(|tablet| of(tablet.group()).best().is_none())
             && survivors.seal().is_none()
             && !survivors.has_majority(&parent.replicas)
         {
             plan.forced.push(survivors.forced_on(node));
-            replaced.extend(children);
+            replaced.extend(descendants);
         }
     }
     for record in view.tablets.values().filter(|record| !replaced.contains(&record.id)) {
@@ -122,6 +129,7 @@ pub(super) fn plan(view: &CatalogView, reports: &Reports) -> Plan {
             .extend(lost_split.map(|split| TabletRecovery::RestoreSplit { tablet, split }));
         match forced_node(view, record, &survivors) {
             Some(node) => plan.forced.push(survivors.forced_on(node)),
+            None if survivors.best().is_some_and(|(_, best)| best.is_unusable) => plan.unusable.push(tablet),
             None if is_splitting || !survivors.has_leader() => plan.unsettled.push(tablet.group()),
             None => {}
         }
@@ -132,8 +140,9 @@ pub(super) fn plan(view: &CatalogView, reports: &Reports) -> Plan {
 /// The node from which the tablet must continue, if it cannot elect a leader.
 fn forced_node(view: &CatalogView, record: &TabletRecord, survivors: &Survivors<'_>) -> Option<NodeId> {
     let has_majority = survivors.has_majority(&record.replicas);
-    if let Some((node, _)) = survivors.best() {
-        return (!has_majority).then_some(node);
+    if let Some((node, best)) = survivors.best() {
+        // Without a usable replica, the files of all must be kept for a repair by hand.
+        return (!has_majority && !best.is_unusable).then_some(node);
     }
     let reports = survivors.reports;
     let is_coming = match record.origin {

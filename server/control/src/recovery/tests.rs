@@ -108,11 +108,36 @@ fn only_a_group_without_a_majority_is_forced_and_on_its_greatest_log() {
 }
 
 #[test]
+fn a_replica_that_cannot_start_is_lost_unless_it_is_the_last() {
+    let model = region(&[]);
+    let intact = || replica(at(2, 90), &[&[1, 2, 3]]);
+    let unusable = || ReplicaReport {
+        is_unusable: true,
+        is_running: false,
+        ..replica(at(2, 95), &[])
+    };
+    assert_eq!(
+        forced(&model, &reports([(1, unusable()), (2, intact()), (3, intact())])),
+        []
+    );
+    assert_eq!(
+        forced(&model, &reports([(1, unusable()), (2, intact())])),
+        [(2, 2, false)]
+    );
+    let all_present = reports([(1, unusable()), (2, intact()), (3, unusable())]);
+    assert_eq!(forced(&model, &all_present), [(2, 2, false)]);
+    let hopeless = plan(model.view(), &reports([(1, unusable()), (2, unusable())]));
+    assert_eq!((hopeless.forced, hopeless.unusable), (vec![], vec![T]));
+}
+
+#[test]
 fn a_tablet_without_a_survivor_restarts_empty_also_in_a_repeated_run() {
     let mut model = region(&[]);
     let nothing = |nodes: &[u64]| nodes.iter().map(|node| (NodeId(*node), [].into())).collect::<Reports>();
     assert_eq!(forced(&model, &nothing(&[1, 2])), [], "its founders are starting");
     assert_eq!(forced(&model, &nothing(&[4, 5])), [(2, 4, true)]);
+    let founded_alone = reports([(1, replica(at(0, 0), &[&[1, 2, 3]]))]);
+    assert_eq!(forced(&model, &founded_alone), [(2, 1, true)]);
     let (tablet, node) = (T, NodeId(5));
     recover(&mut model, false, vec![TabletRecovery::Continue { tablet, node }]);
     assert_eq!(forced(&model, &nothing(&[4, 5])), [(2, 5, true)]);
@@ -134,6 +159,32 @@ fn a_parent_that_missed_its_seal_replaces_its_lost_children() {
     let view = model.view();
     assert!(view.retired.is_empty() && view.tablets.keys().eq([&T]));
     assert!(view.tablets[&T].children().is_some() && !view.is_dropped(TabletId(3)));
+}
+
+#[test]
+fn a_tablet_that_missed_two_splits_replaces_all_its_descendants() {
+    let mut model = region(&[split(), TabletChange::Finish]);
+    let (at_key, tablets_max) = ("c".into(), None);
+    let again = TabletChange::Split {
+        at: at_key,
+        tablets_max,
+    };
+    for (generation, change) in [(0, again), (1, TabletChange::Finish)] {
+        let tablet = TabletId(3);
+        model
+            .execute(Command::ChangeTablet {
+                tablet,
+                generation,
+                change,
+            })
+            .unwrap();
+    }
+    let behind = replica(at(2, 90), &[&[1, 2, 3]]);
+    assert_eq!(forced(&model, &reports([(1, behind)])), [(2, 1, false)]);
+    let (tablet, node) = (T, NodeId(1));
+    recover(&mut model, false, vec![TabletRecovery::Continue { tablet, node }]);
+    let view = model.view();
+    assert!(view.retired.is_empty() && view.tablets.keys().eq([&T]) && view.is_dropped(TabletId(5)));
 }
 
 #[test]

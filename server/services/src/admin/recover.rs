@@ -3,37 +3,50 @@
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::rpc::call::Call;
+use crate::rpc::errors::from_status;
+use crate::rpc::forward::forwarded_request;
 use std::collections::BTreeSet;
-use tidemark_base::{Error, GroupId, NodeId, Reason, Result, TabletId};
+use tidemark_base::{GroupId, NodeId, Result, TabletId};
 use tidemark_catalog::CatalogView;
-use tidemark_control::recovery::{Forced, Recoverer};
+use tidemark_control::recovery::{Forced, Preview, Recoverer};
 use tidemark_proto::v1;
+use tonic::Response;
 
 pub(super) async fn recover(
     context: &ServiceContext,
     call: &Call,
     request: v1::RecoverRequest,
 ) -> Result<v1::RecoverResponse> {
-    if request.lost.is_empty() {
-        return Err(Error::invalid(Reason::NodeIdInvalid, "the request names no lost node"));
-    }
     let recoverer = Recoverer {
         catalog: &context.catalog,
         rpc: &*context.nodes,
         lost: request.lost.iter().copied().map(NodeId).collect(),
     };
-    let (view, planned) = recoverer.preview().await?;
+    let Preview {
+        view,
+        forced: planned,
+        unusable,
+    } = recoverer.preview().await?;
+    // This node's catalog may lack tables, and the operator would not be told of their loss.
+    let newest = planned.iter().find(|forced| forced.group == GroupId::CATALOG);
+    if let Some(newest) = newest.filter(|newest| newest.node != context.identity.node && !call.forwarded) {
+        let request = forwarded_request(context, request, call.remaining());
+        let response = context.nodes.cluster(newest.node)?.recover(request).await;
+        return response
+            .map(Response::into_inner)
+            .map_err(|status| from_status(&status).error);
+    }
     if !request.accept_loss {
-        return Ok(describe(&[&view], &planned));
+        return Ok(describe(&[&view], &planned, &unusable));
     }
     tracing::warn!(lost = ?request.lost, "an operator has started an unsafe recovery");
     // The rest of the time is for the response, which says what the recovery waits for.
     let forced = recoverer.run(call.remaining() / 4 * 3).await?;
-    Ok(describe(&[&context.catalog.view(), &view], &forced))
+    Ok(describe(&[&context.catalog.view(), &view], &forced, &unusable))
 }
 
 /// `views` are searched in order, because a recovered tablet may have split since.
-fn describe(views: &[&CatalogView], forced: &[Forced]) -> v1::RecoverResponse {
+fn describe(views: &[&CatalogView], forced: &[Forced], unusable: &[TabletId]) -> v1::RecoverResponse {
     let catalog = forced.iter().find(|forced| forced.group == GroupId::CATALOG);
     let tablet = |forced: &Forced| {
         let id = TabletId(forced.group.0);
@@ -58,7 +71,18 @@ fn describe(views: &[&CatalogView], forced: &[Forced]) -> v1::RecoverResponse {
             peer: peer.clone(),
         })
     });
+    let table_of = |id: &TabletId| {
+        views
+            .iter()
+            .find_map(|view| view.table_by_id(view.tablets.get(id)?.table))
+    };
+    let damaged: BTreeSet<String> = unusable
+        .iter()
+        .filter_map(table_of)
+        .map(|table| table.name.clone())
+        .collect();
     v1::RecoverResponse {
+        damaged_tables: damaged.into_iter().collect(),
         catalog_node: catalog.map_or(0, |forced| forced.node.0),
         links: links.collect(),
         tablets,

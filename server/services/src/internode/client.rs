@@ -27,6 +27,7 @@ use tidemark_consensus::{MessageKind, RaftMessage, Transport, TransportError};
 use tidemark_control::Pong;
 use tidemark_proto::Dialer;
 use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
+use tidemark_proto::v1::cluster_client::ClusterClient;
 use tidemark_proto::v1::data_client::DataClient;
 use tidemark_replication::{NodeReport, TabletMethod};
 use tidemark_tablet::{Discarded, QuarantinePage, StreamId};
@@ -152,6 +153,11 @@ impl NodeClients {
         Ok(client
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// A client for a node's public `Cluster` service, used to forward requests.
+    pub fn cluster(&self, node: NodeId) -> Result<ClusterClient<Channel>> {
+        Ok(ClusterClient::new(self.channels(node)?.data).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     /// Pings a node, with a timeout of one second.

@@ -67,6 +67,7 @@ pub(super) fn wire_report((group, report): (GroupId, ReplicaReport)) -> wire::Re
         last: position(report.last),
         floor: position(report.floor),
         running: report.is_running,
+        unusable: report.is_unusable,
         configurations: configurations.collect(),
         leads: report.leads,
         seal: match report.seal {
@@ -91,6 +92,7 @@ fn report_from(report: wire::ReplicaReport) -> Result<(GroupId, ReplicaReport)> 
         last: position(&report.last)?,
         floor: position(&report.floor)?,
         is_running: report.running,
+        is_unusable: report.unusable,
         configurations: report.configurations.iter().map(voters).collect(),
         leads: report.leads,
         seal: report.seal.map(|seal| Operation::Split {

@@ -309,7 +309,8 @@ impl Internode for InternodeService {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             self.check_header(message.header)?;
-            let reports = recovery::inspect(&self.context.host, &self.context.tablets.all()).await;
+            let damaged = self.context.node_info.pong().damaged;
+            let reports = recovery::inspect(&self.context.host, &self.context.tablets.all(), &damaged).await;
             let replicas = reports.into_iter().map(wire_report).collect();
             Ok(wire::InspectReplicasResponse { replicas })
         };
