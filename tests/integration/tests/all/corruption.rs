@@ -1,6 +1,6 @@
 //! A node rejects another cluster's data directory and a directory that is in use. Damaged replicas heal.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use tidemark_base::NodeId;
 use tidemark_client::now_micros;
@@ -92,13 +92,7 @@ async fn damaged_replicas_heal_and_no_scan_fails() {
         wait_for_reseed(&mut cluster, leader).await?;
 
         // No request reads a follower's files.
-        restart_with(&mut cluster, second, |dir| flip_a_bit(dir).map(drop)).await?;
-        let finding = format!("the replica on {} is damaged", NodeId(second));
-        // Until the replica has started, the scrub only says that it was not verified.
-        let finds_it = || async { Ok(Some(cli.run(&scrub).await?).filter(|found| found.stdout.contains(&finding))) };
-        let found = wait_for("the scrub's finding", TIMEOUT, finds_it).await?;
-        ensure!(found.code == 1, "{found:?}");
-        wait_for_reseed(&mut cluster, second).await?;
+        scrub_finds_a_flipped_bit(&mut cluster, second).await?;
 
         // A deleted directory is rebuilt from the log if that is complete, and otherwise reseeded.
         restart_with(&mut cluster, leader, |dir| {
@@ -144,6 +138,32 @@ async fn a_single_damaged_replica_is_reported_and_recovers_with_its_file() {
     .await;
 }
 
+/// Damages a follower and waits for its reseed. It tries again if a compaction meets the damage before the scrub.
+async fn scrub_finds_a_flipped_bit(cluster: &mut TestCluster, id: u64) -> Result<()> {
+    let (cli, admin) = (cluster.cli(0)?, cluster.world.regions[0].node(id)?.spec().admin.clone());
+    let finding = format!("the replica on {} is damaged", NodeId(id));
+    for _ in 0..3 {
+        restart_with(cluster, id, |dir| flip_a_bit(dir).map(drop)).await?;
+        // Until the replica has started, the scrub only says that it was not verified.
+        let scrub = wait_for("the scrub's finding", TIMEOUT, || async {
+            let was_reseeded = http_get(&admin, "/metrics").await?.1.contains(ONE_RESEED);
+            let scrub = cli.run(&["table", "scrub", TABLE]).await?;
+            ensure!(was_reseeded || scrub.stdout.contains(&finding), "{scrub:?}");
+            Ok(Some(scrub))
+        })
+        .await?;
+        wait_for_reseed(cluster, id).await?;
+        if scrub.stdout.contains(&finding) {
+            ensure!(scrub.code == 1, "{scrub:?}");
+            return Ok(());
+        }
+    }
+    bail!("the damage was never left for the scrub to find")
+}
+
+/// The metric of a node that has reseeded one replica since it started.
+const ONE_RESEED: &str = "tidemark_replica_reseeds_total{} 1";
+
 /// Small memtables, so that a few seconds of writes are flushed.
 const SMALL: &str = "[storage]\nmemtables = \"8MiB\"\n";
 
@@ -183,7 +203,7 @@ async fn wait_for_reseed(cluster: &mut TestCluster, id: u64) -> Result<()> {
     );
     wait_for("the reseed", TIMEOUT, || async {
         let (_, metrics) = http_get(admin, "/metrics").await?;
-        Ok((metrics.contains("tidemark_replica_reseeds_total{} 1") && !aside.exists()).then_some(()))
+        Ok((metrics.contains(ONE_RESEED) && !aside.exists()).then_some(()))
     })
     .await
 }
