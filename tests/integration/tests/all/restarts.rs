@@ -96,7 +96,11 @@ async fn restarts_need_no_snapshot_and_log_no_error_nor_does_a_table_drop() {
         let leader = cluster.leader_of(0, b"k").await?;
         let (absent, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let load = Load::start(&cluster.table(0), "k", 8, 16 << 10);
-        load.wait_for_writes(20).await?;
+        // A new leader of a tablet that has never purged retains nothing: its snapshot is no larger than its log.
+        for node in 1..=3 {
+            let has_purged = || async { Ok((position(&cluster, node, "purged").await? > 1).then_some(())) };
+            wait_for("the first purge", 3 * TIMEOUT, has_purged).await?;
+        }
         let applied = position(&cluster, leader, "applied").await?;
         wait_applied(&cluster, absent, applied).await?;
         cluster.world.regions[0].node(absent)?.kill()?;
