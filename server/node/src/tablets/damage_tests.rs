@@ -6,6 +6,7 @@ use crate::serve::Node;
 use crate::settings::{self, RawSettings, SeedSection, Settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, CellRef, CommitTs, FamilyId, NodeId, ReadSpec, Reason, RowRange, TabletId};
 use tidemark_catalog::{Command, FamilySpec, RequestId};
@@ -69,9 +70,11 @@ fn family() -> FamilyId {
 impl Region {
     /// Starts a region with one tablet of 20 rows.
     async fn start(scrub_interval: Duration) -> Region {
-        // No outgoing connection takes a port on this address.
+        // Neither an outgoing connection nor another test takes a port on this address.
+        static REGIONS: AtomicU8 = AtomicU8::new(0);
         let host = format!(
-            "127.255.{}.{}",
+            "127.{}.{}.{}",
+            u8::MAX - REGIONS.fetch_add(1, Ordering::Relaxed),
             std::process::id() % 250,
             1 + std::process::id() / 250 % 250
         );
