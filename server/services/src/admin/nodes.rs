@@ -8,6 +8,7 @@ use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
 use tidemark_catalog::{
     CatalogView, Command, NodeChange, NodeLiveness, NodeRecord, NodeState, TabletRecord, check_may_leave,
 };
+use tidemark_control::health::Groups;
 use tidemark_control::{LeadingGroup, Observations};
 use tidemark_proto::v1;
 
@@ -21,7 +22,9 @@ pub(super) async fn list(context: &ServiceContext, remaining: Duration) -> v1::L
     let barrier = tokio::time::timeout(BARRIER_TIMEOUT.min(remaining / 2), context.catalog.read_barrier());
     let stale = !matches!(barrier.await, Ok(Ok(())));
     let (view, observed, voters) = (context.catalog.view(), context.region.get(), context.catalog.voters());
-    let leaders = observed.leaders();
+    // A leader that has lost its quorum still reports itself, but moves nothing.
+    let (groups, mut leaders) = (Groups::of(&view, &observed), observed.leaders());
+    leaders.retain(|id, _| groups.tablets.get(id).is_some_and(|group| group.leader.is_some()));
     let describe = |node| describe(&view, &observed, &leaders, &voters, node);
     v1::ListNodesResponse {
         nodes: view.nodes.values().map(describe).collect(),
