@@ -46,6 +46,16 @@ fn files_are_set_aside_with_their_notes_once_no_read_uses_them() {
 }
 
 #[test]
+fn a_flush_after_the_removal_of_its_replica_is_cancelled_and_poisons_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let factory = factory(root.path());
+    let engine = factory.open(TABLET).unwrap();
+    put_state(&engine, b"unflushed");
+    factory.destroy(TABLET).unwrap();
+    assert_eq!(engine.flush().err(), Some(EngineError::Cancelled));
+}
+
+#[test]
 fn a_lost_or_damaged_current_or_manifest_is_corruption_and_deletes_no_data() {
     for (name, is_deleted) in [
         ("CURRENT", true),

@@ -140,7 +140,10 @@ impl EngineFactory for RocksFactory {
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {
         let mut engines = self.engines.lock();
         engines.log_clocks.remove(&tablet);
-        engines.live.remove(&tablet);
+        // A flush or compaction may outlive the replica. It must not take its missing files for corruption.
+        if let Some(engine) = engines.live.remove(&tablet).and_then(|(engine, _)| engine.upgrade()) {
+            engine.cancel_background_work();
+        }
         self.generations(tablet).destroy()
     }
 
