@@ -19,6 +19,10 @@ pub enum ErrorKind {
     AlreadyExists,
     /// The system is not in the required state. Follow the error's suggested action, then retry.
     FailedPrecondition,
+    /// The caller's credentials are missing or not accepted, and the request had no effect. Supply valid ones.
+    Unauthenticated,
+    /// The caller lacks a grant, and the request had no effect. Ask an administrator for the grant in the message.
+    PermissionDenied,
     /// The request had no effect. Retry with backoff.
     Unavailable,
     /// The server is overloaded and the request had no effect. Retry after the delay given in the error.

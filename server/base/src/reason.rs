@@ -492,6 +492,40 @@ pub enum Reason {
     /// The batch is from a tablet that has split since, and had no effect. The new tablets ship its records.
     StreamSuperseded,
 
+    // Security
+    /// The caller lacks the permission that the message names. An administrator adds it with `tidemark access grant`.
+    AccessDenied,
+    /// The caller's access was revoked or its credentials expired while a stream was open. Earlier writes on the stream
+    /// may have taken effect. Obtain new credentials or a grant.
+    AccessRevoked,
+    /// The region holds the maximum number of grants, tokens or revocations. Revoke those that are no longer in use.
+    AccessPolicyFull,
+    /// The certificate names no Tidemark identity, or another cluster, region or role than is required. Inspect it with
+    /// `tidemark cert show`.
+    CertificateMismatch,
+    /// The certificate has been revoked or has expired. Issue a new one with `tidemark cert`.
+    CertificateRejected,
+    /// The request has neither a client certificate nor a token. Pass `--cert` or `--token-file`, or use a profile.
+    CredentialsMissing,
+    /// A grant has an unknown principal or permission, or they do not fit its scope. Correct it as the message
+    /// describes.
+    GrantInvalid,
+    /// No such grant exists. List the grants with `tidemark access list`.
+    GrantNotFound,
+    /// The TLS handshake failed, or only one side uses TLS. Check the CA file and the certificates of both sides.
+    TlsFailed,
+    /// An active API token has this name. Choose another name, or revoke that token first.
+    TokenExists,
+    /// No API token has this name or ID, or several have the name. List them with `tidemark token list`.
+    TokenNotFound,
+    /// The API token or JWT is malformed, unknown, expired or revoked. Obtain a new one.
+    TokenRejected,
+    /// The server at this address belongs to another cluster or region than the client expects. The request had no
+    /// effect. Correct the addresses or the expected names.
+    WrongCluster,
+    /// The node is receiving too many requests, or too many bytes of them. The request had no effect. Retry.
+    RequestsBusy,
+
     // Client library
     /// A digest in a response has the wrong length. Check that client and server are compatible.
     DigestMalformed,

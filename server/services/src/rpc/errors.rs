@@ -84,6 +84,8 @@ pub fn code(kind: ErrorKind) -> Code {
         ErrorKind::NotFound => Code::NotFound,
         ErrorKind::AlreadyExists => Code::AlreadyExists,
         ErrorKind::FailedPrecondition => Code::FailedPrecondition,
+        ErrorKind::Unauthenticated => Code::Unauthenticated,
+        ErrorKind::PermissionDenied => Code::PermissionDenied,
         ErrorKind::Unavailable | ErrorKind::NotLeader => Code::Unavailable,
         ErrorKind::Busy | ErrorKind::StorageFull => Code::ResourceExhausted,
         ErrorKind::UnknownOutcome => Code::Unknown,
@@ -295,6 +297,8 @@ fn kind_of_code(code: Code) -> ErrorKind {
         Code::NotFound => ErrorKind::NotFound,
         Code::AlreadyExists => ErrorKind::AlreadyExists,
         Code::FailedPrecondition => ErrorKind::FailedPrecondition,
+        Code::Unauthenticated => ErrorKind::Unauthenticated,
+        Code::PermissionDenied => ErrorKind::PermissionDenied,
         Code::Unavailable => ErrorKind::Unavailable,
         Code::ResourceExhausted => ErrorKind::Busy,
         Code::DeadlineExceeded => ErrorKind::DeadlineExceeded,
@@ -320,11 +324,13 @@ fn truncate(text: &str) -> String {
 mod tests {
     use super::*;
 
-    const KINDS: [ErrorKind; 13] = [
+    const KINDS: [ErrorKind; 15] = [
         ErrorKind::InvalidArgument,
         ErrorKind::NotFound,
         ErrorKind::AlreadyExists,
         ErrorKind::FailedPrecondition,
+        ErrorKind::Unauthenticated,
+        ErrorKind::PermissionDenied,
         ErrorKind::Unavailable,
         ErrorKind::Busy,
         ErrorKind::NotLeader,
