@@ -10,6 +10,7 @@ use crate::context::ServiceContext;
 use crate::data::DataService;
 use crate::internode::service::InternodeService;
 use crate::region::service::RegionService;
+use crate::rpc::HttpService;
 use crate::rpc::channel::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX};
 use std::time::Duration;
 use tidemark_proto::internal::internode_server::InternodeServer;
@@ -70,7 +71,7 @@ where
     S: Stream<Item = std::io::Result<C>>,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let (routes, health) = match routes(context, shutdown.clone()).await {
+    let (routes, health) = match routes(context.clone(), shutdown.clone()).await {
         Ok(assembled) => assembled,
         Err(error) => {
             tracing::error!(%error, "cannot set up the gRPC services");
@@ -88,9 +89,9 @@ where
         .http2_max_local_error_reset_streams(Some(RESETS_MAX))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         .tcp_nodelay(true)
-        .tcp_keepalive(Some(Duration::from_secs(30)))
-        .add_routes(routes);
-    let serving = server.serve_with_incoming_shutdown(accepted, shutdown.clone().cancelled_owned());
+        .tcp_keepalive(Some(Duration::from_secs(30)));
+    let service = stack(&context, routes);
+    let serving = server.serve_with_incoming_shutdown(service, accepted, shutdown.clone().cancelled_owned());
     let drain_timeout = async {
         shutdown.cancelled().await;
         set_health(&health, ServingStatus::NotServing).await;
@@ -103,6 +104,15 @@ where
         },
         () = drain_timeout => tracing::info!("drain timeout expired; aborting in-flight requests"),
     }
+}
+
+/// Wraps the routes in the layers that every request passes, from the innermost to the outermost.
+#[allow(clippy::let_and_return, unused_variables)]
+fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
+    let service = HttpService::new(routes.prepare());
+    // Access control.
+    // Metrics, which also count the requests that the other layers reject.
+    service
 }
 
 /// Builds the routes for all services, including health and reflection.

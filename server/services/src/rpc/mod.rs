@@ -9,3 +9,10 @@ pub(crate) mod damage;
 pub mod errors;
 pub mod forward;
 pub mod metrics;
+
+/// A layer of the gRPC server, with all the layers inside it.
+pub type HttpService = tower::util::BoxCloneSyncService<
+    http::Request<tonic::body::Body>,
+    http::Response<tonic::body::Body>,
+    std::convert::Infallible,
+>;
