@@ -12,6 +12,7 @@
 //! |---|---|
 //! | [`world`] | Starts, stops and restarts regions |
 //! | [`node`] | One server process with its configuration and log |
+//! | [`certs`] | The certificates of secure regions |
 //! | [`fake_clock`] | Offsets the wall clock of server processes |
 //! | [`ready`] | Polling with a deadline, and a minimal HTTP client |
 //! | [`oracle`] | Records acknowledged cells and audits a scan against them |
@@ -19,6 +20,7 @@
 //! | `skip` | Reports a test that cannot run on this machine |
 
 mod binaries;
+pub mod certs;
 pub mod fake_clock;
 pub mod node;
 pub mod oracle;
@@ -26,6 +28,9 @@ pub mod ready;
 mod skip;
 pub mod world;
 
+pub use certs::Certs;
 pub use node::{Launch, NodeProcess, NodeSpec};
+pub use ready::https_get;
 pub use skip::skip;
+pub use tidemark_tls::TlsFiles;
 pub use world::{LoopbackNet, RegionHandle, RegionSpec, World, WorldOptions};

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
+use tidemark_tls::TlsFiles;
 
 /// The contents of a node's configuration file.
 #[derive(Clone, Debug)]
@@ -69,8 +70,27 @@ impl NodeProcess {
             child: None,
             starts: 0,
         };
-        fs::write(node.config_path(), node.config())?;
+        node.write_config()?;
         Ok(node)
+    }
+
+    pub(crate) fn write_config(&self) -> Result<()> {
+        Ok(fs::write(self.config_path(), self.config())?)
+    }
+
+    /// The directory of the configuration, the log and the TLS files.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The files that [`Certs::install`](crate::Certs::install) wrote; `None` for a plaintext node.
+    pub fn tls(&self) -> Option<TlsFiles> {
+        let cert = self.dir.join("node.crt");
+        cert.exists().then(|| TlsFiles {
+            ca: self.dir.join("ca.crt"),
+            cert: Some(cert),
+            key: Some(self.dir.join("node.key")),
+        })
     }
 
     fn config(&self) -> String {
@@ -85,6 +105,14 @@ impl NodeProcess {
             false => format!("join = {:?}\n\n", s.join),
         };
         out += &format!("[listen]\ngrpc = {:?}\nadmin = {:?}\n\n", s.grpc, s.admin);
+        if let Some(TlsFiles {
+            ca,
+            cert: Some(cert),
+            key: Some(key),
+        }) = self.tls()
+        {
+            out += &format!("[tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n\n");
+        }
         for (id, address) in &s.seeds {
             out += &format!("[[seeds]]\nid = {id}\naddress = \"{address}\"\n\n");
         }
@@ -94,7 +122,7 @@ impl NodeProcess {
     /// Replaces the configuration, from the next start on.
     pub fn reconfigure(&mut self, spec: NodeSpec) -> Result<()> {
         self.spec = spec;
-        Ok(fs::write(self.config_path(), self.config())?)
+        self.write_config()
     }
 
     /// Kills the process, deletes its data, and configures it to join through `join` as the new node `id`, at the same

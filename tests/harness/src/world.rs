@@ -1,13 +1,17 @@
 //! Starts, stops and restarts regions of `tidemarkd` processes on a private loopback network.
 
 pub use crate::binaries::binary;
+use crate::certs::Certs;
 use crate::node::{NodeProcess, NodeSpec};
-use crate::ready::{http_get, wait_for};
+use crate::ready::{http_get, https_get, wait_for};
 use anyhow::{Context, Result, bail, ensure};
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+
+/// The cluster name of secure regions.
+pub const SECURE_CLUSTER: &str = "test";
 
 /// One region to start.
 #[derive(Clone, Debug)]
@@ -29,6 +33,8 @@ pub struct WorldOptions {
     pub extra_config: String,
     /// Directory for configurations, logs and data. Defaults to a temporary directory that is removed on drop.
     pub dir: Option<PathBuf>,
+    /// Whether the nodes use TLS and enforce access control.
+    pub is_secure: bool,
 }
 
 impl WorldOptions {
@@ -42,6 +48,7 @@ impl WorldOptions {
             }],
             extra_config: String::new(),
             dir: None,
+            is_secure: false,
         }
     }
 
@@ -55,6 +62,14 @@ impl WorldOptions {
         });
         options
     }
+
+    /// Turns on TLS and access control; see [`World::certs`].
+    pub fn secure(self) -> WorldOptions {
+        WorldOptions {
+            is_secure: true,
+            ..self
+        }
+    }
 }
 
 /// The processes of one region.
@@ -66,6 +81,7 @@ pub struct RegionHandle {
     pub id: u16,
     /// The nodes, in the order of their addresses.
     pub nodes: Vec<NodeProcess>,
+    certs: Option<Certs>,
 }
 
 /// All regions of a run. Dropping it kills every process and removes the temporary directory.
@@ -75,6 +91,7 @@ pub struct World {
     /// The regions, in the order of the options.
     pub regions: Vec<RegionHandle>,
     root: PathBuf,
+    certs: Option<Certs>,
     _dir: Option<tempfile::TempDir>,
     _net: LoopbackNet,
 }
@@ -143,6 +160,10 @@ impl World {
             }
         };
         let net = LoopbackNet::claim()?;
+        let certs = options
+            .is_secure
+            .then(|| Certs::create(root.join("certs"), SECURE_CLUSTER));
+        let certs = certs.transpose()?;
         let mut regions = Vec::new();
         for region in &options.regions {
             let address = |node: u64, port: u16| format!("{}:{port}", net.ip(u64::from(region.id) * 20 + node));
@@ -166,15 +187,20 @@ impl World {
                     spec,
                 )?);
             }
+            if let Some(certs) = &certs {
+                nodes.iter().try_for_each(|node| certs.install(node))?;
+            }
             regions.push(RegionHandle {
                 name: region.name.clone(),
                 id: region.id,
                 nodes,
+                certs: certs.clone(),
             });
         }
         Ok(World {
             regions,
             root,
+            certs,
             _dir: dir,
             _net: net,
         })
@@ -183,6 +209,11 @@ impl World {
     /// The directory that contains configurations, logs and data.
     pub fn root(&self) -> &Path {
         &self.root
+    }
+
+    /// The certificates of a secure world.
+    pub fn certs(&self) -> Result<&Certs> {
+        self.certs.as_ref().context("the regions are not secure")
     }
 
     /// Looks up a region by name.
@@ -221,6 +252,9 @@ impl RegionHandle {
             &dir.join(&self.name).join(format!("node-{id}")),
             spec,
         )?;
+        if let Some(certs) = &self.certs {
+            certs.install(&node)?;
+        }
         self.nodes.push(node);
         Ok(id)
     }
@@ -314,10 +348,13 @@ impl RegionHandle {
             if node.pid().is_none() {
                 continue;
             }
-            let admin = node.spec().admin.clone();
+            let (admin, tls) = (node.spec().admin.clone(), node.tls());
             let what = format!("node {} of {} to be ready", node.spec().id, node.spec().region);
             let waiting = wait_for(&what, limit, || async {
-                let (code, body) = http_get(&admin, "/readyz").await?;
+                let (code, body) = match &tls {
+                    Some(files) => https_get(files, &admin, "/readyz", None).await?,
+                    None => http_get(&admin, "/readyz").await?,
+                };
                 ensure!(code == 200, "{code} {}", body.trim());
                 Ok(Some(()))
             });

@@ -58,7 +58,7 @@ async fn run(test: impl Future<Output = Result<()>>) {
 pub struct TestCluster {
     /// The processes.
     pub world: World,
-    /// One client per region, without failover, in the order of `world.regions`.
+    /// One administrator's client per region, without failover, in the order of `world.regions`.
     pub clients: Vec<Client>,
 }
 
@@ -87,11 +87,12 @@ impl TestCluster {
         world.start_all().await?;
         let mut clients = Vec::new();
         for region in &world.regions {
-            let options = ClientOptions::builder()
-                .region(&region.name, region.addresses())
-                .build()?;
+            let mut options = ClientOptions::builder().region(&region.name, region.addresses());
+            if let Ok(certs) = world.certs() {
+                options = options.tls(certs.admin());
+            }
             clients.push(
-                Client::connect(options)
+                Client::connect(options.build()?)
                     .await
                     .with_context(|| format!("connect to {}", region.name))?,
             );
