@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidemark_client::{
-    Client, ClientOptions, ColumnTypes, Family, LinkOptions, LinkStatus, Peer, Table, TableSpec, ValueType,
+    Client, ClientOptions, ColumnTypes, Family, LinkOptions, LinkStatus, Peer, Permission, Table, TableSpec, ValueType,
     Verification, VerifyPage,
 };
 use tidemark_harness::{NodeProcess, World, WorldOptions};
@@ -21,6 +21,9 @@ pub const REGIONS: [&str; 2] = ["east", "west"];
 pub const EAST: usize = 0;
 /// The index of west in [`REGIONS`].
 pub const WEST: usize = 1;
+
+/// The name in the application's certificate.
+const APPLICATION: &str = "ingest";
 
 /// Deadline for copying the table to a region.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -37,9 +40,9 @@ const FAILBACK_AFTER: Duration = Duration::from_secs(2);
 pub struct DemoCluster {
     /// The processes.
     pub world: World,
-    /// The application's client. It prefers east and fails over to west.
+    /// The application's client. It prefers east, fails over to west, and may only write the table.
     pub app: Client,
-    /// One client per region, without failover, in the order of [`REGIONS`].
+    /// One administrator's client per region, without failover, in the order of [`REGIONS`].
     pub region_clients: Vec<Client>,
     /// The table's split keys.
     pub splits: Vec<String>,
@@ -50,16 +53,22 @@ impl DemoCluster {
     pub async fn start(dir: &Path, devices: u32) -> Result<DemoCluster> {
         let options = WorldOptions {
             dir: Some(dir.to_owned()),
-            ..WorldOptions::two(NODES)
+            ..WorldOptions::two(NODES).secure()
         };
         let mut world = World::start(options).await.context("the servers did not start")?;
-        let mut builder = ClientOptions::builder().failback_after(FAILBACK_AFTER);
+        let certs = world.certs()?.clone();
+        let secure = |files| ClientOptions::builder().cluster(certs.cluster()).tls(files);
+        let mut builder = secure(certs.client(APPLICATION)?).failback_after(FAILBACK_AFTER);
         let mut region_clients = Vec::new();
         for name in REGIONS {
             let addresses = world.region(name)?.addresses();
             builder = builder.region(name, addresses.clone());
-            region_clients.push(Client::connect(ClientOptions::builder().region(name, addresses).build()?).await?);
+            region_clients.push(Client::connect(secure(certs.admin()).region(name, addresses).build()?).await?);
         }
+        // Only east grants it. West learns of the grant from east, in time for the failover.
+        let (east, application) = (region_clients[EAST].admin(), format!("cert:{APPLICATION}"));
+        let granted = east.grant(&application, &[Permission::Write], Some(TABLE)).await;
+        granted.context("access grant")?;
         let app = Client::connect(builder.build()?).await?;
         Ok(DemoCluster {
             world,
@@ -101,10 +110,12 @@ impl DemoCluster {
             region_id: region.id.into(),
             addresses: region.addresses(),
         };
-        let added = self.region_clients[local].admin().add_peer(peer).await;
-        added
-            .map(drop)
-            .with_context(|| format!("peer add in {}", REGIONS[local]))
+        let (admin, principal) = (self.region_clients[local].admin(), format!("region:{}", region.name));
+        let added = admin.add_peer(peer).await;
+        added.with_context(|| format!("peer add in {}", REGIONS[local]))?;
+        let granted = admin.grant(&principal, &[Permission::Replicate], Some(TABLE)).await;
+        granted.with_context(|| format!("access grant in {}", REGIONS[local]))?;
+        Ok(())
     }
 
     /// Enables replication, and waits until west has the table's existing data.

@@ -1,6 +1,7 @@
 //! The failover demo behind `./x demo`.
 //!
-//! Starts two regions of three servers each and writes a simulated fleet's readings through the Rust client.
+//! Starts two regions of three servers each, with TLS and access control, and writes a simulated fleet's readings
+//! through the Rust client.
 //! Enables replication of the loaded table. Kills a tablet leader, then two zones of a region, then the whole region,
 //! and restarts them each time. Compares both regions with each other and with every acknowledged write. Finally
 //! destroys that region's disks, rebuilds it from the other, and compares again.
@@ -11,6 +12,7 @@
 //!                 ├─ ledger   every write and its outcome       probes: gaps in availability
 //!                 ├─ sensors  CSV files, with --csv
 //!                 ├─ audit    scans compared with the ledger
+//!                 ├─ keep     running regions, with --keep
 //!                 └─ report   text, JSON, summary line          progress: standard error
 //! ```
 //!
@@ -21,6 +23,7 @@
 pub mod audit;
 pub mod cluster;
 pub mod fleet;
+pub mod keep;
 pub mod ledger;
 pub mod load;
 pub mod options;

@@ -157,7 +157,7 @@ async fn issue(
 }
 
 /// Converts a point to a row mutation.
-fn mutation(point: &Point, timestamp: i64) -> RowMutation {
+pub fn mutation(point: &Point, timestamp: i64) -> RowMutation {
     KINDS
         .iter()
         .zip(point.values)

@@ -1,11 +1,12 @@
 //! The `tidemark-demo` binary: runs the demo, prints the report, and keeps the logs after a failure.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use tidemark_demo::cluster::log_tails;
+use tidemark_demo::keep::keep;
 use tidemark_demo::options::Options;
 use tidemark_demo::progress::Progress;
 use tidemark_demo::report::Report;
@@ -28,23 +29,39 @@ async fn main() -> ExitCode {
 }
 
 async fn run_and_report(options: &Options) -> Result<bool> {
-    let dir = tempfile::Builder::new().prefix("tidemark-demo-").tempdir()?;
+    let temporary = tempfile::Builder::new().prefix("tidemark-demo-").tempdir()?;
+    let dir = match &options.dir {
+        Some(dir) => empty_directory(dir)?,
+        None => temporary.path().to_owned(),
+    };
     let progress = Arc::new(Progress::new());
     let outcome = tokio::select! {
-        outcome = run(options, dir.path(), progress.clone()) => outcome,
+        outcome = run(options, &dir, progress.clone()) => outcome,
         // Dropping the run kills the servers.
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     progress.finish();
-    let passed = outcome.as_ref().is_ok_and(|report| report.ok);
+    let passed = outcome.as_ref().is_ok_and(|(report, _)| report.ok);
     if !passed {
-        show_logs(dir.path());
+        show_logs(&dir);
+        eprintln!("configurations, logs and data are kept in {}", dir.display());
+        if options.dir.is_none() {
+            drop(temporary.keep());
+        }
     }
-    if options.keep || !passed {
-        eprintln!("configurations, logs and data are kept in {}", dir.keep().display());
+    let (report, cluster) = outcome?;
+    print_report(options, &report)?;
+    if options.keep {
+        keep(&cluster, options).await?;
     }
-    print_report(options, &outcome?)?;
     Ok(passed)
+}
+
+fn empty_directory(dir: &Path) -> Result<PathBuf> {
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let is_empty = std::fs::read_dir(dir)?.next().is_none();
+    ensure!(is_empty, "{} is not empty; give --dir a new directory", dir.display());
+    Ok(dir.canonicalize()?)
 }
 
 fn print_report(options: &Options, report: &Report) -> Result<()> {

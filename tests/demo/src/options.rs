@@ -9,7 +9,7 @@ Examples:
   ./x demo                                  30 seconds of load, four failures and a report
   ./x demo --seconds 120 --rate 2000        a longer run with more load
   ./x demo --csv sensors --json report.json also load sensor files; write the report as JSON
-  ./x demo --seed 7 --keep                  different readings; keep the logs and data
+  ./x demo --seed 7 --keep                  different readings; then leave the regions running, with a web console
 
 The last line of the report is:
   demo: ok lost=0 equal=true leader_gap_ms=... quorum_rto_ms=... rto_ms=... rpo_ms=... converge_ms=... rebuild_ms=...
@@ -46,9 +46,13 @@ pub struct Options {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: u32,
 
-    /// Keep the configurations, logs and data (they are always kept after a failure).
+    /// After the report, print the console's URL and leave the regions running until Ctrl-C.
     #[arg(long)]
     pub keep: bool,
+
+    /// Put configurations, logs and data into this new directory. By default they are kept only after a failure.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
 }
 
 /// How long each phase lasts.

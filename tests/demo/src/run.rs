@@ -51,8 +51,8 @@ struct Run {
 }
 
 /// Runs the demo in `dir`. An error means that a phase could not complete. Lost writes and divergence are returned in
-/// the report.
-pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Result<Report> {
+/// the report. The regions run until the returned cluster is dropped.
+pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Result<(Report, DemoCluster)> {
     let work = async {
         let mut run = Run::start(options, dir, progress).await?;
         run.steady(options).await?;
@@ -64,7 +64,7 @@ pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Resu
         run.audit().await?;
         run.rebuild().await?;
         run.report.evaluate();
-        anyhow::Ok(run.report)
+        anyhow::Ok((run.report, run.cluster))
     };
     let limit = options.deadline();
     tokio::time::timeout(limit, work)
@@ -74,7 +74,7 @@ pub async fn run(options: &Options, dir: &Path, progress: Arc<Progress>) -> Resu
 
 impl Run {
     async fn start(options: &Options, dir: &Path, progress: Arc<Progress>) -> Result<Run> {
-        progress.phase("starting two regions of three servers");
+        progress.phase("starting two regions of three servers, with TLS and access control");
         let mut cluster = DemoCluster::start(dir, options.devices).await?;
         progress.phase("creating the table in east");
         cluster.set_up().await?;
