@@ -7,6 +7,7 @@ CALLER_DIR="$PWD"
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
 TARGET="${CARGO_TARGET_DIR:-target}"
+CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidemark"
 # A one-off build gains nothing from incremental compilation, and one codegen unit takes a third less CPU than sixteen.
 if [[ "${CI:-}" == true ]]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1; fi
 
@@ -14,6 +15,8 @@ if [[ "${CI:-}" == true ]]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CO
 ROCKSDB_VERSION=11.8.1
 CARGO_CONFIG=.cargo/config.toml
 CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
+# For `./x interop helm`, unless helm is on the PATH.
+HELM_VERSION=4.2.0
 # For bindgen and the compression libraries.
 BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
 # For fault injection: network namespaces, partitions and power loss.
@@ -30,6 +33,7 @@ help() {
     cat <<'TEXT'
 Examples:
   ./x demo                     see two regions survive the loss of a leader, two zones, a region and its disks
+  ./x demo --keep              the same, then leave the regions running and print the URL of their web console
   ./x check engine             format, lint and test one crate
   ./x test                     run the gate that CI runs
   ./x install --prefix ~/opt   install tidemarkd and tidemark
@@ -37,7 +41,7 @@ Examples:
 Usage: ./x COMMAND [ARGUMENTS]
 
 Use
-  demo [--seconds N] [--csv DIR] [--seed S] [--json FILE]
+  demo [--seconds N] [--csv DIR] [--seed S] [--json FILE] [--keep] [--dir DIR]
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
   install [--prefix DIR]
@@ -51,6 +55,8 @@ Develop
   docs     regenerate docs/reference from the code
 
 Test for longer
+  interop [NAME]
+           install other programs and check Tidemark against them; NAME: prometheus, console, helm, systemd
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -100,9 +106,20 @@ absolute() { (cd "$CALLER_DIR" && realpath -ms -- "${1/#\~/$HOME}"); }
 
 has_rocksdb() { compgen -G "$1/librocksdb.*$ROCKSDB_VERSION*" >/dev/null; }
 
+# Installs a package from conda-forge into a directory. Fails if there is no conda program.
+conda_install() {
+    local conda
+    conda="$(type -P micromamba || type -P mamba || type -P conda)" || return 1
+    say "downloading $1 from conda-forge into $2"
+    "$conda" create -y -q -p "$2" --override-channels -c conda-forge "$1" >&2 && return
+    rm -rf "$2"
+    say "the download failed"
+    return 1
+}
+
 # Prints the directory of a prebuilt RocksDB, downloading it if necessary. Prints nothing if there is none.
 find_rocksdb() {
-    local prefix="${XDG_CACHE_HOME:-$HOME/.cache}/tidemark/rocksdb-$ROCKSDB_VERSION" dir conda
+    local prefix="$CACHE/rocksdb-$ROCKSDB_VERSION" dir
     if [[ -n "${ROCKSDB_LIB_DIR:-}" ]]; then
         dir="$(absolute "$ROCKSDB_LIB_DIR")"
         has_rocksdb "$dir" || die "$dir has no shared RocksDB $ROCKSDB_VERSION; correct or unset ROCKSDB_LIB_DIR"
@@ -113,15 +130,7 @@ find_rocksdb() {
     for dir in "$(sed -n 's/^ROCKSDB_LIB_DIR = "\(.*\)"$/\1/p' "$CARGO_CONFIG" 2>/dev/null)" "$prefix/lib"; do
         if [[ -n "$dir" ]] && has_rocksdb "$dir"; then echo "$dir" && return; fi
     done
-    conda="$(type -P micromamba || type -P mamba || type -P conda)" || return 0
-    say "downloading RocksDB $ROCKSDB_VERSION from conda-forge into $prefix"
-    if "$conda" create -y -q -p "$prefix" --override-channels -c conda-forge "rocksdb=$ROCKSDB_VERSION" >&2 &&
-        has_rocksdb "$prefix/lib"; then
-        echo "$prefix/lib"
-    else
-        rm -rf "$prefix"
-        say "the download failed"
-    fi
+    if conda_install "rocksdb=$ROCKSDB_VERSION" "$prefix" && has_rocksdb "$prefix/lib"; then echo "$prefix/lib"; fi
 }
 
 is_our_cargo_config() { [[ ! -e "$CARGO_CONFIG" || "$(head -n 1 "$CARGO_CONFIG")" == "$CARGO_CONFIG_HEADER" ]]; }
@@ -306,6 +315,31 @@ summarize() {
         }' "${@:2}"
 }
 
+install_helm() {
+    local prefix="$CACHE/helm-$HELM_VERSION"
+    export PATH="$PATH:$prefix/bin"
+    command -v helm >/dev/null || conda_install "kubernetes-helm=$HELM_VERSION" "$prefix" ||
+        die "Debian has no Helm; install helm or micromamba, and run this again"
+}
+
+# Runs the ignored tests of tests/interop, whose module names are the NAMEs.
+run_interop() {
+    (($# <= 1)) || die "usage: ./x interop [NAME]"
+    local name names=("$@") packages=()
+    (($#)) || names=(prometheus console helm systemd)
+    for name in "${names[@]}"; do
+        case "$name" in
+            prometheus | systemd) packages+=("$name") ;;
+            console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
+            helm) packages+=(curl) && install_helm ;;
+            *) die "unknown check '$name'; choose one of: prometheus console helm systemd" ;;
+        esac
+    done
+    setup "${packages[@]}"
+    build_tests
+    cargo test "${TEST_BUILD[@]}" --test interop -- --ignored --test-threads 1 "${names[@]/%/::}"
+}
+
 # Runs every stage even after a failure, and names the failed ones at the end.
 run_soak() {
     [[ $# -eq 2 && "$1" == --minutes && "$2" =~ ^[1-9][0-9]*$ ]] || die "usage: ./x soak --minutes N"
@@ -420,6 +454,7 @@ case "$command" in
     test) run_tests "$@" ;;
     fmt) find_cargo; install_linters; cargo fmt --all ;;
     docs) setup; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests reference_page_is_current ;;
+    interop) run_interop "$@" ;;
     soak) run_soak "$@" ;;
     simulate) run_simulation "$@" ;;
     nemesis | mutants) run_test_binary "$command" "$@" ;;
