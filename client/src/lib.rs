@@ -57,6 +57,7 @@ mod failover;
 mod model;
 mod options;
 mod rpc;
+mod secret;
 mod table;
 mod writer;
 
@@ -74,6 +75,7 @@ pub use model::mutation::{RowMutation, SERVER_TIMESTAMP, Written};
 pub use model::row::{Cell, Row};
 pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
+pub use secret::Secret;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 pub use table::count::Count;
 pub use table::digest::Digest;
@@ -84,6 +86,7 @@ pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleV
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
+pub use tidemark_tls::TlsFiles;
 pub use writer::{WriteTicket, Writer, WriterOptions};
 
 /// The wall-clock time in microseconds since the Unix epoch, for use as a cell's timestamp. A put with an explicit

@@ -1,9 +1,12 @@
 //! Client configuration: regions, timeouts, retries and failover, with their defaults and valid ranges.
 
 use crate::error::{ClientError, Result};
+use crate::secret::Secret;
+use std::path::PathBuf;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
+use tidemark_tls::TlsFiles;
 
 /// A region's name and seed addresses. The client discovers the other nodes from the seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +48,13 @@ impl Default for RetryPolicy {
     }
 }
 
+/// Where the bearer token comes from.
+#[derive(Clone, Debug)]
+pub(crate) enum TokenSource {
+    Fixed(Secret),
+    File(PathBuf),
+}
+
 /// A validated client configuration. Create one with [`ClientOptions::builder`] or [`ClientOptions::single`].
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
@@ -60,6 +70,9 @@ pub struct ClientOptions {
     pub(crate) retry: RetryPolicy,
     pub(crate) connections_per_node: usize,
     pub(crate) dialer: Dialer,
+    pub(crate) cluster: Option<String>,
+    pub(crate) tls: Option<TlsFiles>,
+    pub(crate) token: Option<TokenSource>,
 }
 
 impl ClientOptions {
@@ -79,6 +92,9 @@ impl ClientOptions {
                 retry: RetryPolicy::default(),
                 connections_per_node: 1,
                 dialer: Dialer::system(),
+                cluster: None,
+                tls: None,
+                token: None,
             },
         }
     }
@@ -123,6 +139,37 @@ impl ClientOptionsBuilder {
     /// Like [`region`](Self::region), for a [`RegionEndpoints`] value.
     pub fn endpoints(mut self, region: RegionEndpoints) -> Self {
         self.options.regions.push(region);
+        self
+    }
+
+    /// The name of the cluster that all regions must belong to: the servers' `region.cluster`. Default: the cluster of
+    /// the client's certificate, or else the one that responds first in each region.
+    pub fn cluster(mut self, name: impl Into<String>) -> Self {
+        self.options.cluster = Some(name.into());
+        self
+    }
+
+    /// Connects with TLS, and authenticates with the certificate in `files` if there is one. New connections use
+    /// changed files. Default: plaintext.
+    ///
+    /// A server must present a node certificate of the [cluster](Self::cluster). If the client knows no cluster name,
+    /// the certificate must be valid for the host in the node's address instead.
+    pub fn tls(mut self, files: TlsFiles) -> Self {
+        self.options.tls = Some(files);
+        self
+    }
+
+    /// Authenticates with an API token or a JWT. Without [TLS](Self::tls), all addresses must be loopback addresses.
+    pub fn token(mut self, token: impl Into<Secret>) -> Self {
+        self.options.token = Some(TokenSource::Fixed(token.into()));
+        self
+    }
+
+    /// Like [`token`](Self::token), for a file that holds the token. The client reads it again at most once a second,
+    /// and when a server rejects the token. If the token has changed, the rejected request is retried, and a scan
+    /// continues.
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.options.token = Some(TokenSource::File(path.into()));
         self
     }
 

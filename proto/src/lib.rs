@@ -20,6 +20,14 @@ pub use dial::{Accepted, ByteStream, Dial, Dialer};
 
 /// The response header with the time from which clients compute commit deadlines, in milliseconds since the Unix epoch.
 pub const TIME_HEADER: &str = "tidemark-time";
+/// The request header with the cluster name that the server must have.
+pub const EXPECT_CLUSTER_HEADER: &str = "tidemark-expect-cluster";
+/// The request header with the region name that the server must have.
+pub const EXPECT_REGION_HEADER: &str = "tidemark-expect-region";
+/// The request header with the cluster ID that the server must have.
+pub const EXPECT_ID_HEADER: &str = "tidemark-expect-id";
+/// The header of a response to `Cluster.Probe` that identifies the server: `CLUSTER/REGION/ID`.
+pub const IDENTITY_HEADER: &str = "tidemark-identity";
 
 /// The public API: `tidemark.v1`.
 pub mod v1 {
