@@ -3,7 +3,7 @@
 //! Must not depend on the request path. The caller supplies the metrics registry, the readiness check and the status.
 //!
 //! ```text
-//! GET /metrics   OpenMetrics text
+//! GET /metrics   Prometheus text
 //! GET /healthz   liveness: 200, or 503 if only a restart can recover the process
 //! GET /readyz    readiness: 200 when requests will be served, or 503 with the reason
 //! GET /status    the node's state as JSON

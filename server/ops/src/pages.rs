@@ -18,8 +18,6 @@ use tokio::sync::Semaphore;
 /// Maximum concurrent callbacks, and therefore the most blocking threads that a stuck component can hold.
 const CALLBACKS_MAX: usize = 4;
 
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-
 /// The health checks behind `/readyz` and `/healthz`.
 pub trait Readiness: Send + Sync + 'static {
     /// `Ok` when requests will be served; otherwise a reason for the operator (`tablet-7 has no leader`). Called on a
@@ -136,7 +134,7 @@ async fn index() -> &'static str {
 async fn metrics(State(state): State<HandlerState>) -> Response {
     let metrics = state.ops.metrics.clone();
     match state.call(move || metrics.encode()).await {
-        Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
+        Ok(text) => ([(header::CONTENT_TYPE, tidemark_runtime::metrics::CONTENT_TYPE)], text).into_response(),
         Err(reason) => unavailable(&reason),
     }
 }

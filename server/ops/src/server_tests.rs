@@ -92,12 +92,9 @@ async fn pages_show_their_sources() {
 
     let scraped = get(server.address, "/metrics").await;
     assert!(scraped.starts_with("HTTP/1.1 200"), "{scraped}");
+    assert!(scraped.contains("content-type: text/plain; version=0.0.4"), "{scraped}");
     assert!(
-        scraped.contains("content-type: application/openmetrics-text"),
-        "{scraped}"
-    );
-    assert!(
-        scraped.contains("tidemark_restarts_total{} 3") && scraped.contains("# EOF"),
+        scraped.contains("tidemark_restarts_total{} 3") && scraped.contains("# TYPE tidemark_restarts_total counter"),
         "{scraped}"
     );
 

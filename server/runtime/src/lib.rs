@@ -11,7 +11,7 @@
 //! blocking  blocking work: on a thread pool, or inline for deterministic simulation
 //! budget    a semaphore counted in bytes, for back-pressure
 //! fs        atomic, durable file replacement
-//! metrics   the metrics registry, with a cap on label sets
+//! metrics   the metrics registry, with a cap on label sets and collection at scrape time
 //! coverage  counters of rare events that a test run must reach
 //! mutants   deliberate bugs for mutation testing, in test builds only
 //! ```
@@ -38,6 +38,7 @@ pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind}
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
+pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::RngSource;
 pub use tasks::{FatalHook, Tasks};
 pub use tokio_util::sync::CancellationToken;

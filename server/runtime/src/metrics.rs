@@ -1,4 +1,4 @@
-//! The metrics registry: a thin layer over `prometheus-client` that caps label sets and encodes OpenMetrics text.
+//! The metrics registry: a thin layer over `prometheus-client` that caps label sets and encodes Prometheus text.
 //!
 //! ```text
 //! let writes = metrics.counter("tidemark_write_rows", "Rows written, by table.", &["table"]);
@@ -12,6 +12,10 @@
 //! **Label sets are capped.** Each set of label values is a time series that the scraper keeps for weeks, and table
 //! names come from users. A family holds at most [`LABEL_SETS_MAX`] sets. Further ones are counted under the value
 //! `other`, so sums stay correct. Rows, keys and request ids are never labels.
+//!
+//! **Series end with their objects.** A gauge that describes current state is computed by a [`Collector`] at scrape
+//! time and published with [`GaugeFamily::replace`]. A counter of a table or link is obtained with
+//! [`MetricFamily::hold`]. An unknown value has no series, because 0 would read as healthy.
 
 use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeMetric, text};
@@ -21,10 +25,13 @@ use prometheus_client::registry::Registry;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+/// The media type of [`Metrics::encode`].
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Maximum label sets per family. 1,000 sets of a histogram with 20 buckets are about 20,000 series, a reasonable
 /// upper bound for one scrape of one server.
 pub const LABEL_SETS_MAX: usize = 1_000;
@@ -53,10 +60,21 @@ pub type GaugeFamily = MetricFamily<gauge::Gauge<f64, AtomicU64>>;
 /// Histograms by label.
 pub type HistogramFamily = MetricFamily<histogram::Histogram>;
 
+/// Totals that another component counts, such as the kernel or RocksDB. They may be fractional.
+pub type TotalFamily = MetricFamily<counter::Counter<f64, AtomicU64>>;
+
+/// Updates metrics just before they are encoded, so that they cost nothing between scrapes.
+pub trait Collector: Send + Sync + 'static {
+    /// Called on a blocking thread, by one scrape at a time. Should return within milliseconds.
+    fn collect(&self);
+}
+
 /// The registry. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     shared: Arc<Mutex<Registered>>,
+    /// Locked for the whole of a scrape.
+    collectors: Arc<Mutex<Vec<Weak<dyn Collector>>>>,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +111,11 @@ impl Metrics {
         self.declare(name, help, labels, Constructor(|_| Default::default(), &[]))
     }
 
+    /// Declares a counter whose total is copied from its source, like [`Metrics::counter`].
+    pub fn total(&self, name: &'static str, help: &str, labels: LabelNames) -> TotalFamily {
+        self.declare(name, help, labels, Constructor(|_| Default::default(), &[]))
+    }
+
     /// Declares a gauge, like [`Metrics::counter`].
     pub fn gauge(&self, name: &'static str, help: &str, labels: LabelNames) -> GaugeFamily {
         self.declare(name, help, labels, Constructor(|_| Default::default(), &[]))
@@ -104,10 +127,31 @@ impl Metrics {
         self.declare(name, help, labels, Constructor(new, buckets))
     }
 
-    /// Encodes all families that have samples as OpenMetrics text.
+    /// Runs `collector` at every scrape until it is dropped. The registry does not keep it alive.
+    pub fn add_collector<C: Collector>(&self, collector: &Arc<C>) {
+        let weak: Weak<C> = Arc::downgrade(collector);
+        self.collectors.lock().push(weak);
+    }
+
+    /// Runs the collectors, and encodes all families that have samples in the Prometheus text format.
     pub fn encode(&self) -> String {
-        let mut out = String::new();
-        text::encode(&mut out, &self.shared.lock().registry).expect("writing into a String cannot fail");
+        let collectors = self.collectors.lock();
+        for collector in collectors.iter().filter_map(Weak::upgrade) {
+            collector.collect();
+        }
+        let registered = self.shared.lock();
+        let mut encoded = String::new();
+        text::encode_registry(&mut encoded, &registered.registry).expect("writing into a String cannot fail");
+        // The library writes OpenMetrics, which `promtool` cannot read: it omits `_total` from a counter's comments.
+        let is_counter = |name: &&str| registered.by_name.get(*name).is_some_and(|one| one.0.kind == "counter");
+        let mut out = String::with_capacity(encoded.len());
+        for line in encoded.split_inclusive('\n') {
+            let name = line.strip_prefix("# ").and_then(|comment| comment.split(' ').nth(1));
+            match name.filter(is_counter) {
+                Some(name) => out.push_str(&line.replacen(name, &format!("{name}_total"), 1)),
+                None => out.push_str(line),
+            }
+        }
         out
     }
 
@@ -146,7 +190,7 @@ impl Metrics {
                 Box::new(MetricFamily {
                     labels,
                     family,
-                    len: Arc::default(),
+                    sets: Arc::default(),
                 }),
             )
         });
@@ -158,7 +202,9 @@ impl Metrics {
 
 fn is_name(name: &str) -> bool {
     let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
+    // The process's metrics have the names that all Prometheus clients use.
     name.strip_prefix("tidemark_")
+        .or_else(|| name.strip_prefix("process_"))
         .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(is_allowed))
 }
 
@@ -177,8 +223,8 @@ impl<M> MetricConstructor<M> for Constructor<M> {
 pub struct MetricFamily<M> {
     labels: LabelNames,
     family: Family<Labels, M, Constructor<M>>,
-    /// The number of label sets in `family`. Locked while a set is added or removed.
-    len: Arc<Mutex<usize>>,
+    /// The label sets in `family`, each with its number of [`Held`] handles. Locked while a set is added or removed.
+    sets: Arc<Mutex<BTreeMap<Labels, usize>>>,
 }
 
 impl<M: Clone> MetricFamily<M> {
@@ -187,22 +233,30 @@ impl<M: Clone> MetricFamily<M> {
     ///
     /// A lookup costs a lock and a hash. On a hot path, look up once and keep the handle.
     pub fn with(&self, values: &[&str]) -> Metric<M> {
-        assert_eq!(
-            values.len(),
-            self.labels.len(),
-            "one value per label of {:?}",
-            self.labels
-        );
-        let mut labels = self.label_set(values);
+        let labels = self.label_set(values);
         if let Some(metric) = self.family.get(&labels) {
             return Metric(metric.clone());
         }
-        let mut len = self.len.lock();
-        if *len >= LABEL_SETS_MAX && self.family.get(&labels).is_none() {
-            labels = self.label_set(&vec![LABEL_OVERFLOW; values.len()]);
+        self.add(labels, 0).0
+    }
+
+    /// Like [`MetricFamily::with`], but the series is removed when the last handle from this method is dropped.
+    pub fn hold(&self, values: &[&str]) -> Held<M> {
+        let (metric, labels) = self.add(self.label_set(values), 1);
+        Held {
+            metric,
+            labels,
+            family: self.clone(),
         }
-        *len += usize::from(self.family.get(&labels).is_none());
-        Metric(self.family.get_or_create_owned(&labels))
+    }
+
+    fn add(&self, mut labels: Labels, holders: usize) -> (Metric<M>, Labels) {
+        let mut sets = self.sets.lock();
+        if sets.len() >= LABEL_SETS_MAX && !sets.contains_key(&labels) {
+            labels = self.label_set(&vec![LABEL_OVERFLOW; labels.len()]);
+        }
+        *sets.entry(labels.clone()).or_default() += holders;
+        (Metric(self.family.get_or_create_owned(&labels)), labels)
     }
 
     /// Returns the only metric of a family without labels.
@@ -213,13 +267,77 @@ impl<M: Clone> MetricFamily<M> {
     /// Removes the label set of an object that no longer exists, such as a dropped table. Existing handles stay
     /// usable but are no longer exported.
     pub fn remove(&self, values: &[&str]) {
-        let mut len = self.len.lock();
-        *len -= usize::from(self.family.remove(&self.label_set(values)));
+        let (labels, mut sets) = (self.label_set(values), self.sets.lock());
+        sets.remove(&labels);
+        self.family.remove(&labels);
     }
 
-    fn label_set(&self, values: &[&str]) -> Labels {
-        let values = values.iter().map(|value| (*value).to_owned());
-        self.labels.iter().copied().zip(values).collect()
+    fn label_set<S: AsRef<str>>(&self, values: &[S]) -> Labels {
+        let names = self.labels;
+        assert_eq!(values.len(), names.len(), "one value per label of {names:?}");
+        let values = values.iter().map(|value| value.as_ref().to_owned());
+        names.iter().copied().zip(values).collect()
+    }
+}
+
+impl GaugeFamily {
+    /// Sets these series and removes all others. [`LABEL_SETS_MAX`] does not apply: the series describe objects that
+    /// exist now, and one gauge for several of them would hide all but one.
+    pub fn replace<S: AsRef<str>, const N: usize>(&self, series: impl IntoIterator<Item = ([S; N], f64)>) {
+        let mut sets = self.sets.lock();
+        let mut stale = std::mem::take(&mut *sets);
+        for (values, value) in series {
+            let labels = self.label_set(&values[..]);
+            self.family.get_or_create_owned(&labels).set(value);
+            stale.remove(&labels);
+            sets.insert(labels, 0);
+        }
+        for labels in stale.keys() {
+            self.family.remove(labels);
+        }
+    }
+
+    /// Sets the only series of a family without labels, or removes it while its value is unknown.
+    pub fn set_known(&self, value: Option<f64>) {
+        self.replace::<&str, 0>(value.map(|value| ([], value)));
+    }
+}
+
+impl TotalFamily {
+    /// Sets the series with these label values to its source's total.
+    pub fn set(&self, values: &[&str], total: f64) {
+        self.with(values).0.inner().store(total.to_bits(), Ordering::Relaxed);
+    }
+}
+
+/// A counter that is exported only while it has a holder. See [`MetricFamily::hold`].
+pub type HeldCounter = Held<counter::Counter>;
+
+/// A handle that keeps its series exported. See [`MetricFamily::hold`].
+pub struct Held<M: Clone> {
+    metric: Metric<M>,
+    labels: Labels,
+    family: MetricFamily<M>,
+}
+
+impl<M: Clone> Deref for Held<M> {
+    type Target = Metric<M>;
+
+    fn deref(&self) -> &Metric<M> {
+        &self.metric
+    }
+}
+
+impl<M: Clone> Drop for Held<M> {
+    fn drop(&mut self) {
+        let mut sets = self.family.sets.lock();
+        match sets.get_mut(&self.labels) {
+            Some(holders) if *holders > 1 => *holders -= 1,
+            _ => {
+                sets.remove(&self.labels);
+                self.family.family.remove(&self.labels);
+            }
+        }
     }
 }
 
@@ -264,109 +382,5 @@ impl Histogram {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The library writes empty braces, which the OpenMetrics grammar allows.
-    #[test]
-    fn the_text_is_what_a_scraper_expects() {
-        let metrics = Metrics::new();
-        metrics
-            .counter("tidemark_write_rows", "Rows written, by table.", &["table"])
-            .with(&["telemetry"])
-            .add(100);
-        metrics
-            .gauge("tidemark_feed_lag_seconds", "Age of the oldest unshipped write.", &[])
-            .unlabelled()
-            .set(1.5);
-        let durations = metrics
-            .histogram("tidemark_batch_seconds", "Durations of batches.", &[], &[10.0, 100.0])
-            .unlabelled();
-        durations.observe_duration(Duration::from_secs(50));
-        let expected = "\
-# HELP tidemark_write_rows Rows written, by table.
-# TYPE tidemark_write_rows counter
-tidemark_write_rows_total{table=\"telemetry\"} 100
-# HELP tidemark_feed_lag_seconds Age of the oldest unshipped write.
-# TYPE tidemark_feed_lag_seconds gauge
-tidemark_feed_lag_seconds{} 1.5
-# HELP tidemark_batch_seconds Durations of batches.
-# TYPE tidemark_batch_seconds histogram
-tidemark_batch_seconds_sum{} 50.0
-tidemark_batch_seconds_count{} 1
-tidemark_batch_seconds_bucket{le=\"10.0\"} 0
-tidemark_batch_seconds_bucket{le=\"100.0\"} 1
-tidemark_batch_seconds_bucket{le=\"+Inf\"} 1
-# EOF
-";
-        assert_eq!(metrics.encode(), expected);
-    }
-
-    #[test]
-    fn declaring_again_gives_the_same_family() {
-        let metrics = Metrics::new();
-        let declare = || {
-            metrics
-                .clone()
-                .counter("tidemark_restarts", "Restarts.", &[])
-                .unlabelled()
-        };
-        declare().inc();
-        declare().inc();
-        assert_eq!(declare().get(), 2);
-        assert_eq!(metrics.encode().matches("tidemark_restarts_total{} 2").count(), 1);
-    }
-
-    #[test]
-    fn label_sets_beyond_the_bound_are_counted_together() {
-        let family = Metrics::new().counter("tidemark_write_rows", "Rows.", &["table"]);
-        for n in 0..LABEL_SETS_MAX + 5 {
-            family.with(&[&format!("table{n}")]).inc();
-        }
-        assert_eq!(family.with(&[LABEL_OVERFLOW]).get(), 5);
-        assert_eq!(family.with(&["table0"]).get(), 1);
-        assert_eq!(*family.len.lock(), LABEL_SETS_MAX + 1);
-    }
-
-    #[test]
-    fn a_removed_label_set_is_not_shown_and_starts_again_from_zero() {
-        let metrics = Metrics::new();
-        let family = metrics.gauge("tidemark_tablet_bytes", "Size.", &["table"]);
-        family.with(&["gone"]).set(7.0);
-        family.remove(&["gone"]);
-        family.remove(&["never there"]);
-        assert!(!metrics.encode().contains("gone"));
-        assert_eq!(family.with(&["gone"]).get(), 0.0);
-    }
-
-    #[test]
-    fn a_family_without_samples_has_a_descriptor() {
-        let metrics = Metrics::new();
-        metrics.counter("tidemark_rows", "Rows.", &["table"]);
-        let expected = MetricDescriptor {
-            name: "tidemark_rows",
-            kind: "counter",
-            labels: &["table"],
-            help: "Rows".into(),
-        };
-        assert_eq!(metrics.descriptors(), [expected]);
-    }
-
-    #[test]
-    fn names_follow_the_scheme() {
-        assert!(is_name("tidemark_feed_lag_seconds"));
-        for bad in ["feed_lag_seconds", "tidemark_", "tidemark_Feed", "tidemark_feed-lag"] {
-            assert!(!is_name(bad), "{bad}");
-        }
-    }
-
-    #[test]
-    fn a_name_has_one_kind_and_one_set_of_labels() {
-        let metrics = Metrics::new();
-        metrics.counter("tidemark_rows", "Rows.", &["table"]);
-        let panics = |declare: &dyn Fn()| std::panic::catch_unwind(std::panic::AssertUnwindSafe(declare)).is_err();
-        assert!(panics(&|| drop(metrics.gauge("tidemark_rows", "Rows.", &["table"]))));
-        assert!(panics(&|| drop(metrics.counter("tidemark_rows", "Rows.", &[]))));
-        assert!(!panics(&|| drop(metrics.counter("tidemark_rows", "Rows.", &["table"]))));
-    }
-}
+#[path = "metrics_tests.rs"]
+mod tests;

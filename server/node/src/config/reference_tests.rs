@@ -50,7 +50,7 @@ const METRICS_INTRO: &str = "# Metrics
 
 <!-- Generated from the metrics that a running node registers by `./x docs`. Do not edit. -->
 
-Each node serves these metrics as OpenMetrics text at `/metrics` on its admin listener (`listen.admin`). A metric
+Each node serves these metrics as Prometheus text at `/metrics` on its admin listener (`listen.admin`). A metric
 appears there after its first sample. A histogram is exported as `_bucket`, `_sum` and `_count` series.
 ";
 
