@@ -52,7 +52,7 @@ pub struct HostOptions {
     pub settings: ConsensusSettings,
     /// Randomness for the liveness epoch and for election jitter.
     pub rng_source: RngSource,
-    /// The registry for the metrics of snapshots and log retention.
+    /// The registry for the metrics of elections, snapshots and log retention.
     pub metrics: Metrics,
     /// Measures the rates of snapshot transfers.
     pub clock: SharedClock,
@@ -74,6 +74,7 @@ struct HostInner {
     proposal_kib: Arc<Semaphore>,
     snapshots: Arc<NodeSnapshots>,
     retention: Arc<RetentionBudget>,
+    metrics: Arc<ConsensusMetrics>,
     groups: Mutex<Groups>,
     liveness: Arc<NodeLiveness>,
     vote_checker: Arc<VoteChecker>,
@@ -121,7 +122,8 @@ impl Host {
                     options.clock.clone(),
                     metrics.clone(),
                 ),
-                retention: Arc::new(RetentionBudget::new(settings.clone(), metrics)),
+                retention: Arc::new(RetentionBudget::new(settings.clone(), metrics.clone())),
+                metrics,
                 settings,
                 groups: Mutex::new(Groups::default()),
                 liveness: Arc::new(NodeLiveness::new(options.node, options.rng_source.next_u64())),
@@ -235,7 +237,14 @@ impl Host {
         let metrics = raft.metrics();
         let status = Arc::new(watch::Sender::new(build_status(&source, &metrics.borrow_watched())));
         let stopped = Arc::new(AtomicBool::new(false));
-        tokio::spawn(publish_metrics(source, metrics, status.clone(), stopped.clone()));
+        let counters = inner.metrics.clone();
+        tokio::spawn(publish_metrics(
+            source,
+            metrics,
+            status.clone(),
+            stopped.clone(),
+            counters,
+        ));
         Ok(Group::new(GroupInner {
             id,
             node: inner.node,

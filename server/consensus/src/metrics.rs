@@ -1,9 +1,11 @@
-//! The node's metrics of log retention and snapshot transfers.
+//! The node's metrics of elections, log retention and snapshot transfers.
 
 use tidemark_runtime::{Counter, Gauge, Metrics};
 
 #[derive(Default)]
 pub(crate) struct ConsensusMetrics {
+    pub(crate) elections: Counter,
+    pub(crate) elections_won: Counter,
     pub(crate) retained_bytes: Gauge,
     pub(crate) retained_memory: Gauge,
     pub(crate) retention_limit: Gauge,
@@ -33,6 +35,14 @@ impl ConsensusMetrics {
             }
         };
         ConsensusMetrics {
+            elections: counter(
+                "tidemark_raft_elections",
+                "Elections in which a replica of this node was a candidate, including leader transfers.",
+            ),
+            elections_won: counter(
+                "tidemark_raft_elections_won",
+                "Times that a replica of this node became the leader.",
+            ),
             retained_bytes: gauge(
                 "tidemark_raft_log_retained_bytes",
                 "Bytes of Raft log retained for absent or lagging replicas.",

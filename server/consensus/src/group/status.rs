@@ -4,6 +4,7 @@ use crate::adapter::state_machine::MachineShared;
 use crate::adapter::types::{self, Types};
 use crate::error::ConsensusError;
 use crate::group::{Group, GroupInner};
+use crate::metrics::ConsensusMetrics;
 use crate::types::{GroupStatus, Role};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
@@ -231,9 +232,20 @@ pub(crate) async fn publish_metrics(
     mut metrics: openraft::alias::WatchReceiverOf<Types, RaftMetrics<Types>>,
     status: Arc<watch::Sender<GroupStatus>>,
     stopped: Arc<AtomicBool>,
+    counters: Arc<ConsensusMetrics>,
 ) {
+    let (mut seen_term, mut led_term) = (status.borrow().term, 0);
     loop {
         let current = build_status(&source, &metrics.borrow_and_update());
+        // Updates may be skipped, so a quick election shows only as a leader in a new term.
+        if current.term > seen_term && matches!(current.role, Role::Candidate | Role::Leader) {
+            counters.elections.inc();
+        }
+        if current.term > led_term && matches!(current.role, Role::Leader) {
+            counters.elections_won.inc();
+            led_term = current.term;
+        }
+        seen_term = current.term;
         publish_if_changed(&status, current);
         if metrics.changed().await.is_err() {
             break;

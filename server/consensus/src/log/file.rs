@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use tidemark_base::GroupId;
+use tidemark_runtime::{Histogram, SharedClock};
 use tokio::sync::{Notify, Semaphore};
 
 /// Offsets are 32 bits, and a segment may exceed its size by one frame.
@@ -48,6 +49,8 @@ pub struct FileLogOptions {
     pub disk: Arc<dyn LogDisk>,
     /// How the writer runs.
     pub writer: LogWriter,
+    /// Records the duration of each sync, measured with this clock.
+    pub sync_timer: Option<(Histogram, SharedClock)>,
 }
 
 /// How the log's writer runs.
@@ -70,6 +73,7 @@ impl Default for FileLogOptions {
             no_space_retry_ms: 200,
             disk: Arc::new(SystemDisk),
             writer: LogWriter::Thread,
+            sync_timer: None,
         }
     }
 }

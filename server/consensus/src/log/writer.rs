@@ -253,7 +253,12 @@ impl Writer {
 
     /// Syncs the written frame and records the locations of its entries.
     fn commit_frame(&mut self, frame: &Frame, segment: &Arc<Segment>) -> Result<(), LogError> {
+        let timer = self.shared.options.sync_timer.as_ref();
+        let began = timer.map(|(_, clock)| clock.monotonic());
         self.sync(segment, frame.roll)?;
+        if let Some(((durations, clock), began)) = timer.zip(began) {
+            durations.observe_duration(clock.monotonic().saturating_sub(began));
+        }
         self.next_frame += 1;
         let offset = segment.size();
         let len = self.buffer.len() as u64;
