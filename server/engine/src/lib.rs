@@ -47,4 +47,4 @@ pub use api::{
 };
 pub use chunk::{Chunk, ExportSpec, Exported};
 pub use memory::MemoryEngine;
-pub use rocks::{RocksEngine, RocksSettings, RocksShared};
+pub use rocks::{RocksEngine, RocksSettings, RocksShared, RocksStats};

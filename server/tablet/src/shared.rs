@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{CommitTs, TableSchema};
 use tidemark_engine::{Engine, EngineError};
-use tidemark_runtime::{ClockVerdict, Counter, Metrics, SharedClock};
+use tidemark_runtime::{ClockVerdict, HeldCounter, Metrics, SharedClock};
 use tokio::sync::{Notify, watch};
 
 /// The shared state of one tablet replica. None of its locks is held across an await.
@@ -66,18 +66,18 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
 }
 
-/// The tablet's metrics, labelled by table.
+/// The tablet's metrics, labelled by table. A series ends with the table's last replica on this node.
 pub(crate) struct Counters {
-    pub(crate) rows_written: Counter,
-    pub(crate) entries_proposed: Counter,
-    pub(crate) remote_rows: Counter,
-    pub(crate) remote_duplicates: Counter,
-    pub(crate) garbage_collections: Counter,
+    pub(crate) rows_written: HeldCounter,
+    pub(crate) entries_proposed: HeldCounter,
+    pub(crate) remote_rows: HeldCounter,
+    pub(crate) remote_duplicates: HeldCounter,
+    pub(crate) garbage_collections: HeldCounter,
 }
 
 impl Counters {
     fn new(metrics: &Metrics, table: &str) -> Counters {
-        let counter = |name, help| metrics.counter(name, help, &["table"]).with(&[table]);
+        let counter = |name, help| metrics.counter(name, help, &["table"]).hold(&[table]);
         Counters {
             rows_written: counter("tidemark_tablet_rows_written", "Rows written by clients, by table."),
             entries_proposed: counter("tidemark_tablet_entries_proposed", "Log entries proposed, by table."),

@@ -18,6 +18,7 @@
 //! narrow     the row range after a split, sizes and the middle row
 //! verify     checks files against their checksums
 //! manifest   reads those checksums from RocksDB's MANIFEST
+//! stats      flush, compaction, stall and cache statistics
 //! error      maps RocksDB errors to EngineError
 //! ```
 
@@ -36,7 +37,9 @@ mod open;
 mod read;
 mod series;
 mod shared;
+mod stats;
 mod verify;
 
 pub use db::RocksEngine;
 pub use shared::{RocksSettings, RocksShared};
+pub use stats::RocksStats;

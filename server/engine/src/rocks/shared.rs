@@ -19,6 +19,7 @@ use super::filter::{FilterFactory, FilterState};
 use super::series;
 use crate::api::EngineError;
 use crate::row_cache::RowCacheBudget;
+use rocksdb::statistics::StatsLevel;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DBCompressionType, Env,
     LogLevel, Options, WriteBufferManager,
@@ -137,6 +138,9 @@ impl RocksShared {
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
         options.set_log_level(LogLevel::Warn);
+        // Copies of the options share one statistics object. Its timers would read the clock in every operation.
+        options.enable_statistics();
+        options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
         Ok(Arc::new(RocksShared {

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
-use tidemark_engine::{Engine, EngineError, OnVerified};
+use tidemark_engine::{Engine, EngineError, OnVerified, RocksStats};
 
 /// A short text that a node keeps about one of its replicas, outside the engine. It is not replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +77,11 @@ pub trait EngineFactory: Send + Sync + 'static {
     /// Memtable memory of all tablets in bytes, as (used, limit). `(0, 0)` if the factory does not track it.
     fn write_memory(&self) -> (u64, u64) {
         (0, 0)
+    }
+
+    /// Measures RocksDB over all tablets. `None` if the factory does not use RocksDB.
+    fn stats(&self) -> Option<RocksStats> {
+        None
     }
 
     /// Advances a tablet's [`crate::LogClock`] to the log time of its last flush, in microseconds since the Unix epoch.

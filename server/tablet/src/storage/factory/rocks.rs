@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tidemark_base::TabletId;
-use tidemark_engine::{Engine, EngineError, OnVerified, RocksEngine, RocksShared};
+use tidemark_engine::{Engine, EngineError, OnVerified, RocksEngine, RocksShared, RocksStats};
 use tidemark_runtime::SharedClock;
 
 /// Manages the RocksDB engines of one node under a root directory.
@@ -177,6 +177,12 @@ impl EngineFactory for RocksFactory {
 
     fn write_memory(&self) -> (u64, u64) {
         (self.shared.memtables_bytes(), self.shared.memtables_bytes_max())
+    }
+
+    fn stats(&self) -> Option<RocksStats> {
+        let live: Vec<Weak<RocksEngine>> = self.engines.lock().live.values().map(|live| live.0.clone()).collect();
+        // One at a time, so that the measurement does not keep a stopped tablet's engine open.
+        Some(self.shared.stats(live.iter().filter_map(Weak::upgrade)))
     }
 
     fn advance_log_clock(&self, tablet: TabletId, micros: i64) {

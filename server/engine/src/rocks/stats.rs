@@ -1,0 +1,95 @@
+//! [`RocksStats`]: RocksDB's statistics and properties, summed over a node's tablets.
+
+use super::db::RocksEngine;
+use super::shared::RocksShared;
+use std::sync::Arc;
+
+/// A measurement of a node's storage. The totals count from the start of the process and include closed tablets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RocksStats {
+    /// Total bytes written by flushes.
+    pub flush_written_bytes: u64,
+    /// Total bytes read by compactions.
+    pub compaction_read_bytes: u64,
+    /// Total bytes written by compactions.
+    pub compaction_written_bytes: u64,
+    /// Total microseconds that writes have waited for flushes and compactions. A wait is added when it ends.
+    pub stall_micros: u64,
+    /// Total lookups that found their block in the block cache.
+    pub block_cache_hits: u64,
+    /// Total lookups that did not.
+    pub block_cache_misses: u64,
+    /// Bytes in the block cache.
+    pub block_cache_bytes: u64,
+    /// Bytes in the row caches.
+    pub row_cache_bytes: u64,
+    /// Bytes in memtables.
+    pub memtable_bytes: u64,
+    /// The memtable budget in bytes.
+    pub memtable_limit_bytes: u64,
+    /// Estimated bytes that compactions must rewrite to bring every level under its target size.
+    pub pending_compaction_bytes: u64,
+    /// The most level-0 files of any column family.
+    pub level0_files_max: u64,
+    /// Tablets whose writes are delayed or stopped now.
+    pub stalled_tablets: u64,
+}
+
+impl RocksShared {
+    /// Measures the shared resources and `engines`. Takes each engine's mutex, so call it on a blocking thread.
+    pub fn stats(&self, engines: impl Iterator<Item = Arc<RocksEngine>>) -> RocksStats {
+        // By name, because the numbers of the tickers differ between builds of the library.
+        let text = self.database().get_statistics().unwrap_or_default();
+        let ticker = |name: &str| -> u64 {
+            let mut counts = text.lines().filter_map(|line| line.split_once(" COUNT : "));
+            let count = counts.find(|(ticker, _)| *ticker == name);
+            count.and_then(|(_, count)| count.parse().ok()).unwrap_or(0)
+        };
+        let mut stats = RocksStats {
+            flush_written_bytes: ticker("rocksdb.flush.write.bytes"),
+            compaction_read_bytes: ticker("rocksdb.compact.read.bytes"),
+            compaction_written_bytes: ticker("rocksdb.compact.write.bytes"),
+            stall_micros: ticker("rocksdb.stall.micros"),
+            block_cache_hits: ticker("rocksdb.block.cache.hit"),
+            block_cache_misses: ticker("rocksdb.block.cache.miss"),
+            block_cache_bytes: self.block_cache_bytes(),
+            row_cache_bytes: self.row_cache_bytes(),
+            memtable_bytes: self.memtables_bytes(),
+            memtable_limit_bytes: self.memtables_bytes_max(),
+            ..RocksStats::default()
+        };
+        for engine in engines {
+            let state = |name| engine.property(engine.state_cf(), name);
+            let is_stalled = state(c"rocksdb.is-write-stopped") > 0 || state(c"rocksdb.actual-delayed-write-rate") > 0;
+            stats.stalled_tablets += u64::from(is_stalled);
+            for family in engine.all_cfs() {
+                stats.pending_compaction_bytes += engine.property(family, c"rocksdb.estimate-pending-compaction-bytes");
+                let files = engine.property(family, c"rocksdb.num-files-at-level0");
+                stats.level0_files_max = stats.level0_files_max.max(files);
+            }
+        }
+        stats
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::Engine;
+    use crate::rocks::RocksSettings;
+    use tidemark_runtime::ManualClock;
+
+    #[test]
+    fn a_flush_is_counted_and_outlives_its_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = RocksShared::new(RocksSettings::default()).unwrap();
+        let engine = Arc::new(RocksEngine::open(dir.path(), &shared, ManualClock::new(1_000).shared()).unwrap());
+        let before = shared.stats(std::iter::empty());
+        let mut batch = engine.write_batch();
+        batch.put_state(b"key", b"value");
+        batch.commit().unwrap();
+        engine.flush().unwrap();
+        assert!(shared.stats([engine].into_iter()).level0_files_max > 0);
+        assert!(shared.stats(std::iter::empty()).flush_written_bytes > before.flush_written_bytes);
+    }
+}
