@@ -8,7 +8,9 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::ConnectError;
 use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
@@ -44,16 +46,25 @@ impl Dialer {
 
     /// Creates a channel that connects on first use and reconnects after a failure.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
-        match &self.0 {
-            None => endpoint.connect_lazy(),
-            Some(dial) => {
-                let dial = dial.clone();
-                endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-                    let address = uri.authority().map(|authority| authority.as_str().to_owned());
-                    let dialing = dial.dial(address.unwrap_or_default());
-                    async move { dialing.await.map(hyper_util::rt::TokioIo::new) }
-                }))
+        let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());
+        let connector = tower::service_fn(move |uri: Uri| {
+            let address = uri.authority().map(|authority| authority.as_str().to_owned());
+            let dialing = dialer.dial(address.unwrap_or_default());
+            async move {
+                let dialed = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), dialing).await;
+                let dialed = dialed.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "connect timeout")));
+                // This type proves that no request was sent. tonic's timeout for custom connectors does not use it.
+                let stream = dialed.map_err(|error| ConnectError(error.into()))?;
+                Ok::<_, ConnectError>(hyper_util::rt::TokioIo::new(stream))
             }
+        });
+        Channel::new(connector, endpoint.clone())
+    }
+
+    fn dial(&self, address: String) -> Dialing {
+        match &self.0 {
+            Some(dial) => dial.dial(address),
+            None => Box::pin(async move { Ok(Box::new(crate::tcp::connect(&address).await?) as Box<dyn ByteStream>) }),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! # tidemark-proto: the gRPC protocols
 //!
-//! Code generated from the `.proto` files in this crate, plus [`dial`], the pluggable transport for channels.
+//! Code generated from the `.proto` files in this crate, plus [`dial`], the pluggable transport for channels, and
+//! [`tcp`], its default.
 //!
 //! | Module | Protocol | Compatibility |
 //! |---|---|---|
@@ -15,6 +16,7 @@
 #![allow(missing_docs, clippy::all)]
 
 pub mod dial;
+pub mod tcp;
 
 pub use dial::{Accepted, ByteStream, Dial, Dialer};
 
