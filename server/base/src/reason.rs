@@ -363,8 +363,9 @@ pub enum Reason {
     Unsupported,
     /// A registering node's release version string is too long. Use a build with a shorter version.
     VersionTooLong,
-    /// The data directory belongs to a different cluster or region than the settings specify. Correct the settings, or
-    /// use an empty data directory.
+    /// The server at an address belongs to another cluster or region than the client expects, and the request had no
+    /// effect. Correct the addresses or the expected names. At startup: the data directory or the join address belongs
+    /// to another cluster or region than the settings specify. Correct the settings, or use an empty data directory.
     WrongCluster,
     /// An internode message reached a different node, cluster or data directory than its sender expected. Check the
     /// seed addresses and `region.id`. A node that lost its data directory must join as a new node.
@@ -520,9 +521,6 @@ pub enum Reason {
     TokenNotFound,
     /// The API token or JWT is malformed, unknown, expired or revoked. Obtain a new one.
     TokenRejected,
-    /// The server at this address belongs to another cluster or region than the client expects. The request had no
-    /// effect. Correct the addresses or the expected names.
-    WrongCluster,
     /// The node is receiving too many requests, or too many bytes of them. The request had no effect. Retry.
     RequestsBusy,
 
