@@ -11,6 +11,9 @@
 //! ```
 //! The second case is not retried immediately, because an overloaded region would then receive each message once per
 //! node.
+//!
+//! An address may be a load balancer, which picks a node for each connection. A connection that keeps failing is
+//! therefore replaced, even if it is intact.
 
 use crate::convert::region as convert;
 use crate::node_info::NodeIdentity;
@@ -25,8 +28,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, TabletId};
 use tidemark_catalog::PeerRecord;
@@ -43,6 +46,8 @@ use tonic::{Response, Status};
 
 /// Lanes (connections) per peer. Two, so that one connection's flow control cannot stall all streams. Not measured yet.
 const LANES: usize = 2;
+/// A connection is replaced when it fails this long after its first failure.
+const REDIAL_AFTER: Duration = Duration::from_secs(2);
 /// How many addresses' errors an unreachable peer's error lists.
 const FAILURES_SHOWN: usize = 3;
 /// Timeout of `Identify`, allowing for a slow WAN.
@@ -149,6 +154,8 @@ struct RegionLink {
 struct FailoverGuard<'a> {
     lane: &'a Lane,
     index: usize,
+    connection: Arc<Connection>,
+    clock: &'a SharedClock,
     armed: bool,
 }
 
@@ -162,13 +169,25 @@ impl Drop for FailoverGuard<'_> {
     fn drop(&mut self) {
         if self.armed {
             self.lane.advance_from(self.index);
+            self.connection.record_failure(self.clock.monotonic());
         }
     }
 }
 
 struct Connection {
     client: RegionClient<Channel>,
-    sender: Sender,
+    /// Passes to the next connection to this address, which crosses the same link and shares its congestion window.
+    sender: Arc<Sender>,
+    first_failure: OnceLock<Duration>,
+    is_retired: AtomicBool,
+}
+
+impl Connection {
+    fn record_failure(&self, now: Duration) {
+        if now >= *self.first_failure.get_or_init(|| now) + REDIAL_AFTER {
+            self.is_retired.store(true, Ordering::Relaxed);
+        }
+    }
 }
 
 /// One lazily created connection per address, and the index of the address to try first.
@@ -209,16 +228,21 @@ impl RegionLink {
 
     fn connection(&self, lane: &Lane, index: usize) -> Result<Arc<Connection>> {
         let mut connections = lane.connections.lock();
-        if let Some(connection) = &connections[index] {
-            return Ok(connection.clone());
-        }
+        let sender = match &connections[index] {
+            Some(retired) if retired.is_retired.load(Ordering::Relaxed) => retired.sender.clone(),
+            Some(connection) => return Ok(connection.clone()),
+            None => Arc::new(Sender::new(self.clock.clone())),
+        };
         let client = RegionClient::new(channel(&self.dialer, &self.addresses[index])?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let sender = Sender::new(self.clock.clone());
-        Ok(connections[index]
-            .insert(Arc::new(Connection { client, sender }))
-            .clone())
+        let connection = Connection {
+            client,
+            sender,
+            first_failure: OnceLock::new(),
+            is_retired: AtomicBool::new(false),
+        };
+        Ok(connections[index].insert(Arc::new(connection)).clone())
     }
 
     /// Makes a unary call, with a timeout of `limit` at each address.
@@ -278,6 +302,8 @@ impl RegionLink {
             let guard = FailoverGuard {
                 lane,
                 index,
+                connection: connection.clone(),
+                clock: &self.clock,
                 armed: true,
             };
             let error = match attempt(connection).await {

@@ -5,3 +5,6 @@ pub mod client;
 pub mod clock;
 pub mod service;
 mod transport;
+
+#[cfg(test)]
+mod balancer_tests;
