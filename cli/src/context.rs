@@ -38,6 +38,9 @@ pub(crate) struct Global {
         help_heading = "Global options"
     )]
     pub(crate) region_addresses: Vec<String>,
+    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub(crate) load_balanced: bool,
     /// Output format [default: table on a terminal, otherwise jsonl; csv for export]
     #[arg(long, global = true, value_enum, help_heading = "Global options")]
     pub(crate) output: Option<OutputFormat>,
@@ -91,6 +94,7 @@ impl Context {
             .request_timeout(timeout.clamp(min, Duration::from_secs(30)))
             .startup_timeout(timeout.clamp(min, STARTUP_TIMEOUT))
             .connections_per_node(connections)
+            .load_balanced(self.global.load_balanced)
             .retry(RetryPolicy {
                 deadline: timeout.max(min),
                 ..RetryPolicy::default()

@@ -69,6 +69,7 @@ pub struct ClientOptions {
     pub(crate) failback_lag: Duration,
     pub(crate) retry: RetryPolicy,
     pub(crate) connections_per_node: usize,
+    pub(crate) load_balanced: bool,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Option<String>,
     pub(crate) tls: Option<TlsFiles>,
@@ -91,6 +92,7 @@ impl ClientOptions {
                 failback_lag: Duration::from_secs(1),
                 retry: RetryPolicy::default(),
                 connections_per_node: 1,
+                load_balanced: false,
                 dialer: Dialer::system(),
                 cluster: None,
                 tls: None,
@@ -253,6 +255,16 @@ impl ClientOptionsBuilder {
         self
     }
 
+    /// Sends every request to the configured addresses, never to those that the nodes advertise. Set this if the nodes
+    /// are reachable only through a load balancer or a forwarded port. Default: `false`.
+    ///
+    /// Most requests then take an extra hop to their tablet's leader. The client can have only one region, because
+    /// failover depends on probes of the individual nodes.
+    pub fn load_balanced(mut self, load_balanced: bool) -> Self {
+        self.options.load_balanced = load_balanced;
+        self
+    }
+
     /// Overrides how connections are opened, for example in a simulated network. Default: the operating system's TCP.
     pub fn dialer(mut self, dialer: Dialer) -> Self {
         self.options.dialer = dialer;
@@ -264,6 +276,11 @@ impl ClientOptionsBuilder {
         let o = self.options;
         if o.regions.is_empty() {
             return Err(invalid("at least one region is required"));
+        }
+        if o.load_balanced && o.regions.len() > 1 {
+            return Err(invalid(
+                "a load-balanced client cannot fail over, so it takes only one region",
+            ));
         }
         for (at, region) in o.regions.iter().enumerate() {
             tidemark_base::names::check_name("region", &region.name)?;

@@ -429,7 +429,7 @@ impl Shared {
         timeout: Duration,
     ) -> std::result::Result<Target, Failure> {
         let leader = match (&view, tablet) {
-            (Some(view), Some(tablet)) => view.tablets[tablet].leader(),
+            (Some(view), Some(tablet)) if !self.options.load_balanced => view.tablets[tablet].leader(),
             _ => None,
         };
         let is_leader = leader.is_some();
@@ -450,13 +450,15 @@ impl Shared {
     fn any_node(&self, region: usize, view: Option<&RoutingView>, tablet: Option<usize>) -> Arc<str> {
         let state = &self.regions[region];
         let turn = state.next_node.fetch_add(1, Ordering::Relaxed);
+        let is_direct = !self.options.load_balanced;
+        let view = view.filter(|_| is_direct);
         let replicas = view
             .zip(tablet)
             .map_or(&[][..], |(view, at)| &view.tablets[at].replicas);
         let nodes = view.map_or(&[][..], |view| &view.nodes);
         // All seeds may have been replaced. Once each has failed, the other known nodes take turns with them.
         let mut seeds = state.seeds.clone();
-        if seeds.iter().all(|seed| self.connections.is_failing(seed)) {
+        if is_direct && seeds.iter().all(|seed| self.connections.is_failing(seed)) {
             let learned = state.nodes.lock();
             seeds.extend(learned.iter().filter(|node| !state.seeds.contains(node)).cloned());
         }
