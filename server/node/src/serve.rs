@@ -17,6 +17,8 @@ use crate::saved_time;
 use crate::settings::Settings;
 use crate::wiring::{Layers, SharedDeps, spawn_tasks};
 use anyhow::{Context, Result, anyhow};
+use futures::FutureExt;
+use sd_notify::NotifyState;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::Reason;
@@ -30,6 +32,24 @@ use tracing::{error, info, warn};
 
 /// The time limit of a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The error of a node that can never run with its data directory again: it was removed, or its ID belongs to another
+/// directory.
+#[derive(Debug)]
+pub struct Excluded(anyhow::Error);
+
+impl Excluded {
+    /// The exit status, which tells a supervisor that a restart is useless.
+    pub const EXIT_STATUS: u8 = 3;
+}
+
+impl std::fmt::Display for Excluded {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:#}", self.0)
+    }
+}
+
+impl std::error::Error for Excluded {}
 
 /// Runs the server until it receives a signal or fails.
 pub fn run(options: &Options) -> Result<()> {
@@ -47,10 +67,23 @@ pub fn run(options: &Options) -> Result<()> {
     let outcome = runtime.block_on(async {
         let node = Node::start(settings).await?;
         let why = wait_for_shutdown(until_stdin_closes, &node).await;
-        node.stop(&why).await
+        notify(NotifyState::Stopping);
+        let rejection = node.peers.fatal_rejection().now_or_never();
+        match (node.stop(&why).await, rejection.map(|error| error.reason())) {
+            (Err(error), Some(Reason::NodeRemoved | Reason::NodeIdInUse)) => Err(Excluded(error).into()),
+            (outcome, _) => outcome,
+        }
     });
     runtime.shutdown_timeout(Duration::from_secs(2));
     outcome
+}
+
+/// Reports to systemd, if it has started this process. *Ready* means that the node listens. Waiting for a quorum too
+/// would block the start of the first seed until the others run.
+fn notify(state: NotifyState) {
+    if let Err(error) = sd_notify::notify(false, &[state]) {
+        warn!(%error, "cannot notify systemd");
+    }
 }
 
 /// Waits for SIGTERM, SIGINT, the end of standard input (if requested) or a fatal error, and returns the reason.
@@ -60,6 +93,8 @@ async fn wait_for_shutdown(until_stdin_closes: bool, node: &Node) -> String {
     let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
         return "cannot install signal handlers".into();
     };
+    // Only now, so that a stop request that follows at once is handled.
+    notify(NotifyState::Ready);
     let stdin_closed = async {
         if !until_stdin_closes {
             return std::future::pending::<()>().await;

@@ -59,9 +59,18 @@ impl TestCluster {
 
 /// Checks that the node exits with an error that contains `fragment`.
 pub fn ensure_exits(node: &mut NodeProcess, fragment: &str) -> Result<()> {
+    ensure_exits_with(node, 1, fragment)
+}
+
+/// Like [`ensure_exits`], with the exit status that tells a supervisor not to restart the node.
+pub fn ensure_excluded(node: &mut NodeProcess, fragment: &str) -> Result<()> {
+    ensure_exits_with(node, 3, fragment)
+}
+
+fn ensure_exits_with(node: &mut NodeProcess, code: i32, fragment: &str) -> Result<()> {
     let status = node.wait_exit(TIMEOUT)?;
     let log = node.log_tail(12);
-    ensure!(status.code() == Some(1), "the node exited with {status}: {log}");
+    ensure!(status.code() == Some(code), "the node exited with {status}: {log}");
     let message = log.rsplit_once("tidemarkd: ").map_or("", |(_, message)| message);
     ensure!(message.contains(fragment), "the error lacks {fragment:?}: {log}");
     Ok(())

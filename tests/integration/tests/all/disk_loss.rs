@@ -7,7 +7,7 @@ use tidemark_client::now_micros;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
-use tidemark_integration::nodes::ensure_exits;
+use tidemark_integration::nodes::{ensure_excluded, ensure_exits};
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,7 +21,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
         node.kill()?;
         std::fs::remove_dir_all(node.data_dir())?;
         node.start()?;
-        ensure_exits(cluster.world.regions[0].node(2)?, "start with --join")?;
+        ensure_excluded(cluster.world.regions[0].node(2)?, "start with --join")?;
         ensure_healthy(&mut cluster, &[1, 3]).await?;
         let result = load.end().await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
@@ -31,7 +31,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
         east.kill_all()?;
         east.node(2)?.start()?;
         east.node(3)?.start()?;
-        ensure_exits(east.node(2)?, "start with --join")?;
+        ensure_excluded(east.node(2)?, "start with --join")?;
         east.node(1)?.start()?;
         ensure_healthy(&mut cluster, &[1, 3]).await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)

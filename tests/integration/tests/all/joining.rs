@@ -6,7 +6,7 @@ use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, NodeSpec};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
-use tidemark_integration::nodes::ensure_exits;
+use tidemark_integration::nodes::ensure_excluded;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_registers_forwards_and_receives_tablets() {
@@ -104,7 +104,7 @@ async fn a_single_seed_that_lost_its_disk_does_not_start_a_second_region() {
             seed.wipe()?;
             seed.add_environment([("TIDEMARK_NODE__BOOTSTRAP_DELAY".into(), delay.into())]);
             seed.start()?;
-            ensure_exits(seed, "must not start a new region")?;
+            ensure_excluded(seed, "must not start a new region")?;
         }
         let state = std::fs::read_to_string(seed.data_dir().join("catalog/catalog.json")).unwrap_or_default();
         ensure!(!state.contains("cluster_id"), "{state}");

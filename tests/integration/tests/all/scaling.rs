@@ -6,7 +6,7 @@ use tidemark_harness::ready::wait_for;
 use tidemark_harness::{NodeSpec, WorldOptions};
 use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_serially};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
-use tidemark_integration::nodes::ensure_exits;
+use tidemark_integration::nodes::ensure_excluded;
 use tidemark_integration::scan;
 
 /// One tablet for each of the load's four writers.
@@ -68,7 +68,7 @@ async fn a_region_grows_from_one_node_to_five_and_shrinks_to_three_others() {
         }
         east.wait_ready(TIMEOUT).await?;
         east.node(1)?.start()?;
-        ensure_exits(east.node(1)?, "was removed from region")?;
+        ensure_excluded(east.node(1)?, "was removed from region")?;
         cluster.cli(0)?.ok(&["node", "decommission", "1"]).await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
