@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/types.proto",
         "tidemark/v1/data.proto",
         "tidemark/v1/admin.proto",
+        "tidemark/v1/access.proto",
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
     ];

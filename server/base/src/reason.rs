@@ -499,7 +499,8 @@ pub enum Reason {
     /// The caller's access was revoked or its credentials expired while a stream was open. Earlier writes on the stream
     /// may have taken effect. Obtain new credentials or a grant.
     AccessRevoked,
-    /// The region holds the maximum number of grants, tokens or revocations. Revoke those that are no longer in use.
+    /// The region has recorded the maximum number of grants, tokens or revoked certificates. Make the change in a peer
+    /// region, and use JWTs with groups for large or changing sets of clients.
     AccessPolicyFull,
     /// The certificate names no Tidemark identity, or another cluster, region or role than is required. Inspect it with
     /// `tidemark cert show`.
@@ -508,6 +509,9 @@ pub enum Reason {
     CertificateRejected,
     /// The request has neither a client certificate nor a token. Pass `--cert` or `--token-file`, or use a profile.
     CredentialsMissing,
+    /// Principals rely on grants that were imported from the region whose grant is being revoked. Repeat the command
+    /// with `--keep-imported` or `--drop-imported`.
+    GrantInUse,
     /// A grant has an unknown principal or permission, or they do not fit its scope. Correct it as the message
     /// describes.
     GrantInvalid,

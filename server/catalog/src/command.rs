@@ -5,6 +5,7 @@
 //!
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
+use crate::access::AccessChange;
 use crate::families::TableFamilies;
 use crate::operation::recover::Recovery;
 use crate::record::{Identity, PeerRecord, RolledBack};
@@ -389,6 +390,8 @@ pub enum Command {
         /// The transition.
         change: TabletChange,
     },
+    /// Changes the access policy.
+    ChangeAccess(AccessChange),
     /// Records an unsafe recovery.
     Recover(Recovery),
     /// A no-op whose log position serves as a read barrier for a follower.
@@ -424,6 +427,7 @@ impl Command {
             Command::AdvanceRound { .. } => "advance_round",
             Command::ChangeNode { .. } => "change_node",
             Command::ChangeTablet { .. } => "change_tablet",
+            Command::ChangeAccess(_) => "change_access",
             Command::Recover(_) => "recover",
             Command::Barrier => "barrier",
         }

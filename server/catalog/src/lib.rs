@@ -14,6 +14,7 @@
 //! | `bootstrap` | the initial voters; one catalog per region |
 //! | `record`, `round`, `topology`, `view` | the records, and the immutable snapshot that readers use |
 //! | `command` | commands and their results |
+//! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the merge of two regions' families |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
@@ -25,6 +26,7 @@
 //! To add a command, change `command`, add a file to `operation`, a golden example to `codec` and a case to the
 //! property test in `machine_tests.rs`. When you change a record, existing state files must remain readable.
 
+pub mod access;
 mod bootstrap;
 mod catalog;
 mod codec;

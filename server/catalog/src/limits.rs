@@ -35,3 +35,10 @@ pub const SERIES_BLOCK_MICROS_MAX: i64 = 31 * 24 * 3600 * 1_000_000;
 pub const MAX_FUTURE_MICROS_MAX: i64 = 100 * 366 * 24 * 3600 * 1_000_000;
 /// Bytes of a peer's cluster id.
 pub const CLUSTER_ID_BYTES_MAX: usize = 64;
+/// Grants that a region can make, revoked ones included. The same limit applies to tokens and to revoked certificates,
+/// and separately to each peer's own entries and to those that it relays.
+pub const ACCESS_ENTRIES_MAX: usize = 10_000;
+/// Entries of a peer's access policy in one command; an entry has less than 1 KiB.
+pub const ACCESS_IMPORT_MAX: usize = 4_096;
+/// The name of a certificate, or a JWT's subject or group, in bytes.
+pub const SUBJECT_BYTES_MAX: usize = 255;

@@ -178,6 +178,7 @@ impl StateMachine for Machine {
         self.check_poison()?;
         let before = self.state.view.revision;
         let known = urgent_facts(&self.state.view);
+        let access = self.state.view.access.clone();
         let mut responses = Vec::with_capacity(entries.len());
         for entry in entries {
             let response = match entry.payload {
@@ -200,7 +201,9 @@ impl StateMachine for Machine {
         if self.state.view.revision != before {
             self.published.publish(self.state.view.clone());
         }
-        if self.commands_unflushed >= FLUSH_COMMANDS || urgent_facts(&self.state.view) != known {
+        // A node that restarts without a quorum serves local reads, and must not forget a revocation.
+        let is_urgent = urgent_facts(&self.state.view) != known || !Arc::ptr_eq(&access, &self.state.view.access);
+        if self.commands_unflushed >= FLUSH_COMMANDS || is_urgent {
             self.flush();
             self.check_poison()?;
         }

@@ -69,6 +69,17 @@ impl Adapter for Bytes {
     }
 }
 
+/// A SHA-256 hash, in base64.
+impl Adapter for [u8; 32] {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(self))
+    }
+
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::try_from(&Bytes::read(deserializer)?[..]).map_err(de::Error::custom)
+    }
+}
+
 /// Implements [`Adapter`] for an id newtype, or for a type with a `#[serde(remote)]` definition.
 macro_rules! adapt {
     (ids: $($id:ident),*) => {

@@ -1,5 +1,6 @@
 //! [`CatalogView`], the immutable snapshot published after each change, with indexes for routing.
 
+use crate::access::AccessPolicy;
 use crate::record::{NodeRecord, PeerRecord, TableRecord};
 use crate::topology::TabletRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,8 @@ pub struct CatalogView {
     pub retired: BTreeMap<TabletId, TabletRecord>,
     /// Peers, by name.
     pub peers: BTreeMap<String, PeerRecord>,
+    /// The access policy. The same allocation until it changes.
+    pub access: Arc<AccessPolicy>,
     /// The next tablet id; see [`CatalogView::is_dropped`].
     pub(crate) next_tablet: u64,
     names: BTreeMap<String, TableId>,

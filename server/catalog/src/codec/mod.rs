@@ -11,6 +11,7 @@
 //!           | {"v":1, "revision":N, "error":{"kind":"NOT_FOUND", "reason":"…", "object":"…", "message":"…",
 //!              "action":"…", "retry_after_ms":N?}}
 //! families := {"v":1, "families":{"live":[…], "next_generations":{…}, "max_future_micros":N, …}}
+//! access   := {"v":1, "access":{"own":[{"<kind>":{…}}…], "relayed":[…]}}
 //! row keys := base64 (standard alphabet, padded)
 //! ```
 //!
@@ -23,6 +24,7 @@ mod tests;
 
 pub(crate) use state::Stored;
 
+use crate::access::SharedPolicy;
 use crate::command::{BootstrapConfig, Command, CommandOutput, Envelope, RequestId, Response};
 use crate::families::TableFamilies;
 use crate::limits::COMMAND_BYTES_MAX;
@@ -222,6 +224,22 @@ pub(crate) fn encode_families(families: &TableFamilies) -> Bytes {
 /// The inverse of [`encode_families`].
 pub(crate) fn decode_families(bytes: &[u8]) -> Result<TableFamilies, Malformed> {
     Ok(from_versioned::<FamiliesJson<TableFamilies>>(bytes)?.families)
+}
+
+#[derive(Serialize, Deserialize)]
+struct AccessJson<T> {
+    v: u32,
+    access: T,
+}
+
+/// Encodes a part of the access policy for another region.
+pub(crate) fn encode_access(access: &SharedPolicy) -> Bytes {
+    to_bytes(&AccessJson { v: VERSION, access })
+}
+
+/// The inverse of [`encode_access`].
+pub(crate) fn decode_access(bytes: &[u8]) -> Result<SharedPolicy, Malformed> {
+    Ok(from_versioned::<AccessJson<SharedPolicy>>(bytes)?.access)
 }
 
 /// Checks `v` before the other fields, so that a newer format is reported as such and not as malformed.

@@ -4,10 +4,11 @@
 //! state := {"v":1, "applied":"<base64: what consensus stores verbatim>", "cluster":"…", "cluster_id":"…"?,
 //!           "region":{"name":"…", "number":N}, "seeds":[N…], "revision":N, "next_table":N, "next_tablet":N,
 //!           "nodes":[…], "tables":[…], "tablets":[…], "peers":[…], "removed":[N…]?, "retired":[…]?,
-//!           "needs_redundancy":true?, "requests":[{"id":"<hex>", "response":{…}}…]}
+//!           "needs_redundancy":true?, "access":{…}?, "requests":[{"id":"<hex>", "response":{…}}…]}
 //! ```
 
 use super::{Malformed, RegionJson, ResponseJson, VERSION, from_versioned};
+use crate::access::AccessPolicy;
 use crate::command::{RequestId, Response};
 use crate::limits::REQUESTS_MAX;
 use crate::record::{NodeRecord, PeerRecord, TableRecord};
@@ -16,6 +17,7 @@ use crate::state::{CatalogState, TABLET_FIRST};
 use crate::topology::TabletRecord;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use tidemark_base::NodeId;
 use tidemark_consensus::AppliedState;
 
@@ -62,6 +64,8 @@ struct StateJson {
     needs_redundancy: bool,
     #[serde(default)]
     peers: Vec<PeerRecord>,
+    #[serde(default, skip_serializing_if = "AccessPolicy::is_empty")]
+    access: AccessPolicy,
     #[serde(default)]
     requests: Vec<RequestJson>,
 }
@@ -92,6 +96,7 @@ impl Stored {
             removed: view.removed.iter().copied().collect(),
             needs_redundancy: view.needs_redundancy,
             peers: view.peers.values().cloned().collect(),
+            access: AccessPolicy::clone(&view.access),
             requests: state.requests.iter().map(request).collect(),
         };
         serde_json::to_vec_pretty(&json).expect("strings, numbers and maps with string keys always serialize")
@@ -116,6 +121,7 @@ impl Stored {
         view.retired = json.retired.into_iter().map(|tablet| (tablet.id, tablet)).collect();
         view.removed = json.removed.into_iter().collect();
         view.needs_redundancy = json.needs_redundancy;
+        view.access = Arc::new(json.access);
         if json.requests.len() > REQUESTS_MAX {
             return Err(Malformed::new("too many cached responses"));
         }

@@ -151,6 +151,7 @@ impl CatalogState {
                 generation,
                 change,
             } => super::change_tablet::apply(self, *tablet, *generation, change),
+            Command::ChangeAccess(change) => change.apply(self, envelope.request),
             Command::Recover(recovery) => Ok(super::recover::apply(self, recovery)),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),
         }
