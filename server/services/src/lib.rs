@@ -39,6 +39,7 @@ pub mod server;
 pub use context::{ServiceContext, TabletDirectory};
 pub use internode::client::NodeClients;
 pub use node_info::{NodeIdentity, NodeInfo};
+pub use region::access::import_access;
 pub use region::client::RegionClients;
 pub use region::clock::monitor_peer_clocks;
 pub use rpc::admission::{Admission, DiskGuard, ReadIndexWaiters};

@@ -35,7 +35,7 @@ use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, TabletId};
 use tidemark_catalog::PeerRecord;
 use tidemark_proto::Dialer;
 use tidemark_proto::region::region_client::RegionClient;
-use tidemark_proto::region::{ShipRequest, ShipResponse};
+use tidemark_proto::region::{PullAccessRequest, PullAccessResponse, ShipRequest, ShipResponse};
 use tidemark_replication::{
     FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PeerMethod, RegionIdentity, ReleaseTable, Ship, ShipCopy,
     Shipped,
@@ -114,6 +114,21 @@ impl RegionClients {
             }
         };
         link.unary(timeout, exchange, |(reading, _)| !reading.confirmed).await
+    }
+
+    /// Calls `PullAccess`. `timeout` applies to each address.
+    pub(crate) async fn pull_access(
+        &self,
+        peer: &PeerRecord,
+        message: PullAccessRequest,
+        timeout: Duration,
+    ) -> Result<PullAccessResponse> {
+        let link = self.region_link(peer);
+        let exchange = |mut client: RegionClient<Channel>| {
+            let request = link.addressed(request_with_timeout(message.clone(), timeout));
+            async move { client.pull_access(request).await }
+        };
+        link.unary(timeout, exchange, |_| false).await
     }
 
     fn region_link(&self, peer: &PeerRecord) -> Arc<RegionLink> {

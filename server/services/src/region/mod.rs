@@ -1,5 +1,6 @@
 //! The cross-region `Region` service: the server and the clients for peer regions.
 
+pub mod access;
 mod addresses;
 pub mod client;
 pub mod clock;

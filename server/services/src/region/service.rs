@@ -2,6 +2,7 @@
 
 use crate::context::ServiceContext;
 use crate::convert::region as convert;
+use crate::region::access::Responses;
 use crate::region::transport::{Incoming, Replies, respond};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, check_cluster, handle};
 use crate::rpc::forward::leader_of;
@@ -33,6 +34,7 @@ pub struct RegionService {
     context: ServiceContext,
     /// Monotonic time of the last catalog refresh triggered by a `Ship` request.
     refreshed_at: Arc<Mutex<Option<Duration>>>,
+    shared_access: Arc<Responses>,
 }
 
 impl RegionService {
@@ -41,6 +43,7 @@ impl RegionService {
         RegionService {
             context,
             refreshed_at: Arc::default(),
+            shared_access: Arc::default(),
         }
     }
 
@@ -219,6 +222,18 @@ impl Region for RegionService {
                 response => response?,
             };
             Ok(wire::CallResponse { body })
+        })
+        .await
+    }
+
+    async fn pull_access(&self, request: Request<wire::PullAccessRequest>) -> RpcResult<wire::PullAccessResponse> {
+        let (metadata, _, message) = request.into_parts();
+        let (context, target) = (&self.context, self.check_target(&metadata));
+        handle(context, "Region.PullAccess", &metadata, ADMIN_TIMEOUT, |_| async move {
+            target?;
+            context.replicator.check_home()?;
+            let (view, from) = (context.catalog.view(), convert::region(message.from)?);
+            Ok(self.shared_access.respond(&view, &from, &message.digest)?)
         })
         .await
     }

@@ -93,6 +93,10 @@ impl Region for Node {
         Err(Status::unimplemented(""))
     }
 
+    async fn pull_access(&self, _: Request<wire::PullAccessRequest>) -> RpcResult<wire::PullAccessResponse> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn ship(&self, request: Request<Streaming<ShipChunk>>) -> RpcResult<Replies> {
         Ok(Response::new(receive(request.into_inner(), self.0.clone())))
     }

@@ -1,0 +1,212 @@
+//! Exchanges the access policy with peer regions (ADR 39).
+//!
+//! The catalog's leader pulls from every peer that holds a grant here. While nothing changes, a pull carries only a
+//! digest, and neither side does more than compare it.
+
+use crate::context::ServiceContext;
+use crate::convert::region as convert;
+use crate::region::client::RegionClients;
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_catalog::access::{AccessChange, AccessPolicy, SharedPolicy};
+use tidemark_catalog::{CatalogView, Command, PeerRecord};
+use tidemark_proto::region as wire;
+use tidemark_replication::RegionIdentity;
+use tidemark_runtime::{CancellationToken, Metrics, next_tick};
+use tidemark_tls::Fingerprint;
+
+const PULL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time allowed at each address, in which a policy of several megabytes crosses a slow link.
+const PULL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Failures cause a warning once they have lasted this long, and again at this interval.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Serves `Region.PullAccess`. Keeps each peer's response until the policy changes.
+#[derive(Default)]
+pub(super) struct Responses(Mutex<BTreeMap<String, (Arc<AccessPolicy>, wire::PullAccessResponse)>>);
+
+impl Responses {
+    /// A stale view is harmless, because merging never undoes anything.
+    pub(super) fn respond(
+        &self,
+        view: &CatalogView,
+        from: &RegionIdentity,
+        digest: &[u8],
+    ) -> Result<wire::PullAccessResponse> {
+        let peer = view.peer_or_error(&from.name)?;
+        peer.check_cluster(&from.cluster_id)?;
+        let mut cache = self.0.lock();
+        cache.retain(|_, (policy, _)| Arc::ptr_eq(policy, &view.access));
+        let (_, response) = cache.entry(peer.name.clone()).or_insert_with(|| {
+            let policy = view.access.share(&peer.name).encode();
+            let response = wire::PullAccessResponse {
+                digest: Bytes::copy_from_slice(&Fingerprint::of(&policy).0),
+                policy: Some(policy),
+            };
+            (view.access.clone(), response)
+        });
+        Ok(wire::PullAccessResponse {
+            digest: response.digest.clone(),
+            policy: response.policy.clone().filter(|_| response.digest[..] != *digest),
+        })
+    }
+}
+
+/// How a peer's policy differs from this region's.
+#[derive(Default)]
+pub(crate) struct Difference {
+    /// The next entries to import.
+    pub(crate) missing: SharedPolicy,
+    /// Entries for which the peer's quota has no room.
+    refused: usize,
+    digest: Bytes,
+}
+
+impl Difference {
+    /// Fails with `ACCESS_POLICY_FULL` if some entries cannot be imported.
+    pub(crate) fn check_room(&self) -> Result<()> {
+        if self.refused == 0 {
+            return Ok(());
+        }
+        let message = format!("{} entries exceed the limit for one peer", self.refused);
+        Err(Error::new(
+            ErrorKind::FailedPrecondition,
+            Reason::AccessPolicyFull,
+            message,
+        ))
+    }
+}
+
+/// Reads the policies of peers.
+#[derive(Clone)]
+pub(crate) struct Puller {
+    context: ServiceContext,
+    clients: Arc<RegionClients>,
+}
+
+impl Puller {
+    pub(crate) fn new(context: ServiceContext) -> Puller {
+        // Separate connections, so that a revocation does not queue behind ship batches.
+        let (identity, dialer) = (context.identity.clone(), context.nodes.dialer().clone());
+        let clients = RegionClients::new(identity, dialer, context.clock.clone());
+        Puller { context, clients }
+    }
+
+    /// Compares the peer's policy with that of `view`. Nothing differs if the peer's digest is still `digest`.
+    pub(crate) async fn compare(&self, view: &CatalogView, peer: &PeerRecord, digest: Bytes) -> Result<Difference> {
+        self.context.replicator.check_home()?;
+        if peer.cluster_id.is_none() {
+            let message = "the regions have not been in contact; enable replication of a table";
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, message));
+        }
+        let from = Some(convert::wire_region(&RegionIdentity::of(view)));
+        let request = wire::PullAccessRequest { from, digest };
+        let response = self.clients.pull_access(peer, request, PULL_TIMEOUT).await?;
+        let (policy, name) = (view.access.clone(), peer.name.clone());
+        // A copy, which does not keep the whole response in memory.
+        let digest = Bytes::from_iter(response.digest.iter().copied().take(size_of::<Fingerprint>()));
+        let Some(encoded) = response.policy else {
+            return Ok(Difference {
+                digest,
+                ..Difference::default()
+            });
+        };
+        let comparing = move || SharedPolicy::decode(&encoded).map(|shared| policy.missing(&name, &shared));
+        let compared = tidemark_runtime::spawn_blocking(comparing).await;
+        let (missing, refused) =
+            compared.map_err(|error| Error::internal(format!("comparing policies: {error}")))??;
+        Ok(Difference {
+            missing,
+            refused,
+            digest,
+        })
+    }
+
+    /// Imports the peer's next entries, and returns the digest once none is left.
+    async fn pull(&self, view: &CatalogView, peer: &PeerRecord, digest: Bytes) -> Result<Option<Bytes>> {
+        let difference = self.compare(view, peer, digest).await?;
+        if difference.missing.is_empty() {
+            return difference.check_room().map(|()| Some(difference.digest));
+        }
+        let entries = difference.missing.len();
+        let import = AccessChange::Import {
+            peer: peer.name.clone(),
+            policy: difference.missing,
+        };
+        self.context.catalog.execute(Command::ChangeAccess(import)).await?;
+        tracing::info!(peer = peer.name, entries, "imported changes of the access policy");
+        Ok(None)
+    }
+
+    /// Pulls from one peer for as long as [`Puller::sources`] has it.
+    async fn follow(&self, name: &str, synced_at: &Mutex<BTreeMap<String, Duration>>) {
+        let clock = &self.context.clock;
+        let mut quiet_since = clock.monotonic();
+        synced_at.lock().insert(name.to_owned(), quiet_since);
+        let mut complete: Option<(Arc<AccessPolicy>, Bytes)> = None;
+        loop {
+            let view = self.context.catalog.view();
+            let Some(peer) = self.sources(&view).find(|peer| peer.name == name) else {
+                synced_at.lock().remove(name);
+                return;
+            };
+            // A new grant to the peer makes entries acceptable that were ignored before.
+            complete.take_if(|(policy, _)| !Arc::ptr_eq(policy, &view.access));
+            let digest = complete.as_ref().map(|(_, digest)| digest.clone());
+            match self.pull(&view, peer, digest.unwrap_or_default()).await {
+                Ok(Some(digest)) => {
+                    complete = Some((view.access.clone(), digest));
+                    quiet_since = clock.monotonic();
+                    synced_at.lock().insert(name.to_owned(), quiet_since);
+                }
+                Ok(None) => {}
+                Err(error) if clock.monotonic() >= quiet_since + WARN_INTERVAL => {
+                    quiet_since = clock.monotonic();
+                    tracing::warn!(peer = name, %error, "cannot import the peer's grants and revocations");
+                }
+                Err(error) => tracing::debug!(peer = name, %error, "cannot import the access policy yet"),
+            }
+            next_tick(clock, PULL_INTERVAL).await;
+        }
+    }
+
+    /// The peers that this node pulls from.
+    fn sources<'a>(&'a self, view: &'a CatalogView) -> impl Iterator<Item = &'a PeerRecord> {
+        let is_leader = || self.context.catalog.group().watch().borrow().leader_ready;
+        let peers = view.peers.values();
+        peers.filter(move |peer| view.access.is_shared_with(&peer.name) && is_leader())
+    }
+}
+
+/// Imports the peers' grants, tokens and revocations until `shutdown`. A slow peer does not delay the others.
+pub async fn import_access(context: ServiceContext, metrics: Metrics, shutdown: CancellationToken) {
+    let help = "Time since this region had all of the peer's grants and revocations; reported by the catalog's leader.";
+    let gauge = metrics.gauge("tidemark_access_import_age_seconds", help, &["peer"]);
+    let (puller, synced_at) = (&Puller::new(context), &Mutex::default());
+    let (mut followed, mut following) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let view = puller.context.catalog.view();
+        for name in puller.sources(&view).map(|peer| peer.name.clone()) {
+            if followed.insert(name.clone()) {
+                following.push(async move {
+                    puller.follow(&name, synced_at).await;
+                    name
+                });
+            }
+        }
+        let now = puller.context.clock.monotonic();
+        let age = |(peer, at): (&String, &Duration)| ([peer.clone()], now.saturating_sub(*at).as_secs_f64());
+        gauge.replace(synced_at.lock().iter().map(age));
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return,
+            Some(name) = following.next() => followed.retain(|other| *other != name),
+            () = next_tick(&puller.context.clock, PULL_INTERVAL) => {}
+        }
+    }
+}
