@@ -33,6 +33,8 @@ pub struct ConnectionInfo {
     pub certificate: Option<Arc<Certificate>>,
     /// Set once a request on the connection has authenticated.
     pub trusted: Arc<AtomicBool>,
+    /// Notified when the certificate has expired or been revoked. The listener then closes the connection gracefully.
+    pub reconnect: Arc<tokio::sync::Notify>,
 }
 
 /// Accepts TLS connections. A client certificate is optional, but one that is presented must verify.

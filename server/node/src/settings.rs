@@ -88,6 +88,23 @@ sections! {
         /// Allows listening on non-loopback addresses, although there is no TLS or access control yet.
         insecure: bool = false,
     }
+    auth: AuthSection {
+        /// File with the public keys that sign JWTs, as a JWK set or PEM; reloaded when it changes. If empty, JWTs are
+        /// not accepted.
+        jwt_keys: PathBuf = PathBuf::new(),
+        /// The `iss` claim that a JWT must have.
+        jwt_issuer: String = String::new(),
+        /// The value that a JWT's `aud` claim must contain.
+        jwt_audience: String = String::new(),
+        /// The claim that lists the groups of a JWT's subject; empty to ignore groups.
+        jwt_groups_claim: String = "groups".into(),
+    }
+    audit: AuditSection {
+        /// The audit log of a node that has TLS; relative to `node.data_dir`.
+        file: PathBuf = "audit.log".into(),
+        /// Size at which the audit log is rotated; at least 1 MiB. Its four files take up to four times this size.
+        size: ByteSize = ByteSize::mib(16),
+    }
     storage: StorageSection {
         /// Size of the cache of uncompressed blocks, shared by all tablets.
         block_cache: ByteSize = ByteSize::mib(256),
@@ -358,6 +375,7 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
     };
     let (node, seeds) = check_seeds(&raw, &advertise)?;
     check_durations(&raw)?;
+    crate::config::access::check(&raw)?;
     check_catch_up(&raw)?;
     check_cluster(&raw.cluster)?;
     check_splits(&raw.cluster)?;

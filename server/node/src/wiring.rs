@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_access::AccessControl;
 use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
 use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
@@ -58,6 +59,7 @@ pub(crate) struct Layers {
     pub(crate) registry: Arc<TabletRegistry>,
     router: Arc<TabletRouter>,
     pub(crate) replicator: Replicator,
+    access: AccessControl,
 }
 
 impl Layers {
@@ -123,6 +125,7 @@ impl Layers {
             settings: shared.layer_settings.replication.clone(),
         });
         Ok(Layers {
+            access: crate::config::access::start(settings, shared, &catalog)?,
             identity,
             peers,
             log,
@@ -146,6 +149,7 @@ pub(crate) fn spawn_tasks(
     admin: Option<TcpListener>,
 ) {
     let context = ServiceContext {
+        access: layers.access.clone(),
         catalog: layers.catalog.clone(),
         tablets: layers.router.clone(),
         replicator: layers.replicator.clone(),

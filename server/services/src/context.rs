@@ -8,6 +8,7 @@ use crate::rpc::errors::Failure;
 use crate::rpc::metrics::CallMetrics;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_access::AccessControl;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{Error, Reason, Result, TableId, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LeaderCache};
@@ -38,6 +39,8 @@ pub trait TabletDirectory: Send + Sync {
 /// The dependencies of the services. Clones share all state.
 #[derive(Clone)]
 pub struct ServiceContext {
+    /// Authenticates and authorizes requests.
+    pub access: AccessControl,
     /// The region's tables, tablets, nodes and peers.
     pub catalog: Catalog,
     /// The replicas on this node.

@@ -1,5 +1,6 @@
 //! The command line, `tidemarkd config check`, and the tests that generate the reference pages.
 
+pub(crate) mod access;
 pub mod args;
 pub mod check;
 #[cfg(test)]

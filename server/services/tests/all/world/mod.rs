@@ -207,6 +207,7 @@ impl Node {
             disk_low: AtomicBool::new(false),
         });
         let context = ServiceContext {
+            access: tidemark_access::AccessControl::open(),
             catalog: catalog.clone(),
             tablets: tablets.clone(),
             replicator,

@@ -1,0 +1,60 @@
+//! Validates the `[auth]` and `[audit]` settings, and builds the node's access control from them.
+
+use crate::settings::{AuthSection, RawSettings, Settings};
+use crate::wiring::SharedDeps;
+use anyhow::{Context, Result, anyhow, ensure};
+use bytesize::ByteSize;
+use tidemark_access::{AccessControl, AccessOptions, AuditLog, JwtOptions, JwtVerifier};
+use tidemark_catalog::Catalog;
+
+pub(crate) fn check(raw: &RawSettings) -> Result<()> {
+    let auth = &raw.auth;
+    let has_keys = !auth.jwt_keys.as_os_str().is_empty();
+    ensure!(
+        has_keys != auth.jwt_issuer.is_empty() && has_keys != auth.jwt_audience.is_empty(),
+        "auth.jwt_keys, auth.jwt_issuer and auth.jwt_audience must be set together; otherwise a token that was issued \
+         for another service would be accepted"
+    );
+    ensure!(raw.audit.size >= ByteSize::mib(1), "audit.size must be at least 1 MiB");
+    Ok(())
+}
+
+/// Reads the keys of `auth.jwt_keys`, if that is set.
+pub(crate) fn load_jwt_keys(auth: &AuthSection) -> Result<Option<JwtVerifier>> {
+    if auth.jwt_keys.as_os_str().is_empty() {
+        return Ok(None);
+    }
+    let verifier = JwtVerifier::load(JwtOptions {
+        keys: auth.jwt_keys.clone(),
+        issuer: auth.jwt_issuer.clone(),
+        audience: auth.jwt_audience.clone(),
+        groups_claim: auth.jwt_groups_claim.clone(),
+    });
+    verifier
+        .map(Some)
+        .map_err(|problem| anyhow!("auth.jwt_keys: {problem}"))
+}
+
+/// A node enforces access control exactly if it has TLS.
+pub(crate) fn start(settings: &Settings, shared: &SharedDeps, catalog: &Catalog) -> Result<AccessControl> {
+    if shared.dialer.tls().is_none() {
+        return Ok(AccessControl::open());
+    }
+    let raw = &settings.raw;
+    let jwt = load_jwt_keys(&raw.auth)?;
+    if let Some(jwt) = jwt.clone() {
+        let following = jwt.follow_file(shared.clock.clone(), shared.shutdown.child_token());
+        shared.tasks.spawn("jwt-keys", following);
+    }
+    let path = raw.node.data_dir.join(&raw.audit.file);
+    let audit = AuditLog::open(&path, raw.audit.size.as_u64(), shared.clock.clone(), &shared.metrics)
+        .with_context(|| format!("cannot open the audit log {}; correct audit.file", path.display()))?;
+    Ok(AccessControl::enforcing(AccessOptions {
+        cluster: settings.cluster.clone(),
+        region: raw.region.name.clone(),
+        catalog: catalog.clone(),
+        clock: shared.clock.clone(),
+        jwt,
+        audit,
+    }))
+}
