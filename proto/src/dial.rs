@@ -2,7 +2,6 @@
 //!
 //! Servers and clients both use it, so it lives in this crate, which depends on tonic and on no server crate.
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use std::fmt;
 use std::future::Future;
 use std::io;
@@ -10,17 +9,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use std::time::Duration;
 use tidemark_tls::{Connector, ExpectedServer, Protocol, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::ConnectError;
 use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt;
 
-/// Applies to a TLS endpoint that sets no timeout of its own.
-const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a busy server to get to a handshake, which unlike a TCP connection the kernel does not complete for it.
 const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(2);
 
@@ -86,23 +81,38 @@ impl Dialer {
 
     /// Creates a channel that connects on first use and reconnects after a failure.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
-        match (&self.tls, &self.transport) {
-            (Some(tls), _) => self.secure_channel(tls, endpoint),
-            (None, None) => endpoint.connect_lazy(),
-            (None, Some(dial)) => channel_through(dial.clone(), endpoint),
-        }
+        let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());
+        let connector = tower::service_fn(move |uri: Uri| {
+            let address = uri.authority().map(|authority| authority.as_str().to_owned());
+            let connecting = dialer
+                .clone()
+                .connect(address.unwrap_or_default(), timeout.unwrap_or(Duration::MAX));
+            async move {
+                // This type proves that no request was sent. tonic's timeout for custom connectors does not use it.
+                let stream = connecting.await.map_err(|error| ConnectError(error.into()))?;
+                Ok::<_, ConnectError>(hyper_util::rt::TokioIo::new(stream))
+            }
+        });
+        Channel::new(connector, endpoint.clone())
     }
 
-    fn secure_channel(&self, tls: &Tls, endpoint: &Endpoint) -> Channel {
-        let connect_timeout = endpoint.get_connect_timeout().unwrap_or(DEFAULT_CONNECT_TIMEOUT);
-        let secure = Secure {
-            transport: self.transport.clone().unwrap_or_else(|| Arc::new(Tcp::new(endpoint))),
-            connector: tls.connector(self.expected.clone(), Protocol::Http2),
-            connect_timeout,
-        };
-        // An unreachable host fails as fast as without TLS. Only the handshake's two round trips get more time.
-        let total = connect_timeout * 3 + HANDSHAKE_ALLOWANCE;
-        channel_through(Arc::new(secure), &endpoint.clone().connect_timeout(total))
+    /// An unreachable host fails after `timeout` with or without TLS. The handshake's two round trips come on top.
+    async fn connect(self, address: String, timeout: Duration) -> io::Result<Box<dyn ByteStream>> {
+        let timed_out = |what: &str| io::Error::new(io::ErrorKind::TimedOut, format!("{what} timeout"));
+        let dialed = tokio::time::timeout(timeout, self.dial(address.clone())).await;
+        let stream = dialed.map_err(|_| timed_out("connect"))??;
+        let Some(tls) = self.tls else { return Ok(stream) };
+        let connector = tls.connector(self.expected, Protocol::Http2);
+        let timeout = timeout.saturating_mul(2).saturating_add(HANDSHAKE_ALLOWANCE);
+        let secured = tokio::time::timeout(timeout, connector.connect(&address, stream)).await;
+        Ok(Box::new(secured.map_err(|_| timed_out("TLS handshake"))??))
+    }
+
+    fn dial(&self, address: String) -> Dialing {
+        match &self.transport {
+            Some(dial) => dial.dial(address),
+            None => Box::pin(async move { Ok(Box::new(crate::tcp::connect(&address).await?) as Box<dyn ByteStream>) }),
+        }
     }
 }
 
@@ -112,56 +122,6 @@ impl fmt::Debug for Dialer {
             .field("custom_transport", &self.transport.is_some())
             .field("tls", &self.tls)
             .finish_non_exhaustive()
-    }
-}
-
-fn channel_through(dial: Arc<dyn Dial>, endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-        let address = uri.authority().map(|authority| authority.as_str().to_owned());
-        let dialing = dial.dial(address.unwrap_or_default());
-        async move { dialing.await.map(hyper_util::rt::TokioIo::new) }
-    }))
-}
-
-/// The TCP connector that tonic uses for a plaintext channel. It resolves the host at each attempt.
-struct Tcp(HttpConnector);
-
-impl Tcp {
-    fn new(endpoint: &Endpoint) -> Tcp {
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(endpoint.get_tcp_nodelay());
-        connector.set_keepalive(endpoint.get_tcp_keepalive());
-        connector.set_connect_timeout(endpoint.get_connect_timeout());
-        Tcp(connector)
-    }
-}
-
-impl Dial for Tcp {
-    fn dial(&self, address: String) -> Dialing {
-        let connector = self.0.clone();
-        Box::pin(async move {
-            let uri: Uri = format!("http://{address}").parse().map_err(io::Error::other)?;
-            let stream = connector.oneshot(uri).await.map_err(io::Error::other)?;
-            Ok(Box::new(stream.into_inner()) as Box<dyn ByteStream>)
-        })
-    }
-}
-
-/// TLS over another transport.
-struct Secure {
-    transport: Arc<dyn Dial>,
-    connector: Connector,
-    connect_timeout: Duration,
-}
-
-impl Dial for Secure {
-    fn dial(&self, address: String) -> Dialing {
-        let dialing = self.transport.dial(address.clone());
-        let (connector, connect_timeout) = (self.connector.clone(), self.connect_timeout);
-        Box::pin(async move {
-            let stream = tokio::time::timeout(connect_timeout, dialing).await??;
-            Ok(Box::new(connector.connect(&address, stream).await?) as Box<dyn ByteStream>)
-        })
     }
 }
 
