@@ -112,7 +112,7 @@ fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
     let service = HttpService::new(routes.prepare());
     // Access control.
     // Metrics, which also count the requests that the other layers reject.
-    service
+    crate::rpc::metrics::layer(context, service)
 }
 
 /// Builds the routes for all services, including health and reflection.

@@ -129,6 +129,7 @@ fn link_health(link: LinkReport) -> LinkHealth {
         table: link.table,
         peer: link.peer,
         condition,
+        rpo_ms: link.incoming.rpo_ms,
         cause: parts.join("; "),
         action: link.action,
     }

@@ -140,19 +140,16 @@ impl Query {
     {
         // One extra slot is reserved for the final status.
         let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
-        let (calls, remaining) = (self.context.calls.clone(), self.call.remaining());
+        let remaining = self.call.remaining();
         let work = work(self, Sink(sender.clone()));
         spawn_stream(method, sender.clone(), async move {
-            let in_progress = calls.start(method);
-            let outcome = tokio::select! {
+            tokio::select! {
                 biased;
                 outcome = work => outcome,
-                () = sender.closed() => return Ok(()),
+                () = sender.closed() => Ok(()),
                 () = tokio::time::sleep(remaining) => Err(timed_out(remaining).into()),
-                () = send_keepalives(&sender) => return Ok(()),
-            };
-            in_progress.finish();
-            outcome
+                () = send_keepalives(&sender) => Ok(()),
+            }
         });
         ReceiverStream::new(receiver)
     }

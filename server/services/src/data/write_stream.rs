@@ -148,7 +148,7 @@ impl<'a> WriteStream<'a> {
         self.bytes -= completed.bytes;
         let elapsed = self.context.clock.monotonic().saturating_sub(completed.started_at);
         let kind = completed.outcome.as_ref().err().map(|failure| failure.error.kind());
-        self.context.calls.count("Data.WriteStream", kind, elapsed);
+        self.context.calls.count_streamed_write(kind, elapsed);
         let result = match completed.outcome {
             Ok(response) => write_stream_response::Result::Response(response),
             Err(failure) => write_stream_response::Result::Error(to_wire(&failure.error)),

@@ -1,4 +1,4 @@
-//! The wrapper around every RPC handler: deadline, tracing span, metrics, cluster check and panic handling.
+//! The wrapper around every RPC handler: deadline, tracing span, cluster check and panic handling.
 
 use crate::context::ServiceContext;
 use crate::rpc::errors::{Failure, deadline_exceeded, from_status};
@@ -117,7 +117,7 @@ pub(crate) fn check_cluster(context: &ServiceContext, metadata: &MetadataMap) ->
         .action("check the addresses: tidemark cluster status, tidemark peer list"))
 }
 
-/// Runs the handler `work` under the request's deadline, records metrics and converts the result to a gRPC response.
+/// Runs the handler `work` under the request's deadline, and converts the result to a gRPC response.
 pub async fn handle<T, F>(
     context: &ServiceContext,
     method: &'static str,
@@ -128,7 +128,6 @@ pub async fn handle<T, F>(
 where
     F: Future<Output = Result<T, Failure>>,
 {
-    let started_at = context.clock.monotonic();
     let call = Call::new(&context.clock, metadata, limit);
     let remaining = call.remaining();
     let work = AssertUnwindSafe(work(call).instrument(tracing::debug_span!("request", method))).catch_unwind();
@@ -142,11 +141,7 @@ where
             false => work.await,
         }
     };
-    let running = tokio::time::timeout(remaining, running);
-    let in_progress = context.calls.start(method);
-    let outcome = running.await;
-    in_progress.finish();
-    let outcome = match outcome {
+    let outcome = match tokio::time::timeout(remaining, running).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) => {
             tracing::error!(method, "a request handler panicked");
@@ -156,9 +151,6 @@ where
         }
         Err(_) => Err(deadline_exceeded(remaining).into()),
     };
-    let kind = outcome.as_ref().err().map(|failure| failure.error.kind());
-    let elapsed = context.clock.monotonic().saturating_sub(started_at);
-    context.calls.count(method, kind, elapsed);
     if let Err(failure) = &outcome {
         tracing::debug!(method, error = %failure.error, "request failed");
     }

@@ -291,7 +291,7 @@ fn transport_error(status: &Status) -> Error {
 /// client also tracks how far each attempt got, and derives an unknown outcome mainly from that. On the server the
 /// kind is the only record of whether a forwarded write may have been applied, so these codes must map to
 /// `UnknownOutcome`.
-fn kind_of_code(code: Code) -> ErrorKind {
+pub(crate) fn kind_of_code(code: Code) -> ErrorKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => ErrorKind::InvalidArgument,
         Code::NotFound => ErrorKind::NotFound,

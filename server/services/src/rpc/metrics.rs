@@ -1,95 +1,247 @@
-//! gRPC request metrics: a counter by method and error kind, and a latency histogram by method.
+//! The outermost layer of the gRPC server: counts every call by its final status, and measures its duration.
+//!
+//! The status is in the response headers if the call fails at once, and otherwise in the trailers. A call that is
+//! dropped before either was cancelled. No label value comes from the caller: a path that the protocols do not define
+//! is counted as `unknown`.
 
-use parking_lot::RwLock;
-use std::collections::HashMap;
-use std::sync::Arc;
+use crate::context::ServiceContext;
+use crate::rpc::HttpService;
+use crate::rpc::errors::{from_status, kind_of_code};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{HeaderMap, Request, Response};
+use http_body::{Body as _, Frame, SizeHint};
+use prost::Message;
+use prost_types::FileDescriptorSet;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tidemark_base::ErrorKind;
-use tidemark_runtime::{BUCKETS_SECONDS, Counter, CounterFamily, Histogram, HistogramFamily};
+use tidemark_runtime::{BUCKETS_SECONDS, Counter, CounterFamily, Histogram, HistogramFamily, Metrics, SharedClock};
+use tonic::body::Body;
+use tonic::{Code, Status};
 
-/// Request counters and latency histograms, by method.
-#[derive(Clone)]
-pub struct CallMetrics {
-    requests: CounterFamily,
-    abandoned: CounterFamily,
-    seconds: HistogramFamily,
-    /// Cached series for each method. Looking them up by label would cost more than updating them.
-    series: Arc<RwLock<HashMap<&'static str, MethodSeries>>>,
-}
+const OK: &str = "OK";
+const CANCELLED: &str = "CANCELLED";
 
-/// The series of one method.
-#[derive(Clone)]
-struct MethodSeries {
-    ok: Counter,
-    seconds: Histogram,
-}
+/// The kinds that make up the error rate. For the `Data` service their series start at 0, because Prometheus does not
+/// see the increment that creates a series.
+const SERVER_FAULTS: [ErrorKind; 7] = [
+    ErrorKind::Unavailable,
+    ErrorKind::Busy,
+    ErrorKind::UnknownOutcome,
+    ErrorKind::DeadlineExceeded,
+    ErrorKind::StorageFull,
+    ErrorKind::Corruption,
+    ErrorKind::Internal,
+];
 
-/// Counts a request as abandoned if it is dropped before it finishes.
-pub struct InProgress<'a>(Option<(&'a CallMetrics, &'static str)>);
-
-impl InProgress<'_> {
-    /// Marks the end of the work.
-    pub fn finish(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for InProgress<'_> {
-    fn drop(&mut self) {
-        if let Some((metrics, method)) = self.0 {
-            metrics.abandoned.with(&[method]).inc();
+/// The label of each method, such as `Data.Scan`, by its path.
+static LABELS: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
+    let sets = [tidemark_proto::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET];
+    let decode = |set: &[u8]| FileDescriptorSet::decode(set).expect("the build generates valid descriptors");
+    let mut labels = BTreeMap::new();
+    for file in sets.into_iter().flat_map(|set| decode(set).file) {
+        for service in &file.service {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                labels.insert(path, format!("{}.{}", service.name(), method.name()));
+            }
         }
     }
+    labels
+});
+
+/// Request counters and latency histograms, by method. Clones share them.
+#[derive(Clone)]
+pub struct CallMetrics(Arc<Methods>);
+
+struct Methods {
+    by_path: BTreeMap<&'static str, Arc<Method>>,
+    unknown: Arc<Method>,
+    streamed_write: Arc<Method>,
+}
+
+struct Method {
+    label: &'static str,
+    requests: CounterFamily,
+    seconds: HistogramFamily,
+    /// The counter of successes and the histogram. Looking them up by label would cost more than updating them.
+    series: OnceLock<(Counter, Histogram)>,
 }
 
 impl CallMetrics {
     /// Registers the metrics, or reuses them if they are already registered.
-    pub fn new(metrics: &tidemark_runtime::Metrics) -> CallMetrics {
-        CallMetrics {
-            requests: metrics.counter(
-                "tidemark_grpc_requests",
-                "Completed requests, by method and error kind.",
-                &["method", "kind"],
-            ),
-            abandoned: metrics.counter(
-                "tidemark_grpc_requests_abandoned",
-                "Requests that were stopped because their caller cancelled them or disconnected, by method.",
-                &["method"],
-            ),
-            seconds: metrics.histogram(
-                "tidemark_grpc_request_seconds",
-                "Time from the arrival of a request to its response (for a stream, to its first message), by method.",
-                &["method"],
-                BUCKETS_SECONDS,
-            ),
-            series: Arc::default(),
-        }
+    pub fn new(metrics: &Metrics) -> CallMetrics {
+        let requests = metrics.counter(
+            "tidemark_grpc_requests",
+            "Ended calls, by method and final status: OK, CANCELLED or an error kind. \
+             The method `Data.WriteStream.Write` counts the writes within streams.",
+            &["method", "kind"],
+        );
+        let seconds = metrics.histogram(
+            "tidemark_grpc_request_seconds",
+            "Time from the arrival of a call to its final status, by method.",
+            &["method"],
+            BUCKETS_SECONDS,
+        );
+        let method = |label: &'static str| {
+            if label.starts_with("Data.") {
+                for kind in SERVER_FAULTS {
+                    requests.with(&[label, kind.name()]);
+                }
+            }
+            Arc::new(Method {
+                label,
+                requests: requests.clone(),
+                seconds: seconds.clone(),
+                series: OnceLock::new(),
+            })
+        };
+        let labels: &'static BTreeMap<String, String> = &LABELS;
+        let by_path = labels.iter().map(|(path, label)| (path.as_str(), method(label)));
+        CallMetrics(Arc::new(Methods {
+            by_path: by_path.collect(),
+            unknown: method("unknown"),
+            streamed_write: method("Data.WriteStream.Write"),
+        }))
     }
 
-    /// Marks the start of a request's work.
-    pub fn start(&self, method: &'static str) -> InProgress<'_> {
-        InProgress(Some((self, method)))
+    /// Records one write of a `WriteStream`, whose failure does not end the stream. `kind` is `None` on success.
+    pub fn count_streamed_write(&self, kind: Option<ErrorKind>, elapsed: Duration) {
+        self.0.streamed_write.count(kind.map_or(OK, ErrorKind::name), elapsed);
     }
+}
 
-    /// The number of abandoned requests of a method.
-    pub fn abandoned(&self, method: &'static str) -> u64 {
-        self.abandoned.with(&[method]).get()
-    }
-
-    /// Records one completed request. `kind` is `None` on success.
-    pub fn count(&self, method: &'static str, kind: Option<ErrorKind>, elapsed: Duration) {
-        let cached = self.series.read().get(method).cloned();
-        let series = cached.unwrap_or_else(|| {
-            let series = MethodSeries {
-                ok: self.requests.with(&[method, "OK"]),
-                seconds: self.seconds.with(&[method]),
-            };
-            self.series.write().entry(method).or_insert(series).clone()
-        });
+impl Method {
+    fn count(&self, kind: &'static str, elapsed: Duration) {
+        let series = || (self.requests.with(&[self.label, OK]), self.seconds.with(&[self.label]));
+        let (successes, seconds) = self.series.get_or_init(series);
         match kind {
-            None => series.ok.inc(),
-            Some(kind) => self.requests.with(&[method, kind.name()]).inc(),
+            OK => successes.inc(),
+            _ => self.requests.with(&[self.label, kind]).inc(),
         }
-        series.seconds.observe_duration(elapsed);
+        seconds.observe_duration(elapsed);
+    }
+}
+
+/// Counts the calls of `inner`.
+pub fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
+    HttpService::new(Counting {
+        inner,
+        metrics: context.calls.clone(),
+        clock: context.clock.clone(),
+    })
+}
+
+#[derive(Clone)]
+struct Counting {
+    inner: HttpService,
+    metrics: CallMetrics,
+    clock: SharedClock,
+}
+
+impl tower::Service<Request<Body>> for Counting {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let Methods { by_path, unknown, .. } = &*self.metrics.0;
+        let call = OpenCall {
+            method: by_path.get(request.uri().path()).unwrap_or(unknown).clone(),
+            clock: self.clock.clone(),
+            started_at: self.clock.monotonic(),
+            kind: CANCELLED,
+        };
+        let response = self.inner.call(request);
+        Box::pin(async move {
+            let response = response.await?;
+            if response.headers().contains_key("grpc-status") || response.body().is_end_stream() {
+                call.end(kind_of(response.headers()));
+                return Ok(response);
+            }
+            let call = Some(call);
+            Ok(response.map(|inner| Body::new(CountedBody { inner, call })))
+        })
+    }
+}
+
+/// A call that is counted when it is dropped.
+struct OpenCall {
+    method: Arc<Method>,
+    clock: SharedClock,
+    started_at: Duration,
+    kind: &'static str,
+}
+
+impl OpenCall {
+    fn end(mut self, kind: &'static str) {
+        self.kind = kind;
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        let elapsed = self.clock.monotonic().saturating_sub(self.started_at);
+        self.method.count(self.kind, elapsed);
+    }
+}
+
+/// A response body that ends its call.
+struct CountedBody {
+    inner: Body,
+    call: Option<OpenCall>,
+}
+
+impl http_body::Body for CountedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
+        let kind = match &frame {
+            Some(Ok(frame)) => frame.trailers_ref().map(kind_of),
+            Some(Err(status)) => Some(kind_of_status(status)),
+            None => Some(ErrorKind::Internal.name()),
+        };
+        if let Some(kind) = kind
+            && let Some(call) = self.call.take()
+        {
+            call.end(kind);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// The label for a call's last headers. Without a status, the client sees an error.
+fn kind_of(headers: &HeaderMap) -> &'static str {
+    if headers.get("grpc-status").is_some_and(|code| code == "0") {
+        return OK;
+    }
+    Status::from_header_map(headers).map_or(ErrorKind::Internal.name(), |status| kind_of_status(&status))
+}
+
+fn kind_of_status(status: &Status) -> &'static str {
+    match status.code() {
+        Code::Cancelled => CANCELLED,
+        // The gRPC library raised it, for example for a message that is too large.
+        code if status.details().is_empty() => kind_of_code(code).name(),
+        _ => from_status(status).error.kind().name(),
     }
 }

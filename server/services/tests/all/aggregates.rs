@@ -139,7 +139,7 @@ fn a_slow_aggregation_sends_keepalives_and_ends_at_its_deadline() {
     });
 }
 
-/// A request counts as abandoned when its future is dropped, which is what cancels its scan.
+/// A request counts as cancelled when its future is dropped, which is what cancels its scan.
 #[test]
 fn an_abandoned_read_stops_on_the_node_that_it_was_forwarded_to() {
     for method in ["Data.Aggregate", "Data.Count", "Data.Digest", "Data.Read"] {
@@ -150,7 +150,7 @@ fn an_abandoned_read_stops_on_the_node_that_it_was_forwarded_to() {
                 ..v1::DigestRequest::default()
             };
             // Repeat until a request has reached the leader before it is abandoned.
-            while leader.context.calls.abandoned(method) == 0 {
+            while leader.calls(method, "CANCELLED") == 0 {
                 let mut data = other.data();
                 let request = match method {
                     "Data.Aggregate" => aggregate(other, aggregate_all()).map(drop).boxed_local(),
@@ -160,7 +160,7 @@ fn an_abandoned_read_stops_on_the_node_that_it_was_forwarded_to() {
                 };
                 let _ = tokio::time::timeout(Duration::from_millis(200), request).await;
             }
-            let stopped = || other.context.calls.abandoned(method) > 0;
+            let stopped = || other.calls(method, "CANCELLED") > 0;
             eventually("the forwarding node has stopped too", stopped).await;
         });
     }

@@ -7,6 +7,7 @@ mod aggregates;
 mod joining;
 mod local_reads;
 mod long_rows;
+mod metrics;
 mod one_node;
 mod partial_outage;
 mod ranges;

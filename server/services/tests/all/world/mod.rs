@@ -301,6 +301,14 @@ impl Node {
         tokio::spawn(serve(listener, other.context.clone(), other.shutdown.clone()));
     }
 
+    /// The number of calls that have ended with this kind, as a scrape shows it.
+    pub fn calls(&self, method: &str, kind: &str) -> u64 {
+        let series = format!("tidemark_grpc_requests_total{{method=\"{method}\",kind=\"{kind}\"}} ");
+        let text = self.metrics.encode();
+        let count = text.lines().find_map(|line| line.strip_prefix(&series));
+        count.map_or(0, |count| count.parse().unwrap())
+    }
+
     /// A new channel to this node.
     pub fn channel(&self) -> Channel {
         Channel::from_shared(format!("http://{}", self.address))
