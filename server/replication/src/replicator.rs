@@ -28,7 +28,7 @@ use crate::status::{self, LagCache, Now, covers};
 use crate::verify::{Verifier, VerifyPage, VerifyRequest};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
@@ -86,8 +86,6 @@ struct Inner {
     leaders: Arc<Leaders>,
     backlogs: Arc<BacklogGuard>,
     lag_cache: Mutex<LagCache>,
-    /// Links whose gauges are currently exported.
-    exported: Mutex<BTreeSet<(String, String)>>,
     stop: CancellationToken,
 }
 
@@ -169,7 +167,6 @@ impl Replicator {
             leaders,
             backlogs: Arc::new(backlogs),
             lag_cache: Mutex::default(),
-            exported: Mutex::default(),
             stop,
         });
         options.tasks.spawn("shipper", shipper.run());
@@ -411,17 +408,11 @@ impl Inner {
             }
             link.schema_pending = self.monitor.drift(table, peer).len() as u64;
         }
-        let mut exported = self.exported.lock();
-        for (table, peer) in exported.iter().filter(|link| !links.contains_key(*link)) {
-            self.metrics.remove_gauges(table, peer);
-        }
-        for ((table, peer), gauges) in &links {
-            self.metrics.set_gauges(table, peer, gauges);
-        }
-        for (peer, bytes) in self.shipper.inflight_bytes() {
-            self.metrics.set_inflight_bytes(&peer, bytes);
-        }
-        *exported = links.into_keys().collect();
+        self.metrics.set_gauges(&links);
+        self.metrics.retain_links(&view);
+        let inflight = self.shipper.inflight_bytes().into_iter();
+        self.metrics
+            .set_inflight_bytes(inflight.filter(|(peer, _)| view.peers.contains_key(peer)));
     }
 }
 

@@ -25,6 +25,20 @@ pub enum LinkCondition {
     Broken,
 }
 
+impl LinkCondition {
+    /// Every condition, with its label in metrics.
+    pub(super) const LABELS: [(LinkCondition, &'static str); 8] = [
+        (LinkCondition::Healthy, "healthy"),
+        (LinkCondition::Syncing, "syncing"),
+        (LinkCondition::Degraded, "degraded"),
+        (LinkCondition::Lagging, "lagging"),
+        (LinkCondition::Paused, "paused"),
+        (LinkCondition::Unknown, "unknown"),
+        (LinkCondition::Blocked, "blocked"),
+        (LinkCondition::Broken, "broken"),
+    ];
+}
+
 /// The state of one table's link with one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkHealth {
@@ -34,6 +48,8 @@ pub struct LinkHealth {
     pub peer: String,
     /// Its condition.
     pub condition: LinkCondition,
+    /// The age of the oldest write that would be lost if the peer failed, or an upper bound.
+    pub rpo_ms: u64,
     /// The reason for the condition.
     pub cause: String,
     /// The operator's next step, if the cause has one.

@@ -9,10 +9,11 @@
 //! | `groups` | the leader and the healthy replicas of each Raft group |
 //! | `nodes`, `replicas`, `operations`, `links` | the checks |
 //! | `serving` | whether a node reaches enough of the region to be ready |
-//! | `monitor`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
+//! | `monitor`, `gauges`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
 
 mod alerts;
 mod finding;
+mod gauges;
 mod groups;
 mod links;
 mod monitor;

@@ -3,13 +3,14 @@
 //! Every node runs it, because the node that matters may be the only one left.
 
 use super::alerts::{Alert, Alerts};
-use super::{Health, Inputs, Kind, LinkHealth, assess};
+use super::gauges::Gauges;
+use super::{Inputs, LinkHealth, assess};
 use crate::region::RegionState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{NodeId, TabletId};
-use tidemark_catalog::{Catalog, CatalogView, NodeLiveness, NodeRecord};
-use tidemark_runtime::{CancellationToken, GaugeFamily, Metrics, SharedClock, next_tick};
+use tidemark_catalog::{Catalog, CatalogView};
+use tidemark_runtime::{CancellationToken, Metrics, SharedClock, next_tick};
 use tracing::{info, warn};
 
 /// Delay between two assessments.
@@ -100,82 +101,4 @@ fn needs_poll(view: &CatalogView, known: &[LinkHealth], is_due: bool) -> bool {
     let tables = view.tables.values();
     let mut links = tables.flat_map(|table| table.links.keys().map(|peer| (&table.name, peer)));
     links.any(|link| is_due || !known.contains(&link))
-}
-
-struct Gauges {
-    problems: GaugeFamily,
-    nodes: GaugeFamily,
-    tablets: GaugeFamily,
-    under_replicated: GaugeFamily,
-    leaderless: GaugeFamily,
-    damaged: GaugeFamily,
-    operations: GaugeFamily,
-    clock_offset: GaugeFamily,
-}
-
-impl Gauges {
-    fn new(metrics: &Metrics) -> Gauges {
-        let plain = |name, help| metrics.gauge(name, help, &[]);
-        Gauges {
-            problems: metrics.gauge(
-                "tidemark_cluster_problems",
-                "Problems that `cluster health` reports, by kind, as seen by this node",
-                &["kind"],
-            ),
-            nodes: metrics.gauge(
-                "tidemark_cluster_nodes",
-                "Nodes of the region that are live, down or dead, as seen by this node",
-                &["state"],
-            ),
-            tablets: plain("tidemark_cluster_tablets", "Tablets of the region"),
-            under_replicated: plain(
-                "tidemark_cluster_under_replicated_tablets",
-                "Tablets with fewer healthy replicas than they should have",
-            ),
-            leaderless: plain(
-                "tidemark_cluster_leaderless_tablets",
-                "Tablets without a leader that reaches a quorum",
-            ),
-            damaged: plain(
-                "tidemark_cluster_damaged_replicas",
-                "Replicas with damaged files on the nodes that respond",
-            ),
-            operations: metrics.gauge(
-                "tidemark_cluster_operations",
-                "Tablets with a move, reseed or split in progress",
-                &["kind"],
-            ),
-            clock_offset: plain(
-                "tidemark_clock_offset_seconds",
-                "How far this node's clock is ahead of the region's median, beyond the error of the measurement",
-            ),
-        }
-    }
-
-    fn set(&self, inputs: &Inputs<'_>, health: &Health, clock_offset_ms: i64) {
-        let set = |family: &GaugeFamily, labels: &[&str], count: usize| family.with(labels).set(count as f64);
-        for kind in Kind::ALL.iter().filter(|kind| kind.is_problem()) {
-            let problems = health.problems.iter().filter(|problem| problem.kind == *kind);
-            set(&self.problems, &[kind.name()], problems.count());
-        }
-        for (kind, label) in [(Kind::Move, "move"), (Kind::Reseed, "reseed"), (Kind::Split, "split")] {
-            let running = health.operations.iter().filter(|operation| operation.kind == kind);
-            set(&self.operations, &[label], running.map(|one| one.tablets.len()).sum());
-        }
-        let state = |node: &NodeRecord| match inputs.observed.pong(node.id) {
-            Some(_) => "live",
-            None if node.liveness == NodeLiveness::Dead => "dead",
-            None => "down",
-        };
-        for label in ["live", "down", "dead"] {
-            let nodes = inputs.view.nodes.values().filter(|node| state(node) == label);
-            set(&self.nodes, &[label], nodes.count());
-        }
-        let pongs = inputs.observed.nodes.values().filter_map(|seen| seen.pong.as_ref());
-        set(&self.damaged, &[], pongs.map(|pong| pong.damaged.len()).sum());
-        set(&self.tablets, &[], inputs.view.tablets.len());
-        set(&self.under_replicated, &[], health.under_replicated_tablets);
-        set(&self.leaderless, &[], health.leaderless_tablets);
-        self.clock_offset.unlabelled().set(clock_offset_ms as f64 / 1e3);
-    }
 }

@@ -1,5 +1,8 @@
 //! Tests of the health checks, on a model of a region in which every node reports what a real one would.
 
+#[path = "gauges_tests.rs"]
+mod gauges;
+
 use super::alerts::{Alert, Alerts};
 use super::*;
 use crate::region::{LeadingGroup, NodeObservation, Pong};
@@ -109,6 +112,7 @@ impl Region {
             table: "t".into(),
             peer: "west".into(),
             condition,
+            rpo_ms: 1_500,
             cause: "the cause".into(),
             action: String::new(),
         };
@@ -124,15 +128,19 @@ impl Region {
         Observations { nodes }
     }
 
-    fn assess(&self) -> Health {
-        let health = assess(&Inputs {
+    fn with_inputs<T>(&self, read: impl FnOnce(&Inputs<'_>) -> T) -> T {
+        read(&Inputs {
             node: NodeId(1),
             view: &self.view,
             observed: &self.observed(),
             observed_ago: self.observed_ago,
             links: &self.links,
             operation_ages: &self.ages,
-        });
+        })
+    }
+
+    fn assess(&self) -> Health {
+        let health = self.with_inputs(assess);
         for problem in &health.problems {
             let has_command = ["tidemark ", "tidemarkd ", "chronyc "].map(|command| problem.action.contains(command));
             assert!(has_command.contains(&true), "{problem:?}");

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
 use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
-use tidemark_runtime::metrics::{Counter, Gauge};
+use tidemark_runtime::metrics::{Counter, Gauge, GaugeFamily};
 use tidemark_runtime::{CancellationToken, Metrics, SharedClock};
 use tidemark_tablet::{FileCursor, Tablet};
 use tracing::info;
@@ -100,7 +100,7 @@ struct ScrubMetrics {
     compared_bytes: Counter,
     mismatches: Counter,
     due: Gauge,
-    completed_at: Gauge,
+    completed_at: GaugeFamily,
 }
 
 impl ScrubMetrics {
@@ -124,9 +124,10 @@ impl ScrubMetrics {
                 "tidemark_scrub_replicas_due",
                 "Replicas of this node whose scrub is due or running.",
             ),
-            completed_at: gauge(
+            completed_at: metrics.gauge(
                 "tidemark_scrub_last_completion_timestamp_seconds",
-                "When this process last finished the scrub of a replica; 0 if it has not.",
+                "When this process last finished the scrub of a replica; absent if it has not.",
+                &[],
             ),
         }
     }

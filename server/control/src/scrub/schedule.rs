@@ -122,7 +122,7 @@ impl Scrubber {
         let now_ms = self.clock.now_ms();
         self.save(id, &Progress::due_at(now_ms.saturating_add(self.interval_ms())))
             .await;
-        self.metrics.completed_at.set((now_ms / 1_000) as f64);
+        self.metrics.completed_at.unlabelled().set((now_ms / 1_000) as f64);
         debug!(tablet = %id, "scrub finished");
         true
     }

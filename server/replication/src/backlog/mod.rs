@@ -48,8 +48,6 @@ struct History {
     links: BTreeMap<(String, String), LinkHistory>,
     /// When a large backlog last disappeared.
     released_at: Option<Duration>,
-    /// The links in the `expired` gauge.
-    exported: Vec<(String, String)>,
 }
 
 #[derive(Default)]
@@ -164,12 +162,7 @@ impl BacklogGuard {
             link.growth.record(now, backlog.bytes);
             history.links.insert(key, link);
         }
-        for ((table, peer), link) in before {
-            released += link.bytes;
-            for gauge in [&self.gauges.bytes, &self.gauges.budget_bytes, &self.gauges.seconds_left] {
-                gauge.remove(&[&table, &peer]);
-            }
-        }
+        released += before.values().map(|link| link.bytes).sum::<u64>();
         if disk.is_some_and(|disk| released >= disk.relief_bytes()) {
             history.released_at = Some(now);
         }
@@ -188,16 +181,6 @@ impl BacklogGuard {
                 budget_bytes: backlog.budget_bytes,
                 seconds_left: decision::seconds_left(backlog, link.growth.rate(), total_rate, disk),
             };
-            for (gauge, value) in [
-                (&self.gauges.bytes, Some(report.bytes)),
-                (&self.gauges.budget_bytes, report.budget_bytes),
-                (&self.gauges.seconds_left, report.seconds_left),
-            ] {
-                match value {
-                    Some(value) => gauge.with(&[&report.table, &report.peer]).set(value as f64),
-                    None => gauge.remove(&[&report.table, &report.peer]),
-                }
-            }
             if let Some(warning) = report.warning()
                 && link.warned_at.is_none_or(|at| now >= at + WARN_INTERVAL)
             {
@@ -206,23 +189,26 @@ impl BacklogGuard {
             }
             reports.push(report);
         }
+        self.export(&reports);
         *self.reports.lock() = reports;
-        self.export_expired(history);
     }
 
-    fn export_expired(&self, history: &mut History) {
-        let mut current = Vec::new();
-        for table in self.catalog.view().tables.values() {
-            for (peer, link) in &table.links {
-                let value = f64::from(u8::from(link.expired));
-                self.gauges.expired.with(&[&table.name, peer]).set(value);
-                current.push((table.name.clone(), peer.clone()));
-            }
-        }
-        for (table, peer) in history.exported.iter().filter(|link| !current.contains(link)) {
-            self.gauges.expired.remove(&[table, peer]);
-        }
-        history.exported = current;
+    fn export(&self, reports: &[BacklogReport]) {
+        let replace = |gauge: &GaugeFamily, value: fn(&BacklogReport) -> Option<u64>| {
+            gauge.replace(
+                reports
+                    .iter()
+                    .filter_map(|one| Some(([&one.table, &one.peer], value(one)? as f64))),
+            );
+        };
+        replace(&self.gauges.bytes, |report| Some(report.bytes));
+        replace(&self.gauges.budget_bytes, |report| report.budget_bytes);
+        replace(&self.gauges.seconds_left, |report| report.seconds_left);
+        let view = self.catalog.view();
+        self.gauges.expired.replace(view.tables.values().flat_map(|table| {
+            let links = table.links.iter();
+            links.map(move |(peer, link)| ([&table.name, peer], f64::from(u8::from(link.expired))))
+        }));
     }
 
     async fn expire(&self, backlog: &Backlog, why: Expiry) {

@@ -82,8 +82,6 @@ struct Running {
     copies: BTreeMap<(LinkKey, TabletId), RunningCopy>,
     links: BTreeMap<LinkKey, RunningLink>,
     memory: BTreeMap<String, ByteBudget>,
-    /// The tables and peers whose gauges are exported.
-    exported: BTreeSet<(String, String)>,
 }
 
 /// Owns this node's copies. One task reconciles them; any task may read their reports.
@@ -291,14 +289,7 @@ impl Copier {
             let left = links.entry((report.table, report.peer)).or_default();
             *left = (left.0 + tablets, left.1 + bytes);
         }
-        let (metrics, mut running) = (&self.deps.metrics, self.running.lock());
-        for (table, peer) in running.exported.iter().filter(|link| !links.contains_key(*link)) {
-            metrics.remove_copy_gauges(table, peer);
-        }
-        for ((table, peer), (tablets, bytes)) in &links {
-            metrics.set_copy_gauges(table, peer, *tablets, *bytes);
-        }
-        running.exported = links.into_keys().collect();
+        self.deps.metrics.set_copy_gauges(&links);
     }
 }
 

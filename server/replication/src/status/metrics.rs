@@ -6,7 +6,9 @@
 use crate::status::report::LinkCounters;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use tidemark_runtime::{Counter, CounterFamily, GaugeFamily, Metrics};
+use std::sync::Arc;
+use tidemark_catalog::CatalogView;
+use tidemark_runtime::{Counter, CounterFamily, GaugeFamily, HeldCounter, Metrics};
 
 const LINK: &[&str] = &["table", "peer"];
 
@@ -25,9 +27,20 @@ pub struct LinkGauges {
     pub schema_pending: u64,
 }
 
+/// The exported counters of one link.
+struct LinkSeries {
+    rows_shipped: HeldCounter,
+    bytes_shipped: HeldCounter,
+    messages_resent: HeldCounter,
+    duplicates: HeldCounter,
+    copy_sent_bytes: HeldCounter,
+    copy_received_bytes: HeldCounter,
+}
+
 /// The metric families, and the counters by table and peer that status reports use.
 pub struct ReplicationMetrics {
     links: Mutex<BTreeMap<(String, String), LinkCounters>>,
+    series: Mutex<BTreeMap<(String, String), Arc<LinkSeries>>>,
     lag_seconds: GaugeFamily,
     lag_unknown: GaugeFamily,
     inflight_bytes: GaugeFamily,
@@ -81,6 +94,7 @@ impl ReplicationMetrics {
     pub fn new(metrics: &Metrics) -> ReplicationMetrics {
         ReplicationMetrics {
             links: Mutex::default(),
+            series: Mutex::default(),
             copy: CopyMetrics::new(metrics),
             lag_seconds: metrics.gauge(
                 "tidemark_replication_lag_seconds",
@@ -135,6 +149,26 @@ impl ReplicationMetrics {
         }
     }
 
+    fn series(&self, table: &str, peer: &str) -> Arc<LinkSeries> {
+        let link = [table, peer];
+        let hold = || LinkSeries {
+            rows_shipped: self.rows_shipped.hold(&link),
+            bytes_shipped: self.bytes_shipped.hold(&link),
+            messages_resent: self.messages_resent.hold(&link),
+            duplicates: self.duplicates.hold(&link),
+            copy_sent_bytes: self.copy.sent_bytes.hold(&link),
+            copy_received_bytes: self.copy.received_bytes.hold(&link),
+        };
+        let (key, mut series) = ((table.to_owned(), peer.to_owned()), self.series.lock());
+        series.entry(key).or_insert_with(|| Arc::new(hold())).clone()
+    }
+
+    /// Stops exporting the counters of links that no longer exist.
+    pub fn retain_links(&self, view: &CatalogView) {
+        let exists = |table: &str, peer: &str| view.table(table).is_some_and(|table| table.links.contains_key(peer));
+        self.series.lock().retain(|(table, peer), _| exists(table, peer));
+    }
+
     fn update(&self, table: &str, peer: &str, change: impl FnOnce(&mut LinkCounters)) {
         let mut links = self.links.lock();
         let counters = links
@@ -149,9 +183,9 @@ impl ReplicationMetrics {
 
     /// Counts a message that is being sent for the `sends`-th time.
     pub fn record_send(&self, table: &str, peer: &str, bytes: u64, sends: u32) {
-        self.bytes_shipped.with(&[table, peer]).add(bytes);
-        let retry = u64::from(sends > 1);
-        self.messages_resent.with(&[table, peer]).add(retry);
+        let (series, retry) = (self.series(table, peer), u64::from(sends > 1));
+        series.bytes_shipped.add(bytes);
+        series.messages_resent.add(retry);
         self.update(table, peer, |link| {
             link.bytes_shipped += bytes;
             link.messages_resent += retry;
@@ -160,13 +194,13 @@ impl ReplicationMetrics {
 
     /// Counts acknowledged row mutations.
     pub fn record_shipped(&self, table: &str, peer: &str, rows: u64) {
-        self.rows_shipped.with(&[table, peer]).add(rows);
+        self.series(table, peer).rows_shipped.add(rows);
         self.update(table, peer, |link| link.rows_shipped += rows);
     }
 
     /// Counts an applied message from the peer.
     pub fn record_received(&self, table: &str, peer: &str, duplicate: bool) {
-        self.duplicates.with(&[table, peer]).add(u64::from(duplicate));
+        self.series(table, peer).duplicates.add(u64::from(duplicate));
         self.update(table, peer, |link| {
             link.messages_received += 1;
             link.duplicates += u64::from(duplicate);
@@ -175,52 +209,41 @@ impl ReplicationMetrics {
 
     /// The counter of the bytes that copies send over a link.
     pub fn copy_sent_bytes(&self, table: &str, peer: &str) -> Counter {
-        self.copy.sent_bytes.with(&[table, peer])
+        Counter::clone(&self.series(table, peer).copy_sent_bytes)
     }
 
     /// Counts an imported chunk.
     pub fn record_copy_received(&self, table: &str, peer: &str, bytes: u64) {
-        self.copy.received_bytes.with(&[table, peer]).add(bytes);
+        self.series(table, peer).copy_received_bytes.add(bytes);
     }
 
-    /// Sets what this node has yet to copy over a link.
-    pub fn set_copy_gauges(&self, table: &str, peer: &str, tablets: u64, bytes: u64) {
-        self.copy.tablets_left.with(&[table, peer]).set(tablets as f64);
-        self.copy.bytes_left.with(&[table, peer]).set(bytes as f64);
+    /// Exports the tablets and bytes that this node has yet to copy over these links, and no others.
+    pub fn set_copy_gauges(&self, links: &BTreeMap<(String, String), (u64, u64)>) {
+        replace(&self.copy.tablets_left, links, |left| left.0 as f64);
+        replace(&self.copy.bytes_left, links, |left| left.1 as f64);
     }
 
-    /// Removes a link's copy gauges, when its round has ended or this node no longer leads any of its tablets.
-    pub fn remove_copy_gauges(&self, table: &str, peer: &str) {
-        self.copy.tablets_left.remove(&[table, peer]);
-        self.copy.bytes_left.remove(&[table, peer]);
+    /// Exports the gauges of these links, and of no others.
+    pub fn set_gauges(&self, links: &BTreeMap<(String, String), LinkGauges>) {
+        replace(&self.lag_seconds, links, |link| link.lag_ms as f64 / 1e3);
+        replace(&self.lag_unknown, links, |link| link.lag_unknown_tablets as f64);
+        replace(&self.backlog_records, links, |link| link.backlog_records as f64);
+        replace(&self.quarantined_rows, links, |link| link.rows_quarantined as f64);
+        replace(&self.schema_pending, links, |link| link.schema_pending as f64);
     }
 
-    /// Sets the gauges of one link.
-    pub fn set_gauges(&self, table: &str, peer: &str, gauges: &LinkGauges) {
-        let link = [table, peer];
-        self.lag_seconds.with(&link).set(gauges.lag_ms as f64 / 1e3);
-        self.lag_unknown.with(&link).set(gauges.lag_unknown_tablets as f64);
-        self.backlog_records.with(&link).set(gauges.backlog_records as f64);
-        self.quarantined_rows.with(&link).set(gauges.rows_quarantined as f64);
-        self.schema_pending.with(&link).set(gauges.schema_pending as f64);
-    }
-
-    /// Sets the in-flight bytes for a peer.
-    pub fn set_inflight_bytes(&self, peer: &str, bytes: usize) {
-        self.inflight_bytes.with(&[peer]).set(bytes as f64);
-    }
-
-    /// Removes a link's gauges, when the link is gone or this node no longer leads any of its tablets.
-    pub fn remove_gauges(&self, table: &str, peer: &str) {
-        self.lag_seconds.remove(&[table, peer]);
-        self.lag_unknown.remove(&[table, peer]);
-        self.backlog_records.remove(&[table, peer]);
-        self.quarantined_rows.remove(&[table, peer]);
-        self.schema_pending.remove(&[table, peer]);
+    /// Exports the in-flight bytes of these peers, and of no others.
+    pub fn set_inflight_bytes(&self, peers: impl Iterator<Item = (String, usize)>) {
+        self.inflight_bytes
+            .replace(peers.map(|(peer, bytes)| ([peer], bytes as f64)));
     }
 
     /// All links' counters.
     pub fn links(&self) -> Vec<LinkCounters> {
         self.links.lock().values().cloned().collect()
     }
+}
+
+fn replace<T>(gauge: &GaugeFamily, links: &BTreeMap<(String, String), T>, value: impl Fn(&T) -> f64) {
+    gauge.replace(links.iter().map(|((table, peer), link)| ([table, peer], value(link))));
 }

@@ -182,6 +182,10 @@ async fn disabling_ends_both_sides_and_the_table_can_be_enabled_again() {
             .all(|region| region.tablets("t")[0].schema().unwrap().peers.is_empty())
     })
     .await;
+    until("no series of the link is left", || {
+        !east.metrics.encode().contains("table=\"t\",peer=")
+    })
+    .await;
     east.replicator.disable("t", "west", false).await.unwrap();
     east.replicator.enable("t", "west").await.unwrap();
     east.put("t", "a", "m", "1").await;

@@ -1,0 +1,60 @@
+//! Tests of the exported metrics, on the model of a region.
+
+use super::{Region, SECOND};
+use crate::health::gauges::Gauges;
+use crate::health::{LinkCondition, assess};
+use tidemark_runtime::Metrics;
+
+/// Exports each assessment to the same registry, and returns a scrape.
+fn exporter() -> impl Fn(&Region) -> String {
+    let metrics = Metrics::new();
+    let gauges = Gauges::new(&metrics);
+    move |region: &Region| {
+        region.with_inputs(|inputs| gauges.set(inputs, &assess(inputs), 0));
+        metrics.encode()
+    }
+}
+
+#[test]
+fn a_link_without_a_report_is_unknown_and_a_removed_one_has_no_series() {
+    let (export, mut region) = (exporter(), Region::of("abc", 2));
+    region.link(Some(LinkCondition::Healthy));
+    let text = export(&region);
+    assert!(
+        text.contains("state=\"healthy\"} 1") && text.contains("peer=\"west\"} 1.5"),
+        "{text}"
+    );
+    region.link(None);
+    let text = export(&region);
+    assert!(
+        text.contains("state=\"healthy\"} 0") && text.contains("state=\"unknown\"} 1"),
+        "{text}"
+    );
+    assert!(!text.contains("tidemark_replication_rpo_seconds"), "{text}");
+    region.view.tables.values_mut().for_each(|table| table.links.clear());
+    assert!(!export(&region).contains("west"));
+}
+
+#[test]
+fn what_a_node_cannot_know_has_no_series() {
+    let (export, mut region) = (exporter(), Region::of("abc", 2));
+    let text = export(&region);
+    assert!(
+        text.contains("leaderless_tablets{} 0") && text.contains("clock_offset_seconds{} 0"),
+        "{text}"
+    );
+    region.kill(2);
+    region.kill(3);
+    let text = export(&region);
+    assert!(
+        text.contains("leaderless_tablets{} 2") && !text.contains("clock_offset_seconds"),
+        "{text}"
+    );
+    region.observed_ago = 60 * SECOND;
+    let text = export(&region);
+    assert!(text.contains("kind=\"VIEW_STALE\"} 1"), "{text}");
+    assert!(
+        !text.contains("_tablets") && !text.contains("tidemark_cluster_nodes"),
+        "{text}"
+    );
+}
