@@ -11,7 +11,7 @@
 //! | [`identity`] | the data directory's lock and identity file |
 //! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
-//! | [`health`] | free disk space, readiness and the status page |
+//! | [`health`] | free disk space, readiness, metrics and the status page |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
 //! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.

@@ -8,6 +8,7 @@
 use crate::config::args::Options;
 use crate::env::Env;
 use crate::health::disk::DiskGauge;
+use crate::health::metrics::NodeMetrics;
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
 use crate::join;
@@ -124,6 +125,7 @@ pub struct Node {
     peers: Arc<NodeClients>,
     status: Arc<NodeStatus>,
     metrics: Metrics,
+    _collector: Arc<NodeMetrics>,
     _data: Arc<DataDir>,
 }
 
@@ -189,8 +191,8 @@ impl Node {
             )),
             layers.log.clone(),
             (shared.clock.clone(), shared.clock_verdict.clone()),
-            shared.metrics.clone(),
         ));
+        let collector = NodeMetrics::register(&shared.metrics, status.clone(), &layers);
         spawn_tasks(&settings, &shared, &layers, &status, grpc, admin);
         let SharedDeps {
             tasks,
@@ -219,6 +221,7 @@ impl Node {
             peers,
             status,
             metrics,
+            _collector: collector,
             _data: data,
         })
     }

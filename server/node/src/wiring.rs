@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidemark_access::AccessControl;
 use tidemark_base::{GroupId, NodeId, Reason};
 use tidemark_catalog::{Catalog, CatalogOptions, LeaderCache};
-use tidemark_consensus::{FileLog, Host, HostOptions, LogError, LogStore};
+use tidemark_consensus::{FileLog, FileLogOptions, Host, HostOptions, LogError, LogStore};
 use tidemark_control::health::HealthMonitor;
 use tidemark_control::{
     Controller, Healer, Liveness, Mover, Pong, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
@@ -24,9 +24,12 @@ use tidemark_control::{
 use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind};
+use tidemark_runtime::{
+    BUCKETS_SECONDS, CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
+};
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
+use tidemark_tablet::EngineFactory;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
@@ -53,6 +56,7 @@ pub(crate) struct Layers {
     identity: NodeIdentity,
     pub(crate) peers: Arc<NodeClients>,
     pub(crate) log: Arc<FileLog>,
+    pub(crate) engines: Arc<dyn EngineFactory>,
     pub(crate) host: Host,
     pub(crate) catalog: Catalog,
     leaders: LeaderCache,
@@ -94,10 +98,11 @@ impl Layers {
         let catalog = start_catalog(settings, data, &host, &commit_clock, &shared.rng_source, &peers).await?;
         peers.follow(catalog.clone());
         let leaders = LeaderCache::default();
+        let engines = shared.storage.engines(settings, data, &expiry_clock)?;
         let deps = TabletDeps {
             node: settings.node,
             host: host.clone(),
-            factory: shared.storage.engines(settings, data, &expiry_clock)?,
+            factory: engines.clone(),
             clock: shared.clock.clone(),
             clock_verdict: shared.clock_verdict.clone(),
             tasks: shared.tasks.clone(),
@@ -129,6 +134,7 @@ impl Layers {
             identity,
             peers,
             log,
+            engines,
             host,
             catalog,
             leaders,
@@ -298,7 +304,15 @@ fn pinger(clients: Arc<NodeClients>) -> impl Fn(NodeId) -> BoxFuture<'static, Op
 /// Opens the Raft log and creates it on disk before any group runs. The catalog's group votes as soon as it starts, and
 /// no vote may be sent unless the next start would notice its loss.
 async fn open_log(settings: &Settings, data: &DataDir, shared: &SharedDeps) -> Result<Arc<FileLog>> {
-    let log = FileLog::open(&data.join("log"), shared.storage.log_options(settings)).map_err(|e| match e {
+    let help = "Duration of the Raft log's syncs to disk, which every write waits for";
+    let syncs = shared
+        .metrics
+        .histogram("tidemark_raft_log_sync_seconds", help, &[], BUCKETS_SECONDS);
+    let options = FileLogOptions {
+        sync_timer: Some((syncs.unlabelled(), shared.clock.clone())),
+        ..shared.storage.log_options(settings)
+    };
+    let log = FileLog::open(&data.join("log"), options).map_err(|e| match e {
         LogError::Corrupt { .. } => anyhow!("cannot open the Raft log: {e}. {}", data.rejoin_advice()),
         _ => anyhow!("cannot open the Raft log: {e}"),
     })?;

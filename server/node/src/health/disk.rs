@@ -58,6 +58,11 @@ impl DiskGauge {
         self.low.load(Ordering::Relaxed)
     }
 
+    /// False if no measurement has succeeded yet.
+    pub fn is_measured(&self) -> bool {
+        self.free_bytes() != u64::MAX
+    }
+
     /// Bytes that are free to this process.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)

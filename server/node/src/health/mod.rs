@@ -1,4 +1,6 @@
-//! The node's own health: free disk space, readiness, the status page and ping responses.
+//! The node's own health: free disk space, readiness, metrics, the status page and ping responses.
 
 pub mod disk;
+pub(crate) mod metrics;
+mod process;
 pub mod status;

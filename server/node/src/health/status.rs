@@ -1,4 +1,4 @@
-//! [`NodeStatus`] reports this node's state: readiness, the `/status` page, gauges and responses to pings.
+//! [`NodeStatus`] reports this node's state: readiness, the `/status` page and responses to pings.
 
 use crate::health::disk::DiskGauge;
 use crate::settings::Settings;
@@ -15,7 +15,7 @@ use tidemark_control::health::check_serving;
 use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
 use tidemark_runtime::coverage::CoverageMark;
-use tidemark_runtime::{ClockVerdict, GaugeFamily, Metrics, SharedClock};
+use tidemark_runtime::{ClockVerdict, SharedClock};
 use tidemark_services::{DiskGuard, LeadingGroup, NodeInfo, Pong};
 use tidemark_tablet::{ReplicationState, Tablet};
 
@@ -41,10 +41,6 @@ pub struct NodeStatus {
     started: AtomicBool,
     registered: AtomicBool,
     stopping: AtomicBool,
-    disk_free: GaugeFamily,
-    log_bytes: GaugeFamily,
-    tablets: GaugeFamily,
-    quiescent: GaugeFamily,
     /// Each tablet's last measured size on disk. Cached because other nodes ping several times a second.
     tablet_bytes: Mutex<BTreeMap<TabletId, u64>>,
     /// The last result of [`describe_backlog`]. Cached because every write that a full disk rejects includes it.
@@ -52,7 +48,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Creates the status of a node that has not registered yet, and declares its gauges.
+    /// Creates the status of a node that has not registered yet.
     pub fn new(
         settings: Settings,
         catalog: Catalog,
@@ -60,7 +56,6 @@ impl NodeStatus {
         disk: Arc<DiskGauge>,
         log: Arc<FileLog>,
         (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
-        metrics: Metrics,
     ) -> NodeStatus {
         NodeStatus {
             settings,
@@ -75,18 +70,6 @@ impl NodeStatus {
             clock_verdict,
             registered: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
-            disk_free: metrics.gauge(
-                "tidemark_disk_free_bytes",
-                "Free bytes of the data directory's file system",
-                &[],
-            ),
-            log_bytes: metrics.gauge("tidemark_raft_log_bytes", "Bytes of Raft log segments on disk", &[]),
-            tablets: metrics.gauge("tidemark_replicas", "Replicas on this node, by role", &["role"]),
-            quiescent: metrics.gauge(
-                "tidemark_replicas_quiescent",
-                "Replicas on this node that are quiescent: idle and sending no Raft messages",
-                &[],
-            ),
             tablet_bytes: Mutex::default(),
             backlog: Mutex::default(),
         }
@@ -117,22 +100,9 @@ impl NodeStatus {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Measures the disk and updates its gauges. Returns true if the disk became low or recovered.
-    pub fn measure_disk(&self) -> bool {
-        let changed = self.disk.measure();
-        self.disk_free.unlabelled().set(self.disk.free_bytes() as f64);
-        self.log_bytes.unlabelled().set(self.log.bytes_on_disk() as f64);
-        changed
-    }
-
-    /// Updates the replica gauges and the cached tablet sizes.
+    /// Updates the cached tablet sizes and backlogs.
     pub fn measure_tablets(&self) {
         let all = self.registry.all();
-        let leaders = all.iter().filter(|t| t.group().leadership().is_leader()).count();
-        self.tablets.with(&["leader"]).set(leaders as f64);
-        let quiescent = all.iter().filter(|t| t.group().is_quiescent()).count();
-        self.quiescent.unlabelled().set(quiescent as f64);
-        self.tablets.with(&["follower"]).set((all.len() - leaders) as f64);
         let (before, second) = (self.tablet_bytes.lock().clone(), self.clock.monotonic().as_secs());
         let measure = |tablet: &Tablet| {
             let id = tablet.descriptor().tablet;

@@ -34,7 +34,7 @@ pub(crate) async fn monitor_disk(
     shutdown: CancellationToken,
 ) {
     loop {
-        if status.measure_disk() {
+        if status.disk().measure() {
             let (free, reserve) = (status.disk().free_bytes(), status.disk().reserve_bytes());
             if status.disk().is_low() {
                 warn!(

@@ -1,0 +1,210 @@
+//! [`NodeMetrics`]: the metrics of the build, the disk, the replicas and RocksDB, measured at scrape time.
+
+use crate::health::process::ProcessMetrics;
+use crate::health::status::NodeStatus;
+use crate::wiring::Layers;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidemark_consensus::FileLog;
+use tidemark_control::TabletRegistry;
+use tidemark_engine::RocksStats;
+use tidemark_ops::Readiness;
+use tidemark_runtime::{Collector, GaugeFamily, Metrics, TotalFamily};
+use tidemark_tablet::EngineFactory;
+
+/// A metric's name, its help text and the function that measures it.
+type Declaration<S, V> = (&'static str, &'static str, fn(&S) -> V);
+
+const NODE_GAUGES: [Declaration<NodeMetrics, Option<u64>>; 5] = [
+    ("tidemark_node_ready", "1 if `/readyz` succeeds, otherwise 0", |node| {
+        Some(node.status.ready().is_ok().into())
+    }),
+    (
+        "tidemark_disk_free_bytes",
+        "Free bytes of the data directory's file system",
+        |node| Some(node.status.disk().free_bytes()).filter(|_| node.status.disk().is_measured()),
+    ),
+    (
+        "tidemark_disk_used_bytes",
+        "Used bytes of the data directory's file system",
+        |node| Some(node.status.disk().used_bytes()).filter(|_| node.status.disk().is_measured()),
+    ),
+    (
+        "tidemark_disk_reserve_bytes",
+        "The free bytes below which this node rejects writes",
+        |node| Some(node.status.disk().reserve_bytes()),
+    ),
+    (
+        "tidemark_raft_log_bytes",
+        "Bytes of Raft log segments on disk",
+        |node| Some(node.log.bytes_on_disk()),
+    ),
+];
+
+const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 7] = [
+    (
+        "tidemark_rocksdb_block_cache_bytes",
+        "Bytes in the block cache",
+        |stats| stats.block_cache_bytes,
+    ),
+    ("tidemark_row_cache_bytes", "Bytes in the row cache", |stats| {
+        stats.row_cache_bytes
+    }),
+    (
+        "tidemark_rocksdb_memtable_bytes",
+        "Bytes in the memtables of all replicas",
+        |stats| stats.memtable_bytes,
+    ),
+    (
+        "tidemark_rocksdb_memtable_limit_bytes",
+        "The memtable budget, above which writes cause flushes",
+        |stats| stats.memtable_limit_bytes,
+    ),
+    (
+        "tidemark_rocksdb_pending_compaction_bytes",
+        "Estimated bytes that compactions have yet to rewrite",
+        |stats| stats.pending_compaction_bytes,
+    ),
+    (
+        "tidemark_rocksdb_level0_files_max",
+        "The most level-0 files of any column family. Writes are delayed from 20 and stop at 36",
+        |stats| stats.level0_files_max,
+    ),
+    (
+        "tidemark_rocksdb_stalled_replicas",
+        "Replicas whose writes are delayed or stopped until flushes or compactions catch up",
+        |stats| stats.stalled_tablets,
+    ),
+];
+
+const ROCKS_TOTALS: [Declaration<RocksStats, f64>; 6] = [
+    (
+        "tidemark_rocksdb_flush_written_bytes",
+        "Bytes written by flushes",
+        |stats| stats.flush_written_bytes as f64,
+    ),
+    (
+        "tidemark_rocksdb_compaction_read_bytes",
+        "Bytes read by compactions",
+        |stats| stats.compaction_read_bytes as f64,
+    ),
+    (
+        "tidemark_rocksdb_compaction_written_bytes",
+        "Bytes written by compactions",
+        |stats| stats.compaction_written_bytes as f64,
+    ),
+    (
+        "tidemark_rocksdb_stall_seconds",
+        "Time that writes have waited for flushes and compactions, summed over replicas",
+        |stats| stats.stall_micros as f64 / 1e6,
+    ),
+    (
+        "tidemark_rocksdb_block_cache_hits",
+        "Blocks found in the block cache",
+        |stats| stats.block_cache_hits as f64,
+    ),
+    (
+        "tidemark_rocksdb_block_cache_misses",
+        "Blocks not found in the block cache",
+        |stats| stats.block_cache_misses as f64,
+    ),
+];
+
+/// Measures the node at each scrape, for as long as it exists.
+pub(crate) struct NodeMetrics {
+    status: Arc<NodeStatus>,
+    registry: Arc<TabletRegistry>,
+    log: Arc<FileLog>,
+    engines: Arc<dyn EngineFactory>,
+    process: ProcessMetrics,
+    replicas: GaugeFamily,
+    quiescent: GaugeFamily,
+    table_bytes: GaugeFamily,
+    /// The families of the declarations above, in their order.
+    node_gauges: Vec<GaugeFamily>,
+    rocks_gauges: Vec<GaugeFamily>,
+    rocks_totals: Vec<TotalFamily>,
+}
+
+impl NodeMetrics {
+    /// Declares the metrics and adds their collector to the registry.
+    pub(crate) fn register(metrics: &Metrics, status: Arc<NodeStatus>, layers: &Layers) -> Arc<NodeMetrics> {
+        let build = metrics.gauge(
+            "tidemark_build_info",
+            "Always 1; the label is the version",
+            &["version"],
+        );
+        build.with(&[env!("CARGO_PKG_VERSION")]).set(1.0);
+        let help = "Always 1; the labels identify the node";
+        let (node, settings) = (
+            metrics.gauge("tidemark_node_info", help, &["node_id", "zone"]),
+            status.settings(),
+        );
+        node.with(&[&settings.node.0.to_string(), &settings.raw.node.zone])
+            .set(1.0);
+        let collector = Arc::new(NodeMetrics {
+            status,
+            registry: layers.registry.clone(),
+            log: layers.log.clone(),
+            engines: layers.engines.clone(),
+            process: ProcessMetrics::new(metrics),
+            replicas: metrics.gauge("tidemark_replicas", "Replicas on this node, by role", &["role"]),
+            quiescent: metrics.gauge(
+                "tidemark_replicas_quiescent",
+                "Replicas on this node that are quiescent: idle and sending no Raft messages",
+                &[],
+            ),
+            table_bytes: metrics.gauge(
+                "tidemark_table_disk_bytes",
+                "Bytes of the files of this node's replicas, by table",
+                &["table"],
+            ),
+            node_gauges: NODE_GAUGES.map(|(name, help, _)| metrics.gauge(name, help, &[])).into(),
+            rocks_gauges: ROCKS_GAUGES
+                .map(|(name, help, _)| metrics.gauge(name, help, &[]))
+                .into(),
+            rocks_totals: ROCKS_TOTALS
+                .map(|(name, help, _)| metrics.total(name, help, &[]))
+                .into(),
+        });
+        metrics.add_collector(&collector);
+        collector
+    }
+
+    fn collect_replicas(&self) {
+        let all = self.registry.all();
+        let leaders = all.iter().filter(|tablet| tablet.is_leader()).count();
+        let followers = all.len() - leaders;
+        self.replicas
+            .replace([(["leader"], leaders as f64), (["follower"], followers as f64)]);
+        let quiescent = all.iter().filter(|tablet| tablet.group().is_quiescent()).count();
+        self.quiescent.unlabelled().set(quiescent as f64);
+        let mut bytes: BTreeMap<&str, u64> = BTreeMap::new();
+        for tablet in &all {
+            *bytes.entry(&tablet.descriptor().table_name).or_default() += tablet.disk_bytes();
+        }
+        self.table_bytes
+            .replace(bytes.into_iter().map(|(table, bytes)| ([table], bytes as f64)));
+    }
+}
+
+impl Collector for NodeMetrics {
+    fn collect(&self) {
+        self.process.collect();
+        self.collect_replicas();
+        for (gauge, (_, _, measure)) in self.node_gauges.iter().zip(NODE_GAUGES) {
+            gauge.set_known(measure(self).map(|value| value as f64));
+        }
+        let Some(stats) = self.engines.stats() else { return };
+        for (gauge, (_, _, measure)) in self.rocks_gauges.iter().zip(ROCKS_GAUGES) {
+            gauge.unlabelled().set(measure(&stats) as f64);
+        }
+        for (total, (_, _, measure)) in self.rocks_totals.iter().zip(ROCKS_TOTALS) {
+            total.set(&[], measure(&stats));
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "metrics_tests.rs"]
+mod tests;
