@@ -12,10 +12,12 @@
 //! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
 //! | [`health`] | free disk space, readiness, metrics and the status page |
+//! | `certificates` | reloading the TLS files; expiry warnings |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
 //! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.
 
+mod certificates;
 pub mod config;
 pub mod env;
 pub mod health;

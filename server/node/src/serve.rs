@@ -26,9 +26,11 @@ use tidemark_base::Reason;
 use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, Host};
 use tidemark_control::TabletRegistry;
+use tidemark_proto::Dialer;
 use tidemark_replication::Replicator;
 use tidemark_runtime::{CancellationToken, ClockAnchor, ClockVerdict, Metrics, SharedClock, Tasks, TimeKind};
 use tidemark_services::NodeClients;
+use tidemark_tls::ExpectedServer;
 use tracing::{error, info, warn};
 
 /// The time limit of a graceful shutdown.
@@ -163,7 +165,8 @@ impl Node {
             rng_source,
             storage,
             layer_settings,
-            dialer: network.dialer(),
+            dialer: secured(network.dialer(), &settings),
+            tls: settings.tls.clone(),
             metrics: Metrics::new(),
             tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.cancel())),
             shutdown: CancellationToken::new(),
@@ -301,6 +304,15 @@ impl Node {
         } else {
             Ok(())
         }
+    }
+}
+
+/// Makes a secure node's connections use TLS and reach only nodes of its own region. Links to peers name theirs.
+fn secured(dialer: Dialer, settings: &Settings) -> Dialer {
+    let own_region = ExpectedServer::region(&settings.raw.region.name);
+    match &settings.tls {
+        Some(tls) => dialer.with_tls(tls.clone()).expecting(own_region),
+        None => dialer,
     }
 }
 

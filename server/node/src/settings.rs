@@ -85,7 +85,7 @@ sections! {
         admin: String = "127.0.0.1:7312".into(),
         /// The `host:port` at which others reach this node; `listen.grpc` if empty.
         advertise: String = String::new(),
-        /// Allows listening on non-loopback addresses, although there is no TLS or access control yet.
+        /// Allows listening on non-loopback addresses without TLS, and therefore without access control.
         insecure: bool = false,
     }
     auth: AuthSection {
@@ -104,6 +104,14 @@ sections! {
         file: PathBuf = "audit.log".into(),
         /// Size at which the audit log is rotated; at least 1 MiB. Its four files take up to four times this size.
         size: ByteSize = ByteSize::mib(16),
+    }
+    tls: TlsSection {
+        /// PEM file of the trusted CAs. With `tls.cert`, it enables TLS and access control on both listeners.
+        ca: PathBuf = PathBuf::new(),
+        /// PEM file of this node's certificate and any intermediates. It supplies `region.cluster` and `region.name`.
+        cert: PathBuf = PathBuf::new(),
+        /// PEM file of the certificate's key; `tls.cert` with the extension `key` if empty. All three are reloaded.
+        key: PathBuf = PathBuf::new(),
     }
     storage: StorageSection {
         /// Size of the cache of uncompressed blocks, shared by all tablets.
@@ -250,6 +258,8 @@ pub struct Settings {
     pub advertise: String,
     /// The configured seeds' addresses.
     pub seeds: BTreeMap<NodeId, String>,
+    /// The certificates of a secure node.
+    pub tls: Option<tidemark_tls::Tls>,
     /// The origin of each value by its dotted name, for `config check`.
     pub origins: BTreeMap<String, String>,
 }
@@ -352,7 +362,8 @@ fn origins(
 }
 
 /// Validates the settings. `origins` is only used for display.
-pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Settings> {
+pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Result<Settings> {
+    let tls = crate::config::tls::load(&mut raw, &mut origins)?;
     ensure!(
         (1..RegionId::REPAIR.0).contains(&raw.region.id),
         "region.id must be between 1 and 65534"
@@ -366,8 +377,9 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
         raw.region.cluster.clone()
     };
     check_name("cluster", &cluster).map_err(|e| anyhow!("{e}"))?;
-    let grpc = listener("listen.grpc", &raw.listen.grpc, raw.listen.insecure)?;
-    let admin = listener("listen.admin", &raw.listen.admin, raw.listen.insecure)?;
+    let may_expose = tls.is_some() || raw.listen.insecure;
+    let grpc = listener("listen.grpc", &raw.listen.grpc, may_expose)?;
+    let admin = listener("listen.admin", &raw.listen.admin, may_expose)?;
     let advertise = if raw.listen.advertise.is_empty() {
         raw.listen.grpc.clone()
     } else {
@@ -411,6 +423,7 @@ pub fn check(raw: RawSettings, origins: BTreeMap<String, String>) -> Result<Sett
         admin,
         advertise,
         seeds,
+        tls,
         origins,
     })
 }
@@ -520,14 +533,14 @@ fn check_splits(cluster: &ClusterSection) -> Result<()> {
     Ok(())
 }
 
-fn listener(name: &str, text: &str, insecure: bool) -> Result<SocketAddr> {
+fn listener(name: &str, text: &str, may_expose: bool) -> Result<SocketAddr> {
     let address: SocketAddr = text
         .parse()
         .with_context(|| format!("{name} {text:?} is not an address like 127.0.0.1:7311"))?;
     ensure!(
-        address.ip().is_loopback() || insecure,
-        "{name} is {address}, which other machines can reach, and there is neither TLS nor access control yet; bind \
-         loopback, or pass --insecure if the network is trusted"
+        address.ip().is_loopback() || may_expose,
+        "{name} is {address}, which other machines can reach, and TLS is off; set tls.ca and tls.cert (see tidemark \
+         cert --help), bind loopback, or pass --insecure if the network is trusted"
     );
     Ok(address)
 }

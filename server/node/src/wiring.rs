@@ -46,6 +46,8 @@ pub(crate) struct SharedDeps {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) layer_settings: LayerSettings,
     pub(crate) dialer: Dialer,
+    /// The certificates of a secure node.
+    pub(crate) tls: Option<tidemark_tls::Tls>,
     pub(crate) metrics: Metrics,
     pub(crate) tasks: Tasks,
     pub(crate) shutdown: CancellationToken,
@@ -180,6 +182,7 @@ pub(crate) fn spawn_tasks(
     let ops = Ops::new(shared.metrics.clone(), status.clone(), move || pages.status());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     spawn_clock_tasks(settings, shared, &context);
+    crate::certificates::spawn(shared, &layers.catalog);
     spawn_controllers(shared, layers, &context);
     match grpc {
         Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),

@@ -79,7 +79,16 @@ pub struct Options {
     /// Address of the admin HTTP listener (metrics and health).
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub admin_listen: Option<String>,
-    /// Allow listening on non-loopback addresses, although there is no TLS yet.
+    /// PEM file of the trusted CAs. With --tls-cert, it enables TLS and access control.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_ca: Option<String>,
+    /// PEM file of this node's certificate.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_cert: Option<String>,
+    /// PEM file of the certificate's key, if it is not next to the certificate with the extension key.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_key: Option<String>,
+    /// Allow listening on non-loopback addresses without TLS or access control.
     #[arg(long, global = true)]
     pub insecure: bool,
     /// A log level or filter: info, debug, info,tidemark_replication=debug.
@@ -126,6 +135,9 @@ impl Options {
         set("listen.grpc", self.listen.as_deref().map(Value::from));
         set("listen.admin", self.admin_listen.as_deref().map(Value::from));
         set("listen.insecure", self.insecure.then(|| Value::from(true)));
+        set("tls.ca", self.tls_ca.as_deref().map(Value::from));
+        set("tls.cert", self.tls_cert.as_deref().map(Value::from));
+        set("tls.key", self.tls_key.as_deref().map(Value::from));
         set("log.level", self.log_level.as_deref().map(Value::from));
         set("log.format", self.log_format.as_deref().map(Value::from));
         out

@@ -1,5 +1,6 @@
 //! `tidemarkd config check`: validates the settings and prints each value with its origin.
 
+use crate::certificates::date;
 use crate::config::args::Options;
 use anyhow::Result;
 use std::io::Write;
@@ -18,6 +19,14 @@ pub fn check(options: &Options) -> Result<()> {
     }
     for (node, address) in &settings.seeds {
         writeln!(out, "{:<40} {address}", format!("seed {}", node.0))?;
+    }
+    match settings.tls.as_ref().and_then(|tls| tls.certificate()) {
+        Some(own) => eprintln!(
+            "TLS is on: {} is valid until {}",
+            own.uris.join(" "),
+            date(own.not_after)
+        ),
+        None => eprintln!("TLS and access control are off"),
     }
     if settings.is_seed() {
         let (node, region) = (settings.node.0, &settings.raw.region);

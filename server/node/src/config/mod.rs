@@ -5,3 +5,4 @@ pub mod args;
 pub mod check;
 #[cfg(test)]
 mod reference_tests;
+pub(crate) mod tls;
