@@ -1,8 +1,8 @@
 //! The top-level clap definition: global flags and the list of commands. Each command defines its own arguments.
 
 use crate::commands::{
-    aggregate, bench, check_put, cluster, completions, count, delete, digest, export, get, import, increment, node,
-    peer, put, replication, scan, table,
+    aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, export, get, import, increment,
+    node, peer, put, replication, scan, table,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -92,6 +92,16 @@ Examples:
   tidemark node decommission 2 --yes"
     )]
     Node(node::Command),
+    /// Create and inspect TLS certificates
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark cert ca --cluster prod
+  tidemark cert node --region east --host east-1.example.com
+  tidemark cert admin alice"
+    )]
+    Cert(cert::Command),
     Digest(digest::Digest),
     Bench(bench::Bench),
     Completions(completions::Completions),

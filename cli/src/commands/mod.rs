@@ -2,6 +2,7 @@
 
 pub(crate) mod aggregate;
 pub(crate) mod bench;
+pub(crate) mod cert;
 pub(crate) mod check_put;
 pub(crate) mod cluster;
 pub(crate) mod completions;
@@ -44,6 +45,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Peer(command) => peer::run(command, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
         Command::Node(command) => node::run(command, &context).await,
+        Command::Cert(command) => cert::run(command, &context).await,
         Command::Digest(command) => digest::run(command, &context).await,
         Command::Bench(command) => bench::run(command, &context).await,
         Command::Completions(command) => completions::run(&command),
