@@ -14,6 +14,9 @@ pub(crate) enum Command {
     /// Create a certificate authority (CA) for all regions of a cluster
     #[command(before_help = "Examples:\n  tidemark cert ca --cluster prod --dir certs")]
     Ca {
+        /// Name of the cluster, which all of its regions share
+        #[arg(long, value_name = "NAME")]
+        cluster: String,
         /// Days until it expires
         #[arg(long, default_value_t = 3650, value_parser = days())]
         days: u32,
@@ -76,6 +79,9 @@ pub(crate) struct Target {
 /// The flags of the commands that issue a certificate.
 #[derive(Debug, Args)]
 pub(crate) struct Issue {
+    /// Name of the cluster [default: that of the CA]
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
     /// Days until it expires, at the latest with the CA
     #[arg(long, default_value_t = 365, value_parser = days())]
     days: u32,
@@ -89,7 +95,7 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     match command {
-        Command::Ca { days, target } => create_ca(days, &target, context),
+        Command::Ca { cluster, days, target } => create_ca(&cluster, days, &target, context),
         Command::Node {
             region,
             hosts,
@@ -113,10 +119,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     }
 }
 
-fn create_ca(days: u32, target: &Target, context: &Context) -> Result<()> {
-    let Some(cluster) = &context.global.cluster else {
-        return Err(Failure::usage("a CA needs the name of its cluster").hint("pass --cluster NAME"));
-    };
+fn create_ca(cluster: &str, days: u32, target: &Target, context: &Context) -> Result<()> {
     let hint = "to rotate the CA, create the new one in another --dir; --force destroys the old CA's key";
     target.check_free("ca").map_err(|error| error.replace_hint(hint))?;
     let authority = Authority::create(cluster, days).map_err(failure)?;
@@ -130,7 +133,7 @@ impl Issue {
     fn run(&self, role: Role, name: String, hosts: &[String], stem: Option<String>, context: &Context) -> Result<()> {
         let hint = "point --dir at the CA's directory, or create a CA: tidemark cert ca --cluster NAME";
         let authority = Authority::load(&self.target.dir).map_err(|error| failure(error).replace_hint(hint))?;
-        let cluster = match (authority.cluster(), context.global.cluster.as_deref()) {
+        let cluster = match (authority.cluster(), self.cluster.as_deref()) {
             (Some(own), Some(given)) if own != given => {
                 let message = format!("the CA belongs to cluster {own}, not to {given}");
                 return Err(Failure::usage(message).hint("check --dir, --cluster and TIDEMARK_CLUSTER"));
