@@ -6,11 +6,12 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidemark_tls::{Connector, ExpectedServer, Protocol, Tls};
+use tidemark_tls::{Connector, ExpectedServer, Protocol, Tls, TlsError, handshake_error};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tonic::ConnectError;
 use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
@@ -18,6 +19,10 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Time for a busy server to get to a handshake, which unlike a TCP connection the kernel does not complete for it.
 const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(2);
+
+/// A channel repeats the error of a failed handshake for this long. Otherwise a node with an expired certificate would
+/// keep the others busy with one handshake per message.
+const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -82,14 +87,20 @@ impl Dialer {
     /// Creates a channel that connects on first use and reconnects after a failure.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());
+        let last_failure = Arc::new(LastFailure::default());
         let connector = tower::service_fn(move |uri: Uri| {
             let address = uri.authority().map(|authority| authority.as_str().to_owned());
             let connecting = dialer
                 .clone()
                 .connect(address.unwrap_or_default(), timeout.unwrap_or(Duration::MAX));
+            let last_failure = last_failure.clone();
             async move {
+                let outcome = match last_failure.recent() {
+                    Some(error) => Err(error.into()),
+                    None => connecting.await.inspect_err(|error| last_failure.record(error)),
+                };
                 // This type proves that no request was sent. tonic's timeout for custom connectors does not use it.
-                let stream = connecting.await.map_err(|error| ConnectError(error.into()))?;
+                let stream = outcome.map_err(|error| ConnectError(error.into()))?;
                 Ok::<_, ConnectError>(hyper_util::rt::TokioIo::new(stream))
             }
         });
@@ -113,6 +124,23 @@ impl Dialer {
             Some(dial) => dial.dial(address),
             None => Box::pin(async move { Ok(Box::new(crate::tcp::connect(&address).await?) as Box<dyn ByteStream>) }),
         }
+    }
+}
+
+/// A channel's last failed handshake.
+#[derive(Default)]
+struct LastFailure(Mutex<Option<(Instant, TlsError)>>);
+
+impl LastFailure {
+    fn record(&self, error: &io::Error) {
+        if let (Some(failed), Ok(mut last)) = (handshake_error(error), self.0.lock()) {
+            *last = Some((Instant::now(), failed.clone()));
+        }
+    }
+
+    fn recent(&self) -> Option<TlsError> {
+        let (at, error) = self.0.lock().ok()?.clone()?;
+        (at.elapsed() < HANDSHAKE_BACKOFF).then_some(error)
     }
 }
 

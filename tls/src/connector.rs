@@ -4,7 +4,7 @@
 use crate::error::explain;
 use crate::material::{Material, PROVIDER};
 use crate::stream::buffered;
-use crate::{Certificate, ClientStream, Protocol, Role, Tls, TlsError, TlsStream};
+use crate::{Certificate, ClientStream, Protocol, Role, Tls, TlsError, TlsStream, handshake_error};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
@@ -83,6 +83,14 @@ impl Connector {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         self.tls.refresh();
+        let outcome = self.handshake(address, io).await;
+        if let Some(error) = outcome.as_ref().err().and_then(|error| handshake_error(error)) {
+            self.tls.log_failure(address, error);
+        }
+        outcome
+    }
+
+    async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(&self, address: &str, io: S) -> io::Result<ClientStream<S>> {
         let generation = self.tls.loaded_generation();
         let material = self.tls.material();
         let has_certificate = material.credentials.is_some();

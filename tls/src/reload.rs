@@ -6,6 +6,7 @@ use crate::{Acceptor, Certificate, Connector, ExpectedServer, Protocol, TlsError
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -14,6 +15,10 @@ use tokio::time::Instant;
 
 /// How often a client that is in use looks at its files.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A node logs a failed handshake with one address at most this often, and with at most so many addresses in that time.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOGGED_ADDRESSES_MAX: usize = 64;
 
 type RevocationCheck = Box<dyn Fn(&Certificate) -> bool + Send + Sync>;
 
@@ -29,6 +34,7 @@ struct Shared {
     /// When the files were last read. The lock also serializes reloads.
     read_at: Mutex<Instant>,
     is_revoked: OnceLock<RevocationCheck>,
+    logged_at: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Tls {
@@ -55,6 +61,7 @@ impl Tls {
             generation: AtomicU64::new(0),
             read_at: Mutex::new(Instant::now()),
             is_revoked: OnceLock::new(),
+            logged_at: Mutex::default(),
         }))
     }
 
@@ -128,6 +135,17 @@ impl Tls {
             && let Err(error) = self.reload()
         {
             tracing::debug!(%error, "keeping the previous certificates");
+        }
+    }
+
+    /// Most of a node's connections serve no caller who would see the error. A client's do.
+    pub(crate) fn log_failure(&self, address: &str, error: &TlsError) {
+        let mut logged_at = self.0.logged_at.lock();
+        logged_at.retain(|_, at| at.elapsed() < LOG_INTERVAL);
+        if self.0.is_node && logged_at.len() < LOGGED_ADDRESSES_MAX && !logged_at.contains_key(address) {
+            logged_at.insert(address.to_owned(), Instant::now());
+            let next = error.next_step();
+            tracing::warn!(reason = "TLS_FAILED", address, %error, next, "cannot connect to a node");
         }
     }
 

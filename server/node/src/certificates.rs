@@ -3,8 +3,7 @@
 use crate::wiring::SharedDeps;
 use std::time::{Duration, UNIX_EPOCH};
 use tidemark_catalog::Catalog;
-use tidemark_runtime::metrics::{Counter, GaugeFamily};
-use tidemark_runtime::{Metrics, TimeKind};
+use tidemark_runtime::{Counter, GaugeFamily, Metrics, TimeKind};
 use tidemark_tls::{Tls, TlsError};
 use tracing::{error, info, warn};
 
@@ -19,7 +18,11 @@ const EXPIRY_WARNING_INTERVAL_SECONDS: i64 = 3_600;
 pub(crate) fn spawn(shared: &SharedDeps, catalog: &Catalog) {
     let mut monitor = Monitor::new(&shared.metrics);
     let Some(tls) = shared.tls.clone() else { return };
-    let (catalog, verdict, stop) = (catalog.clone(), shared.clock_verdict.clone(), shared.shutdown.child_token());
+    let (catalog, verdict, stop) = (
+        catalog.clone(),
+        shared.clock_verdict.clone(),
+        shared.shutdown.child_token(),
+    );
     // The connections belong to the catalog's transport, so a check that held the catalog would never be freed.
     let (publish, policy) = tokio::sync::watch::channel(catalog.view().access.clone());
     tls.refuse_servers(move |server| policy.borrow().is_certificate_revoked(&server.fingerprint.0, false));
@@ -43,7 +46,8 @@ pub(crate) fn spawn(shared: &SharedDeps, catalog: &Catalog) {
         }
     };
     shared.tasks.spawn("certificates", async move {
-        stop.run_until_cancelled(futures::future::join(following, polling)).await;
+        stop.run_until_cancelled(futures::future::join(following, polling))
+            .await;
     });
 }
 
@@ -68,7 +72,9 @@ impl Monitor {
         let failures = "Attempts, one per second, to reload TLS files that have been unusable for 5 s.";
         Monitor {
             expiry: metrics.gauge("tidemark_tls_certificate_expiry_timestamp_seconds", expiry, &["kind"]),
-            failures: metrics.counter("tidemark_tls_reload_failures", failures, &[]).unlabelled(),
+            failures: metrics
+                .counter("tidemark_tls_reload_failures", failures, &[])
+                .unlabelled(),
             failed_polls: 0,
             reported: None,
             next_warning_at: 0,
@@ -130,7 +136,9 @@ mod tests {
         let ca = Authority::create("prod", 30).unwrap();
         ca.save(dir.path()).unwrap();
         let install = |days| {
-            let issued = ca.issue(&"tidemark://prod/node/east".parse().unwrap(), &[], days).unwrap();
+            let issued = ca
+                .issue(&"tidemark://prod/node/east".parse().unwrap(), &[], days)
+                .unwrap();
             issued.save(dir.path(), "node").unwrap();
             issued.certificate.not_after as f64
         };

@@ -201,6 +201,7 @@ pub(crate) fn is_leader_change(error: &Error) -> bool {
                 | Reason::LeaderMoved
                 | Reason::TabletStopped
                 | Reason::PeerUnreachable
+                | Reason::TlsFailed
                 | Reason::ConnectionLost
         )
 }

@@ -11,6 +11,8 @@ use tidemark_catalog::RolledBack;
 pub enum Cause {
     /// The peer does not respond or is unavailable.
     PeerUnreachable(String),
+    /// The TLS handshake fails, and no other address of the peer responds.
+    TlsFailed(String),
     /// The peer is applying backpressure.
     PeerBusy(String),
     /// The peer has no link with this region for the table.
@@ -102,6 +104,7 @@ impl Cause {
     pub fn from_error(error: &Error) -> Cause {
         let message = error.to_string();
         match (error.reason(), error.kind()) {
+            (Reason::TlsFailed, _) => Cause::TlsFailed(message),
             (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
             (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
             (Reason::LinkPreparing, _) => Cause::LinkPreparing(message),
@@ -154,6 +157,7 @@ impl Cause {
                 | Cause::LinkPreparing(_)
                 | Cause::TableMismatch(_)
                 | Cause::ClockQuarantine(_)
+                | Cause::TlsFailed(_)
                 | Cause::QuarantineFull(_)
         )
     }
@@ -187,6 +191,7 @@ impl Cause {
     pub fn message(&self, peer: &str) -> String {
         match self {
             Cause::PeerUnreachable(why) => format!("{peer} is unreachable or unavailable: {why}"),
+            Cause::TlsFailed(why) => format!("there is no secure connection to {peer}: {why}"),
             Cause::PeerBusy(why) => format!("{peer} is busy: {why}"),
             Cause::LinkMissing(why) => format!("{peer} has no link with this region for the table: {why}"),
             Cause::LinkPreparing(why) => format!("{peer} is still enabling replication: {why}"),
@@ -227,6 +232,10 @@ impl Cause {
             Cause::PeerUnreachable(_) => format!(
                 "check the network and {peer}'s nodes; writes are retained and shipping resumes automatically; if \
                  {peer} was rebuilt with empty disks: tidemark replication resync {table} --peer {peer}"
+            ),
+            Cause::TlsFailed(_) => format!(
+                "check the certificates and CA files here and in {peer} with tidemark cert show; writes are retained \
+                 and shipping resumes automatically"
             ),
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
             Cause::AwaitingResponse | Cause::FamiliesUnconfirmed => {

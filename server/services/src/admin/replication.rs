@@ -352,6 +352,12 @@ async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidema
         .await
         .map_err(|error| {
             let message = format!("cannot fetch the ID of region {}: {}", record.name, error.message());
+            // Retrying would only delay the report.
+            if error.reason() == Reason::TlsFailed {
+                return Error::new(ErrorKind::FailedPrecondition, Reason::TlsFailed, message)
+                    .object(format!("peer {}", record.name))
+                    .action(error.next_action());
+            }
             let error = match error.delay() {
                 Some(delay) => Error::new(error.kind(), error.reason(), message).retry_after(delay),
                 None => Error::new(error.kind(), error.reason(), message),

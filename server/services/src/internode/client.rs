@@ -69,6 +69,8 @@ pub struct NodeClients {
 #[derive(Clone)]
 struct NodeChannels {
     address: String,
+    /// See [`Dialer::generation`].
+    generation: u64,
     /// Shares its connection with `small`.
     ping: Channel,
     small: RaftStream,
@@ -91,6 +93,7 @@ impl NodeChannels {
             snapshots: stream(bulk.clone()),
             bulk,
             data: channel()?,
+            generation: dialer.generation(),
             address,
         })
     }
@@ -323,7 +326,9 @@ impl NodeClients {
         })?;
         let mut nodes = self.nodes.lock();
         match nodes.get(&node) {
-            Some(channels) if channels.address == address => Ok(channels.clone()),
+            Some(channels) if channels.address == address && channels.generation == self.dialer.generation() => {
+                Ok(channels.clone())
+            }
             _ => {
                 let channels = NodeChannels::new(&self.dialer, address)?;
                 nodes.insert(node, channels.clone());

@@ -41,6 +41,7 @@ use tidemark_replication::{
     Shipped,
 };
 use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
+use tidemark_tls::ExpectedServer;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
@@ -195,6 +196,8 @@ struct Connection {
     sender: Arc<Sender>,
     first_failure: OnceLock<Duration>,
     is_retired: AtomicBool,
+    /// See [`Dialer::generation`].
+    generation: u64,
 }
 
 impl Connection {
@@ -231,7 +234,7 @@ impl RegionLink {
             current: AtomicUsize::new((node + lane) % count),
         };
         RegionLink {
-            dialer,
+            dialer: dialer.expecting(ExpectedServer::region(&peer.name)),
             clock,
             peer: peer.name.clone(),
             region: peer.region,
@@ -243,8 +246,9 @@ impl RegionLink {
 
     fn connection(&self, lane: &Lane, index: usize) -> Result<Arc<Connection>> {
         let mut connections = lane.connections.lock();
+        let generation = self.dialer.generation();
         let sender = match &connections[index] {
-            Some(retired) if retired.is_retired.load(Ordering::Relaxed) => retired.sender.clone(),
+            Some(old) if old.is_retired.load(Ordering::Relaxed) || old.generation != generation => old.sender.clone(),
             Some(connection) => return Ok(connection.clone()),
             None => Arc::new(Sender::new(self.clock.clone())),
         };
@@ -256,6 +260,7 @@ impl RegionLink {
             sender,
             first_failure: OnceLock::new(),
             is_retired: AtomicBool::new(false),
+            generation,
         };
         Ok(connections[index].insert(Arc::new(connection)).clone())
     }
@@ -309,6 +314,7 @@ impl RegionLink {
         let lane = &self.lanes[lane % LANES];
         let first = lane.current.load(Ordering::Relaxed);
         let (mut failures, mut is_replaced) = (Vec::new(), !self.addresses.is_empty());
+        let mut tls_action = None;
         for step in 0..self.addresses.len() {
             let index = (first + step) % self.addresses.len();
             let connection = self.connection(lane, index)?;
@@ -330,7 +336,9 @@ impl RegionLink {
                 }
                 Err(error) => error,
             };
-            if !matches!(
+            if error.reason() == Reason::TlsFailed {
+                tls_action = Some(error.next_action().to_owned());
+            } else if !matches!(
                 error.reason(),
                 Reason::PeerUnreachable | Reason::ConnectionLost | Reason::DeadlineExceeded | Reason::MoveUnconfirmed
             ) {
@@ -348,7 +356,7 @@ impl RegionLink {
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message);
             return Err(error.object(format!("peer {}", self.peer)));
         }
-        Err(self.unreachable(failures))
+        Err(self.unreachable(failures, tls_action))
     }
 
     /// Makes a `Ship` call on the lane of the request's tablet.
@@ -378,7 +386,8 @@ impl RegionLink {
     }
 
     /// Lists the failures of several addresses, because one may be down while another leads to the wrong cluster.
-    fn unreachable(&self, mut failures: Vec<String>) -> Error {
+    /// `tls_action` is the next step if a handshake failed, which unlike an outage does not pass by itself.
+    fn unreachable(&self, mut failures: Vec<String>, tls_action: Option<String>) -> Error {
         // Sorted, so that the message does not depend on which address was tried first.
         failures.sort();
         failures.truncate(FAILURES_SHOWN);
@@ -387,9 +396,16 @@ impl RegionLink {
             false => failures.join("; "),
         };
         let message = format!("no node of region {} is reachable; {cause}", self.peer);
-        Error::new(ErrorKind::Unavailable, Reason::PeerUnreachable, message)
+        let (reason, action) = match &tls_action {
+            Some(action) => (Reason::TlsFailed, &action[..]),
+            None => (
+                Reason::PeerUnreachable,
+                "check the region and the network; to change its addresses, run: tidemark peer add",
+            ),
+        };
+        Error::new(ErrorKind::Unavailable, reason, message)
             .object(format!("peer {}", self.peer))
-            .action("check the region and the network; to change its addresses, run: tidemark peer add")
+            .action(action)
             .retry_after(Duration::from_millis(500))
     }
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use tidemark_base::limits::{RESPONSE_BYTES_DEFAULT, RESPONSE_ENVELOPE_BYTES};
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, TabletId};
 use tidemark_proto::v1;
+use tidemark_tls::handshake_error;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -31,6 +32,9 @@ pub const DOMAIN: &str = "tidemark";
 
 /// Maximum length of each text in a status. The details are sent as HTTP/2 headers, whose size is limited.
 const TEXT_BYTES_MAX: usize = 2_048;
+
+/// A failed handshake is retried, since certificates are reloaded and another node may have a good one.
+const TLS_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Identifies the node that the caller should send a tablet's requests to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,6 +213,9 @@ pub fn from_wire(error: &v1::Error) -> Error {
 
 /// True if no connection was established, so that the request cannot have had an effect.
 pub fn never_sent(status: &Status) -> bool {
+    if handshake_error(status).is_some() {
+        return true;
+    }
     let mut source = status.source();
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>() {
@@ -251,6 +258,12 @@ pub(crate) fn is_ours(status: &Status) -> bool {
 
 /// Names the node in a failure to connect within the region, which would otherwise read as a peer region's fault.
 pub(crate) fn name_node(error: Error, node: NodeId) -> Error {
+    if error.reason() == Reason::TlsFailed {
+        let message = format!("{node} of the same region: {}", error.message());
+        return Error::unavailable(Reason::TlsFailed, message, TLS_RETRY_DELAY)
+            .object(node.to_string())
+            .action(error.next_action());
+    }
     if error.reason() != Reason::PeerUnreachable {
         return error;
     }
@@ -266,6 +279,10 @@ fn connection_lost(status: &Status) -> Error {
 }
 
 fn transport_error(status: &Status) -> Error {
+    if let Some(failed) = handshake_error(status) {
+        let message = truncate(&format!("TLS failed: {failed}"));
+        return Error::unavailable(Reason::TlsFailed, message, TLS_RETRY_DELAY).action(failed.next_step());
+    }
     if never_sent(status) {
         let delay = Duration::from_millis(100);
         return Error::unavailable(Reason::PeerUnreachable, truncate(status.message()), delay);

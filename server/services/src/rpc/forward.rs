@@ -350,7 +350,7 @@ where
             Ok(response) => return Ok(Round::Served(response, Some(target.redirect()))),
             Err(failure) => failure,
         };
-        let unreachable = failure.error.reason() == Reason::PeerUnreachable;
+        let unreachable = matches!(failure.error.reason(), Reason::PeerUnreachable | Reason::TlsFailed);
         match failure.error.kind() {
             ErrorKind::NotLeader => candidates.prefer = failure.hint.map(|hint| hint.node),
             _ if failure.error.reason() == Reason::ReplicaDamaged => {
