@@ -13,10 +13,12 @@
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
 //! | [`health`] | free disk space, readiness, metrics and the status page |
 //! | `certificates` | reloading the TLS files; expiry warnings |
+//! | `admin_pages` | access control and the console's data for the admin listener |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
 //! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.
 
+mod admin_pages;
 mod certificates;
 pub mod config;
 pub mod env;

@@ -21,12 +21,12 @@ use tidemark_control::health::HealthMonitor;
 use tidemark_control::{
     Controller, Healer, Liveness, Mover, Pong, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
 };
-use tidemark_ops::Ops;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
 use tidemark_runtime::{
     BUCKETS_SECONDS, CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
 };
+use tidemark_services::console::Console;
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
 use tidemark_tablet::EngineFactory;
@@ -178,12 +178,12 @@ pub(crate) fn spawn_tasks(
         host: layers.host.clone(),
         node_info: status.clone(),
     };
-    let pages = status.clone();
-    let ops = Ops::new(shared.metrics.clone(), status.clone(), move || pages.status());
+    let console = Console::new(context.clone());
+    let ops = crate::admin_pages::build(settings, shared, status, layers.access.clone(), console.clone());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     spawn_clock_tasks(settings, shared, &context);
     crate::certificates::spawn(shared, &layers.catalog);
-    spawn_controllers(shared, layers, &context);
+    spawn_controllers(shared, layers, &context, console);
     match grpc {
         Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
         Listener::Connections(accepted) => {
@@ -225,7 +225,7 @@ pub(crate) fn spawn_tasks(
 }
 
 /// Spawns the loops of `tidemark-control`.
-fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceContext) {
+fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceContext, console: Console) {
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     let (admission, node_info) = (context.admission.clone(), context.node_info.clone());
     let liveness = Liveness {
@@ -281,8 +281,7 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
     tasks.spawn("controller", controller.run(stop()));
     let (catalog, region, clock) = (layers.catalog.clone(), context.region.clone(), shared.clock.clone());
     let health = HealthMonitor::new(layers.identity.node, catalog, region, clock, &shared.metrics);
-    let replicator = layers.replicator.clone();
-    let poll_links = move || tidemark_services::admin::health::poll_links(replicator.clone());
+    let poll_links = move || console.clone().poll_links();
     tasks.spawn("health", health.run(poll_links, stop()));
 }
 

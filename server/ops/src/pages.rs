@@ -3,20 +3,29 @@
 //! The readiness and status callbacks may take contended locks. They run on blocking threads, with bounded concurrency
 //! and a timeout, so a stuck component makes its own page report an error instead of hanging every page.
 
+use crate::assets::{ASSETS, add_security_headers};
+use crate::backend::{Backend, Query};
+use crate::guard::{Hosts, admit, error_response};
 use axum::Router;
 use axum::extract::State;
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
+use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::Value;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_runtime::Metrics;
 use tokio::sync::Semaphore;
 
 /// Maximum concurrent callbacks, and therefore the most blocking threads that a stuck component can hold.
 const CALLBACKS_MAX: usize = 4;
+
+/// Time limit of a query of the console, which may wait for other nodes and regions.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The health checks behind `/readyz` and `/healthz`.
 pub trait Readiness: Send + Sync + 'static {
@@ -47,12 +56,20 @@ pub struct Ops {
     readiness: Arc<dyn Readiness>,
     status: Arc<dyn Fn() -> Value + Send + Sync>,
     callbacks: Arc<Semaphore>,
+    backend: Arc<dyn Backend>,
+    hosts: Hosts,
 }
 
 impl Ops {
     /// `status` produces the JSON of `/status`. Like `Readiness::ready`, it runs on a blocking thread and should return
     /// within milliseconds.
-    pub fn new<S>(metrics: Metrics, readiness: Arc<dyn Readiness>, status: S) -> Ops
+    pub fn new<S>(
+        metrics: Metrics,
+        readiness: Arc<dyn Readiness>,
+        status: S,
+        backend: Arc<dyn Backend>,
+        hosts: Hosts,
+    ) -> Ops
     where
         S: Fn() -> Value + Send + Sync + 'static,
     {
@@ -61,23 +78,25 @@ impl Ops {
             readiness,
             status: Arc::new(status),
             callbacks: Arc::new(Semaphore::new(CALLBACKS_MAX)),
+            backend,
+            hosts,
         }
     }
 
-    /// Builds the routes. Every handler responds within `response_timeout`.
+    /// Builds the routes. Every page except the console's data responds within `response_timeout`.
     pub(crate) fn router(self, response_timeout: Duration) -> Router {
-        Router::new()
-            .route("/", get(index))
+        let files = ASSETS.iter().fold(Router::new(), |router, asset| {
+            let response = ([(header::CONTENT_TYPE, asset.content_type)], asset.text);
+            router.route(asset.path, get(move || std::future::ready(response.clone())))
+        });
+        files
+            .route("/api/{name}", get(api))
             .route("/healthz", get(healthz))
             .route("/metrics", get(metrics))
             .route("/readyz", get(readyz))
             .route("/status", get(status))
-            .fallback(|| async {
-                (
-                    StatusCode::NOT_FOUND,
-                    format!("page not found; available pages:\n{INDEX}"),
-                )
-            })
+            .fallback(|| async { not_found() })
+            .layer(map_response(add_security_headers))
             .with_state(HandlerState {
                 ops: self,
                 response_timeout,
@@ -98,6 +117,11 @@ struct HandlerState {
 }
 
 impl HandlerState {
+    async fn admit(&self, request: &Parts, table: Option<&str>) -> Result<Option<String>, Error> {
+        let decision = admit(&*self.ops.backend, self.ops.hosts, request, table);
+        within(self.response_timeout, decision).await
+    }
+
     /// Runs `callback` on a blocking thread. The error is the text of the 503 response.
     async fn call<T, Q>(&self, callback: Q) -> Result<T, String>
     where
@@ -125,13 +149,43 @@ impl HandlerState {
     }
 }
 
-const INDEX: &str = "/metrics\n/healthz\n/readyz\n/status\n";
-
-async fn index() -> &'static str {
-    INDEX
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
+        let message = format!("timed out after {limit:?}");
+        let error = Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message);
+        Err(error.action("retry, or ask another node"))
+    })
 }
 
-async fn metrics(State(state): State<HandlerState>) -> Response {
+fn not_found() -> Response {
+    let text = "page not found; available pages:\n/\n/metrics\n/healthz\n/readyz\n/status\n";
+    (StatusCode::NOT_FOUND, text).into_response()
+}
+
+async fn api(State(state): State<HandlerState>, request: Parts) -> Response {
+    let name = request.uri.path().trim_start_matches("/api/");
+    let query = match Query::parse(name, request.uri.query().unwrap_or_default()) {
+        Ok(Some(query)) => query,
+        Ok(None) => return not_found(),
+        Err(error) => return error_response(&error),
+    };
+    let caller = match state.admit(&request, query.table()).await {
+        Ok(caller) => caller,
+        Err(error) => return error_response(&error),
+    };
+    match within(QUERY_TIMEOUT, state.ops.backend.query(query)).await {
+        Ok(mut answer) => {
+            answer["caller"] = Value::from(caller);
+            ([(header::CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response()
+        }
+        Err(error) => error_response(&error),
+    }
+}
+
+async fn metrics(State(state): State<HandlerState>, request: Parts) -> Response {
+    if let Err(error) = state.admit(&request, None).await {
+        return error_response(&error);
+    }
     let metrics = state.ops.metrics.clone();
     match state.call(move || metrics.encode()).await {
         Ok(text) => ([(header::CONTENT_TYPE, tidemark_runtime::metrics::CONTENT_TYPE)], text).into_response(),
@@ -155,7 +209,10 @@ async fn readyz(State(state): State<HandlerState>) -> Response {
     }
 }
 
-async fn status(State(state): State<HandlerState>) -> Response {
+async fn status(State(state): State<HandlerState>, request: Parts) -> Response {
+    if let Err(error) = state.admit(&request, None).await {
+        return error_response(&error);
+    }
     let status = state.ops.status.clone();
     match state.call(move || status()).await {
         Ok(value) => ([(header::CONTENT_TYPE, "application/json")], format!("{value:#}\n")).into_response(),
@@ -166,3 +223,7 @@ async fn status(State(state): State<HandlerState>) -> Response {
 fn unavailable(reason: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
+
+#[cfg(test)]
+#[path = "pages_tests.rs"]
+pub(crate) mod tests;

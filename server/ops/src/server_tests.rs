@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pages::Readiness;
+use crate::pages::tests::open_ops;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use tidemark_runtime::Metrics;
@@ -30,7 +31,7 @@ async fn start(ops: Ops, limits: Limits) -> Server {
 }
 
 fn ready_ops() -> Ops {
-    Ops::new(Metrics::new(), Arc::new(|| Ok(())), || Value::Null)
+    open_ops(Metrics::new(), Arc::new(|| Ok(())), || Value::Null)
 }
 
 /// Sends one request on a new connection and returns the whole response.
@@ -69,7 +70,7 @@ impl Readiness for Failed {
 
 #[tokio::test]
 async fn healthz_reports_a_fatal_error() {
-    let ops = Ops::new(Metrics::new(), Arc::new(Failed), || Value::Null);
+    let ops = open_ops(Metrics::new(), Arc::new(Failed), || Value::Null);
     let server = start(ops, Limits::default()).await;
     let response = get(server.address, "/healthz").await;
     assert!(
@@ -87,7 +88,7 @@ async fn pages_show_their_sources() {
         .counter("tidemark_restarts", "Restarts.", &[])
         .unlabelled()
         .add(3);
-    let ops = Ops::new(metrics, Arc::new(|| Ok(())), || json!({"node": 7}));
+    let ops = open_ops(metrics, Arc::new(|| Ok(())), || json!({"node": 7}));
     let server = start(ops, Limits::default()).await;
 
     let scraped = get(server.address, "/metrics").await;
@@ -122,7 +123,7 @@ async fn pages_show_their_sources() {
 
 #[tokio::test]
 async fn an_unready_node_reports_the_reason_and_stays_healthy() {
-    let ops = Ops::new(
+    let ops = open_ops(
         Metrics::new(),
         Arc::new(|| Err("tablet-7 has no leader".to_owned())),
         || Value::Null,
@@ -145,7 +146,7 @@ async fn a_stuck_callback_fails_only_its_own_page() {
             .recv()
             .map_err(|_| "released".to_owned())
     };
-    let ops = Ops::new(Metrics::new(), Arc::new(readiness), || Value::Null);
+    let ops = open_ops(Metrics::new(), Arc::new(readiness), || Value::Null);
     let limits = Limits {
         response_timeout: Duration::from_millis(50),
         ..Limits::default()
@@ -162,7 +163,7 @@ async fn a_stuck_callback_fails_only_its_own_page() {
 
 #[tokio::test]
 async fn a_panicking_callback_fails_only_its_own_page() {
-    let ops = Ops::new(Metrics::new(), Arc::new(|| Ok(())), || panic!("half-changed"));
+    let ops = open_ops(Metrics::new(), Arc::new(|| Ok(())), || panic!("half-changed"));
     let server = start(
         ops,
         Limits {
@@ -258,7 +259,7 @@ async fn shutdown_completes_in_flight_requests() {
         drain_timeout: LONG / 2,
         ..Limits::default()
     };
-    let server = start(Ops::new(Metrics::new(), Arc::new(|| Ok(())), status), limits).await;
+    let server = start(open_ops(Metrics::new(), Arc::new(|| Ok(())), status), limits).await;
     let idle = TcpStream::connect(server.address).await.expect("the server listens");
     let in_flight = tokio::spawn(get(server.address, "/status"));
     tokio::time::timeout(LONG, entered.notified())

@@ -19,6 +19,7 @@
 //! | [`rpc`] | Deadlines, metrics, admission control, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
 //! | [`admin`] | The `Tables`, `Replication` and `Cluster` services |
+//! | [`console`] | The data of the web console, from the same handlers |
 //! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
 //! | [`region`] | Server and clients for peer regions |
 //!
@@ -27,6 +28,7 @@
 //! reflection test's list.
 
 pub mod admin;
+pub mod console;
 pub mod context;
 pub mod convert;
 pub mod data;

@@ -28,20 +28,28 @@ impl ClusterService {
 
     async fn status(&self, with_tablets: bool, time_max: Duration) -> v1::ClusterStatusResponse {
         let observed = health::observe(&self.context, time_max).await;
-        let (view, identity) = (self.context.catalog.view(), &self.context.identity);
-        let groups = Groups::of(&view, &observed);
-        v1::ClusterStatusResponse {
-            region: identity.region_name.clone(),
-            region_id: u32::from(identity.region.0),
-            version: identity.version.clone(),
-            nodes: nodes(&view, &observed, &groups),
-            tablets: if with_tablets {
-                tablets(&view, &groups)
-            } else {
-                Vec::new()
-            },
-            catalog_leader: groups.catalog.leader.map_or(0, |node| node.0),
-        }
+        status(&self.context, &observed, with_tablets)
+    }
+}
+
+pub(crate) fn status(
+    context: &ServiceContext,
+    observed: &Observations,
+    with_tablets: bool,
+) -> v1::ClusterStatusResponse {
+    let (view, identity) = (context.catalog.view(), &context.identity);
+    let groups = Groups::of(&view, observed);
+    v1::ClusterStatusResponse {
+        region: identity.region_name.clone(),
+        region_id: u32::from(identity.region.0),
+        version: identity.version.clone(),
+        nodes: nodes(&view, observed, &groups),
+        tablets: if with_tablets {
+            tablets(&view, &groups)
+        } else {
+            Vec::new()
+        },
+        catalog_leader: groups.catalog.leader.map_or(0, |node| node.0),
     }
 }
 

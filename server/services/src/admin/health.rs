@@ -8,7 +8,6 @@ use tidemark_base::NodeId;
 use tidemark_control::health::{Finding, Health, Inputs, LinkCondition, LinkHealth, assess};
 use tidemark_control::{NodeObservation, Observations, Pong};
 use tidemark_proto::v1;
-use tidemark_replication::Replicator;
 use tidemark_replication::status::report::{LinkReport, StreamState};
 
 /// Timeout of each ping, unless the request's deadline is shorter.
@@ -20,8 +19,20 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Delay between the rounds of pings during that time.
 const SETTLE_PAUSE: Duration = Duration::from_millis(200);
 
+/// The health of the region, and the evidence for it.
+pub(crate) struct Survey {
+    pub(crate) health: v1::ClusterHealthResponse,
+    pub(crate) observed: Observations,
+    /// Empty if their status could not be determined.
+    pub(crate) links: Vec<LinkReport>,
+}
+
 /// Handles `ClusterHealth`, within the time that remains.
 pub(super) async fn check(context: &ServiceContext, remaining: Duration) -> v1::ClusterHealthResponse {
+    survey(context, remaining).await.health
+}
+
+pub(crate) async fn survey(context: &ServiceContext, remaining: Duration) -> Survey {
     let links = async {
         let status = context.replicator.confirmed_status(None, false);
         let reports = tokio::time::timeout(LINKS_TIMEOUT.min(remaining / 2), status).await;
@@ -29,8 +40,8 @@ pub(super) async fn check(context: &ServiceContext, remaining: Duration) -> v1::
     };
     let has_links = context.catalog.view().tables.values().any(|t| !t.links.is_empty());
     let links = async { if has_links { links.await } else { Vec::new() } };
-    let (mut observed, links) = join(observe(context, remaining / 2), links).await;
-    let links: Vec<LinkHealth> = links.into_iter().map(link_health).collect();
+    let (mut observed, reports) = join(observe(context, remaining / 2), links).await;
+    let links: Vec<LinkHealth> = reports.iter().cloned().map(link_health).collect();
     let settled_by = context.clock.monotonic() + SETTLE_TIME.min(remaining / 8);
     loop {
         let view = context.catalog.view();
@@ -43,7 +54,7 @@ pub(super) async fn check(context: &ServiceContext, remaining: Duration) -> v1::
             operation_ages: &context.region.operation_ages(),
         });
         if !may_settle(&health) || context.clock.monotonic() >= settled_by {
-            return v1::ClusterHealthResponse {
+            let health = v1::ClusterHealthResponse {
                 region: context.identity.region_name.clone(),
                 node: context.identity.node.0,
                 problems: health.problems.into_iter().map(wire_finding).collect(),
@@ -51,6 +62,11 @@ pub(super) async fn check(context: &ServiceContext, remaining: Duration) -> v1::
                 nodes: view.nodes.len() as u32,
                 tablets: view.tablets.len() as u32,
                 replication_factor: health.replication_factor as u32,
+            };
+            return Survey {
+                health,
+                observed,
+                links: reports,
             };
         }
         tokio::time::sleep(SETTLE_PAUSE.min(remaining / 8)).await;
@@ -92,13 +108,7 @@ async fn ping(context: &ServiceContext, node: NodeId, timeout: Duration) -> Opti
     Some(pong)
 }
 
-/// The state of the region's links, without a call to their peers; none if it cannot be determined.
-pub async fn poll_links(replicator: Replicator) -> Vec<LinkHealth> {
-    let reports = replicator.status(None, false).await.unwrap_or_default();
-    reports.into_iter().map(link_health).collect()
-}
-
-fn link_health(link: LinkReport) -> LinkHealth {
+pub(crate) fn link_health(link: LinkReport) -> LinkHealth {
     // A cause without a next step clears by itself.
     let needs_operator = !link.warning.is_empty() || !link.action.is_empty();
     let quarantined = link.incoming.rows_quarantined;

@@ -2,7 +2,7 @@
 
 pub mod cluster;
 pub mod health;
-mod nodes;
+pub(crate) mod nodes;
 mod probe;
 pub mod quarantine;
 mod recover;

@@ -18,7 +18,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(4);
 type Leaders<'a> = BTreeMap<TabletId, (NodeId, &'a LeadingGroup)>;
 
 /// Lists the nodes. It works without a quorum too, because that is when an operator needs it most.
-pub(super) async fn list(context: &ServiceContext, remaining: Duration) -> v1::ListNodesResponse {
+pub(crate) async fn list(context: &ServiceContext, remaining: Duration) -> v1::ListNodesResponse {
     let barrier = tokio::time::timeout(BARRIER_TIMEOUT.min(remaining / 2), context.catalog.read_barrier());
     let stale = !matches!(barrier.await, Ok(Ok(())));
     let (view, observed, voters) = (context.catalog.view(), context.region.get(), context.catalog.voters());

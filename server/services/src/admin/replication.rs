@@ -397,7 +397,7 @@ fn not_replicated(table: &str) -> Error {
         .action(format!("tidemark replication enable {table} --peer NAME"))
 }
 
-fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
+pub(crate) fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
     let (clock_offset_ms, mut warnings) = link_clock_status(&context.clock_verdict, &link.peer);
     warnings.extend(Some(link.warning).filter(|warning| !warning.is_empty()));
     let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, link.outgoing.lag_ms, link.outgoing.lag_exact);

@@ -1,0 +1,71 @@
+//! Connects the admin listener's pages to access control and to the console's data.
+
+use crate::health::status::NodeStatus;
+use crate::settings::Settings;
+use crate::wiring::SharedDeps;
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_access::AccessControl;
+use tidemark_base::Result;
+use tidemark_catalog::access::Permission;
+use tidemark_ops::{AccessRequest, Backend, Hosts, Ops, Query};
+use tidemark_services::console::Console;
+
+pub(crate) fn build(
+    settings: &Settings,
+    shared: &SharedDeps,
+    status: &Arc<NodeStatus>,
+    access: AccessControl,
+    console: Console,
+) -> Ops {
+    let hosts = match !access.is_enforced() && settings.admin.ip().is_loopback() {
+        true => Hosts::Local,
+        false => Hosts::Any,
+    };
+    let backend = Arc::new(NodeBackend { access, console });
+    let page = status.clone();
+    Ops::new(
+        shared.metrics.clone(),
+        status.clone(),
+        move || page.status(),
+        backend,
+        hosts,
+    )
+}
+
+struct NodeBackend {
+    access: AccessControl,
+    console: Console,
+}
+
+#[async_trait::async_trait]
+impl Backend for NodeBackend {
+    async fn authorize(&self, request: AccessRequest<'_>) -> Result<Option<String>> {
+        let (access, action) = (&self.access, format!("GET {}", request.path));
+        let caller = access
+            .authenticate_for(request.connection, request.authorization, &action)
+            .await?;
+        let permission = request.table.map_or(Permission::Monitor, |_| Permission::Read);
+        access.authorize(&caller, permission, request.table, &action).await?;
+        Ok(access.is_enforced().then(|| caller.to_string()))
+    }
+
+    async fn query(&self, query: Query) -> Result<Value> {
+        let console = &self.console;
+        match query {
+            Query::Overview => console.overview().await,
+            Query::History { seconds } => Ok(console.history(Duration::from_secs(seconds))),
+            Query::Tablets => console.tablets().await,
+            Query::Tables => console.tables().await,
+            Query::Rows { table, prefix } => console.rows(&table, &prefix).await,
+            Query::Row { table, row } => console.row(&table, &row).await,
+            Query::Readings {
+                table,
+                row,
+                column: (family, qualifier),
+                time,
+            } => console.readings(&table, &row, (&family, &qualifier), time).await,
+        }
+    }
+}

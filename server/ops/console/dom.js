@@ -1,0 +1,75 @@
+// Builds elements. Strings always become text nodes, so no name or row key is ever parsed as markup.
+
+import { sentence } from './format.js';
+
+const present = (children) => children.flat(Infinity).filter((child) => child || child === 0);
+
+function build(element, classes, attributes, children) {
+  if (classes.length) element.classList.add(...classes);
+  for (const [name, value] of Object.entries(attributes ?? {})) {
+    if (typeof value === 'function') element.addEventListener(name, value);
+    else if (value !== false && value !== undefined) element.setAttribute(name, value);
+  }
+  element.append(...present(children));
+  return element;
+}
+
+// `h('a.brand', { href, click }, ...children)`. A function among the attributes is an event listener.
+export function h(selector, attributes, ...children) {
+  const [tag, ...classes] = selector.split('.');
+  return build(document.createElement(tag), classes, attributes, children);
+}
+
+export function svg(selector, attributes, ...children) {
+  const [tag, ...classes] = selector.split('.');
+  return build(document.createElementNS('http://www.w3.org/2000/svg', tag), classes, attributes, children);
+}
+
+// Replaces the children unless they are unchanged, which preserves a text selection across refreshes.
+export function fill(parent, ...children) {
+  const next = parent.cloneNode(false);
+  next.append(...present(children));
+  if (!next.isEqualNode(parent)) parent.replaceChildren(...next.childNodes);
+}
+
+export const badge = (level, text) => h(`span.badge.${level}`, {}, text);
+export const muted = (text) => h('span.muted', {}, text);
+export const empty = (text) => h('p.empty', {}, text);
+
+export const card = (title, tools, ...body) =>
+  h('section.card', {}, h('div.card-head', {}, h('h2', {}, title), tools), body);
+
+// A heading that starts with `>` marks a column of numbers.
+export function table(headings, rows) {
+  const kind = (index) => (headings[index].startsWith('>') ? '.number' : '');
+  const head = headings.map((heading, index) => h(`th${kind(index)}`, {}, heading.replace(/^>/, '')));
+  const body = rows.map((cells) => h('tr', {}, cells.map((cell, index) => h(`td${kind(index)}`, {}, cell))));
+  return h('div.scroll', {}, h('table', {}, h('thead', {}, h('tr', {}, head)), h('tbody', {}, body)));
+}
+
+// A row of buttons, one of which is pressed. `options` maps labels to values.
+export function choice(options, current, choose) {
+  const buttons = Object.entries(options).map(([label, value]) => {
+    const click = ({ target }) => {
+      buttons.forEach((button) => button.setAttribute('aria-pressed', button === target));
+      choose(value);
+    };
+    return h('button', { type: 'button', 'aria-pressed': String(value === current), click }, label);
+  });
+  return h('div.choice', {}, buttons);
+}
+
+export const nextStep = (action) => action && h('p.next', {}, muted('Next step '), h('code', {}, action));
+
+export function failure(error) {
+  const title = error.status === 403 ? 'Permission denied. ' : '';
+  return h('div.failure', {}, h('p', {}, h('strong', {}, title), sentence(error.message)), nextStep(error.action));
+}
+
+export const tableLink = (name) => h('a', { href: `#/table?${new URLSearchParams({ table: name })}` }, name);
+
+export function findings(level, list) {
+  const item = ({ kind, message, action }) =>
+    h('li', {}, badge(level, kind), h('p', {}, message), nextStep(action));
+  return list.length > 0 && h('ul.findings', {}, list.map(item));
+}

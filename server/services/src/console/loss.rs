@@ -1,0 +1,276 @@
+//! Answers "what would I lose if this region died now?" from the tables and the status of their links.
+//!
+//! It iterates over the catalog's tables and links, so a missing report makes a loss unknown, never zero (INV-43).
+
+use tidemark_proto::v1;
+
+/// A table as the catalog records it.
+pub(super) struct TableLinks {
+    pub(super) name: String,
+    /// Each peer, and whether it is known to hold the rows that are older than the lag.
+    pub(super) peers: Vec<(String, bool)>,
+}
+
+/// What the best peer lacks of a table, the least first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Loss {
+    Nothing,
+    /// The writes of at most this many milliseconds.
+    Recent(u64),
+    Unknown,
+    Everything,
+}
+
+/// How a finding is shown. Only `Ok` is green.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Level {
+    Ok,
+    Warning,
+    Unknown,
+    Danger,
+}
+
+impl Level {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Level::Ok => "ok",
+            Level::Warning => "warning",
+            Level::Unknown => "unknown",
+            Level::Danger => "danger",
+        }
+    }
+
+    /// The level of a link. `is_stale` means that the catalog has not confirmed this node's view.
+    pub(super) fn of(link: Option<&v1::LinkStatus>, is_stale: bool) -> Level {
+        let Some(link) = link else { return Level::Unknown };
+        let quarantined = link.incoming.as_ref().map_or(0, |incoming| incoming.rows_quarantined)
+            + link.outgoing.as_ref().map_or(0, |outgoing| outgoing.rows_quarantined);
+        let is_degraded = quarantined > 0 || link.incomplete || !link.warning.is_empty() || !link.action.is_empty();
+        match link.state.as_str() {
+            _ if link.broken => Level::Danger,
+            "BLOCKED" | "EXPIRED" => Level::Danger,
+            _ if is_stale => Level::Unknown,
+            "STREAMING" if !is_degraded => Level::Ok,
+            "STREAMING" | "LAGGING" | "PAUSED" | "BOOTSTRAPPING" => Level::Warning,
+            _ => Level::Unknown,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct TableLoss {
+    pub(super) table: String,
+    pub(super) loss: Loss,
+    pub(super) level: Level,
+    pub(super) text: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Summary {
+    pub(super) level: Level,
+    pub(super) sentence: String,
+    /// The worst first.
+    pub(super) tables: Vec<TableLoss>,
+}
+
+/// Finds the status of a table's link with a peer.
+pub(super) fn find<'a>(links: &'a [v1::LinkStatus], table: &str, peer: &str) -> Option<&'a v1::LinkStatus> {
+    links.iter().find(|link| link.table == table && link.peer == peer)
+}
+
+pub(super) fn summarize(region: &str, tables: &[TableLinks], links: &[v1::LinkStatus], is_stale: bool) -> Summary {
+    let mut tables: Vec<TableLoss> = tables.iter().map(|table| of_table(table, links, is_stale)).collect();
+    tables.sort_by(|a, b| (b.level, &a.table).cmp(&(a.level, &b.table)));
+    let (level, sentence) = match is_stale {
+        // The view may lack whole tables.
+        true => (
+            Level::Unknown,
+            format!("What you would lose if {region} died now is unknown: this node reaches no quorum of the catalog."),
+        ),
+        false => (
+            tables.first().map_or(Level::Ok, |worst| worst.level),
+            format!("If {region} died now, you would lose {}.", describe(&tables)),
+        ),
+    };
+    Summary {
+        level,
+        sentence,
+        tables,
+    }
+}
+
+/// A table survives in whichever peer has the most of it.
+fn of_table(table: &TableLinks, links: &[v1::LinkStatus], is_stale: bool) -> TableLoss {
+    let peers = table.peers.iter().map(|(peer, has_older_rows)| {
+        let link = find(links, &table.name, peer);
+        let (loss, text) = of_link(peer, *has_older_rows, link, is_stale);
+        let floor = if loss == Loss::Unknown {
+            Level::Unknown
+        } else {
+            Level::Ok
+        };
+        (loss, Level::of(link, is_stale).max(floor), text)
+    });
+    let unreplicated = || (Loss::Everything, Level::Danger, "Everything: not replicated".to_owned());
+    let (loss, level, text) = peers.min().unwrap_or_else(unreplicated);
+    TableLoss {
+        table: table.name.clone(),
+        loss,
+        level,
+        text,
+    }
+}
+
+fn of_link(peer: &str, has_older_rows: bool, link: Option<&v1::LinkStatus>, is_stale: bool) -> (Loss, String) {
+    let Some((link, outgoing)) = link.and_then(|link| Some((link, link.outgoing.as_ref()?))) else {
+        return (Loss::Unknown, format!("Unknown: no status of the link to {peer}"));
+    };
+    match outgoing.lag_ms {
+        _ if link.broken => (Loss::Unknown, format!("Unknown: the link to {peer} needs a resync")),
+        _ if !has_older_rows => (Loss::Unknown, format!("Unknown: {peer} may lack rows of any age")),
+        _ if is_stale => (Loss::Unknown, "Unknown: the catalog is unavailable".to_owned()),
+        0 if outgoing.lag_exact => (Loss::Nothing, format!("Nothing: {peer} has every write")),
+        lag_ms => {
+            let text = format!("Up to {} of writes", duration(lag_ms.max(1)));
+            (Loss::Recent(lag_ms.max(1)), text)
+        }
+    }
+}
+
+/// Completes "you would lose".
+fn describe(tables: &[TableLoss]) -> String {
+    let name = |select: fn(&TableLoss) -> bool| {
+        let selected: Vec<&TableLoss> = tables.iter().filter(|table| select(table)).collect();
+        match selected[..] {
+            [] => None,
+            [one] => Some(format!("table {}", one.table)),
+            _ => Some(format!("{} tables", selected.len())),
+        }
+    };
+    let lags = tables.iter().filter_map(|table| match table.loss {
+        Loss::Recent(lag_ms) => Some(lag_ms),
+        _ => None,
+    });
+    let recent = lags.max().zip(name(|table| matches!(table.loss, Loss::Recent(_))));
+    let parts = [
+        name(|table| table.loss == Loss::Everything).map(|tables| format!("all of {tables}")),
+        name(|table| table.loss == Loss::Unknown).map(|tables| format!("an unknown part of {tables}")),
+        recent.map(|(lag_ms, tables)| format!("up to {} of writes to {tables}", duration(lag_ms))),
+    ];
+    let parts: Vec<String> = parts.into_iter().flatten().collect();
+    match (parts.split_last(), name(|table| table.level != Level::Ok)) {
+        (Some((last, [])), _) => last.clone(),
+        (Some((last, others)), _) => format!("{} and {last}", others.join(", ")),
+        (None, Some(tables)) => format!("nothing yet, but the replication of {tables} needs attention"),
+        (None, None) if tables.is_empty() => "nothing: it has no tables".to_owned(),
+        (None, None) => "nothing: every write has reached another region".to_owned(),
+    }
+}
+
+/// Rounds up, because the result is a bound.
+fn duration(ms: u64) -> String {
+    match ms {
+        ..1_000 => format!("{ms} ms"),
+        1_000..10_000 => format!("{:.1} s", ms.div_ceil(100) as f64 / 10.0),
+        10_000..120_000 => format!("{} s", ms.div_ceil(1_000)),
+        120_000..7_200_000 => format!("{} min", ms.div_ceil(60_000)),
+        7_200_000..172_800_000 => format!("{} h", ms.div_ceil(3_600_000)),
+        _ => format!("{} d", ms.div_ceil(86_400_000)),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::console) fn link(table: &str, peer: &str, state: &str, lag_ms: u64) -> v1::LinkStatus {
+        v1::LinkStatus {
+            table: table.to_owned(),
+            peer: peer.to_owned(),
+            state: state.to_owned(),
+            outgoing: Some(v1::Outgoing {
+                lag_ms,
+                lag_exact: true,
+                backlog_bytes: 100,
+                ..Default::default()
+            }),
+            incoming: Some(Default::default()),
+            ..Default::default()
+        }
+    }
+
+    fn table(name: &str, peers: &[&str]) -> TableLinks {
+        TableLinks {
+            name: name.to_owned(),
+            peers: peers.iter().map(|peer| ((*peer).to_owned(), true)).collect(),
+        }
+    }
+
+    #[track_caller]
+    fn expect(tables: &[TableLinks], links: &[v1::LinkStatus], level: Level, loss: &str) {
+        let summary = summarize("east", tables, links, false);
+        assert_eq!(summary.sentence, format!("If east died now, you would lose {loss}."));
+        assert_eq!(summary.level, level);
+    }
+
+    #[test]
+    fn a_table_loses_what_its_best_peer_lacks() {
+        expect(&[], &[], Level::Ok, "nothing: it has no tables");
+        let tables = [table("a", &["north", "west"])];
+        let mut links = [link("a", "north", "BLOCKED", 90_000), link("a", "west", "STREAMING", 0)];
+        expect(
+            &tables,
+            &links,
+            Level::Ok,
+            "nothing: every write has reached another region",
+        );
+        links[1] = link("a", "west", "STREAMING", 1_201);
+        expect(&tables, &links, Level::Ok, "up to 1.3 s of writes to table a");
+        expect(&tables, &links[..1], Level::Danger, "up to 90 s of writes to table a");
+    }
+
+    #[test]
+    fn the_sentence_names_every_kind_of_loss() {
+        let linked = |name| table(name, &["west"]);
+        let tables = [linked("a"), linked("b"), linked("c"), table("d", &[])];
+        let links = [
+            link("a", "west", "STREAMING", 20),
+            link("b", "west", "LAGGING", 120_001),
+        ];
+        let loss = "all of table d, an unknown part of table c and up to 3 min of writes to 2 tables";
+        expect(&tables, &links, Level::Danger, loss);
+        let summary = summarize("east", &tables, &links, false);
+        let order: Vec<&str> = summary.tables.iter().map(|loss| loss.table.as_str()).collect();
+        assert_eq!(order, ["d", "c", "b", "a"]);
+    }
+
+    #[test]
+    fn an_idle_link_that_does_not_stream_is_not_green() {
+        let loss = "nothing yet, but the replication of table a needs attention";
+        for (state, level) in [
+            ("BLOCKED", Level::Danger),
+            ("PAUSED", Level::Warning),
+            ("CONNECTING", Level::Unknown),
+            ("A_FUTURE_STATE", Level::Unknown),
+        ] {
+            expect(&[table("a", &["west"])], &[link("a", "west", state, 0)], level, loss);
+        }
+    }
+
+    /// INV-43.
+    #[test]
+    fn the_lag_bounds_nothing_without_a_report_a_complete_copy_or_the_catalog() {
+        let (mut tables, mut links) = ([table("a", &["west"])], [link("a", "west", "STREAMING", 0)]);
+        expect(&tables, &[], Level::Unknown, "an unknown part of table a");
+
+        let stale = summarize("east", &tables, &links, true);
+        assert!(stale.sentence.contains("is unknown"), "{stale:?}");
+        assert_eq!((stale.level, stale.tables[0].level), (Level::Unknown, Level::Unknown));
+        assert_eq!(summarize("east", &[], &[], true).level, Level::Unknown);
+
+        tables[0].peers[0].1 = false;
+        expect(&tables, &links, Level::Unknown, "an unknown part of table a");
+        (tables[0].peers[0].1, links[0].broken) = (true, true);
+        expect(&tables, &links, Level::Danger, "an unknown part of table a");
+    }
+}

@@ -1,0 +1,184 @@
+//! Surveys the region once, as `cluster health`, `replication status` and `node list` do, and encodes the result.
+
+use super::loss::{self, Level, TableLinks};
+use super::text::escape;
+use crate::admin::replication::wire_link;
+use crate::admin::{cluster, health, nodes};
+use crate::context::ServiceContext;
+use crate::convert;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidemark_catalog::{CatalogView, LinkRecord, LinkState, TableRecord};
+use tidemark_proto::v1;
+
+/// The deadline of the health check, which waits half of it for the links.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The deadline of the list of nodes, which waits half of it for the catalog.
+const NODES_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(super) struct Snapshot {
+    /// When the survey ended, on the monotonic clock.
+    pub(super) taken_at: Duration,
+    pub(super) links: Vec<v1::LinkStatus>,
+    pub(super) overview: Value,
+    pub(super) tablets: Value,
+    pub(super) tables: Value,
+}
+
+pub(super) async fn take(context: &ServiceContext) -> Snapshot {
+    let (survey, listed) = tokio::join!(
+        health::survey(context, HEALTH_TIMEOUT),
+        nodes::list(context, NODES_TIMEOUT)
+    );
+    let (view, status) = (context.catalog.view(), cluster::status(context, &survey.observed, true));
+    let links: Vec<_> = survey.links.into_iter().map(|link| wire_link(context, link)).collect();
+    let tables: Vec<TableLinks> = view.tables.values().map(table_links).collect();
+    let summary = loss::summarize(&status.region, &tables, &links, listed.stale);
+    let losses = summary.tables.iter().map(|table| {
+        let peers = view
+            .table(&table.table)
+            .into_iter()
+            .flat_map(|record| record.links.keys());
+        let links = peers.map(|peer| link(peer, loss::find(&links, &table.table, peer), listed.stale));
+        json!({"name": table.table, "level": table.level.name(), "loss": table.text, "links": links.collect::<Value>()})
+    });
+    let peers = view.peers.values();
+    let peers = peers.map(|peer| json!({"name": peer.name, "addresses": peer.addresses}));
+    let overview = json!({
+        "region": status.region,
+        "cluster": context.identity.cluster,
+        "node": context.identity.node.0,
+        "version": status.version,
+        "catalog_stale": listed.stale,
+        "catalog_leader": status.catalog_leader,
+        "level": summary.level.name(),
+        "sentence": summary.sentence,
+        "tables": losses.collect::<Value>(),
+        "peers": peers.collect::<Value>(),
+        "problems": survey.health.problems.iter().map(finding).collect::<Value>(),
+        "operations": survey.health.operations.iter().map(finding).collect::<Value>(),
+        "nodes": status.nodes.iter().map(|status| node(status, &listed.nodes)).collect::<Value>(),
+        "tablets": status.tablets.len(),
+        "replication_factor": survey.health.replication_factor,
+    });
+    Snapshot {
+        taken_at: context.clock.monotonic(),
+        overview,
+        tablets: json!({"tablets": status.tablets.iter().map(tablet).collect::<Value>()}),
+        tables: json!({"tables": schemas(&view, &status.tablets)}),
+        links,
+    }
+}
+
+fn table_links(table: &TableRecord) -> TableLinks {
+    let has_older_rows = |link: &LinkRecord| {
+        let is_broken = link.rolled_back.is_some() || link.expired || link.incomplete;
+        link.state == LinkState::Enabled && !link.is_bootstrapping(table) && !is_broken
+    };
+    let peers = table.links.iter();
+    TableLinks {
+        name: table.name.clone(),
+        peers: peers.map(|(peer, link)| (peer.clone(), has_older_rows(link))).collect(),
+    }
+}
+
+fn link(peer: &str, status: Option<&v1::LinkStatus>, is_stale: bool) -> Value {
+    let level = Level::of(status, is_stale).name();
+    let parts = status.and_then(|link| Some((link, link.outgoing.as_ref()?, link.incoming.as_ref()?)));
+    let Some((link, outgoing, incoming)) = parts else {
+        return json!({"peer": peer, "level": level, "state": "UNKNOWN"});
+    };
+    json!({
+        "peer": peer,
+        "level": level,
+        "state": link.state,
+        "cause": link.cause,
+        "warning": link.warning,
+        "lag_ms": outgoing.lag_ms,
+        "lag_exact": outgoing.lag_exact,
+        "rpo_ms": incoming.rpo_ms,
+        "rpo_exact": incoming.rpo_exact,
+        "backlog_bytes": outgoing.backlog_bytes,
+        "backlog_seconds_left": outgoing.backlog_seconds_left,
+        "rows_quarantined": outgoing.rows_quarantined + incoming.rows_quarantined,
+        "sync_ppm": link.sync.as_ref().map(|sync| sync.fraction_ppm),
+    })
+}
+
+fn finding(finding: &v1::Finding) -> Value {
+    json!({"kind": finding.kind, "object": finding.object, "message": finding.message, "action": finding.action})
+}
+
+fn node(status: &v1::NodeStatus, placements: &[v1::NodePlacement]) -> Value {
+    let node = status.node.clone().unwrap_or_default();
+    let placement = placements.iter().find(|placement| placement.node == status.node);
+    json!({
+        "id": node.id,
+        "address": node.address,
+        "zone": node.zone,
+        "alive": status.alive,
+        "state": status.state,
+        "error": status.error,
+        "version": status.version,
+        "leaders": status.leaders,
+        "disk_used_bytes": status.disk_used_bytes,
+        "disk_free_bytes": status.disk_free_bytes,
+        "replicas": placement.map(|placement| placement.replicas),
+        "incoming": placement.map(|placement| placement.incoming),
+        "waiting_for": placement.map(|placement| &placement.waiting_for),
+    })
+}
+
+fn tablet(status: &v1::TabletStatus) -> Value {
+    let range = status.range.clone().unwrap_or_default();
+    json!({
+        "id": status.tablet,
+        "table": status.table,
+        "start": escape(&range.start),
+        "end": range.end.as_deref().map(escape),
+        "replicas": status.replicas,
+        "leader": status.leader,
+        "disk_bytes": (status.leader != 0).then_some(status.disk_bytes),
+        "error": status.error,
+        "operation": status.operation,
+    })
+}
+
+fn schemas(view: &CatalogView, tablets: &[v1::TabletStatus]) -> Value {
+    // Only a leader reports a size, so a table with a leaderless tablet has none.
+    let mut sizes: BTreeMap<&String, Option<u64>> = BTreeMap::new();
+    for tablet in tablets {
+        let size = sizes.entry(&tablet.table).or_insert(Some(0));
+        *size = size.filter(|_| tablet.leader != 0).map(|sum| sum + tablet.disk_bytes);
+    }
+    let tables = view.tables.values().map(|record| {
+        let table = convert::table(record, view);
+        json!({
+            "name": table.name,
+            "tablets": table.tablets,
+            "peers": table.peers,
+            "disk_bytes": sizes.get(&table.name),
+            "families": table.families.iter().map(family).collect::<Value>(),
+        })
+    });
+    tables.collect()
+}
+
+fn family(family: &v1::Family) -> Value {
+    // `VALUE_TYPE_FLOAT64` becomes `float64`.
+    let short = |name: &str| name.rsplit('_').next().unwrap_or(name).to_lowercase();
+    let columns = family.column_types.iter().map(
+        |column| json!({"qualifier": escape(&column.qualifier), "type": short(column.value_type().as_str_name())}),
+    );
+    json!({
+        "name": family.name,
+        "type": short(family.value_type().as_str_name()),
+        "column_types": columns.collect::<Value>(),
+        "layout": short(family.layout().as_str_name()),
+        "compression": short(family.compression().as_str_name()),
+        "ttl_ms": family.ttl_ms,
+        "max_versions": family.max_versions,
+    })
+}
