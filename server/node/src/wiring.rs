@@ -249,6 +249,8 @@ fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceCont
         stop(),
     );
     tasks.spawn("schema-delivery", delivery);
+    let importing = tidemark_services::import_access(context.clone(), shared.metrics.clone(), stop());
+    tasks.spawn("access-import", importing);
     let splitter = Splitter {
         catalog: layers.catalog.clone(),
         tablets: layers.registry.clone(),

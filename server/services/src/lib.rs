@@ -18,8 +18,8 @@
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
 //! | [`rpc`] | Deadlines, metrics, admission control, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
-//! | [`admin`] | The `Tables`, `Replication` and `Cluster` services |
 //! | [`console`] | The data of the web console, from the same handlers |
+//! | [`admin`] | The `Tables`, `Replication`, `Cluster` and `Access` services |
 //! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
 //! | [`region`] | Server and clients for peer regions |
 //!

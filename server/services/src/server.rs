@@ -3,6 +3,7 @@
 //! tonic's defaults are unsuitable: unlimited streams per connection, 4 MiB messages, and no keepalive, which lets a
 //! dead client hold its connection for hours.
 
+use crate::admin::access::AccessService;
 use crate::admin::cluster::ClusterService;
 use crate::admin::replication::ReplicationService;
 use crate::admin::tables::TablesService;
@@ -15,6 +16,7 @@ use crate::rpc::channel::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX};
 use std::time::Duration;
 use tidemark_proto::internal::internode_server::InternodeServer;
 use tidemark_proto::region::region_server::RegionServer;
+use tidemark_proto::v1::access_server::AccessServer;
 use tidemark_proto::v1::cluster_server::ClusterServer;
 use tidemark_proto::v1::data_server::DataServer;
 use tidemark_proto::v1::replication_server::ReplicationServer;
@@ -133,6 +135,7 @@ async fn routes(
         .add_service(sized!(DataServer::new(DataService::new(context.clone()))))
         .add_service(sized!(TablesServer::new(TablesService::new(context.clone()))))
         .add_service(sized!(ReplicationServer::new(ReplicationService::new(context.clone()))))
+        .add_service(sized!(AccessServer::new(AccessService::new(context.clone()))))
         .add_service(sized!(ClusterServer::new(ClusterService::new(context.clone()))))
         .add_service(sized!(InternodeServer::new(InternodeService::new(
             context.clone(),
@@ -150,6 +153,7 @@ async fn set_health(health: &HealthReporter, status: ServingStatus) {
         TablesServer::<TablesService>::NAME,
         ReplicationServer::<ReplicationService>::NAME,
         ClusterServer::<ClusterService>::NAME,
+        AccessServer::<AccessService>::NAME,
     ];
     for service in public {
         health.set_service_status(service, status).await;

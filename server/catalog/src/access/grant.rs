@@ -49,7 +49,8 @@ pub enum Principal {
 }
 
 impl Principal {
-    fn check(&self) -> Result<()> {
+    /// Rejects a name that no grant can have.
+    pub fn check(&self) -> Result<()> {
         match self {
             Principal::Token(_) => Ok(()),
             Principal::Region(name) => check_name("region", name),

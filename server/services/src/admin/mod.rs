@@ -1,5 +1,6 @@
 //! The administrative gRPC services: tables, cluster status, replication, quarantine and salvage.
 
+pub mod access;
 pub mod cluster;
 pub mod health;
 pub(crate) mod nodes;

@@ -3,6 +3,7 @@
 //! Wire types do not reach the layers below this crate. External input is validated here against the limits of the data
 //! model before any work starts.
 
+pub mod access;
 pub mod aggregate;
 pub(crate) mod clock;
 mod filter;
