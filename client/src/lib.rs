@@ -62,6 +62,10 @@ mod table;
 mod writer;
 
 pub use admin::{
+    AccessList, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege, RevokedCertificate, TokenInfo,
+    WhoAmI,
+};
+pub use admin::{
     Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
     Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
     QuarantineEntry, RecoveredTablet, Recovery, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tidemark_base::{ColumnTypes, Reason, RowRange, ValueType};
 use tidemark_proto::v1;
 
+mod access;
 mod convert;
 mod health;
 mod nodes;
@@ -22,6 +23,10 @@ mod scrub;
 mod sync;
 mod verify;
 
+pub use access::{
+    AccessList, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege, RevokedCertificate, TokenInfo,
+    WhoAmI,
+};
 pub use health::{Finding, Health};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};

@@ -55,6 +55,10 @@ impl Target {
         v1::cluster_client::ClusterClient::new(self.node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    pub(crate) fn access(&self) -> v1::access_client::AccessClient<Channel> {
+        v1::access_client::AccessClient::new(self.node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
     /// Runs an RPC with the attempt's timeout.
     pub(crate) async fn with_timeout<T>(
         &self,
