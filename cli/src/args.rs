@@ -1,8 +1,8 @@
 //! The top-level clap definition: global flags and the list of commands. Each command defines its own arguments.
 
 use crate::commands::{
-    aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, export, get, import, increment,
-    node, peer, put, replication, scan, table,
+    access, aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, export, get, import,
+    increment, node, peer, put, replication, scan, table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -102,6 +102,24 @@ Examples:
   tidemark cert admin alice"
     )]
     Cert(cert::Command),
+    /// Grant, revoke and list permissions
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark access grant read,write --to cert:ingest --table telemetry
+  tidemark access list"
+    )]
+    Access(access::Command),
+    /// Create, list and revoke API tokens
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark token create ingest --grant write:telemetry --expires 90d > ingest.token
+  tidemark token list"
+    )]
+    Token(token::Command),
     Digest(digest::Digest),
     Bench(bench::Bench),
     Completions(completions::Completions),

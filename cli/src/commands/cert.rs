@@ -63,6 +63,7 @@ Examples:
         /// Certificate, chain or CA file
         file: PathBuf,
     },
+    Revoke(super::access::RevokeCertificate),
 }
 
 /// Where the files go.
@@ -110,6 +111,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         }
         Command::Client { name, issue } => issue.run(Role::Client, name, &[], None, context),
         Command::Admin { name, issue } => issue.run(Role::Admin, name, &[], None, context),
+        Command::Revoke(command) => super::access::revoke_certificate(command, context).await,
         Command::Show { file } => {
             let certificates = Certificate::read_all(&file).map_err(failure)?;
             certificates

@@ -1,5 +1,6 @@
 //! Command dispatch. Each submodule defines one command's arguments and help, and a `run` function.
 
+pub(crate) mod access;
 pub(crate) mod aggregate;
 pub(crate) mod bench;
 pub(crate) mod cert;
@@ -21,6 +22,7 @@ pub(crate) mod recover;
 pub(crate) mod replication;
 pub(crate) mod scan;
 pub(crate) mod table;
+pub(crate) mod token;
 
 use crate::args::{Cli, Command};
 use crate::context::Context;
@@ -46,6 +48,8 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Cluster(command) => cluster::run(command, &context).await,
         Command::Node(command) => node::run(command, &context).await,
         Command::Cert(command) => cert::run(command, &context).await,
+        Command::Access(command) => access::run(command, &context).await,
+        Command::Token(command) => token::run(command, &context).await,
         Command::Digest(command) => digest::run(command, &context).await,
         Command::Bench(command) => bench::run(command, &context).await,
         Command::Completions(command) => completions::run(&command),
