@@ -14,6 +14,7 @@
 //! | [`health`] | free disk space, readiness, metrics and the status page |
 //! | `certificates` | reloading the TLS files; expiry warnings |
 //! | `admin_pages` | access control and the console's data for the admin listener |
+//! | `listeners` | the limits of both ports |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
 //! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.
@@ -25,6 +26,7 @@ pub mod env;
 pub mod health;
 pub mod identity;
 mod join;
+mod listeners;
 pub mod logging;
 mod open_files;
 mod registration;

@@ -12,6 +12,7 @@ use crate::health::metrics::NodeMetrics;
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
 use crate::join;
+use crate::listeners::Listeners;
 use crate::logging;
 use crate::open_files;
 use crate::saved_time;
@@ -171,6 +172,7 @@ impl Node {
             tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.cancel())),
             shutdown: CancellationToken::new(),
         };
+        let listeners = Listeners::new(&settings.raw.limits, &shared)?;
         // Bind first, so that an address in use is reported before any layer starts.
         let grpc = network
             .listen(settings.grpc)
@@ -196,7 +198,7 @@ impl Node {
             (shared.clock.clone(), shared.clock_verdict.clone()),
         ));
         let collector = NodeMetrics::register(&shared.metrics, status.clone(), &layers);
-        spawn_tasks(&settings, &shared, &layers, &status, grpc, admin);
+        spawn_tasks(&settings, &shared, &layers, &status, grpc, admin, listeners);
         let SharedDeps {
             tasks,
             shutdown,

@@ -158,6 +158,17 @@ sections! {
         write_bytes_in_flight: ByteSize = ByteSize::mib(256),
         /// Concurrent scans; at least 1.
         scans: usize = 256,
+        /// Cap on incoming gRPC connections; at least 64. It never exceeds a quarter of the open file limit.
+        connections: usize = 10_000,
+        /// Memory for the requests and responses of all gRPC clients and peers; at least 256 MiB. Further requests fail
+        /// with `REQUESTS_BUSY`.
+        connection_memory: ByteSize = ByteSize::gib(1),
+        /// Time from accepting a connection, on either port, to its first request; at least 1s.
+        #[serde(with = "duration")]
+        handshake_timeout: Duration = Duration::from_secs(10),
+        /// Time without an open request after which a client's connection is closed gracefully; at least 1s.
+        #[serde(with = "duration")]
+        idle_timeout: Duration = Duration::from_secs(600),
     }
     consensus: ConsensusSection {
         /// Interval between Raft heartbeats; at least 10ms.
@@ -391,6 +402,7 @@ pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Res
     check_catch_up(&raw)?;
     check_cluster(&raw.cluster)?;
     check_splits(&raw.cluster)?;
+    crate::listeners::check(&raw.limits)?;
     ensure!(
         matches!(raw.log.format.as_str(), "text" | "json"),
         "log.format must be text or json"
@@ -636,6 +648,8 @@ mod tests {
                 "[cluster]\ndead_node_timeout = \"500ms\"\n",
                 "cluster.dead_node_timeout",
             ),
+            ("[limits]\nconnections = 3\n", "limits.connections"),
+            ("[limits]\nidle_timeout = \"0s\"\n", "limits.idle_timeout"),
             ("[cluster]\nmoves_per_node = 0\n", "cluster.moves_per_node"),
         ] {
             let (_dir, path) = file(text);

@@ -3,12 +3,14 @@
 use crate::env::{LayerSettings, Listener, Storage};
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
+use crate::listeners::Listeners;
 use crate::registration;
 use crate::saved_time;
 use crate::settings::Settings;
 use crate::tablets::maintenance;
 use crate::tablets::router::TabletRouter;
 use anyhow::{Context, Result, anyhow};
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -155,6 +157,7 @@ pub(crate) fn spawn_tasks(
     status: &Arc<NodeStatus>,
     grpc: Listener,
     admin: Option<TcpListener>,
+    listeners: Listeners,
 ) {
     let context = ServiceContext {
         access: layers.access.clone(),
@@ -185,13 +188,20 @@ pub(crate) fn spawn_tasks(
     crate::certificates::spawn(shared, &layers.catalog);
     spawn_controllers(shared, layers, &context, console);
     match grpc {
-        Listener::Socket(socket) => tasks.spawn("grpc", tidemark_services::serve(socket, context, stop())),
+        Listener::Socket(socket) => tasks.spawn(
+            "grpc",
+            tidemark_services::serve(socket, listeners.grpc, context, stop()),
+        ),
         Listener::Connections(accepted) => {
-            tasks.spawn("grpc", tidemark_services::serve_connections(accepted, context, stop()));
+            let accepted = accepted.map_ok(|socket| (socket, None));
+            tasks.spawn(
+                "grpc",
+                tidemark_services::serve_connections(accepted, listeners.grpc, context, stop()),
+            );
         }
     }
     if let Some(admin) = admin {
-        tasks.spawn("admin-http", tidemark_ops::serve(admin, ops, stop()));
+        tasks.spawn("admin-http", tidemark_ops::serve(admin, listeners.admin, ops, stop()));
     }
     let registry = &layers.registry;
     tasks.spawn(

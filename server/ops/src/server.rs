@@ -1,25 +1,27 @@
-//! The HTTP/1 accept loop, with limits on connections, headers and time.
+//! Serves HTTP/1 on the connections of the admin listener, with limits on headers and time.
 //!
 //! It uses hyper's connections directly because `axum::serve` lets an idle client hold a connection forever and does
 //! not limit the number of connections.
 
 use crate::pages::Ops;
 use axum::Router;
+use axum::body::Body;
+use axum::response::Response;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_listener::{Accepted, Listener, Protocol, Request, tcp_connections};
 use tidemark_runtime::CancellationToken;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinSet;
+use tokio::net::TcpListener;
 
-/// Limits of the listener, sized for a few clients: scrapers, probes and operators.
+/// Limits of a request, sized for scrapers, probes and operators.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Concurrent connections; further ones wait in the kernel's accept queue. Default 64.
-    pub connections_max: usize,
     /// Time for a whole request header to arrive, also while a kept-alive connection is idle. Default 30 s.
     pub header_timeout: Duration,
     /// Time to produce a response; after it the page returns 503. Default 5 s.
@@ -28,98 +30,86 @@ pub struct Limits {
     pub drain_timeout: Duration,
     /// Header fields per request; more are rejected with 431. Default 64.
     pub headers_max: usize,
-    /// Read buffer size, and therefore the maximum header size. Default 16 KiB; hyper requires at least 8 KiB.
+    /// Read buffer size, and therefore the maximum header size. Default 32 KiB, which leaves room for a large JWT.
     pub header_bytes_max: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            connections_max: 64,
             header_timeout: Duration::from_secs(30),
             response_timeout: Duration::from_secs(5),
             drain_timeout: Duration::from_secs(2),
             headers_max: 64,
-            header_bytes_max: 16 * 1024,
+            header_bytes_max: 32 * 1024,
         }
     }
 }
-
-/// Delay after a failed accept (usually out of file descriptors); an immediate retry would only spin.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Serves the pages until the shutdown signal, then lets open requests finish for a bounded time.
-pub async fn serve(listener: TcpListener, ops: Ops, shutdown: CancellationToken) {
-    serve_with(listener, ops, shutdown, Limits::default()).await;
+pub async fn serve(socket: TcpListener, listener: Listener, ops: Ops, shutdown: CancellationToken) {
+    serve_with(socket, listener, ops, shutdown, Limits::default()).await;
 }
 
-pub(crate) async fn serve_with(listener: TcpListener, ops: Ops, shutdown: CancellationToken, limits: Limits) {
+async fn serve_with(socket: TcpListener, listener: Listener, ops: Ops, shutdown: CancellationToken, limits: Limits) {
     let router = ops.router(limits.response_timeout);
-    let permits = Arc::new(Semaphore::new(limits.connections_max));
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => break,
-            accepted = accept(&listener, &permits) => {
-                let (stream, permit) = accepted;
-                connections.spawn(connection(stream, permit, router.clone(), shutdown.clone(), limits.clone()));
-            }
-            Some(_) = connections.join_next() => {}
-        }
-    }
-    drop(listener);
-    let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(limits.drain_timeout, drained).await.is_err() {
-        tracing::warn!(
-            open = connections.len(),
-            "admin listener stopped with requests in flight"
-        );
-    }
+    let protocol = Http1 { router, limits };
+    listener.serve(tcp_connections(socket), protocol, shutdown).await;
 }
 
-/// Acquires a connection permit before accepting, so excess clients wait in the kernel's queue at no cost.
-async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> (TcpStream, OwnedSemaphorePermit) {
-    let permit = permits
-        .clone()
-        .acquire_owned()
-        .await
-        .expect("the semaphore is private and never closed");
-    loop {
-        match listener.accept().await {
-            Ok((stream, _)) => return (stream, permit),
-            Err(error) => {
-                tracing::warn!(%error, "admin listener cannot accept a connection");
-                tokio::time::sleep(ACCEPT_RETRY).await;
-            }
-        }
-    }
-}
-
-async fn connection(
-    stream: TcpStream,
-    _permit: OwnedSemaphorePermit,
+struct Http1 {
     router: Router,
-    shutdown: CancellationToken,
     limits: Limits,
-) {
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(limits.header_timeout)
-        .max_headers(limits.headers_max)
-        .max_buf_size(limits.header_bytes_max)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    let mut connection = std::pin::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = shutdown.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    // Disconnects and malformed requests are the client's problem, so they are logged only at debug level.
-    if let Err(error) = ended {
-        tracing::debug!(%error, "admin connection ended");
+}
+
+impl Protocol for Http1 {
+    fn serve(&self, accepted: Accepted) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let Accepted {
+            socket,
+            info,
+            connection,
+        } = accepted;
+        let (pages, shared) = (TowerToHyperService::new(self.router.clone()), connection.clone());
+        let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            request.extensions_mut().insert(info.clone());
+            let (open, responding) = (shared.begin_request(), pages.call(request));
+            async move {
+                let Ok(response) = responding.await;
+                tracked(response, open).await
+            }
+        });
+        let serving = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.limits.header_timeout)
+            .max_headers(self.limits.headers_max)
+            .max_buf_size(self.limits.header_bytes_max)
+            .serve_connection(TokioIo::new(socket), service);
+        let mut serving = Box::pin(serving);
+        Box::pin(async move {
+            let ended = tokio::select! {
+                ended = serving.as_mut() => ended,
+                () = connection.closing() => {
+                    serving.as_mut().graceful_shutdown();
+                    serving.await
+                }
+            };
+            // Disconnects and malformed requests are the client's problem, so they are logged only at debug level.
+            if let Err(error) = ended {
+                tracing::debug!(%error, "admin connection ended");
+            }
+        })
     }
+
+    fn drain_timeout(&self) -> Duration {
+        self.limits.drain_timeout
+    }
+}
+
+/// Charges a page to its connection until it has been written. Every page is already complete in memory.
+async fn tracked(response: Response, open: Arc<Request>) -> Result<Response, axum::Error> {
+    let (head, body) = response.into_parts();
+    let page = axum::body::to_bytes(body, usize::MAX).await?;
+    Ok(Response::from_parts(head, Body::from(open.track(page))))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use tidemark_runtime::Metrics;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
@@ -22,7 +23,13 @@ async fn start(ops: Ops, limits: Limits) -> Server {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
     let address = listener.local_addr().expect("bound");
     let shutdown = CancellationToken::new();
-    let task = tokio::spawn(serve_with(listener, ops, shutdown.clone(), limits));
+    let few = tidemark_listener::Limits {
+        connections: Arc::new(|| 8),
+        handshake_timeout: LONG * 2,
+        ..Default::default()
+    };
+    let admin = Listener::new("admin", few, None, &Metrics::new());
+    let task = tokio::spawn(serve_with(listener, admin, ops, shutdown.clone(), limits));
     Server {
         address,
         shutdown,
@@ -202,27 +209,19 @@ async fn an_idle_client_is_disconnected() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_are_queued() {
+async fn silent_connections_beyond_the_cap_do_not_block_a_probe() {
     let limits = Limits {
-        connections_max: 1,
+        header_timeout: LONG * 2,
         ..Limits::default()
     };
     let server = start(ready_ops(), limits).await;
-    let mut first = TcpStream::connect(server.address).await.expect("the server listens");
-    first
-        .write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n")
-        .await
-        .expect("sent");
-    // The response proves that the first connection holds the permit.
-    let mut head = [0u8; 12];
-    first.read_exact(&mut head).await.expect("a response");
-    let second = tokio::spawn(get(server.address, "/healthz"));
-    for _ in 0..100 {
-        tokio::task::yield_now().await;
+    let mut silent = Vec::new();
+    for _ in 0..64 {
+        silent.push(TcpStream::connect(server.address).await.expect("the server listens"));
     }
-    assert!(!second.is_finished(), "served although the only permit is held");
-    drop(first);
-    assert!(second.await.expect("no panic").starts_with("HTTP/1.1 200"));
+    assert!(get(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));
+    let oldest = tokio::time::timeout(LONG, silent[0].read_u8()).await;
+    assert!(oldest.expect("it was evicted").is_err());
 }
 
 #[tokio::test]

@@ -12,11 +12,11 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`server`] | Serves all services on one listener, with explicit HTTP/2 limits |
+//! | [`server`] | Assembles the services and their layers, and serves them on one listener |
 //! | [`context`] | The dependencies that the services share; table lookup |
 //! | [`node_info`] | This node's identity and its ping response |
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
-//! | [`rpc`] | Deadlines, metrics, admission control, leader forwarding, error mapping, channels |
+//! | [`rpc`] | HTTP/2 and memory limits, deadlines, metrics, admission control, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
 //! | [`console`] | The data of the web console, from the same handlers |
 //! | [`admin`] | The `Tables`, `Replication`, `Cluster` and `Access` services |

@@ -8,6 +8,9 @@ pub mod channel;
 pub(crate) mod damage;
 pub mod errors;
 pub mod forward;
+pub(crate) mod http2;
+pub(crate) mod memory;
+mod message_size;
 pub mod metrics;
 
 /// A layer of the gRPC server, with all the layers inside it.

@@ -37,6 +37,10 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 pub const SCANS_MAX: usize = 64;
 const CLUSTER: &str = "test";
 
+fn plaintext(metrics: &Metrics) -> tidemark_listener::Listener {
+    tidemark_listener::Listener::new("grpc", Default::default(), None, metrics)
+}
+
 /// The nodes of one region.
 pub struct World {
     pub region: RegionId,
@@ -224,7 +228,10 @@ impl Node {
             host: host.clone(),
             node_info: info.clone(),
         };
-        tasks.spawn("grpc", serve(listener, context.clone(), shutdown.clone()));
+        tasks.spawn(
+            "grpc",
+            serve(listener, plaintext(&metrics), context.clone(), shutdown.clone()),
+        );
         let deps = TabletDeps {
             host,
             factory: Arc::new(MemoryFactory::new()),
@@ -298,7 +305,12 @@ impl Node {
         let listener = bound.unwrap();
         listener.set_nonblocking(true).unwrap();
         let listener = TcpListener::from_std(listener).unwrap();
-        tokio::spawn(serve(listener, other.context.clone(), other.shutdown.clone()));
+        tokio::spawn(serve(
+            listener,
+            plaintext(&other.metrics),
+            other.context.clone(),
+            other.shutdown.clone(),
+        ));
     }
 
     /// The number of calls that have ended with this kind, as a scrape shows it.

@@ -1,0 +1,215 @@
+//! The layer that accounts each request's memory to its connection, and rejects what exceeds the budget (INV-66).
+//!
+//! ```text
+//! headers            reserved on arrival, with an estimate for the request's task
+//! request messages   reserved when a length is declared, and as elements are counted
+//! response frames    charged until they are written to the socket
+//! response stream    charged an estimate of its queue while the client does not read
+//! ```
+//! Requests from this region's nodes are exempt: Raft must not wait for clients, and a forwarded request has been
+//! accounted for by the node that received it.
+
+use crate::context::ServiceContext;
+use crate::node_info::NodeIdentity;
+use crate::rpc::HttpService;
+use crate::rpc::call::FORWARDED;
+use crate::rpc::errors::to_status;
+use crate::rpc::message_size::{MessageMeter, Method};
+use bytes::Bytes;
+use futures::future::{Either, ready};
+use http_body::{Body as HttpBody, Frame};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_listener::{Charge, Connection, Rank, Request};
+use tidemark_tls::{ConnectionInfo, Role};
+use tonic::Status;
+use tonic::body::Body;
+use tower::ServiceExt;
+
+/// An estimate of a request's task, futures and codec buffers.
+const REQUEST_BYTES: usize = 16 << 10;
+/// The size of a header's entry in the map, without its name and value.
+const HEADER_BYTES: usize = 128;
+/// An estimate of the messages that queue behind a response stream that is not being read.
+const BACKLOG_BYTES: usize = 2 << 20;
+/// Retry delay for `REQUESTS_BUSY`.
+const RETRY: Duration = Duration::from_millis(100);
+/// The one method whose large response can be discarded, because it has no effect and comes in one piece.
+const READ_PATH: &str = "/tidemark.v1.Data/Read";
+
+/// Wraps `inner`. Requests must have the extensions that the server adds.
+pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
+    let identity = Arc::new(context.identity.clone());
+    HttpService::new(tower::service_fn(move |request: http::Request<Body>| {
+        let Some(connection) = request.extensions().get::<Arc<Connection>>() else {
+            return Either::Left(inner.clone().oneshot(request));
+        };
+        let rank = rank(&identity, connection, &request);
+        connection.promote(rank);
+        if rank == Rank::Node {
+            return Either::Left(inner.clone().oneshot(request));
+        }
+        let open = connection.begin_request();
+        Either::Right(match open.try_reserve(head_bytes(&request)) {
+            true => Either::Left(serve(inner.clone(), request, open)),
+            false => Either::Right(ready(Ok(to_status(&busy(), None).into_http()))),
+        })
+    }))
+}
+
+/// Without TLS nothing can be verified, so a caller is what it behaves like.
+fn rank(own: &NodeIdentity, connection: &Connection, request: &http::Request<Body>) -> Rank {
+    if !connection.is_secure() {
+        return match request.uri().path() {
+            path if path.starts_with("/tidemark.region.") => Rank::Peer,
+            path if path.starts_with("/tidemark.internal.") || request.headers().contains_key(FORWARDED) => Rank::Node,
+            _ => Rank::Client,
+        };
+    }
+    let info = request.extensions().get::<ConnectionInfo>();
+    let identity = info.and_then(|info| info.certificate.as_ref()?.identity.as_ref());
+    match identity.filter(|identity| identity.role == Role::Node && identity.cluster == own.cluster) {
+        Some(node) if node.name == own.region_name => Rank::Node,
+        Some(_) => Rank::Peer,
+        None => Rank::Client,
+    }
+}
+
+fn head_bytes(request: &http::Request<Body>) -> usize {
+    let headers = request.headers().iter();
+    let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+    let path = request.uri().path_and_query().map_or(0, |path| path.as_str().len());
+    REQUEST_BYTES + path + headers.sum::<usize>()
+}
+
+async fn serve(
+    inner: HttpService,
+    request: http::Request<Body>,
+    open: Arc<Request>,
+) -> Result<http::Response<Body>, Infallible> {
+    let method = Method::of(request.uri().path());
+    let can_discard = request.uri().path() == READ_PATH;
+    let request = request.map(|body| {
+        Body::new(RequestBody {
+            body,
+            open: open.clone(),
+            meter: MessageMeter::new(method),
+            reserved: 0,
+        })
+    });
+    let response = inner.oneshot(request).await?;
+    open.set_responding();
+    Ok(response.map(|body| {
+        Body::new(ResponseBody {
+            body,
+            open,
+            can_discard,
+            is_stream: method.streams_responses,
+            backlog: None,
+        })
+    }))
+}
+
+fn busy() -> Error {
+    let message = "the requests and responses in flight have used up this node's memory budget for connections";
+    Error::new(ErrorKind::Busy, Reason::RequestsBusy, message)
+        .action("retry after the delay, with fewer or smaller concurrent requests")
+        .retry_after(RETRY)
+}
+
+type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
+
+struct RequestBody {
+    body: Body,
+    open: Arc<Request>,
+    meter: MessageMeter,
+    reserved: usize,
+}
+
+impl RequestBody {
+    fn admit(&mut self, data: &[u8]) -> Result<(), Error> {
+        self.meter.measure(data)?;
+        let more = self.meter.peak_bytes() - self.reserved;
+        if more > 0 && !self.open.try_reserve(more) {
+            return Err(busy());
+        }
+        self.reserved += more;
+        Ok(())
+    }
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        let has_delivered = self.meter.has_message();
+        if let Poll::Ready(Some(Ok(frame))) = &polled
+            && let Some(data) = frame.data_ref()
+            && let Err(mut error) = self.admit(data)
+        {
+            self.body = Body::empty();
+            // The other kinds would promise that the stream's earlier messages had no effect.
+            if has_delivered {
+                error =
+                    Error::new(ErrorKind::UnknownOutcome, error.reason(), error.message()).action(error.next_action());
+            }
+            return Poll::Ready(Some(Err(to_status(&error, None))));
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        self.open.set_received();
+    }
+}
+
+struct ResponseBody {
+    body: Body,
+    open: Arc<Request>,
+    can_discard: bool,
+    is_stream: bool,
+    /// Held from one poll to the next, which follows at once unless flow control has stopped the stream.
+    backlog: Option<Charge>,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        self.backlog = None;
+        let data = match std::task::ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(data) => data,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            },
+            end => return Poll::Ready(end),
+        };
+        if std::mem::take(&mut self.can_discard) && !self.open.connection().has_room(data.len()) {
+            self.body = Body::empty();
+            let mut trailers = http::HeaderMap::new();
+            let written = to_status(&busy(), None).add_header(&mut trailers);
+            return Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))));
+        }
+        if self.is_stream {
+            self.backlog = Some(self.open.connection().charge(BACKLOG_BYTES));
+        }
+        Poll::Ready(Some(Ok(Frame::data(self.open.track(data)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
