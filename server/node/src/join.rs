@@ -90,8 +90,24 @@ fn has_zone(settings: &Settings) -> bool {
 
 /// Takes over the directory's identity. Starting with another node's log or vote would break Raft's guarantees for
 /// both, so settings that name another node or region are rejected.
-fn adopt(settings: &mut Settings, identity: &Identity) -> Result<()> {
-    let given = request(settings, "");
+pub(crate) fn adopt(settings: &mut Settings, identity: &Identity) -> Result<()> {
+    let (given, mut identity) = (request(settings, ""), identity.clone());
+    if settings.tls.is_some() {
+        // Without TLS, the cluster defaults to the region's name. Such regions need a shared one to move to TLS.
+        if identity.cluster == identity.region {
+            identity.cluster.clone_from(&given.cluster);
+        }
+        ensure!(
+            (&given.cluster, &given.region_name) == (&identity.cluster, &identity.region),
+            "the data directory {} belongs to region {} of cluster {}, but the certificate names region {} of cluster \
+             {}; use another certificate, or point --data-dir at the right directory",
+            settings.raw.node.data_dir.display(),
+            identity.region,
+            identity.cluster,
+            given.region_name,
+            given.cluster
+        );
+    }
     let agrees = |given: &str, stored: &str| given.is_empty() || given == stored;
     ensure!(
         [0, identity.node].contains(&given.node)

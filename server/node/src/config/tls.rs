@@ -80,6 +80,30 @@ mod tests {
 
     /// INV-62
     #[test]
+    fn the_data_directory_must_agree_with_the_certificate() {
+        let adopt = |cluster: &str, region: &str| {
+            let stored = crate::identity::Identity {
+                cluster: cluster.into(),
+                region: region.into(),
+                ..Default::default()
+            };
+            let mut settings = settings("tidemark://prod/node/east", |_| ()).unwrap();
+            crate::join::adopt(&mut settings, &stored).map(|()| settings.cluster)
+        };
+        assert_eq!(adopt("prod", "east").unwrap(), "prod");
+        assert_eq!(
+            adopt("east", "east").unwrap(),
+            "prod",
+            "the cluster had no name of its own"
+        );
+        for (cluster, region) in [("test", "east"), ("prod", "west"), ("west", "west")] {
+            let error = adopt(cluster, region).unwrap_err().to_string();
+            assert!(error.contains("the certificate names region east"), "{error}");
+        }
+    }
+
+    /// INV-62
+    #[test]
     fn settings_that_contradict_the_certificate_are_rejected() {
         let assert_rejected = |identity: &str, change: fn(&mut RawSettings), part: &str| {
             let error = settings(identity, change).unwrap_err().to_string();
