@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidemark_tls::{Connector, ExpectedServer, Protocol, Tls, TlsError, handshake_error};
+use tidemark_tls::{ExpectedServer, Protocol, Tls, TlsError, handshake_error};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tonic::ConnectError;

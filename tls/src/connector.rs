@@ -33,7 +33,7 @@ impl ExpectedServer {
         }
     }
 
-    fn check(&self, server: &Certificate) -> Result<(), TlsError> {
+    pub(crate) fn check(&self, server: &Certificate) -> Result<(), TlsError> {
         let fits = |expected: &Option<String>, found: &String| expected.as_ref().is_none_or(|name| name == found);
         match &server.identity {
             Some(it) if it.role == Role::Node && fits(&self.cluster, &it.cluster) && fits(&self.region, &it.name) => {

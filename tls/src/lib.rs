@@ -21,6 +21,8 @@ mod identity;
 mod material;
 mod reload;
 mod stream;
+#[cfg(test)]
+mod tests;
 
 pub use acceptor::{Acceptor, ConnectionInfo};
 pub use authority::{Authority, Issued};

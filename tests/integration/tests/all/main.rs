@@ -3,6 +3,7 @@
 mod bad_input;
 mod bench;
 mod cases;
+mod certificates;
 mod conflicts;
 mod corruption;
 mod demo;
