@@ -1,0 +1,116 @@
+#!/usr/bin/env bash
+# The main process of a pod. It runs tidemarkd, and decides what SIGTERM means:
+#
+#   the StatefulSet still wants this pod   restart, once the other replicas are healthy
+#   it has 0 replicas or is deleted        stop, and keep everything
+#   it has shrunk to 3 or more             decommission the node, which serves until it is removed
+#   it has shrunk to 1 or 2                keep serving until that is corrected
+set -euo pipefail
+source "$(dirname "${BASH_SOURCE[0]}")/kubernetes.sh"
+
+VOLUME=/var/lib/tidemark
+DATA="$VOLUME/data"
+ORDINAL="${POD_NAME##*-}"
+REPLICAS_MIN=3
+# The exit status of a node that was removed, or whose ID belongs to a lost volume.
+EXCLUDED=3
+# How long an unreachable Kubernetes API delays a stop. It is then taken for a restart.
+API_WAIT_SECONDS=120
+POLL_SECONDS=2
+
+server=
+stopping=false
+leaving=false
+
+say() { printf 'run.sh: %s\n' "$*" >&2; }
+
+is_running() { kill -0 "$server" 2>/dev/null; }
+
+is_ready() {
+    curl --silent --fail --max-time 10 --noproxy '*' --insecure --output /dev/null https://localhost:7312/readyz
+}
+
+start() {
+    local arguments=() zone
+    if zone="$(pod_zone)"; then
+        arguments+=(--zone "$zone")
+    elif [[ -e $DATA/identity.json ]]; then
+        say "cannot read the zone; keeping that of the last start"
+    else
+        say "cannot read the label $ZONE_LABEL of node $NODE_NAME; check it, or set zones.label"
+        exit 1
+    fi
+    if ((ORDINAL >= REPLICAS_MIN)) || [[ $BOOTSTRAP != true ]] || compgen -G "$VOLUME/excluded-*" >/dev/null; then
+        arguments+=(--join "$JOIN_ADDRESS")
+    fi
+    tidemarkd "${arguments[@]}" &
+    server=$!
+}
+
+# Returns when the node has exited, or when the StatefulSet no longer asks for its removal. Sets `replicas`.
+leave_if_scaled_down() {
+    local id="$1" deadline=$((SECONDS + API_WAIT_SECONDS)) answer
+    replicas=
+    while is_running; do
+        if answer="$(desired_replicas)"; then replicas="$answer"; fi
+        if [[ -z $replicas ]]; then
+            ((SECONDS < deadline)) || return 0
+        elif ((replicas == 0 || ORDINAL < replicas)); then
+            if $leaving; then tidemark node activate "$id" || true; fi
+            return 0
+        elif ((replicas < REPLICAS_MIN)); then
+            say "a region needs $REPLICAS_MIN nodes; scale the StatefulSet back up, or to 0 to stop the region"
+        elif ! $leaving && tidemark node decommission "$id" --yes --no-wait; then
+            leaving=true
+        fi
+        sleep "$POLL_SECONDS"
+    done
+}
+
+# The pod that was restarted before this one is ready while its replicas may still be catching up.
+wait_for_other_replicas() {
+    local deadline=$((SECONDS + RESTART_WAIT_SECONDS)) findings
+    while ((SECONDS < deadline)) && is_running && is_ready; do
+        findings="$(tidemark cluster health --output jsonl 2>/dev/null)" || true
+        [[ $findings == *_UNDER_REPLICATED* ]] || return 0
+        say "postponing the restart, because the region is under-replicated"
+        sleep "$POLL_SECONDS"
+    done
+}
+
+stop() {
+    trap '' TERM INT
+    stopping=true
+    [[ -n $server ]] || exit 0
+    local id replicas=0
+    id="$(jq .node "$DATA/identity.json")" || id=0
+    # A node without an ID has not joined yet.
+    ((id == 0)) || leave_if_scaled_down "$id"
+    [[ $replicas == 0 ]] || wait_for_other_replicas
+    kill -TERM "$server" 2>/dev/null || true
+}
+
+# Makes room for a new node. Only a directory that this script has seen drained is deleted.
+set_data_aside() {
+    local aside
+    aside="$VOLUME/excluded-$(date --utc +%Y%m%dT%H%M%S.%N)"
+    mv "$DATA" "$aside"
+    if $leaving; then
+        rm -rf "$aside"
+    else
+        say "moved the data directory to $aside; this pod joins as a new node"
+    fi
+}
+
+trap stop TERM INT
+while true; do
+    start
+    status=0
+    wait "$server" || status=$?
+    # A signal interrupts the first wait.
+    if $stopping; then status=0 && wait "$server" || status=$?; fi
+    ((status == EXCLUDED)) || exit "$status"
+    server=
+    set_data_aside
+    if $stopping; then exit 0; fi
+done

@@ -1,0 +1,29 @@
+{{- if .Values.tls.certManager.enabled }}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ include "tidemark.name" . }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "tidemark.labels" . | nindent 4 }}
+spec:
+  secretName: {{ include "tidemark.tlsSecret" . }}
+  {{- $_ := required "tls.certManager.issuerRef.name is required" .Values.tls.certManager.issuerRef.name }}
+  issuerRef: {{ toJson .Values.tls.certManager.issuerRef }}
+  commonName: {{ .Values.region.name | quote }}
+  uris:
+    - tidemark://{{ .Values.cluster }}/node/{{ .Values.region.name }}
+  dnsNames:
+    - {{ include "tidemark.clientHost" . }}
+    - "*.{{ include "tidemark.podDomain" . }}"
+    # For kubectl port-forward.
+    - localhost
+    {{- range .Values.tls.certManager.dnsNames }}
+    - {{ quote . }}
+    {{- end }}
+  usages: [digital signature, server auth, client auth]
+  privateKey:
+    algorithm: ECDSA
+    encoding: PKCS8
+    rotationPolicy: Always
+{{- end }}

@@ -1,0 +1,82 @@
+# One release is one region. deploy/README.md explains installation, scaling and recovery.
+
+# The name that all regions of a deployment share. It and the region's name must be those in the certificate.
+cluster: tidemark
+region:
+  name: east
+  # Unique among the regions, and never reused.
+  id: 1
+
+# At least 3. Install with 3 and grow in steps of 3, so that every step has one pod per zone.
+replicas: 3
+
+# Whether the first three pods may start a new region on empty volumes. Turn it off once the region runs.
+bootstrap: true
+
+image:
+  # No image is published. Build deploy/Dockerfile and push it to your registry.
+  repository: tidemark
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+tls:
+  # A Secret with ca.crt, tls.crt and tls.key. Default: NAME-tls. Pods reload it without a restart.
+  secretName: ""
+  certManager:
+    # Lets cert-manager fill that Secret. The issuer must provide ca.crt and allow URI names.
+    enabled: false
+    issuerRef: {}
+    # More names for the certificate, such as that of the load balancer.
+    dnsNames: []
+
+zones:
+  # The label of Kubernetes nodes whose value becomes node.zone. It needs three values.
+  # In a cluster with one zone, use kubernetes.io/hostname.
+  label: topology.kubernetes.io/zone
+
+storage:
+  size: 100Gi
+  # The class must have volumeBindingMode: WaitForFirstConsumer. Default: the cluster's default class.
+  className: ""
+
+resources:
+  requests:
+    cpu: "2"
+    memory: 4Gi
+  limits:
+    memory: 4Gi
+
+termination:
+  # The time that a pod may take to drain when the StatefulSet shrinks. A restart does not use it up.
+  gracePeriodSeconds: 86400
+  # How long a pod postpones its restart while other replicas are missing or still catching up.
+  restartWaitSeconds: 300
+
+# More settings of tidemarkd by section, such as {storage: {block_cache: 1GiB}}. See docs/reference/settings.md.
+settings: {}
+
+peerService:
+  # A Service through which other regions reach this one. It must pass TCP through, without terminating TLS.
+  enabled: false
+  type: LoadBalancer
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+serviceMonitor:
+  # Requires the Prometheus Operator.
+  enabled: false
+  # A Secret whose key `token` holds an API token with the permission `monitor`.
+  tokenSecretName: ""
+  interval: 15s
+  labels: {}
+
+clusterDomain: cluster.local
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+# For files that settings refer to, such as auth.jwt_keys.
+extraVolumes: []
+extraVolumeMounts: []
