@@ -329,9 +329,10 @@ run_interop() {
     (($#)) || names=(prometheus console helm systemd)
     for name in "${names[@]}"; do
         case "$name" in
-            prometheus | systemd) packages+=("$name") ;;
+            prometheus) packages+=(prometheus) ;;
+            systemd) packages+=(systemd strace) ;;
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
-            helm) packages+=(curl) && install_helm ;;
+            helm) packages+=(curl jq openssl iproute2 util-linux) && install_helm ;;
             *) die "unknown check '$name'; choose one of: prometheus console helm systemd" ;;
         esac
     done

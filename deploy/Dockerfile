@@ -1,4 +1,4 @@
-# From the root of the repository: docker build --file deploy/Dockerfile --tag tidemark:0.1.0 .
+# From the root of the repository: docker build --file deploy/Dockerfile --tag tidemark:0.0.0 .
 
 FROM rust:1-trixie AS build
 WORKDIR /source
@@ -7,9 +7,9 @@ COPY . .
 RUN ROCKSDB_COMPILE=1 CARGO_INCREMENTAL=0 ./x install --prefix /opt/tidemark
 
 FROM debian:trixie-slim
-# The Helm chart's scripts need curl and jq. Calendar buckets need the time zones.
+# The Helm chart's scripts need curl and jq.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends curl jq libstdc++6 tzdata \
+    && apt-get install --yes --no-install-recommends curl jq libstdc++6 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 7311 tidemark \
     && useradd --uid 7311 --gid 7311 --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin tidemark \

@@ -13,6 +13,7 @@
 //! | [`world`] | Starts, stops and restarts regions |
 //! | [`node`] | One server process with its configuration and log |
 //! | [`certs`] | The certificates of secure regions |
+//! | [`lan`] | Hosts with their own network, names and system directories |
 //! | [`fake_clock`] | Offsets the wall clock of server processes |
 //! | [`ready`] | Polling with a deadline, and a minimal HTTP client |
 //! | [`oracle`] | Records acknowledged cells and audits a scan against them |
@@ -22,6 +23,7 @@
 mod binaries;
 pub mod certs;
 pub mod fake_clock;
+pub mod lan;
 pub mod node;
 pub mod oracle;
 pub mod ready;

@@ -19,6 +19,10 @@ spec:
     - port: admin
       scheme: https
       interval: {{ .Values.serviceMonitor.interval }}
+      # The alert rules and the dashboard select by these labels.
+      relabelings:
+        - {action: replace, targetLabel: region, replacement: {{ quote .Values.region.name }}}
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
       authorization:
         credentials:
           name: {{ required "serviceMonitor.tokenSecretName is required" .Values.serviceMonitor.tokenSecretName }}

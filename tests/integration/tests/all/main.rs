@@ -12,6 +12,7 @@ mod disk_loss;
 mod health;
 mod joining;
 mod leaders;
+mod production;
 mod quarantine;
 mod regions;
 mod replication;
