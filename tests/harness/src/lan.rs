@@ -131,7 +131,11 @@ impl Host {
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr),
         );
-        ensure!(output.status.success(), "{script}\n{}:\n{stdout}\n{stderr}", output.status);
+        ensure!(
+            output.status.success(),
+            "{script}\n{}:\n{stdout}\n{stderr}",
+            output.status
+        );
         Ok(stdout.into_owned())
     }
 

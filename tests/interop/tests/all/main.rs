@@ -1,3 +1,5 @@
 //! Checks against other programs. `./x interop NAME` installs the program and runs the module NAME.
 // Tests fail by panicking.
 #![allow(clippy::unwrap_used)]
+mod helm;
+mod systemd;

@@ -66,7 +66,8 @@ impl Site {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         symlink(repository.join("deploy"), dir.join("deploy"))?;
         let (server, cli) = (binary("tidemarkd")?, binary("tidemark")?);
-        let install = format!("[ \"$1 $2\" = 'install --prefix' ] && mkdir -p $3/bin && ln -s {server:?} {cli:?} $3/bin");
+        let install =
+            format!("[ \"$1 $2\" = 'install --prefix' ] && mkdir -p $3/bin && ln -s {server:?} {cli:?} $3/bin");
         write_script(&dir.join("x"), &install)?;
         fs::write(dir.join("systemctl"), include_str!("systemctl.sh"))?;
         fs::create_dir(dir.join("launchers"))?;
@@ -131,7 +132,10 @@ impl Site {
             self.systemctl("start", node).await?;
         }
         for node in EAST {
-            let listens = format!("until (: </dev/tcp/{}/7311) 2>/dev/null; do sleep 0.1; done", ip(node, 2));
+            let listens = format!(
+                "until (: </dev/tcp/{}/7311) 2>/dev/null; do sleep 0.1; done",
+                ip(node, 2)
+            );
             self.run(&listens).await?;
         }
         for node in EAST {

@@ -1,0 +1,195 @@
+//! Lints and renders the chart, and runs its pods' scripts against real nodes and a stand-in for Kubernetes.
+
+mod kubernetes;
+
+use anyhow::{Context, Result, ensure};
+use kubernetes::Kubernetes;
+use serde_json::Value;
+use std::fs;
+use std::process::Command;
+use tidemark_harness::lan::Lan;
+use tidemark_harness::skip;
+
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/tidemark");
+const ALL_OPTIONS: &str = "peerService.enabled=true,serviceMonitor.enabled=true,serviceMonitor.tokenSecretName=t,\
+    tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca,nodeSelector.disk=ssd,storage.className=fast";
+
+fn helm(arguments: &[&str]) -> Result<String> {
+    let output = Command::new("helm")
+        .args(arguments)
+        .output()
+        .context("cannot run helm")?;
+    let stdout = String::from_utf8(output.stdout)?;
+    ensure!(
+        output.status.success(),
+        "{stdout}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(stdout)
+}
+
+/// The objects of the release `tidemark` in the namespace `db`. A second chart converts them from YAML to JSON.
+fn render(values: &str) -> Result<Vec<Value>> {
+    let yaml = helm(&["template", "tidemark", CHART, "--namespace", "db", "--set", values])?;
+    let converter = tempfile::tempdir()?;
+    let dir = converter.path();
+    fs::create_dir(dir.join("templates"))?;
+    fs::write(dir.join("Chart.yaml"), "{apiVersion: v2, name: json, version: 1.0.0}")?;
+    fs::write(dir.join("input"), yaml)?;
+    let template = r#"{{ range splitList "\n---\n" (.Files.Get "input") }}
+# {{ fromYaml . | toJson }}{{ end }}"#;
+    fs::write(dir.join("templates/json.yaml"), template)?;
+    let output = helm(&["template", &dir.to_string_lossy()])?;
+    let objects = output.lines().filter(|line| line.starts_with("# {"));
+    objects.map(|line| Ok(serde_json::from_str(&line[2..])?)).collect()
+}
+
+fn object<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
+    let found = objects.iter().find(|object| object["kind"] == kind);
+    found.unwrap_or_else(|| panic!("no {kind} in {objects:?}"))
+}
+
+#[test]
+#[ignore = "run by ./x interop"]
+fn the_chart_passes_lint_and_rejects_bad_values() {
+    helm(&["lint", "--strict", CHART]).unwrap();
+    helm(&["lint", "--strict", CHART, "--set", ALL_OPTIONS]).unwrap();
+    for (values, named) in [
+        ("replicas=2", "replicas"),
+        ("region.id=0", "region"),
+        ("replica=6", "replica"),
+        ("serviceMonitor.enabled=true", "tokenSecretName"),
+        ("tls.certManager.enabled=true", "issuerRef"),
+    ] {
+        let error = render(values).unwrap_err().to_string();
+        assert!(error.contains(named), "{values}: {error}");
+    }
+    let objects = render(&format!("{ALL_OPTIONS},cluster=prod,region.name=west")).unwrap();
+    assert_eq!(
+        object(&objects, "Certificate")["spec"]["uris"][0],
+        "tidemark://prod/node/west"
+    );
+    assert_eq!(
+        object(&objects, "Role")["rules"][0]["resourceNames"][0],
+        object(&objects, "StatefulSet")["metadata"]["name"]
+    );
+}
+
+#[test]
+#[ignore = "run by ./x interop"]
+fn scaling_restarts_no_pod_but_a_new_setting_does() {
+    let pod = |values| object(&render(values).unwrap(), "StatefulSet")["spec"]["template"].clone();
+    assert_eq!(pod("replicas=3"), pod("replicas=9"));
+    assert_ne!(pod("replicas=3"), pod("settings.limits.scans=9"));
+}
+
+#[tokio::test]
+#[ignore = "run by ./x interop"]
+async fn pods_join_drain_and_recover_as_the_statefulset_changes() -> Result<()> {
+    let Some(lan) = Lan::create().await? else {
+        return skip("the pods of the Helm chart need root for namespaces");
+    };
+    let objects = render("settings.node.bootstrap_delay=2s,settings.limits.scans=64")?;
+    let mut cluster = Kubernetes::start(lan, &objects).await?;
+    let outcome = async {
+        install(&mut cluster).await.context("install")?;
+        restart(&mut cluster).await.context("restart")?;
+        scale(&mut cluster).await.context("scale")?;
+        lose_a_seed(&mut cluster).await.context("lost volume")?;
+        shrink_too_far(&mut cluster).await.context("too few replicas")
+    };
+    let outcome = outcome.await;
+    outcome.with_context(|| cluster.logs())
+}
+
+/// Waits until the region is healthy with these nodes, each given as `ID:ZONE`, and has all rows.
+async fn expect_nodes(cluster: &Kubernetes, nodes: &str) -> Result<()> {
+    let list = r#"tidemark node list | jq -r 'select(.state == "active" and .replicas > 0) | "\(.node):\(.zone)"'"#;
+    cluster.until(&format!("[[ $({list} | xargs) == '{nodes}' ]]")).await?;
+    cluster.until("tidemark cluster health").await?;
+    cluster
+        .until("[[ $(tidemark scan t --latest 1 | grep -c kept) == 4 ]]")
+        .await
+}
+
+async fn install(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.set_replicas(3)?;
+    for ordinal in 0..3 {
+        cluster.start_pod(ordinal).await?;
+    }
+    cluster
+        .until("tidemarkd config check | grep 'limits.scans  *64 '")
+        .await?;
+    cluster.until("[[ $(tidemark node list | grep -c live) == 3 ]]").await?;
+    let create = "tidemark table create t --if-not-exists --family m --split-at b --split-at c --split-at d";
+    cluster.until(create).await?;
+    for row in ["a", "b", "c", "d"] {
+        cluster.until(&format!("tidemark put t {row} m:q=kept")).await?;
+    }
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c").await
+}
+
+/// A restart waits for the pod before it, and drains nothing.
+async fn restart(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.delete_pod(0).await?;
+    cluster
+        .until("(tidemark cluster health || true) | grep UNDER_REPLICATED")
+        .await?;
+    cluster.terminate(2).await?;
+    cluster.wait_for_log(2, "postponing the restart").await?;
+    cluster.start_pod(0).await?;
+    cluster.wait_for_exit(2).await?;
+    cluster.start_pod(2).await?;
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c").await
+}
+
+async fn scale(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.set_replicas(4)?;
+    cluster.start_pod(3).await?;
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c 4:zone-a").await?;
+    // This pod could be drained, unlike those of a region of three.
+    cluster.delete_pod(3).await?;
+    cluster.start_pod(3).await?;
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c 4:zone-a").await?;
+
+    cluster.set_replicas(3)?;
+    cluster.delete_pod(3).await?;
+    ensure!(
+        fs::read_dir(cluster.volume(3))?.count() == 0,
+        "the pod left before its removal"
+    );
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c").await?;
+
+    cluster.set_replicas(4)?;
+    cluster.start_pod(3).await?;
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c 5:zone-a").await?;
+    // A node that is removed while its pod is down leaves its directory on the volume.
+    cluster.kill_pod(3);
+    cluster.until("tidemark node decommission 5 --yes").await?;
+    cluster.start_pod(3).await?;
+    expect_nodes(cluster, "1:zone-a 2:zone-b 3:zone-c 6:zone-a").await
+}
+
+async fn lose_a_seed(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.kill_pod(2);
+    fs::remove_dir_all(cluster.volume(2))?;
+    cluster.start_pod(2).await?;
+    cluster.until("tidemark node list | jq -se 'any(.node == 7)'").await?;
+    cluster.until("tidemark node decommission 3 --yes").await?;
+    expect_nodes(cluster, "1:zone-a 2:zone-b 6:zone-a 7:zone-c").await
+}
+
+async fn shrink_too_far(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.set_replicas(2)?;
+    for ordinal in [2, 3] {
+        cluster.terminate(ordinal).await?;
+        cluster.wait_for_log(ordinal, "a region needs 3 nodes").await?;
+    }
+    expect_nodes(cluster, "1:zone-a 2:zone-b 6:zone-a 7:zone-c").await?;
+    cluster.set_replicas(0)?;
+    for ordinal in [2, 3] {
+        cluster.wait_for_exit(ordinal).await?;
+        ensure!(cluster.volume(ordinal).join("data/identity.json").exists());
+    }
+    Ok(())
+}
