@@ -123,6 +123,7 @@ impl Layers {
             node: settings.node,
         });
         let replicator = Replicator::start(ReplicatorOptions {
+            enforces_grants: shared.tls.is_some(),
             address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: router.clone(),

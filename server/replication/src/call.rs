@@ -3,7 +3,11 @@
 //! A call is a method code and a protobuf body. The body's struct is defined next to the feature that uses it, so a new
 //! method needs no change to the gRPC services. Every method must be safe to retry.
 
+use crate::copy::CopyScope;
+use crate::link::round::{JoinRequest, StatusRequest};
 use crate::protocol::{PeerLink, RegionIdentity, TabletAccess};
+use crate::status::sync::ProgressRequest;
+use crate::verify::RegionRequest;
 use bytes::Bytes;
 use prost::Message;
 use std::sync::Arc;
@@ -100,6 +104,21 @@ methods! {
         Verify = 40,
         /// Writes the entries of a repair.
         Repair = 41,
+    }
+}
+
+impl PeerMethod {
+    /// The table that a call concerns, which the peer must be granted (INV-65). The handler of a method without one
+    /// must ignore the other tables itself.
+    pub fn table(self, body: Bytes) -> Result<Option<String>> {
+        Ok(Some(match self {
+            PeerMethod::RoundStatus => from_body::<StatusRequest>(body)?.table,
+            PeerMethod::JoinRound => from_body::<JoinRequest>(body)?.table,
+            PeerMethod::CopyFilter | PeerMethod::FinishCopy => from_body::<CopyScope>(body)?.table,
+            PeerMethod::CopyProgress => from_body::<ProgressRequest>(body)?.table,
+            PeerMethod::Verify => from_body::<RegionRequest>(body)?.table,
+            PeerMethod::SchemaChanged | PeerMethod::Heartbeat => return Ok(None),
+        }))
     }
 }
 

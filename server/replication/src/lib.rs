@@ -25,6 +25,7 @@
 //! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
 //! | [`link`] | enabling, resyncing, disabling and pausing links; sync rounds, moves, rollbacks and the mesh |
 //! | [`verify`] | comparing a table with a peer, and repairing it |
+//! | `grants` | keeps a table from a peer that is not granted it |
 //! | `backlog` | the disk budget of each link |
 //! | [`status`] | lag, RPO, causes and metrics |
 //! | [`memory`] | memory budgets for batches, on both sides |
@@ -40,6 +41,7 @@ mod backlog;
 pub mod batch;
 pub mod call;
 pub mod copy;
+mod grants;
 pub mod link;
 pub mod memory;
 mod mutants;

@@ -9,6 +9,7 @@ use crate::call::{PeerMethod, from_body, to_body};
 use crate::copy::copier::Copier;
 use crate::copy::salvage;
 use crate::copy::target::CopyTarget;
+use crate::grants::Grants;
 use crate::link::admin::LinkAdmin;
 use crate::link::home::Location;
 use crate::link::monitor::{Monitor, notes_for};
@@ -50,6 +51,8 @@ pub struct ReplicatorOptions {
     pub tablets: Arc<dyn TabletAccess>,
     /// Connections to peers.
     pub peers: Arc<dyn PeerConnector>,
+    /// Whether a peer needs the `replicate` permission on a table.
+    pub enforces_grants: bool,
     /// Wall and monotonic clocks.
     pub clock: SharedClock,
     /// Randomness for jitter and request IDs.
@@ -91,7 +94,13 @@ struct Inner {
 
 impl Replicator {
     /// Starts this node's shipper and link monitor. Must be called inside a Tokio runtime.
-    pub fn start(options: ReplicatorOptions) -> Replicator {
+    pub fn start(mut options: ReplicatorOptions) -> Replicator {
+        let grants = Grants(options.enforces_grants.then(|| options.catalog.clone()));
+        options.peers = grants.guard(options.peers);
+        Replicator::assemble(options, grants)
+    }
+
+    fn assemble(options: ReplicatorOptions, grants: Grants) -> Replicator {
         let settings = Arc::new(options.settings.clone().clamped());
         let metrics = Arc::new(ReplicationMetrics::new(&options.metrics));
         let stop = CancellationToken::new();
@@ -102,6 +111,7 @@ impl Replicator {
         let monitor = Arc::new(Monitor::new(
             options.catalog.clone(),
             options.peers.clone(),
+            grants.clone(),
             location.clone(),
         ));
         let (monitoring, stopped) = (monitor.clone(), stop.clone());
@@ -139,11 +149,12 @@ impl Replicator {
         );
         let leaders = Arc::new(Leaders::new(catalog(), tablets(), clock()));
         let backlogs = BacklogGuard::new(catalog(), tablets(), clock(), settings.clone(), &options.metrics);
-        let heartbeats = Heartbeats::new(options.peers.clone(), clock());
+        let heartbeats = Heartbeats::new(options.peers.clone(), grants.clone(), clock());
         let admin = Arc::new(LinkAdmin {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
             peers: options.peers,
+            grants,
             clock: options.clock.clone(),
             rng_source: options.rng_source.fork(),
             timeout: Duration::from_millis(settings.admin_timeout_ms),
@@ -264,7 +275,7 @@ impl Replicator {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             knows_caller,
             links: if knows_caller {
-                notes_for(&view, &caller.name, &query.fingerprints)
+                notes_for(&view, &self.inner.admin.grants, &caller.name, &query.fingerprints)
             } else {
                 Vec::new()
             },
@@ -288,7 +299,10 @@ impl Replicator {
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
             PeerMethod::Verify => self.inner.verifier.on_call(&from, body).await,
-            PeerMethod::Heartbeat => Ok(to_body(&self.inner.receiver.on_heartbeat(&from, &from_body(body)?)?)),
+            PeerMethod::Heartbeat => {
+                let (receiver, grants) = (&self.inner.receiver, &self.inner.admin.grants);
+                Ok(to_body(&receiver.on_heartbeat(&from, grants, &from_body(body)?)?))
+            }
         }
     }
 

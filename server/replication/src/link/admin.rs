@@ -1,5 +1,6 @@
 //! The operator's commands on a table's links. `enable` and `resync` start a sync round (see [`super::round`]).
 
+use crate::grants::Grants;
 use crate::link::round::start::Proposal;
 use crate::protocol::{PeerConnector, RegionIdentity, ReleaseTable, TabletAccess};
 use crate::receive::receiver::check_peer;
@@ -58,6 +59,7 @@ pub(crate) struct LinkAdmin {
     pub(crate) catalog: Catalog,
     pub(crate) tablets: Arc<dyn TabletAccess>,
     pub(crate) peers: Arc<dyn PeerConnector>,
+    pub(crate) grants: Grants,
     pub(crate) clock: SharedClock,
     pub(crate) rng_source: RngSource,
     pub(crate) timeout: Duration,
@@ -259,7 +261,11 @@ pub(crate) fn known_peer<'a>(view: &'a CatalogView, peer: &str) -> Result<&'a Pe
 fn is_rejection(error: &Error) -> bool {
     let is_definite = matches!(
         error.kind(),
-        ErrorKind::FailedPrecondition | ErrorKind::InvalidArgument | ErrorKind::NotFound | ErrorKind::Unsupported
+        ErrorKind::FailedPrecondition
+            | ErrorKind::InvalidArgument
+            | ErrorKind::NotFound
+            | ErrorKind::Unsupported
+            | ErrorKind::PermissionDenied
     );
     is_definite && !matches!(error.reason(), Reason::SyncOutdated | Reason::SyncSuperseded)
 }

@@ -3,6 +3,7 @@
 //!
 //! Only responses count, never requests, so a copy of the peer at other addresses has no influence.
 
+use crate::grants::Grants;
 use crate::link::drift::{Drift, PeerFamilies};
 use crate::link::follow::{self, Nudges};
 use crate::link::home::Location;
@@ -40,6 +41,7 @@ struct Response {
 pub(crate) struct Monitor {
     pub(super) catalog: Catalog,
     pub(super) peers: Arc<dyn PeerConnector>,
+    grants: Grants,
     pub(super) location: Location,
     pub(super) nudges: Nudges,
     /// The number of requests so far.
@@ -49,10 +51,11 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    pub(crate) fn new(catalog: Catalog, peers: Arc<dyn PeerConnector>, location: Location) -> Monitor {
+    pub(crate) fn new(catalog: Catalog, peers: Arc<dyn PeerConnector>, grants: Grants, location: Location) -> Monitor {
         Monitor {
             catalog,
             peers,
+            grants,
             location,
             nudges: Nudges::default(),
             requests: AtomicU64::new(0),
@@ -116,7 +119,10 @@ impl Monitor {
             (true, Some(side)) => Some((StreamState::Expired, Cause::rolled_back(side, here, peer))),
             (false, Some(side)) => Some((StreamState::Blocked, Cause::rolled_back(side, here, peer))),
             (true, None) => Some((StreamState::Expired, Cause::expired(link.expired_by_peer, here, peer))),
-            (false, None) => None,
+            (false, None) => {
+                let denial = self.grants.check(peer, &table.name).err();
+                denial.map(|denial| (StreamState::Blocked, Cause::from_error(&denial)))
+            }
         };
         if let Some((state, cause)) = broken {
             for stream in report.streams.iter_mut().filter(|_| link.expired) {
@@ -190,9 +196,11 @@ impl Monitor {
     /// created meanwhile.
     async fn ask(&self, view: &CatalogView, peer: &PeerRecord, linearizable: bool) -> bool {
         let request = self.requests.fetch_add(1, Ordering::Relaxed);
+        // INV-65: a peer that has lost its grant must neither learn of the table nor alter it through its response.
         let linked: Vec<_> = view
             .tables
             .values()
+            .filter(|table| self.grants.allow(&peer.name, &table.name))
             .filter_map(|table| Some((table, table.links.get(&peer.name)?, TableFamilies::of(table))))
             .collect();
         let fingerprints = linked
@@ -210,10 +218,12 @@ impl Monitor {
         if response.region.name != peer.name || check_peer(view, &response.region).is_err() {
             return false;
         }
-        let families = linked.into_iter().map(|(table, link, ours)| {
+        let families = linked.iter().map(|(table, link, ours)| {
             let note = note_of(link, &response.links);
             let theirs = PeerFamilies {
-                families: note.and_then(|note| note.families.clone()).unwrap_or(ours),
+                families: note
+                    .and_then(|note| note.families.clone())
+                    .unwrap_or_else(|| ours.clone()),
                 held: note.is_some_and(|note| note.schema_held),
             };
             ((table.id, link.link), theirs)
@@ -230,18 +240,12 @@ impl Monitor {
                 all.insert(peer.name.clone(), latest);
             }
         }
-        for table in view.tables.values() {
-            if let Some(link) = table.links.get(&peer.name)
-                && let Some(note) = note_of(link, &response.links)
-            {
+        for (table, link, _) in &linked {
+            if let Some(note) = note_of(link, &response.links) {
                 self.copy_marks(&table.name, &peer.name, link, note).await;
             }
         }
-        for (table, link) in view
-            .tables
-            .values()
-            .filter_map(|table| Some((table, table.links.get(&peer.name)?)))
-        {
+        for (table, link, _) in &linked {
             if let Some(note) = note_of(link, &response.links).filter(|note| !note.schema_held)
                 && let Some(theirs) = &note.families
             {
@@ -277,10 +281,10 @@ fn note_of<'a>(link: &LinkRecord, notes: &'a [LinkNote]) -> Option<&'a LinkNote>
 }
 
 /// This region's notes for `peer`. Ordinary links are omitted, so the response is usually empty.
-pub(crate) fn notes_for(view: &CatalogView, peer: &str, fingerprints: &[u64]) -> Vec<LinkNote> {
+pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerprints: &[u64]) -> Vec<LinkNote> {
     let theirs: BTreeSet<u64> = fingerprints.iter().copied().collect();
     let note = |table: &TableRecord| {
-        let link = table.links.get(peer)?;
+        let link = table.links.get(peer).filter(|_| grants.allow(peer, &table.name))?;
         let (rolled_back, schema_held) = (link.rolled_back, !drift::sends_schema(link));
         let differs =
             |ours: &TableFamilies| !theirs.is_empty() && !theirs.contains(&drift::fingerprint(&table.name, ours));

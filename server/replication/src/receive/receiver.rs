@@ -14,6 +14,7 @@
 
 use crate::batch::{corrupt, decode_batch, decompress};
 use crate::call::{across_leader_changes, across_splits};
+use crate::grants::Grants;
 use crate::link::rollback::check_not_rolled_back;
 use crate::memory::BatchMemory;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
@@ -212,7 +213,12 @@ impl Receiver {
     }
 
     /// Advances the RPO and the watermarks of the peer's idle streams.
-    pub(crate) fn on_heartbeat(&self, from: &RegionIdentity, heartbeat: &Heartbeat) -> Result<HeartbeatResponse> {
+    pub(crate) fn on_heartbeat(
+        &self,
+        from: &RegionIdentity,
+        grants: &Grants,
+        heartbeat: &Heartbeat,
+    ) -> Result<HeartbeatResponse> {
         let view = self.catalog.view();
         check_peer(&view, from)?;
         let (now_ms, now) = (self.clock.now_ms(), self.clock.monotonic());
@@ -220,7 +226,10 @@ impl Receiver {
         let mut all = self.reported.lock();
         let mut extend = |idle: &IdleStream| {
             let table = view.table_by_id(TableId(idle.table))?;
-            let link = table.links.get(&from.name)?;
+            let link = table
+                .links
+                .get(&from.name)
+                .filter(|_| grants.allow(&from.name, &table.name))?;
             let is_open = link.state == LinkState::Enabled && link.rolled_back.is_none() && !link.expired;
             let streams = all.get_mut(&(table.id, from.name.clone(), link.link))?;
             let stream = streams.get_mut(&idle.tablet)?;

@@ -9,6 +9,7 @@
 //! Garbage collection never relies on a heartbeat: it is a report, not a promise that later leaders keep.
 
 use crate::call::{PeerMethod, from_body, to_body};
+use crate::grants::Grants;
 use crate::protocol::{PeerConnector, PeerLink, RegionIdentity};
 use crate::ship::stream_view::StreamView;
 use crate::status::lag::millis;
@@ -81,6 +82,7 @@ struct Batch {
 /// Sends this node's heartbeats. Owned by one task.
 pub(crate) struct Heartbeats {
     peers: Arc<dyn PeerConnector>,
+    grants: Grants,
     clock: SharedClock,
     /// The peer's clock in its last response, and when that response arrived.
     peer_clocks: BTreeMap<Route, (u64, Duration)>,
@@ -90,9 +92,10 @@ pub(crate) struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub(crate) fn new(peers: Arc<dyn PeerConnector>, clock: SharedClock) -> Heartbeats {
+    pub(crate) fn new(peers: Arc<dyn PeerConnector>, grants: Grants, clock: SharedClock) -> Heartbeats {
         Heartbeats {
             peers,
+            grants,
             clock,
             peer_clocks: BTreeMap::new(),
             busy: BTreeSet::new(),
@@ -141,7 +144,8 @@ impl Heartbeats {
                 continue;
             };
             // Only a response tells a stream that the peer has its records, or that the quarantine has drained.
-            if !stream.is_confirmed() {
+            // A record is also how a stream finds out that its grant has been revoked.
+            if !stream.is_confirmed() || !self.grants.allow(&stream.peer, &stream.table) {
                 tablet.request_closed_timestamp();
                 continue;
             }

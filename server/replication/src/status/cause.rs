@@ -15,6 +15,13 @@ pub enum Cause {
     TlsFailed(String),
     /// The peer is applying backpressure.
     PeerBusy(String),
+    /// One of the regions refuses the other's certificate, or has not granted it the table (INV-65).
+    Denied {
+        /// What was refused, and in which region.
+        message: String,
+        /// How to allow it.
+        action: String,
+    },
     /// The peer has no link with this region for the table.
     LinkMissing(String),
     /// The peer has not finished enabling its side of the link.
@@ -105,6 +112,10 @@ impl Cause {
         let message = error.to_string();
         match (error.reason(), error.kind()) {
             (Reason::TlsFailed, _) => Cause::TlsFailed(message),
+            (_, ErrorKind::PermissionDenied | ErrorKind::Unauthenticated) => Cause::Denied {
+                message: format!("{}: {}", error.reason(), error.message()),
+                action: error.next_action().to_owned(),
+            },
             (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
             (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
             (Reason::LinkPreparing, _) => Cause::LinkPreparing(message),
@@ -154,6 +165,7 @@ impl Cause {
         !matches!(
             self,
             Cause::LinkMissing(_)
+                | Cause::Denied { .. }
                 | Cause::LinkPreparing(_)
                 | Cause::TableMismatch(_)
                 | Cause::ClockQuarantine(_)
@@ -192,6 +204,7 @@ impl Cause {
         match self {
             Cause::PeerUnreachable(why) => format!("{peer} is unreachable or unavailable: {why}"),
             Cause::TlsFailed(why) => format!("there is no secure connection to {peer}: {why}"),
+            Cause::Denied { message, .. } => format!("replication with {peer} is not allowed: {message}"),
             Cause::PeerBusy(why) => format!("{peer} is busy: {why}"),
             Cause::LinkMissing(why) => format!("{peer} has no link with this region for the table: {why}"),
             Cause::LinkPreparing(why) => format!("{peer} is still enabling replication: {why}"),
@@ -237,6 +250,7 @@ impl Cause {
                 "check the certificates and CA files here and in {peer} with tidemark cert show; writes are retained \
                  and shipping resumes automatically"
             ),
+            Cause::Denied { action, .. } => format!("{action}; writes are retained and shipping resumes automatically"),
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
             Cause::AwaitingResponse | Cause::FamiliesUnconfirmed => {
                 format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")

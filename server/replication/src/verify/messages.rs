@@ -91,9 +91,9 @@ impl Cut {
 
 /// The request of [`crate::PeerMethod::Verify`].
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct RegionRequest {
+pub(crate) struct RegionRequest {
     #[prost(string, tag = "1")]
-    pub(super) table: String,
+    pub(crate) table: String,
     /// The token of the link between the caller and the called region.
     #[prost(uint64, tag = "2")]
     pub(super) token: u64,

@@ -26,6 +26,7 @@ mod region;
 mod run;
 pub(crate) mod tablet;
 
+pub(crate) use messages::RegionRequest;
 pub(crate) use region::Verifier;
 
 use bytes::Bytes;

@@ -4,7 +4,7 @@ use super::families::reconcile;
 use super::{JoinRequest, MemberState, StatusRequest, from_json, to_json};
 use crate::call::{TabletMethod, call_tablet, from_body, to_body};
 use crate::link::admin::LinkAdmin;
-use crate::protocol::RegionIdentity;
+use crate::protocol::{FamilyQuery, RegionIdentity};
 use crate::receive::receiver::check_peer;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -75,6 +75,7 @@ impl LinkAdmin {
         let view = self.catalog.view();
         check_peer(&view, from)?;
         let plan: RoundPlan = from_json(&request.plan)?;
+        self.check_members(&view, from, &request.table, &plan).await?;
         let families = TableFamilies::decode(&request.families)?;
         if let Some(table) = view.table(&request.table)
             && !table.has_joined(request.round)?
@@ -92,6 +93,46 @@ impl LinkAdmin {
         let table = self.catalog.view().table_or_error(&request.table)?.id;
         self.push_schema(table, self.timeout).await?;
         self.respond(&request.table).await
+    }
+
+    /// INV-65: a plan must not link the table with a region that lacks the grant. Nor may it bind a region to
+    /// another cluster on the caller's word, because that expires the region's links of all tables.
+    async fn check_members(
+        &self,
+        view: &CatalogView,
+        from: &RegionIdentity,
+        table: &str,
+        plan: &RoundPlan,
+    ) -> Result<()> {
+        if !self.grants.are_enforced() {
+            return Ok(());
+        }
+        for member in &plan.members {
+            if member.name == view.region_name {
+                continue;
+            }
+            self.grants.check(&member.name, table)?;
+            let peer = view.peer_or_error(&member.name)?;
+            if peer.cluster_id.as_ref() == Some(&member.cluster_id) {
+                continue;
+            }
+            let (link, here) = (self.peers.link(peer), RegionIdentity::of(view));
+            let found = match member.name == from.name {
+                true => from.clone(),
+                false => link.identify(here, FamilyQuery::default()).await?.region,
+            };
+            if (found.region, &found.cluster_id) != (member.region, &member.cluster_id) {
+                let (here, name) = (&view.region_name, &member.name);
+                let message =
+                    format!("the sync round names another cluster of {name} than the one that {here} reaches");
+                return Err(
+                    Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message).action(format!(
+                        "correct the addresses of {name} in region {here}: tidemark peer add"
+                    )),
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Merges the families of the calling region, if the round gives this one a new link with it.

@@ -403,6 +403,7 @@ impl Region {
         );
         tasks.spawn("schema-delivery", delivery);
         let replicator = Replicator::start(ReplicatorOptions {
+            enforces_grants: false,
             address: format!("{name}.example:7311"),
             catalog: catalog.clone(),
             tablets: local.clone(),
@@ -672,6 +673,7 @@ impl Region {
     pub fn restart_replicator(&mut self, wires: &Arc<Wires>, address: &str) {
         self.replicator.stop();
         self.replicator = Replicator::start(ReplicatorOptions {
+            enforces_grants: false,
             address: address.to_owned(),
             catalog: self.catalog.clone(),
             tablets: self.local.clone(),

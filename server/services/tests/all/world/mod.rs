@@ -196,6 +196,7 @@ impl Node {
             leaders: LeaderCache::new(),
         });
         let replicator = Replicator::start(ReplicatorOptions {
+            enforces_grants: false,
             address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: tablets.clone(),
