@@ -86,6 +86,15 @@ impl Caller {
         }
     }
 
+    /// When the credentials expire, in milliseconds since the Unix epoch.
+    pub fn expires_ms(&self, policy: &AccessPolicy) -> Option<u64> {
+        match &self.0.as_ref()?.credential {
+            Credential::Certificate(certificate) => u64::try_from(certificate.not_after.saturating_mul(1_000)).ok(),
+            Credential::Token(id) => policy.token(id)?.expires_ms,
+            Credential::Jwt(claims) => Some(claims.expires_ms),
+        }
+    }
+
     fn role(&self) -> Option<&Role> {
         self.0.as_ref().map(|caller| &caller.role)
     }

@@ -168,6 +168,14 @@ impl AccessControl {
         self.0.as_ref().is_none_or(meets)
     }
 
+    /// Brings the policy up to date, at the rate that denials share.
+    pub async fn refresh(&self) -> Result<()> {
+        match &self.0 {
+            Some(enforcer) => enforcer.refresh().await,
+            None => Ok(()),
+        }
+    }
+
     /// Audits a denial, and returns its error.
     pub fn deny(&self, caller: &Caller, table: Option<&str>, action: &str, error: Error) -> Error {
         if let Some(enforcer) = &self.0 {

@@ -13,6 +13,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`server`] | Assembles the services and their layers, and serves them on one listener |
+//! | [`access`] | The rule of every RPC, the layer that applies it, and the end of revoked streams |
 //! | [`context`] | The dependencies that the services share; table lookup |
 //! | [`node_info`] | This node's identity and its ping response |
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
@@ -24,9 +25,10 @@
 //! | [`region`] | Server and clients for peer regions |
 //!
 //! When you change [`rpc::errors`], update the client crate, which decodes the same error details. When you add a
-//! public RPC, validate its limits in [`convert`] and add a test in `tests/`; a new service also goes into the
-//! reflection test's list.
+//! public RPC, give it a rule in [`access`], validate its limits in [`convert`] and add a test in `tests/`; a new
+//! service also goes into the reflection test's list.
 
+pub mod access;
 pub mod admin;
 pub mod console;
 pub mod context;

@@ -62,7 +62,7 @@ pub async fn serve_connections<S: Socket>(
 /// Wraps the routes in the layers that every request passes, from the innermost to the outermost.
 fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
     let service = HttpService::new(routes.prepare());
-    // Access control.
+    let service = crate::access::layer(context, service);
     let service = crate::rpc::memory::layer(context, service);
     // Metrics, which also count the requests that the other layers reject.
     crate::rpc::metrics::layer(context, service)

@@ -118,6 +118,23 @@ impl AuditLog {
     /// Opens or creates the log, which is rotated at `size` bytes.
     pub fn open(path: &Path, size: u64, clock: SharedClock, metrics: &Metrics) -> std::io::Result<AuditLog> {
         let file = AuditFile::open(path, size)?;
+        let (denials, failures) = AuditLog::declare_metrics(metrics);
+        let shared = Arc::new(Shared {
+            clock,
+            queued: AtomicUsize::new(0),
+            limit: Mutex::default(),
+            denials,
+            failures,
+        });
+        let (queue, entries) = mpsc::sync_channel(QUEUE_MAX);
+        let (writer, window_end) = (shared.clone(), shared.clock.monotonic() + WINDOW);
+        let thread = std::thread::Builder::new().name("audit-log".into());
+        thread.spawn(move || writer.write_all(&file, &entries, window_end))?;
+        Ok(AuditLog { queue, shared })
+    }
+
+    /// Declares the counters of denials and of failures. A node without an audit log exports them too.
+    pub fn declare_metrics(metrics: &Metrics) -> (CounterFamily, Counter) {
         let denials = metrics.counter(
             "tidemark_access_denials",
             "Requests and streams that access control refused or ended, by reason.",
@@ -135,18 +152,10 @@ impl AuditLog {
             denials.with(&[reason.name()]);
         }
         let help = "Audit records that could not be written.";
-        let shared = Arc::new(Shared {
-            clock,
-            queued: AtomicUsize::new(0),
-            limit: Mutex::default(),
+        (
             denials,
-            failures: metrics.counter("tidemark_audit_failures", help, &[]).unlabelled(),
-        });
-        let (queue, entries) = mpsc::sync_channel(QUEUE_MAX);
-        let (writer, window_end) = (shared.clone(), shared.clock.monotonic() + WINDOW);
-        let thread = std::thread::Builder::new().name("audit-log".into());
-        thread.spawn(move || writer.write_all(&file, &entries, window_end))?;
-        Ok(AuditLog { queue, shared })
+            metrics.counter("tidemark_audit_failures", help, &[]).unlabelled(),
+        )
     }
 
     /// The result completes once the record is on disk, or has failed.

@@ -51,7 +51,7 @@ pub(crate) struct Claims {
     /// The subject and its groups.
     pub(crate) principals: Arc<[Principal]>,
     not_before_ms: u64,
-    expires_ms: u64,
+    pub(crate) expires_ms: u64,
     key: [u8; 32],
     token_bytes: usize,
 }

@@ -15,6 +15,10 @@ pub(crate) fn check(raw: &RawSettings) -> Result<()> {
         "auth.jwt_keys, auth.jwt_issuer and auth.jwt_audience must be set together; otherwise a token that was issued \
          for another service would be accepted"
     );
+    ensure!(
+        !has_keys || !raw.tls.cert.as_os_str().is_empty(),
+        "auth.jwt_keys is set, but a node without TLS checks no credentials; set tls.ca and tls.cert"
+    );
     ensure!(raw.audit.size >= ByteSize::mib(1), "audit.size must be at least 1 MiB");
     Ok(())
 }
@@ -37,7 +41,8 @@ pub(crate) fn load_jwt_keys(auth: &AuthSection) -> Result<Option<JwtVerifier>> {
 
 /// A node enforces access control exactly if it has TLS.
 pub(crate) fn start(settings: &Settings, shared: &SharedDeps, catalog: &Catalog) -> Result<AccessControl> {
-    if shared.dialer.tls().is_none() {
+    if shared.tls.is_none() {
+        AuditLog::declare_metrics(&shared.metrics);
         return Ok(AccessControl::open());
     }
     let raw = &settings.raw;

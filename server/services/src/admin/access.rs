@@ -1,5 +1,6 @@
 //! The `Access` service: grants, API tokens and revoked certificates.
 
+use crate::access::{Authorization, authorize, who_am_i};
 use crate::context::ServiceContext;
 use crate::convert::access as convert;
 use crate::region::access::Puller;
@@ -255,13 +256,13 @@ fn still_effective(view: &CatalogView, peer: &str) -> Option<String> {
 #[tonic::async_trait]
 impl Access for AccessService {
     async fn grant(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::GrantResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(self.add_grants(message).await?) };
         handle(&self.context, "Access.Grant", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn revoke(&self, request: Request<v1::RevokeRequest>) -> RpcResult<v1::RevokeResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(self.revoke_grants(message).await?) };
         handle(&self.context, "Access.Revoke", &metadata, ADMIN_TIMEOUT, work).await
     }
@@ -279,13 +280,13 @@ impl Access for AccessService {
     }
 
     async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> RpcResult<v1::CreateTokenResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(self.add_token(message).await?) };
         handle(&self.context, "Access.CreateToken", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn revoke_token(&self, request: Request<v1::RevokeTokenRequest>) -> RpcResult<v1::RevokeTokenResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(self.end_token(message).await?) };
         handle(&self.context, "Access.RevokeToken", &metadata, ADMIN_TIMEOUT, work).await
     }
@@ -294,7 +295,7 @@ impl Access for AccessService {
         &self,
         request: Request<v1::RevokeCertificateRequest>,
     ) -> RpcResult<v1::RevokeCertificateResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(self.end_certificate(message).await?) };
         handle(
             &self.context,
@@ -306,7 +307,9 @@ impl Access for AccessService {
         .await
     }
 
-    async fn who_am_i(&self, _: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
-        Err(tonic::Status::unimplemented("WhoAmI"))
+    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
+        let (context, caller) = (&self.context, Authorization::of(&request).caller());
+        let work = |_| async move { Ok(who_am_i::respond(context, &caller).await) };
+        handle(context, "Access.WhoAmI", request.metadata(), ADMIN_TIMEOUT, work).await
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! A status request pings every node. One that does not respond in time is reported as not alive.
 
+use crate::access::{Authorization, authorize};
 use crate::admin::{health, probe};
 use crate::context::ServiceContext;
 use crate::convert;
@@ -62,7 +63,7 @@ impl Cluster for ClusterService {
     }
 
     async fn set_node_state(&self, request: Request<v1::SetNodeStateRequest>) -> RpcResult<v1::SetNodeStateResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(super::nodes::set_state(&self.context, message).await?) };
         handle(&self.context, "Cluster.SetNodeState", &metadata, ADMIN_TIMEOUT, work).await
     }
@@ -84,7 +85,7 @@ impl Cluster for ClusterService {
     }
 
     async fn confirm_move(&self, request: Request<v1::ConfirmMoveRequest>) -> RpcResult<v1::ConfirmMoveResponse> {
-        let (metadata, _, _) = request.into_parts();
+        let (metadata, _) = authorize(request).await?;
         let work = |_| async move {
             self.context.check_registered()?;
             self.context.catalog.execute(Command::ConfirmMove).await?;
@@ -95,7 +96,7 @@ impl Cluster for ClusterService {
     }
 
     async fn detach(&self, request: Request<v1::DetachRequest>) -> RpcResult<v1::DetachResponse> {
-        let (metadata, _, _) = request.into_parts();
+        let (metadata, _) = authorize(request).await?;
         let work = |_| async move {
             self.context.check_registered()?;
             let cluster_id = RequestId::random(&self.context.rng_source).to_string();
@@ -107,13 +108,15 @@ impl Cluster for ClusterService {
     }
 
     async fn recover(&self, request: Request<v1::RecoverRequest>) -> RpcResult<v1::RecoverResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call: Call| async move { Ok(super::recover::recover(&self.context, &call, message).await?) };
         handle(&self.context, "Cluster.Recover", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
-        let (metadata, _, message) = request.into_parts();
+        let authorization = Authorization::of(&request);
+        let (metadata, _, mut message) = request.into_parts();
+        message.tables.retain(|table| authorization.may_see(table));
         let work = |_| async move { Ok(probe::respond(&self.context, &message.tables)) };
         handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
     }

@@ -1,5 +1,6 @@
 //! The `Replication` service: manages peer regions through the catalog and table links through the replicator.
 
+use crate::access::{Authorization, authorize};
 use crate::admin::quarantine;
 use crate::admin::salvage;
 use crate::context::ServiceContext;
@@ -31,7 +32,7 @@ impl ReplicationService {
 #[tonic::async_trait]
 impl Replication for ReplicationService {
     async fn add_peer(&self, request: Request<v1::AddPeerRequest>) -> RpcResult<v1::Peer> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             let mut record = convert::peer_record(message.peer.as_ref())?;
             complete_peer(&self.context, &mut record).await?;
@@ -53,7 +54,7 @@ impl Replication for ReplicationService {
     }
 
     async fn remove_peer(&self, request: Request<v1::RemovePeerRequest>) -> RpcResult<v1::RemovePeerResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context
                 .catalog
@@ -68,7 +69,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::EnableReplicationRequest>,
     ) -> RpcResult<v1::EnableReplicationResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             // The local clock decides whether a family's previous limits still hide cells (R10, R11), and supplies the
             // creation time of added families.
@@ -97,7 +98,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::ResyncReplicationRequest>,
     ) -> RpcResult<v1::ResyncReplicationResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context.check_clock()?;
             self.context.refresh_catalog(0).await?;
@@ -133,7 +134,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::SetLinkOptionsRequest>,
     ) -> RpcResult<v1::SetLinkOptionsResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             let LinkOptions {
                 backlog_budget,
@@ -156,13 +157,13 @@ impl Replication for ReplicationService {
     }
 
     async fn read_salvage(&self, request: Request<v1::ReadSalvageRequest>) -> RpcResult<v1::ReadSalvageResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(salvage::read(&self.context, message).await?) };
         handle(&self.context, "Replication.ReadSalvage", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn clear_salvage(&self, request: Request<v1::ClearSalvageRequest>) -> RpcResult<v1::ClearSalvageResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context.refresh_catalog(0).await?;
             let cells = self.context.replicator.clear_salvage(&message.table).await?;
@@ -182,7 +183,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::DisableReplicationRequest>,
     ) -> RpcResult<v1::DisableReplicationResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             let replicator = &self.context.replicator;
             replicator
@@ -204,7 +205,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::PauseReplicationRequest>,
     ) -> RpcResult<v1::PauseReplicationResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context.replicator.pause(&message.table, &message.peer).await?;
             Ok(v1::PauseReplicationResponse {})
@@ -223,7 +224,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::ResumeReplicationRequest>,
     ) -> RpcResult<v1::ResumeReplicationResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context.replicator.resume(&message.table, &message.peer).await?;
             Ok(v1::ResumeReplicationResponse {})
@@ -242,7 +243,8 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::ReplicationStatusRequest>,
     ) -> RpcResult<v1::ReplicationStatusResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let authorization = Authorization::of(&request);
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             if message.latest_catalog {
                 self.context.refresh_catalog(0).await?;
@@ -256,7 +258,8 @@ impl Replication for ReplicationService {
             if let (Some(table), true) = (table, links.is_empty()) {
                 return Err(not_replicated(table).into());
             }
-            let links = links.into_iter().map(|link| wire_link(&self.context, link)).collect();
+            let visible = links.into_iter().filter(|link| authorization.may_see(&link.table));
+            let links = visible.map(|link| wire_link(&self.context, link)).collect();
             Ok(v1::ReplicationStatusResponse { links })
         };
         handle(
@@ -273,7 +276,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::VerifyReplicationRequest>,
     ) -> RpcResult<v1::VerifyReplicationResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| super::verify::verify(&self.context, message);
         let method = "Replication.VerifyReplication";
         handle(&self.context, method, &metadata, ADMIN_TIMEOUT, work).await
@@ -283,7 +286,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::ListQuarantineRequest>,
     ) -> RpcResult<v1::ListQuarantineResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { quarantine::list(&self.context, message).await };
         handle(
             &self.context,
@@ -299,7 +302,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::DiscardQuarantineRequest>,
     ) -> RpcResult<v1::DiscardQuarantineResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { quarantine::discard(&self.context, &call, message).await };
         handle(
             &self.context,

@@ -4,6 +4,7 @@
 //! immediately. That wait has a timeout. A tablet without a leader does not fail the request: the catalog change is
 //! committed, and the first requests to the tablet wait for a leader as usual.
 
+use crate::access::{Authorization, authorize};
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::data::read::replica_choice;
@@ -187,12 +188,13 @@ impl TablesService {
 #[tonic::async_trait]
 impl Tables for TablesService {
     async fn create_table(&self, request: Request<v1::CreateTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { self.create(&call, message).await };
         handle(&self.context, "Tables.CreateTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn list_tables(&self, request: Request<v1::ListTablesRequest>) -> RpcResult<v1::ListTablesResponse> {
+        let authorization = Authorization::of(&request);
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             // A stale view could omit tables, so by default the list requires an up-to-date catalog. A node that has no
@@ -206,7 +208,8 @@ impl Tables for TablesService {
                 split_at: Vec::new(),
                 ..convert::table(table, &view)
             };
-            let mut tables: Vec<_> = view.tables.values().map(summary).collect();
+            let visible = view.tables.values().filter(|table| authorization.may_see(&table.name));
+            let mut tables: Vec<_> = visible.map(summary).collect();
             tables.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(v1::ListTablesResponse { tables })
         };
@@ -214,7 +217,7 @@ impl Tables for TablesService {
     }
 
     async fn get_table(&self, request: Request<v1::GetTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             // If the catalog is unavailable, a known table is served from the local view. For an unknown table,
             // `with_table` reports the error.
@@ -225,13 +228,13 @@ impl Tables for TablesService {
     }
 
     async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { self.alter(&call, message).await };
         handle(&self.context, "Tables.AlterTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn split_table(&self, request: Request<v1::SplitTableRequest>) -> RpcResult<v1::Table> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move {
             let table = super::split::split_table(&self.context, &call, &message.name, &message.split_at).await?;
             Ok(self.describe(table)?)
@@ -240,13 +243,13 @@ impl Tables for TablesService {
     }
 
     async fn scrub_table(&self, request: Request<v1::ScrubTableRequest>) -> RpcResult<v1::ScrubTableResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| super::scrub::step(&self.context, message);
         handle(&self.context, "Tables.ScrubTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
     async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context
                 .catalog
@@ -258,7 +261,7 @@ impl Tables for TablesService {
     }
 
     async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> RpcResult<v1::Routing> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |_| async move { self.routing(&message.table).await };
         handle(&self.context, "Tables.GetRouting", &metadata, ADMIN_TIMEOUT, work).await
     }

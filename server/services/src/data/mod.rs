@@ -14,6 +14,7 @@ pub mod write;
 pub mod write_order;
 pub mod write_stream;
 
+use crate::access::{authorize, authorize_later};
 use crate::context::ServiceContext;
 use crate::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, full_scan_timeout, handle};
 use tidemark_proto::v1::{self, data_server::Data};
@@ -41,7 +42,7 @@ impl Data for DataService {
     type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
     async fn write(&self, request: Request<v1::WriteRequest>) -> RpcResult<v1::WriteResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { write::write(&self.context, &call, message).await };
         handle(&self.context, "Data.Write", &metadata, DATA_TIMEOUT, work).await
     }
@@ -50,19 +51,19 @@ impl Data for DataService {
         &self,
         request: Request<Streaming<v1::WriteStreamRequest>>,
     ) -> RpcResult<Self::WriteStreamStream> {
-        let (metadata, _, incoming) = request.into_parts();
-        let responses = write_stream::serve(self.context.clone(), metadata, incoming, STALL_TIMEOUT);
+        let (metadata, authorization, incoming) = authorize_later(request);
+        let responses = write_stream::serve(self.context.clone(), metadata, authorization, incoming, STALL_TIMEOUT);
         Ok(Response::new(responses))
     }
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> RpcResult<v1::ReadResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { read::read(&self.context, &call, message).await };
         handle(&self.context, "Data.Read", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { scan::scan(&self.context, &call, message).await };
         handle(&self.context, "Data.Scan", &metadata, DATA_TIMEOUT, work).await
     }
@@ -71,7 +72,7 @@ impl Data for DataService {
         &self,
         request: Request<v1::CheckAndMutateRequest>,
     ) -> RpcResult<v1::CheckAndMutateResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { single_row::check_and_mutate(&self.context, &call, message).await };
         handle(&self.context, "Data.CheckAndMutate", &metadata, DATA_TIMEOUT, work).await
     }
@@ -80,25 +81,25 @@ impl Data for DataService {
         &self,
         request: Request<v1::ReadModifyWriteRequest>,
     ) -> RpcResult<v1::ReadModifyWriteResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { single_row::read_modify_write(&self.context, &call, message).await };
         handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { aggregate::aggregate(&self.context, &call, message).await };
         handle(&self.context, aggregate::METHOD, &metadata, QUERY_TIMEOUT, work).await
     }
 
     async fn count(&self, request: Request<v1::CountRequest>) -> RpcResult<Self::CountStream> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { count::count(&self.context, &call, message).await };
         handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
     }
 
     async fn digest(&self, request: Request<v1::DigestRequest>) -> RpcResult<v1::DigestResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let work = |call| async move { digest::digest(&self.context, &call, message).await };
         handle(
             &self.context,

@@ -11,6 +11,7 @@
 //! same tablet are submitted in stream order. A local tablet receives the next request as soon as the previous one is
 //! enqueued; a remote tablet receives it after the previous one has completed. The order also holds across a split.
 
+use crate::access::Authorization;
 use crate::context::ServiceContext;
 use crate::data::write::{execute, plan};
 use crate::data::write_order::StreamOrder;
@@ -43,6 +44,7 @@ type StreamItem = Result<v1::WriteStreamResponse, Status>;
 pub fn serve(
     context: ServiceContext,
     metadata: MetadataMap,
+    authorization: Authorization,
     incoming: impl Stream<Item = Result<v1::WriteStreamRequest, Status>> + Send + Unpin + 'static,
     stall_timeout: Duration,
 ) -> ReceiverStream<StreamItem> {
@@ -52,6 +54,7 @@ pub fn serve(
         let mut stream = WriteStream {
             context: &context,
             metadata,
+            authorization,
             stall_timeout,
             order: StreamOrder::default(),
             bytes: 0,
@@ -64,6 +67,7 @@ pub fn serve(
 struct WriteStream<'a> {
     context: &'a ServiceContext,
     metadata: MetadataMap,
+    authorization: Authorization,
     /// How long the client may go without reading a response.
     stall_timeout: Duration,
     order: StreamOrder,
@@ -99,7 +103,12 @@ impl<'a> WriteStream<'a> {
                 }
                 request = incoming.next(), if open && window_open => match request {
                     Some(Ok(request)) => {
-                        let started = self.start(request).await;
+                        let allowed = self.authorization.check(&request).await;
+                        if allowed.is_err() {
+                            // After a revocation the client must open a new stream, perhaps with a new token.
+                            self.authorization.recheck()?;
+                        }
+                        let started = self.start(request, allowed).await;
                         running.push(started);
                     }
                     None => open = false,
@@ -115,12 +124,15 @@ impl<'a> WriteStream<'a> {
 
     /// Partitions a request and takes its order slots. This completes before the next request is read, which preserves
     /// the stream's order.
-    async fn start(&mut self, request: v1::WriteStreamRequest) -> BoxFuture<'a, Completed> {
+    async fn start(&mut self, request: v1::WriteStreamRequest, allowed: Result<(), Error>) -> BoxFuture<'a, Completed> {
         let id = request.id;
         let bytes = request.encoded_len();
         let started_at = self.context.clock.monotonic();
         self.bytes += bytes;
-        let plan = plan(self.context, &request.write.unwrap_or_default()).await;
+        let plan = match allowed {
+            Ok(()) => plan(self.context, &request.write.unwrap_or_default()).await,
+            Err(denial) => Err(denial.into()),
+        };
         let planned = plan.map(|plan| (plan.append_to(&mut self.order), plan));
         let context = self.context;
         // The stream's deadline does not apply to individual requests. Each gets the default timeout of a unary write.
@@ -151,7 +163,7 @@ impl<'a> WriteStream<'a> {
         self.context.calls.count_streamed_write(kind, elapsed);
         let result = match completed.outcome {
             Ok(response) => write_stream_response::Result::Response(response),
-            Err(failure) => write_stream_response::Result::Error(to_wire(&failure.error)),
+            Err(failure) => write_stream_response::Result::Error(to_wire(&self.authorization.redact(failure.error))),
         };
         v1::WriteStreamResponse {
             id: completed.id,

@@ -1,5 +1,6 @@
 //! The server side of the `Region` service: validates requests from peer regions and passes them to the replicator.
 
+use crate::access::{Authorization, authorize, authorize_later};
 use crate::context::ServiceContext;
 use crate::convert::region as convert;
 use crate::region::access::Responses;
@@ -76,10 +77,15 @@ impl RegionService {
         Err(error.action("correct the peer's addresses: tidemark peer add"))
     }
 
-    async fn serve_ship(&self, metadata: &MetadataMap, incoming: Incoming) -> RpcResult<wire::ShipResponse> {
+    async fn serve_ship(
+        &self,
+        metadata: &MetadataMap,
+        authorization: &Authorization,
+        incoming: Incoming,
+    ) -> RpcResult<wire::ShipResponse> {
         let revision = self.context.catalog.view().revision;
         // The transfer may take any time, so the deadline starts after it.
-        let received = self.receive_ship(metadata, incoming).await;
+        let received = self.receive_ship(metadata, authorization, incoming).await;
         handle(&self.context, "Region.Ship", metadata, ADMIN_TIMEOUT, |_| async move {
             let replicator = &self.context.replicator;
             let shipped = match received {
@@ -102,11 +108,13 @@ impl RegionService {
     async fn receive_ship(
         &self,
         metadata: &MetadataMap,
+        authorization: &Authorization,
         mut incoming: Incoming,
     ) -> tidemark_base::Result<(Received, Permit)> {
         let header = incoming.header().await?;
         check_cluster(&self.context, metadata)?;
         self.check_target(metadata)?;
+        authorization.check(&header).await?;
         let (admission, replicator) = (&self.context.admission, &self.context.replicator);
         if header.copy_scope.is_some() {
             let mut message = convert::ship_copy(header)?;
@@ -141,7 +149,7 @@ impl RegionService {
 #[tonic::async_trait]
 impl Region for RegionService {
     async fn identify(&self, request: Request<wire::IdentifyRequest>) -> RpcResult<wire::IdentifyResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         handle(
             &self.context,
             "Region.Identify",
@@ -182,7 +190,7 @@ impl Region for RegionService {
         &self,
         request: Request<wire::ReleaseTableRequest>,
     ) -> RpcResult<wire::ReleaseTableResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let target = self.check_target(&metadata);
         handle(
             &self.context,
@@ -201,7 +209,7 @@ impl Region for RegionService {
     }
 
     async fn call(&self, request: Request<wire::CallRequest>) -> RpcResult<wire::CallResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let target = self.check_target(&metadata);
         handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
@@ -227,7 +235,7 @@ impl Region for RegionService {
     }
 
     async fn pull_access(&self, request: Request<wire::PullAccessRequest>) -> RpcResult<wire::PullAccessResponse> {
-        let (metadata, _, message) = request.into_parts();
+        let (metadata, message) = authorize(request).await?;
         let (context, target) = (&self.context, self.check_target(&metadata));
         handle(context, "Region.PullAccess", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
@@ -241,9 +249,9 @@ impl Region for RegionService {
     type ShipStream = Replies;
 
     async fn ship(&self, request: Request<Streaming<wire::ShipChunk>>) -> RpcResult<Replies> {
-        let (metadata, _, chunks) = request.into_parts();
+        let (metadata, authorization, chunks) = authorize_later(request);
         let service = self.clone();
-        let work = |incoming| async move { service.serve_ship(&metadata, incoming).await };
+        let work = |incoming| async move { service.serve_ship(&metadata, &authorization, incoming).await };
         Ok(Response::new(respond(chunks, work)))
     }
 }

@@ -1,5 +1,6 @@
 //! The wrapper around every RPC handler: deadline, tracing span, cluster check and panic handling.
 
+use crate::access::check_authorized;
 use crate::context::ServiceContext;
 use crate::rpc::errors::{Failure, deadline_exceeded, from_status};
 use futures::FutureExt;
@@ -133,7 +134,7 @@ where
     let work = AssertUnwindSafe(work(call).instrument(tracing::debug_span!("request", method))).catch_unwind();
     // Timers are coarse, so check explicitly whether the deadline has already expired.
     let running = async {
-        if let Err(error) = check_cluster(context, metadata) {
+        if let Err(error) = check_authorized(metadata).and_then(|()| check_cluster(context, metadata)) {
             return Ok(Err(error.into()));
         }
         match remaining.is_zero() {

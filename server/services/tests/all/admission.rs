@@ -119,7 +119,13 @@ async fn a_write_stream_whose_responses_are_not_read_ends_with_an_error() {
     };
     let requests = futures::stream::iter((0..REQUESTS).map(request));
     let stall_timeout = Duration::from_millis(50);
-    let responses = write_stream::serve(node.context.clone(), MetadataMap::new(), requests, stall_timeout);
+    let responses = write_stream::serve(
+        node.context.clone(),
+        MetadataMap::new(),
+        Default::default(),
+        requests,
+        stall_timeout,
+    );
     let mut responses = responses.into_inner();
     eventually("the server aborts the stream", || responses.is_closed()).await;
     let mut received = 0;

@@ -1,0 +1,193 @@
+//! What access control needs to know about each request message: its table, its claimed region and its audit record.
+
+use serde_json::{Value, json};
+use std::borrow::Cow;
+use tidemark_access::token;
+use tidemark_base::Result;
+use tidemark_proto::{region, v1};
+use tidemark_replication::PeerMethod;
+use tidemark_replication::call::from_body;
+use tidemark_replication::copy::CopyScope;
+
+/// The parts of a message that decide whether it is allowed, and how it is audited.
+#[derive(Default)]
+pub(crate) struct Subject<'a> {
+    /// `None` if the message concerns no single table. The handler then filters its response.
+    pub(super) table: Option<Cow<'a, str>>,
+    /// The region that the message claims to come from.
+    pub(super) region: Option<&'a str>,
+    /// Makes the request an admin action. Never contains a secret, a row key or a value.
+    pub(super) arguments: Option<Value>,
+}
+
+/// A request message that a rule looks at.
+pub(crate) trait Inspect: Sync {
+    fn subject(&self) -> Result<Subject<'_>>;
+}
+
+fn table(name: &str) -> Subject<'_> {
+    Subject {
+        table: Some(name.into()),
+        ..Subject::default()
+    }
+}
+
+fn cluster<'a>() -> Subject<'a> {
+    Subject::default()
+}
+
+impl<'a> Subject<'a> {
+    fn action(self, arguments: Value) -> Subject<'a> {
+        self.action_if(true, arguments)
+    }
+
+    fn action_if(self, is_action: bool, arguments: Value) -> Subject<'a> {
+        let arguments = is_action.then_some(arguments);
+        Subject { arguments, ..self }
+    }
+
+    fn sent_by(self, sender: &'a Option<region::RegionId>) -> Subject<'a> {
+        let region = Some(sender.as_ref().map_or("", |sender| &sender.name));
+        Subject { region, ..self }
+    }
+}
+
+macro_rules! inspect {
+    ($m:ident; $($($type:ty)|+ => $subject:expr,)*) => {
+        $($(impl Inspect for $type {
+            fn subject(&self) -> Result<Subject<'_>> {
+                #[allow(unused_variables)]
+                let $m = self;
+                Ok($subject)
+            }
+        })+)*
+    };
+}
+
+inspect! { m;
+    v1::WriteRequest | v1::CheckAndMutateRequest | v1::ReadModifyWriteRequest => table(&m.table),
+    v1::ReadRequest | v1::ScanRequest | v1::AggregateRequest | v1::CountRequest | v1::DigestRequest => table(&m.table),
+    v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
+    v1::GetRoutingRequest | v1::ListQuarantineRequest | v1::ReadSalvageRequest => table(&m.table),
+    v1::GetTableRequest => table(&m.name),
+    v1::ReplicationStatusRequest => if m.table.is_empty() { cluster() } else { table(&m.table) },
+
+    v1::CreateTableRequest => table(&m.name).action(json!({
+        "families": families(&m.families),
+        "split_keys": m.split_at.len(),
+    })),
+    v1::AlterTableRequest => table(&m.name).action(json!({
+        "add_families": families(&m.add_families),
+        "set_families": Value::from_iter(m.set_families.iter().take(LIST_MAX).map(family_change)),
+        "drop_families": m.drop_families,
+        "max_future_ms": m.max_future_ms,
+    })),
+    v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
+    v1::DropTableRequest => table(&m.name).action(json!({})),
+    v1::ClearSalvageRequest => table(&m.table).action(json!({})),
+    // These two take thousands of calls. Those that only read are recorded once.
+    v1::ScrubTableRequest => table(&m.name).action_if(m.position.is_none(), json!({})),
+    v1::VerifyReplicationRequest => table(&m.table).action_if(
+        m.resume_token.is_empty() || !m.repair_from.is_empty(),
+        json!({"peer": m.peer, "repair_from": m.repair_from}),
+    ),
+
+    v1::AddPeerRequest => cluster().action(m.peer.as_ref().map_or(json!({}), |peer| {
+        json!({"peer": peer.name, "region_id": peer.region_id, "addresses": peer.addresses})
+    })),
+    v1::RemovePeerRequest => cluster().action(json!({"peer": m.name})),
+    v1::EnableReplicationRequest | v1::SetLinkOptionsRequest => table(&m.table).action(json!({
+        "peer": m.peer,
+        "copy_rate": m.options.and_then(|options| options.copy_rate),
+        "backlog_budget": m.options.and_then(|options| options.backlog_budget),
+    })),
+    v1::ResyncReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "dry_run": m.dry_run})),
+    v1::DisableReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "local_only": m.local_only})),
+    v1::PauseReplicationRequest | v1::ResumeReplicationRequest => table(&m.table).action(json!({"peer": m.peer})),
+    v1::DiscardQuarantineRequest => table(&m.table).action(json!({
+        "peer": m.peer,
+        "ids": m.ids,
+        "accept_loss": m.accept_loss,
+    })),
+
+    v1::SetNodeStateRequest => cluster().action(json!({"node": m.node, "state": m.state().as_str_name()})),
+    v1::ConfirmMoveRequest | v1::DetachRequest => cluster().action(json!({})),
+    v1::RecoverRequest => cluster().action(json!({"lost": m.lost, "accept_loss": m.accept_loss})),
+
+    v1::GrantRequest => cluster().action(grant(&m.principal, m.permissions(), &m.table)),
+    v1::RevokeRequest => {
+        let mut arguments = grant(&m.principal, m.permissions(), &m.table);
+        arguments["imported"] = m.imported().as_str_name().into();
+        cluster().action(arguments)
+    },
+    v1::CreateTokenRequest => cluster().action(json!({
+        "name": without_secret(&m.name),
+        "ttl_ms": m.ttl_ms,
+        "grants": Value::from_iter(m.grants.iter().take(LIST_MAX).map(|grant| {
+            json!({"permission": grant.permission().as_str_name(), "table": grant.table})
+        })),
+    })),
+    v1::RevokeTokenRequest => cluster().action(json!({"token": without_secret(&m.token)})),
+    v1::RevokeCertificateRequest => cluster().action(json!({
+        "fingerprint": String::from_iter(m.fingerprint.iter().take(32).map(|byte| format!("{byte:02x}"))),
+    })),
+
+    region::IdentifyRequest | region::PullAccessRequest => cluster().sent_by(&m.from),
+    region::ReleaseTableRequest => table(&m.table).sent_by(&m.from).action(json!({})),
+    region::CallRequest => call(m)?.sent_by(&m.from),
+    region::ShipRequest => ship(m)?.sent_by(&m.from),
+}
+
+/// One more than the audit log shows of a list, so that it marks the cut.
+const LIST_MAX: usize = 65;
+
+fn families(families: &[v1::Family]) -> Value {
+    let family = |f: &v1::Family| json!({"name": f.name, "ttl_ms": f.ttl_ms, "max_versions": f.max_versions});
+    families.iter().take(LIST_MAX).map(family).collect()
+}
+
+fn family_change(change: &v1::FamilyChange) -> Value {
+    json!({
+        "name": change.name,
+        "ttl_ms": change.ttl_ms,
+        "max_versions": change.max_versions,
+        "remove_ttl": change.remove_ttl,
+        "remove_max_versions": change.remove_max_versions,
+    })
+}
+
+fn grant(principal: &str, permissions: impl Iterator<Item = v1::Permission>, table: &Option<String>) -> Value {
+    let permissions: Vec<&str> = permissions.take(LIST_MAX).map(|named| named.as_str_name()).collect();
+    json!({"principal": without_secret(principal), "permissions": permissions, "table": table})
+}
+
+/// An operator may pass an API token or a JWT where its name belongs.
+fn without_secret(name: &str) -> &str {
+    let is_jwt = name.contains("eyJ") && name.contains(".ey");
+    if name.contains(token::PREFIX) || is_jwt {
+        "(a secret)"
+    } else {
+        name
+    }
+}
+
+fn call(request: &region::CallRequest) -> Result<Subject<'_>> {
+    let method = PeerMethod::from_code(request.method)?;
+    let subject = Subject {
+        table: method.table(request.body.clone())?.map(Cow::Owned),
+        ..Subject::default()
+    };
+    // It creates the table or replaces its links.
+    Ok(subject.action_if(method == PeerMethod::JoinRound, json!({"call": "JoinRound"})))
+}
+
+/// The table of a copy is that of its scope, whatever the header says.
+fn ship(header: &region::ShipRequest) -> Result<Subject<'_>> {
+    let Some(scope) = &header.copy_scope else {
+        return Ok(table(&header.table));
+    };
+    Ok(Subject {
+        table: Some(from_body::<CopyScope>(scope.clone())?.table.into()),
+        ..Subject::default()
+    })
+}

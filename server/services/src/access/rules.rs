@@ -1,0 +1,125 @@
+//! What each gRPC method requires. A method that is not listed here is denied to everyone.
+
+use tidemark_access::{Need, Permission};
+
+const READ: Need = Need::Permission(Permission::Read);
+const WRITE: Need = Need::Permission(Permission::Write);
+const ADMIN: Need = Need::Permission(Permission::Admin);
+const MONITOR: Need = Need::Permission(Permission::Monitor);
+const REPLICATE: Need = Need::Permission(Permission::Replicate);
+
+/// The requirements of one method.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rule {
+    /// Checked for the whole cluster, before the request's body is read. `None` needs no credentials.
+    pub(super) entry: Option<Need>,
+    /// Checked for the table that a message names.
+    pub(super) table: &'static [Need],
+    /// The handler must present its message: for its table, its claimed region or its audit record.
+    pub(super) is_inspected: bool,
+    /// The call can last for minutes, so a revocation ends it.
+    pub(super) is_long: bool,
+}
+
+const OPEN: Rule = Rule {
+    entry: None,
+    table: &[],
+    is_inspected: false,
+    is_long: false,
+};
+
+const fn only(need: Need) -> Rule {
+    Rule {
+        entry: Some(need),
+        ..OPEN
+    }
+}
+
+const fn inspected(entry: Need, table: &'static [Need]) -> Rule {
+    Rule {
+        table,
+        is_inspected: true,
+        ..only(entry)
+    }
+}
+
+const fn on_table(needs: &'static [Need]) -> Rule {
+    inspected(Need::Credentials, needs)
+}
+
+const fn long(rule: Rule) -> Rule {
+    Rule { is_long: true, ..rule }
+}
+
+const TABLE_ADMIN: Rule = on_table(&[ADMIN]);
+const CLUSTER_ACTION: Rule = inspected(ADMIN, &[]);
+const NODE: Rule = only(Need::Node);
+
+macro_rules! rules {
+    ($($package:literal $service:ident { $($($method:ident)|+ => $rule:expr,)* })*) => {
+        /// The name and rule of the method with this HTTP path.
+        pub(super) fn find(path: &str) -> Option<(&'static str, Rule)> {
+            match path {
+                $($($(concat!("/", $package, ".", stringify!($service), "/", stringify!($method)) => {
+                    Some((concat!(stringify!($service), ".", stringify!($method)), const { $rule }))
+                })+)*)*
+                _ => None,
+            }
+        }
+    };
+}
+
+rules! {
+    "tidemark.v1" Data {
+        Write => on_table(&[WRITE]),
+        WriteStream => long(on_table(&[WRITE])),
+        Read => on_table(&[READ]),
+        Scan | Aggregate | Count | Digest => long(on_table(&[READ])),
+        // Their responses reveal cells.
+        CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
+    }
+    "tidemark.v1" Tables {
+        ListTables => only(Need::AnyGrant),
+        GetTable | GetRouting => on_table(&[Need::Describe]),
+        CreateTable | AlterTable | SplitTable | ScrubTable | DropTable => TABLE_ADMIN,
+    }
+    "tidemark.v1" Replication {
+        ListPeers => only(MONITOR),
+        AddPeer | RemovePeer => CLUSTER_ACTION,
+        ReplicationStatus => inspected(Need::AnyGrant, &[Need::Describe]),
+        // Data goes only to a peer that a cluster admin has granted the table (INV-65).
+        EnableReplication | ResyncReplication | VerifyReplication => TABLE_ADMIN,
+        SetLinkOptions | DisableReplication | PauseReplication | ResumeReplication => TABLE_ADMIN,
+        ListQuarantine | ReadSalvage => on_table(&[READ]),
+        DiscardQuarantine | ClearSalvage => TABLE_ADMIN,
+    }
+    "tidemark.v1" Cluster {
+        Probe => only(Need::Credentials),
+        ListNodes | ClusterStatus | ClusterHealth => only(MONITOR),
+        SetNodeState | ConfirmMove | Detach | Recover => CLUSTER_ACTION,
+    }
+    "tidemark.v1" Access {
+        WhoAmI => only(Need::Credentials),
+        ListAccess => only(ADMIN),
+        Grant | Revoke | CreateToken | RevokeToken | RevokeCertificate => CLUSTER_ACTION,
+    }
+    "tidemark.internal.v1" Internode {
+        RaftStream => long(NODE),
+        Join | Ping | ReplicationReport | ProposeCatalog | ApplyRemote | CallTablet | Scrub | SetSchema => NODE,
+        Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,
+    }
+    "tidemark.region.v1" Region {
+        Clock => only(Need::Peer),
+        // Their responses cover only the tables that the peer is granted.
+        Identify | PullAccess => inspected(Need::Peer, &[]),
+        ReleaseTable | Call => inspected(Need::Peer, &[REPLICATE]),
+        Ship => long(inspected(Need::Peer, &[REPLICATE])),
+    }
+    "grpc.health.v1" Health {
+        Check => OPEN,
+        Watch => long(only(Need::Credentials)),
+    }
+    "grpc.reflection.v1" ServerReflection {
+        ServerReflectionInfo => long(only(Need::Credentials)),
+    }
+}

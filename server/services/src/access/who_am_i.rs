@@ -1,0 +1,27 @@
+//! `Access.WhoAmI`: tells a caller how this region sees it.
+
+use crate::context::ServiceContext;
+use crate::convert::access::wire_privilege;
+use std::collections::BTreeSet;
+use tidemark_access::{Caller, Permission};
+use tidemark_catalog::access::Privilege;
+use tidemark_proto::v1;
+
+pub(crate) async fn respond(context: &ServiceContext, caller: &Caller) -> v1::WhoAmIResponse {
+    // Operators run this right after a grant. It must also work without a quorum, so a failure is ignored.
+    let _ = context.access.refresh().await;
+    let (policy, principals) = (context.catalog.view().access.clone(), caller.principals());
+    let privileges: BTreeSet<Privilege> = match context.access.allows(caller, Permission::Admin, None) {
+        true => [Privilege::new(Permission::Admin, None)].into(),
+        false => principals.iter().flat_map(|held| policy.privileges(held)).collect(),
+    };
+    v1::WhoAmIResponse {
+        caller: caller.to_string(),
+        principals: principals.iter().map(|principal| policy.label(principal)).collect(),
+        privileges: privileges.iter().map(wire_privilege).collect(),
+        enforced: context.access.is_enforced(),
+        expires_ms: caller.expires_ms(&policy),
+        cluster: context.identity.cluster.clone(),
+        region: context.identity.region_name.clone(),
+    }
+}
