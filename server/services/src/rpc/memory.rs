@@ -34,8 +34,9 @@ use tower::ServiceExt;
 const REQUEST_BYTES: usize = 16 << 10;
 /// The size of a header's entry in the map, without its name and value.
 const HEADER_BYTES: usize = 128;
-/// An estimate of the messages that queue behind a response stream that is not being read.
-const BACKLOG_BYTES: usize = 2 << 20;
+/// An estimate of what queues behind a response stream that is not being read: a few messages like the last one.
+const BACKLOG_MESSAGES: usize = 4;
+const BACKLOG_BYTES_MIN: usize = 2 << 20;
 /// Retry delay for `REQUESTS_BUSY`.
 const RETRY: Duration = Duration::from_millis(100);
 /// The one method whose large response can be discarded, because it has no effect and comes in one piece.
@@ -204,7 +205,8 @@ impl HttpBody for ResponseBody {
             return Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))));
         }
         if self.is_stream {
-            self.backlog = Some(self.open.connection().charge(BACKLOG_BYTES));
+            let bytes = BACKLOG_BYTES_MIN.max(BACKLOG_MESSAGES * data.len());
+            self.backlog = Some(self.open.connection().charge(bytes));
         }
         Poll::Ready(Some(Ok(Frame::data(self.open.track(data)))))
     }

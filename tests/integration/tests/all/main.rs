@@ -1,5 +1,6 @@
 //! End-to-end tests with real processes. They share one binary to link once.
 
+mod abuse;
 mod bad_input;
 mod bench;
 mod cases;
