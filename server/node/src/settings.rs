@@ -81,7 +81,7 @@ sections! {
     listen: ListenSection {
         /// Address of the gRPC listener, for clients, other nodes and peer regions.
         grpc: String = "127.0.0.1:7311".into(),
-        /// Address of the HTTP listener for `/metrics`, `/healthz`, `/readyz` and `/status`.
+        /// Address of the HTTP listener for the console, `/metrics`, `/healthz`, `/readyz` and `/status`.
         admin: String = "127.0.0.1:7312".into(),
         /// The `host:port` at which others reach this node; `listen.grpc` if empty.
         advertise: String = String::new(),

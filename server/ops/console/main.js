@@ -76,6 +76,7 @@ function drawFrame(changed) {
   const isStale = Boolean(overview) && (Boolean(error) || age() > AGE_MAX_MS);
   const wasStale = document.body.classList.contains('stale');
   document.body.classList.toggle('stale', isStale);
+  document.body.classList.toggle('no-quorum', Boolean(overview?.catalog_stale));
   if (overview && (changed || isStale !== wasStale)) page.show?.({ ...overview, isStale });
 
   const cause = error ? sentence(error.message) : 'This node is slow to respond.';

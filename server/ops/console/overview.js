@@ -59,8 +59,8 @@ function losses(tables) {
 }
 
 function health({ problems, operations, nodes, tablets, replication_factor, catalog_stale, isStale }) {
-  const checked = `${count(nodes.length, 'node')} and ${count(tablets, 'tablet')}, `
-    + `with ${count(replication_factor, 'replica')} each`;
+  const checked = `${count(nodes.length, 'node')}, ${count(tablets, 'tablet')}, `
+    + `${count(replication_factor, 'replica')} per tablet`;
   const quiet = isStale || catalog_stale
     ? h('div.all-clear.unknown', {}, h('strong', {}, 'Unknown'), muted('The last check may be out of date.'))
     : h('div.all-clear.ok', {}, h('strong', {}, 'No problems'), muted(checked));

@@ -54,9 +54,9 @@ function timeLabel(at, step) {
 function line({ points, colour }, gap, x, y) {
   const path = (run, value) => run.map((point) => `${x(point.at).toFixed(1)},${y(value(point)).toFixed(1)}`);
   return svg(`g.series.${colour}`, {}, runs(points, gap).map((run) => {
-    const band = [...path(run, (p) => p.high ?? p.value), ...path(run, (p) => p.low ?? 0).reverse()];
+    const band = () => [...path(run, (point) => point.high), ...path(run, (point) => point.low).reverse()];
     return [
-      svg(run[0].low === undefined ? 'polygon.area' : 'polygon.band', { points: band.join(' ') }),
+      run[0].low !== undefined && svg('polygon.band', { points: band().join(' ') }),
       svg('polyline', { points: path(run, (point) => point.value).join(' ') }),
       run.length === 1 && svg('circle', { cx: x(run[0].at), cy: y(run[0].value), r: 2.5 }),
     ];

@@ -6,6 +6,9 @@ import { bound, count, worst } from './format.js';
 const [WIDTH, BOX_WIDTH, BOX_HEIGHT, ROW_HEIGHT] = [560, 164, 104, 120];
 const DOTS_MAX = 9;
 
+// A link's state describes the outgoing direction, so it does not show that the peer has stopped shipping.
+const RPO_WARN_MS = 30_000;
+
 const shorten = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
 
 export const nodeLevel = (node) => {
@@ -51,7 +54,7 @@ function peerRow({ name, addresses }, index, tables) {
       label(22, `lag ${highest(links, 'lag')}`, '.figure'),
       arrow(level, from, to, y + 32),
       label(56, state, `.state.${level}`),
-      arrow(level, to, from, y + 72),
+      arrow(worst([level, links.some((link) => link.rpo_ms > RPO_WARN_MS) && 'warning']), to, from, y + 72),
       label(92, `RPO ${highest(links, 'rpo')}`, '.figure'),
     ],
   ];
