@@ -1,1 +1,3 @@
 //! Checks against other programs.
+
+pub mod browser;

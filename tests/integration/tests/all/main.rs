@@ -1,6 +1,7 @@
 //! End-to-end tests with real processes. They share one binary to link once.
 
 mod abuse;
+mod admin_pages;
 mod bad_input;
 mod bench;
 mod cases;

@@ -1,0 +1,213 @@
+//! The console in headless Chromium, against two secure regions. Screenshots go to `target/tmp/console`.
+
+use anyhow::{Result, ensure};
+use std::path::Path;
+use std::time::Duration;
+use tidemark_client::{Client, ClientOptions, Family, Peer, Permission, RowMutation, TableSpec, ValueType, now_micros};
+use tidemark_harness::ready::wait_for;
+use tidemark_harness::{World, WorldOptions};
+use tidemark_interop::browser::Browser;
+
+const TABLE: &str = "telemetry";
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A row key, a tablet boundary, a qualifier and a value.
+const HOSTILE: &str = "x\"><img id=injected src=x onerror=alert(1)>&#%";
+
+/// True if nothing on the page has the green of either colour scheme.
+const NOTHING_IS_GREEN: &str = "return [...document.querySelectorAll('body *')].every((element) => \
+    !['#15793f', '#4cc776'].includes(getComputedStyle(element).getPropertyValue('--level')))";
+
+/// Retries an idempotent request, which an election on a busy machine can fail.
+async fn retry<T, F>(what: &str, request: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = tidemark_client::Result<T>>,
+{
+    wait_for(what, TIMEOUT, || async { Ok(Some(request().await?)) }).await
+}
+
+/// Links the table between the regions, and returns east's client.
+async fn replicate(world: &World) -> Result<Client> {
+    let mut clients = Vec::new();
+    for (region, other) in world.regions.iter().zip(world.regions.iter().rev()) {
+        let options = ClientOptions::builder().region(&region.name, region.addresses());
+        let client = Client::connect(options.tls(world.certs()?.admin()).build()?).await?;
+        let (admin, principal) = (client.admin(), format!("region:{}", other.name));
+        retry("a grant", || admin.grant(&principal, &[Permission::Replicate], None)).await?;
+        let peer = Peer {
+            name: other.name.clone(),
+            region_id: other.id.into(),
+            addresses: other.addresses(),
+        };
+        retry("the peer", || admin.add_peer(peer.clone())).await?;
+        clients.push(client);
+    }
+    let east = clients.swap_remove(0);
+    let (admin, splits) = (east.admin(), (10..70).map(|split| format!("device-{split}")));
+    let spec = TableSpec {
+        split_at: splits.chain([HOSTILE.to_owned()]).map(String::into_bytes).collect(),
+        if_not_exists: true,
+        ..TableSpec::new(TABLE, [Family::typed("m", ValueType::Float64), Family::new("notes")])
+    };
+    retry("the table", || admin.create_table(spec.clone())).await?;
+    retry("the link", || admin.enable_replication(TABLE, "west")).await?;
+    Ok(east)
+}
+
+/// Writes a reading for every ten minutes of the last 30 days.
+async fn write_readings(east: &Client, row: &str) -> Result<()> {
+    let now = now_micros();
+    let put = |row: RowMutation, age: i64| {
+        let temperature = 20.0 + (age as f64 / 23.0).sin();
+        row.put("m", "temperature", now - age * 600_000_000, temperature)
+    };
+    let readings = (0..4_320).fold(RowMutation::new(row), put);
+    let (table, rows) = (east.table(TABLE), [readings.put("notes", HOSTILE, now, HOSTILE)]);
+    retry("a write", || table.mutate_rows(&rows)).await
+}
+
+async fn grant(east: &Client, permission: Permission, table: Option<&str>) -> Result<()> {
+    let (admin, permissions) = (east.admin(), [permission]);
+    retry("a grant", || admin.grant("token:viewer", &permissions, table)).await?;
+    Ok(())
+}
+
+async fn sign_in(browser: &Browser, url: &str, east: &Client) -> Result<()> {
+    let token = east.admin().create_token("viewer", None).await?;
+    let token = token.secret.expose();
+    browser.open(url).await?;
+    browser.wait_text(".sign-in", "requires an API token").await?;
+    browser.screenshot("sign-in").await?;
+    browser.type_into("#token", "tmk_wrong\n").await?;
+    browser.wait_text(".sign-in .failure", "token").await?;
+    browser.type_into("#token", &format!("{token}\n")).await?;
+    browser.wait_text(".sign-in .failure", "Permission denied").await?;
+    browser.screenshot("denied").await?;
+    browser.click("Sign out").await?;
+    browser.wait_until("return sessionStorage.length === 0").await?;
+
+    grant(east, Permission::Monitor, None).await?;
+    browser.open(&format!("{url}#token={token}")).await?;
+    browser.wait_text("#session", "viewer").await?;
+    ensure!(browser.run("return location.href").await? == format!("{url}#/"));
+    Ok(())
+}
+
+async fn healthy_pages(browser: &Browser) -> Result<()> {
+    browser.wait_text(".verdict.ok", "you would lose nothing").await?;
+    browser.wait_text("#health .ok", "Healthy").await?;
+    browser.wait_text(".regions .state.ok", "STREAMING").await?;
+    browser.wait_text(".plot polyline", "").await?;
+    browser
+        .wait_until(&NOTHING_IS_GREEN.replacen("return ", "return !", 1))
+        .await?;
+    browser.screenshot("overview").await?;
+
+    browser.click("Nodes").await?;
+    browser.wait_text("td", "catalog leader").await?;
+    browser.wait_text(".pager", "1 to 50 of 62 tablets").await?;
+    browser.screenshot("nodes").await?;
+    browser.click("Next").await?;
+    browser.wait_text(".pager", "51 to 62").await?;
+    browser.wait_text(".row-key", HOSTILE).await?;
+
+    browser.click("Tables").await?;
+    browser.wait_text("td", "float64").await?;
+    browser.screenshot("tables").await
+}
+
+async fn readings(browser: &Browser, east: &Client) -> Result<()> {
+    browser.click("Browse rows").await?;
+    browser.wait_text(".keys .failure", "Permission denied").await?;
+    grant(east, Permission::Read, Some(TABLE)).await?;
+    browser.type_into("#prefix", "dev").await?;
+    browser.wait_text(".selected-row", "device-17").await?;
+    browser.wait_text("figcaption", "m:temperature 6 readings").await?;
+    browser.click("30 d").await?;
+    browser.wait_text("figcaption", "4,320 readings").await?;
+    let points = "document.querySelector('.plot polyline').points.length";
+    browser
+        .wait_until(&format!("return [360, 361].includes({points})"))
+        .await?;
+    browser.screenshot("readings").await?;
+
+    browser.type_into("#prefix", &"\u{e003}".repeat(3)).await?;
+    browser.wait_text(".keys", HOSTILE).await?;
+    browser.click(HOSTILE).await?;
+    browser.wait_text(".selected-row", HOSTILE).await?;
+    browser.click(&format!("notes:{HOSTILE}")).await?;
+    browser.wait_text("figcaption", "Not numbers").await?;
+    browser.wait_text("td code", HOSTILE).await?;
+    ensure!(
+        browser
+            .run("return document.getElementById('injected')")
+            .await?
+            .is_null()
+    );
+    browser.screenshot("hostile-row").await
+}
+
+async fn broken_states(browser: &Browser, world: &mut World, east: &Client) -> Result<()> {
+    browser.click("Overview").await?;
+    world.region("west")?.kill_all()?;
+    write_readings(east, "device-18").await?;
+    browser
+        .wait_text(".verdict.danger", "of writes to table telemetry")
+        .await?;
+    browser.wait_text(".findings", "LINK_BLOCKED").await?;
+    browser.wait_text(".plot .span.disturbed", "").await?;
+    browser.screenshot("peer-down").await?;
+
+    world.region("east")?.node(3)?.kill()?;
+    browser.wait_text(".findings", "NODE_DOWN").await?;
+    browser.wait_text(".regions", "2 of 3 nodes up").await?;
+    browser.click("Nodes").await?;
+    browser.wait_text(".replica.silent", "n3").await?;
+    browser.screenshot("node-down").await?;
+
+    browser.click("Overview").await?;
+    world.region("east")?.node(2)?.kill()?;
+    browser.wait_text(".verdict.unknown", "no quorum").await?;
+    browser.wait_text(".findings", "CATALOG_QUORUM_LOST").await?;
+    browser.wait_until(NOTHING_IS_GREEN).await?;
+    browser.screenshot("no-quorum").await
+}
+
+/// A frozen node neither answers nor closes the connection.
+async fn frozen_node(browser: &Browser, world: &mut World) -> Result<()> {
+    browser.click("Overview").await?;
+    browser.wait_text(".verdict.ok", "").await?;
+    world.region("east")?.node(1)?.freeze()?;
+    browser.wait_text("#notice", "The current state is unknown").await?;
+    browser.wait_text(".verdict.unknown", "no current data").await?;
+    browser.wait_until(NOTHING_IS_GREEN).await?;
+    browser.screenshot("node-frozen").await?;
+    world.region("east")?.node(1)?.thaw()?;
+    browser.wait_text(".verdict.ok", "").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "run by ./x interop"]
+async fn the_console_shows_healthy_and_broken_regions() -> Result<()> {
+    let mut options = WorldOptions::two(3).secure();
+    options.regions[1].nodes = 1;
+    let mut world = World::start(options).await?;
+    let east = replicate(&world).await?;
+    write_readings(&east, "device-17").await?;
+    write_readings(&east, HOSTILE).await?;
+    let url = format!("https://{}/", world.regions[0].nodes[0].spec().admin);
+    let browser = Browser::start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("console")).await?;
+
+    sign_in(&browser, &url, &east).await?;
+    healthy_pages(&browser).await?;
+    readings(&browser, &east).await?;
+    frozen_node(&browser, &mut world).await?;
+    broken_states(&browser, &mut world, &east).await?;
+
+    // The browser logs every refused query. Anything else is a script error, a missing file or a violated policy.
+    for entry in browser.take_log().await? {
+        let is_query = entry["message"].as_str().unwrap().starts_with(&format!("{url}api/"));
+        ensure!(entry["source"] == "network" && is_query, "{entry}");
+    }
+    Ok(())
+}
