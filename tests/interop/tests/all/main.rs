@@ -4,4 +4,5 @@
 
 mod console;
 mod helm;
+mod prometheus;
 mod systemd;

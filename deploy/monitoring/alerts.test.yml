@@ -1,0 +1,538 @@
+# Run with `promtool test rules alerts.test.yml`.
+#
+# In each test east has the fault, mostly from minute 5, and west stays just short of it. The alert must be quiet until
+# its delay has passed, and then fire for east alone.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: TidemarkNotMonitored
+    interval: 1m
+    input_series:
+      - {series: 'up{region="east",instance="1",job="tidemark"}', values: '1x4 stale'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkNotMonitored",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkNotMonitored",alertstate="firing"})
+        exp_samples: [{labels: '{}', value: 1}]
+
+  - name: TidemarkRegionSilent
+    interval: 1m
+    input_series:
+      - {series: 'up{region="east",instance="1",job="tidemark"}', values: '1x4 0x35'}
+      - {series: 'up{region="east",instance="2",job="tidemark"}', values: '1x4 stale'}
+      - {series: 'up{region="west",instance="1",job="tidemark"}', values: '1x40'}
+      - {series: 'up{region="west",instance="2",job="tidemark"}', values: '0x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkRegionSilent",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkRegionSilent",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkNodeNotScraped
+    interval: 1m
+    input_series:
+      - {series: 'up{region="east",instance="1",job="tidemark"}', values: '1x4 0x35'}
+      - {series: 'up{region="west",instance="1",job="tidemark"}', values: '1x2 0 1x36'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkNodeNotScraped",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkNodeNotScraped",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkNodeDown
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="NODE_DOWN"}', values: '0x4 1x2 0x32'}
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="NODE_DEAD"}', values: '0x7 1x32'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="NODE_DOWN"}', values: '0x2 1 0x36'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkNodeDown",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkNodeDown",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkNodeFailed
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="NODE_FAILED"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="NODE_FAILED"}', values: '0x40'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="NODE_DOWN"}', values: '1x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkNodeFailed",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkNodeFailed",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkTabletsLeaderless
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_leaderless_tablets{region="east",instance="1"}', values: '0x4 3x35'}
+      - {series: 'tidemark_cluster_leaderless_tablets{region="west",instance="1"}', values: '0x40'}
+      - {series: 'tidemark_cluster_leaderless_tablets{region="west",instance="2"}', values: '9x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkTabletsLeaderless",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkTabletsLeaderless",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkCatalogUnavailable
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="CATALOG_QUORUM_LOST"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="CATALOG_LEADERLESS"}', values: '0x40'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="CATALOG_QUORUM_LOST"}', values: '0x40'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="2",kind="CATALOG_QUORUM_LOST"}', values: '1x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkCatalogUnavailable",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkCatalogUnavailable",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkRedundancyLost
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_under_replicated_tablets{region="east",instance="1"}', values: '0x4 5x35'}
+      - {series: 'tidemark_cluster_under_replicated_tablets{region="west",instance="1"}', values: '5x10 0x29'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkRedundancyLost",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (region) (ALERTS{alertname="TidemarkRedundancyLost",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkHealthProblem
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="DRAIN_STUCK"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="VIEW_STALE"}', values: '0x2 1 0x36'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="NODE_DOWN"}', values: '1x40'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkHealthProblem",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (region) (ALERTS{alertname="TidemarkHealthProblem",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkErrorRate
+    interval: 1m
+    input_series:
+      - series: 'tidemark_grpc_requests_total{region="east",instance="1",method="Data.Write",kind="OK"}'
+        values: '0+1000x40'
+      - series: 'tidemark_grpc_requests_total{region="east",instance="1",method="Data.Write",kind="UNAVAILABLE"}'
+        values: '0x4 500+500x35'
+      - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Write",kind="OK"}'
+        values: '0+1000x40'
+      - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Write",kind="BUSY"}'
+        values: '0+40x40'
+      - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Write",kind="NOT_LEADER"}'
+        values: '0+500x40'
+      - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Write",kind="INVALID_ARGUMENT"}'
+        values: '0+500x40'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkErrorRate",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkErrorRate",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkFrequentElections
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_raft_elections_total{region="east",instance="1"}', values: '0x4 100+100x35'}
+      - {series: 'tidemark_cluster_tablets{region="east",instance="1"}', values: '100x40'}
+      - {series: 'tidemark_raft_elections_total{region="west",instance="1"}', values: '0x4 100x35'}
+      - {series: 'tidemark_cluster_tablets{region="west",instance="1"}', values: '100x40'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkFrequentElections",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (region) (ALERTS{alertname="TidemarkFrequentElections",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkNodeRestarting
+    interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{region="east",instance="1",job="tidemark"}', values: '1x2 2 3 4x35'}
+      - {series: 'process_start_time_seconds{region="west",instance="1",job="tidemark"}', values: '1x2 2 3x36'}
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkNodeRestarting",alertstate="firing"}'}
+      - eval_time: 8m
+        expr: count by (region) (ALERTS{alertname="TidemarkNodeRestarting",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkRpoHigh
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_replication_rpo_seconds{region="east",instance="1",table="t",peer="p"}', values: '1x4 90x35'}
+      - {series: 'tidemark_replication_rpo_seconds{region="west",instance="1",table="t",peer="p"}', values: '55x40'}
+    promql_expr_test:
+      - {eval_time: 6m, expr: 'ALERTS{alertname="TidemarkRpoHigh",alertstate="firing"}'}
+      - eval_time: 10m
+        expr: count by (region) (ALERTS{alertname="TidemarkRpoHigh",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: TidemarkRpoHigh
+        exp_alerts:
+          - exp_labels: {severity: critical, region: east, table: t, peer: p}
+            exp_annotations:
+              summary: If p is lost now, east may lack its last 1m 30s of writes to t.
+              runbook_url: docs/operations/monitor-replication.md#causes
+
+  - name: TidemarkReplicationLagging
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_replication_lag_seconds{region="east",instance="1",table="t",peer="p"}', values: '0x4 45x35'}
+      - {series: 'tidemark_replication_lag_seconds{region="west",instance="1",table="t",peer="p"}', values: '25x40'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkReplicationLagging",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkReplicationLagging",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkLinkDown
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_link_state{region="east",instance="1",table="t",peer="p",state="unknown"}'
+        values: '0x4 1x2 0x32'
+      - series: 'tidemark_replication_link_state{region="east",instance="1",table="t",peer="p",state="blocked"}'
+        values: '0x7 1x32'
+      - series: 'tidemark_replication_link_state{region="west",instance="1",table="t",peer="p",state="healthy"}'
+        values: '1x40'
+      - series: 'tidemark_replication_link_state{region="west",instance="1",table="t",peer="p",state="syncing"}'
+        values: '1x40'
+      - series: 'tidemark_replication_link_state{region="west",instance="1",table="t",peer="p",state="blocked"}'
+        values: '0x2 1 0x36'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkLinkDown",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkLinkDown",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkLinkBroken
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_link_state{region="east",instance="1",table="t",peer="p",state="broken"}'
+        values: '0x4 1x35'
+      - series: 'tidemark_replication_link_state{region="west",instance="1",table="t",peer="p",state="broken"}'
+        values: '0x40'
+      - series: 'tidemark_replication_link_state{region="west",instance="1",table="t",peer="p",state="healthy"}'
+        values: '1x40'
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkLinkBroken",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkLinkBroken",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkLinkDegraded
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_link_state{region="east",instance="1",table="t",peer="p",state="paused"}'
+        values: '0x4 1x35'
+      - series: 'tidemark_replication_link_state{region="west",instance="1",table="t",peer="p",state="paused"}'
+        values: '1x20 0x19'
+    promql_expr_test:
+      - {eval_time: 34m, expr: 'ALERTS{alertname="TidemarkLinkDegraded",alertstate="firing"}'}
+      - eval_time: 38m
+        expr: count by (region) (ALERTS{alertname="TidemarkLinkDegraded",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkBacklogHigh
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_backlog_bytes{region="east",instance="1",table="t",peer="p"}'
+        values: '0x4 60x35'
+      - series: 'tidemark_replication_backlog_budget_bytes{region="east",instance="1",table="t",peer="p"}'
+        values: '100x40'
+      - {series: 'tidemark_replication_backlog_bytes{region="west",instance="1",table="t",peer="p"}', values: '45x40'}
+      - series: 'tidemark_replication_backlog_budget_bytes{region="west",instance="1",table="t",peer="p"}'
+        values: '100x40'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkBacklogHigh",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkBacklogHigh",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkLinkExpiresSoon
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_backlog_seconds_left{region="east",instance="1",table="t",peer="p"}'
+        values: '_x5 7200x35'
+      - series: 'tidemark_replication_backlog_seconds_left{region="west",instance="1",table="t",peer="p"}'
+        values: '18000x40'
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkLinkExpiresSoon",alertstate="firing"}'}
+      - eval_time: 18m
+        expr: count by (region) (ALERTS{alertname="TidemarkLinkExpiresSoon",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkRowsQuarantined
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_quarantined_rows{region="east",instance="1",table="t",peer="p"}'
+        values: '0x4 2x35'
+      - series: 'tidemark_replication_quarantined_rows{region="west",instance="1",table="t",peer="p"}'
+        values: '0x2 2 0x36'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkRowsQuarantined",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkRowsQuarantined",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkSchemaChangePending
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_pending_schema_changes{region="east",instance="1",table="t",peer="p"}'
+        values: '0x4 1x35'
+      - series: 'tidemark_replication_pending_schema_changes{region="west",instance="1",table="t",peer="p"}'
+        values: '0x2 1 0x36'
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkSchemaChangePending",alertstate="firing"}'}
+      - eval_time: 18m
+        expr: count by (region) (ALERTS{alertname="TidemarkSchemaChangePending",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkDiskFull
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="DISK_LOW"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="DISK_LOW"}', values: '0x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkDiskFull",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkDiskFull",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkDiskFilling
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_disk_free_bytes{region="east",instance="1"}', values: '15000x40'}
+      - {series: 'tidemark_disk_used_bytes{region="east",instance="1"}', values: '100000x40'}
+      - {series: 'tidemark_disk_reserve_bytes{region="east",instance="1"}', values: '1000x40'}
+      - {series: 'tidemark_disk_free_bytes{region="east",instance="2"}', values: '900000-5000x40'}
+      - {series: 'tidemark_disk_used_bytes{region="east",instance="2"}', values: '100000x40'}
+      - {series: 'tidemark_disk_reserve_bytes{region="east",instance="2"}', values: '1000x40'}
+      - {series: 'tidemark_disk_free_bytes{region="west",instance="1"}', values: '30000-10x40'}
+      - {series: 'tidemark_disk_used_bytes{region="west",instance="1"}', values: '100000x40'}
+      - {series: 'tidemark_disk_reserve_bytes{region="west",instance="1"}', values: '1000x40'}
+    promql_expr_test:
+      - {eval_time: 29m, expr: 'ALERTS{alertname="TidemarkDiskFilling",alertstate="firing"}'}
+      - eval_time: 33m
+        expr: count by (region) (ALERTS{alertname="TidemarkDiskFilling",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 2}]
+
+  - name: TidemarkReplicaDamaged
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_replica_corruptions_total{region="east",instance="1"}', values: '0x4 1x35'}
+      - {series: 'tidemark_replica_corruptions_total{region="west",instance="1"}', values: '1x40'}
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkReplicaDamaged",alertstate="firing"}'}
+      - eval_time: 8m
+        expr: count by (region) (ALERTS{alertname="TidemarkReplicaDamaged",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkReplicaNotHealed
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_damaged_replicas{region="east",instance="1"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_damaged_replicas{region="west",instance="1"}', values: '1x20 0x19'}
+    promql_expr_test:
+      - {eval_time: 34m, expr: 'ALERTS{alertname="TidemarkReplicaNotHealed",alertstate="firing"}'}
+      - eval_time: 38m
+        expr: count by (region) (ALERTS{alertname="TidemarkReplicaNotHealed",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkReplicasDisagree
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_scrub_unresolved_slices_total{region="east",instance="1"}', values: '0x4 1x35'}
+      - {series: 'tidemark_scrub_unresolved_slices_total{region="west",instance="1"}', values: '1x40'}
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkReplicasDisagree",alertstate="firing"}'}
+      - eval_time: 8m
+        expr: count by (region) (ALERTS{alertname="TidemarkReplicasDisagree",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkSlowDisk
+    interval: 1m
+    input_series:
+      - series: 'tidemark_raft_log_sync_seconds_bucket{region="east",instance="1",le="0.1024"}'
+        values: '0+100x4 410+10x35'
+      - {series: 'tidemark_raft_log_sync_seconds_bucket{region="east",instance="1",le="0.8192"}', values: '0+100x40'}
+      - {series: 'tidemark_raft_log_sync_seconds_bucket{region="east",instance="1",le="+Inf"}', values: '0+100x40'}
+      - {series: 'tidemark_raft_log_sync_seconds_bucket{region="west",instance="1",le="0.1024"}', values: '0+995x40'}
+      - {series: 'tidemark_raft_log_sync_seconds_bucket{region="west",instance="1",le="0.8192"}', values: '0+1000x40'}
+      - {series: 'tidemark_raft_log_sync_seconds_bucket{region="west",instance="1",le="+Inf"}', values: '0+1000x40'}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkSlowDisk",alertstate="firing"}'}
+      - eval_time: 18m
+        expr: count by (region) (ALERTS{alertname="TidemarkSlowDisk",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkWritesStalled
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_rocksdb_stalled_replicas{region="east",instance="1"}', values: '0x4 1x35'}
+      - {series: 'tidemark_rocksdb_stall_seconds_total{region="east",instance="2"}', values: '0x4 60+60x35'}
+      - {series: 'tidemark_rocksdb_stalled_replicas{region="west",instance="1"}', values: '0x2 1 0x36'}
+      - {series: 'tidemark_rocksdb_stall_seconds_total{region="west",instance="1"}', values: '0+3x40'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkWritesStalled",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkWritesStalled",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 2}]
+
+  - name: TidemarkClockUntrusted
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="CLOCK_UNTRUSTED"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="CLOCK_UNTRUSTED"}', values: '0x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkClockUntrusted",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkClockUntrusted",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkClockOffset
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_clock_offset_seconds{region="east",instance="1"}', values: '0x4 -0.2x35'}
+      - {series: 'tidemark_clock_offset_seconds{region="west",instance="1"}', values: '0.1x40'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkClockOffset",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkClockOffset",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkPeerClockOffset
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_peer_clock_offset_seconds{region="east",instance="1",peer="p"}', values: '0x4 -0.6x35'}
+      - {series: 'tidemark_peer_clock_offset_seconds{region="west",instance="1",peer="p"}', values: '0.4x40'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkPeerClockOffset",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkPeerClockOffset",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkCertificateExpiresSoon
+    interval: 1m
+    input_series:
+      - series: 'tidemark_tls_certificate_expiry_timestamp_seconds{region="east",instance="1",kind="node"}'
+        values: '7776000x4 1728000x35'
+      - series: 'tidemark_tls_certificate_expiry_timestamp_seconds{region="west",instance="1",kind="node"}'
+        values: '1900800x40'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkCertificateExpiresSoon",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkCertificateExpiresSoon",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkCertificateExpiring
+    interval: 1m
+    input_series:
+      - series: 'tidemark_tls_certificate_expiry_timestamp_seconds{region="east",instance="1",kind="node"}'
+        values: '7776000x4 172800x35'
+      - series: 'tidemark_tls_certificate_expiry_timestamp_seconds{region="west",instance="1",kind="node"}'
+        values: '345600x40'
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkCertificateExpiring",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkCertificateExpiring",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkCertificateReloadFails
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_tls_reload_failures_total{region="east",instance="1"}', values: '0x4 60+60x35'}
+      - {series: 'tidemark_tls_reload_failures_total{region="west",instance="1"}', values: '0x4 9x35'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkCertificateReloadFails",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkCertificateReloadFails",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkHandshakesFail
+    interval: 1m
+    input_series:
+      - series: 'tidemark_tls_handshake_failures_total{region="east",instance="1",listener="grpc"}'
+        values: '0x4 600+600x35'
+      - {series: 'tidemark_tls_handshake_failures_total{region="west",instance="1",listener="grpc"}', values: '0+30x40'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkHandshakesFail",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (region) (ALERTS{alertname="TidemarkHandshakesFail",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkAccessDenied
+    interval: 1m
+    input_series:
+      - series: 'tidemark_access_denials_total{region="east",instance="1",reason="TOKEN_REJECTED"}'
+        values: '0x4 600+600x35'
+      - {series: 'tidemark_access_denials_total{region="west",instance="1",reason="TOKEN_REJECTED"}', values: '0+30x40'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkAccessDenied",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (region) (ALERTS{alertname="TidemarkAccessDenied",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkAuditLogFails
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_audit_failures_total{region="east",instance="1"}', values: '0x4 1x35'}
+      - {series: 'tidemark_audit_failures_total{region="west",instance="1"}', values: '1x40'}
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkAuditLogFails",alertstate="firing"}'}
+      - eval_time: 8m
+        expr: count by (region) (ALERTS{alertname="TidemarkAuditLogFails",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkAccessPolicyStale
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_access_import_age_seconds{region="east",instance="1",peer="p"}', values: '1x4 400x35'}
+      - {series: 'tidemark_access_import_age_seconds{region="west",instance="1",peer="p"}', values: '200x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkAccessPolicyStale",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkAccessPolicyStale",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkConnectionsNearLimit
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_connections{region="east",instance="1",listener="grpc"}', values: '10x4 90x35'}
+      - {series: 'tidemark_connections_limit{region="east",instance="1",listener="grpc"}', values: '100x40'}
+      - {series: 'tidemark_connections{region="west",instance="1",listener="grpc"}', values: '75x40'}
+      - {series: 'tidemark_connections_limit{region="west",instance="1",listener="grpc"}', values: '100x40'}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkConnectionsNearLimit",alertstate="firing"}'}
+      - eval_time: 18m
+        expr: count by (region) (ALERTS{alertname="TidemarkConnectionsNearLimit",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkConnectionsEvicted
+    interval: 1m
+    input_series:
+      - series: 'tidemark_connections_closed_total{region="east",instance="1",listener="grpc",reason="evicted"}'
+        values: '0x4 5+5x35'
+      - series: 'tidemark_connections_closed_total{region="west",instance="1",listener="grpc",reason="idle"}'
+        values: '0+50x40'
+      - series: 'tidemark_connections_closed_total{region="west",instance="1",listener="grpc",reason="memory"}'
+        values: '0x4 5x35'
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkConnectionsEvicted",alertstate="firing"}'}
+      - eval_time: 18m
+        expr: count by (region) (ALERTS{alertname="TidemarkConnectionsEvicted",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkOpenFilesNearLimit
+    interval: 1m
+    input_series:
+      - {series: 'process_open_fds{region="east",instance="1",job="tidemark"}', values: '10x4 95x35'}
+      - {series: 'process_max_fds{region="east",instance="1",job="tidemark"}', values: '100x40'}
+      - {series: 'process_open_fds{region="west",instance="1",job="tidemark"}', values: '85x40'}
+      - {series: 'process_max_fds{region="west",instance="1",job="tidemark"}', values: '100x40'}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname="TidemarkOpenFilesNearLimit",alertstate="firing"}'}
+      - eval_time: 18m
+        expr: count by (region) (ALERTS{alertname="TidemarkOpenFilesNearLimit",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]

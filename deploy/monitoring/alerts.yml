@@ -1,0 +1,394 @@
+# Prometheus alert rules for Tidemark. See docs/operations/monitoring.md; alerts.test.yml tests them.
+#
+# Targets need job="tidemark" and a label `region`. A label `cluster` is optional. Runbook paths are relative to the
+# repository's root. Severity `critical` means that data or availability is at risk now; `warning` can wait for hours.
+groups:
+  - name: tidemark-availability
+    rules:
+      - alert: TidemarkNotMonitored
+        expr: absent(up{job="tidemark"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no target in the job tidemark, so no other alert can fire."
+          runbook_url: docs/operations/monitoring.md#a-node-is-not-scraped
+
+      # The range covers targets that service discovery has removed.
+      - alert: TidemarkRegionSilent
+        expr: |
+          group by (cluster, region) (present_over_time(up{job="tidemark"}[6h]))
+          unless on (cluster, region) up{job="tidemark"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.region }} can be scraped."
+          runbook_url: docs/operations/fail-over.md#when-a-region-is-lost
+
+      - alert: TidemarkNodeNotScraped
+        expr: up{job="tidemark"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} in {{ $labels.region }} cannot be scraped."
+          runbook_url: docs/operations/monitoring.md#a-node-is-not-scraped
+
+      - alert: TidemarkNodeDown
+        expr: max by (cluster, region) (tidemark_cluster_problems{kind=~"NODE_DOWN|NODE_DEAD"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.region }} do not respond to the others."
+          runbook_url: docs/operations/check-health.md#problems
+
+      - alert: TidemarkNodeFailed
+        expr: max by (cluster, region, kind) (tidemark_cluster_problems{kind=~"NODE_FAILED|REPLICA_FAILED"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A Raft log or a replica in {{ $labels.region }} has failed."
+          runbook_url: docs/operations/lost-disk.md#io-errors-and-corruption
+
+      # The minimum, because an isolated node sees no leaders although the others have them.
+      - alert: TidemarkTabletsLeaderless
+        expr: min by (cluster, region) (tidemark_cluster_leaderless_tablets) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} tablets of {{ $labels.region }} have no leader, and reject reads and writes."
+          runbook_url: docs/operations/check-health.md#problems
+
+      - alert: TidemarkCatalogUnavailable
+        expr: |
+          min by (cluster, region) (
+            sum without (kind) (tidemark_cluster_problems{kind=~"CATALOG_QUORUM_LOST|CATALOG_LEADERLESS"})
+          ) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            The catalog of {{ $labels.region }} has no leader: tables and grants cannot change, and no replica is
+            replaced.
+          runbook_url: docs/operations/check-health.md#problems
+
+      # Longer than a restart takes.
+      - alert: TidemarkRedundancyLost
+        expr: max by (cluster, region) (tidemark_cluster_under_replicated_tablets) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $value }} tablets of {{ $labels.region }} lack a healthy replica. Another failure may make them
+            unavailable.
+          runbook_url: docs/operations/check-health.md#problems
+
+      # The kinds without an alert of their own.
+      - alert: TidemarkHealthProblem
+        expr: |
+          max by (cluster, region, kind) (tidemark_cluster_problems{
+            kind=~"VIEW_STALE|NODE_PARTITIONED|CATALOG_UNDER_REPLICATED|ZONE_SHARED|DRAIN_STUCK|OPERATION_STUCK"
+          }) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "`tidemark cluster health` reports {{ $labels.kind }} in {{ $labels.region }}."
+          runbook_url: docs/operations/check-health.md#problems
+
+      # Redirects, cancellations and the callers' own mistakes are not the server's faults.
+      - alert: TidemarkErrorRate
+        expr: |
+          sum by (cluster, region, method) (rate(tidemark_grpc_requests_total{
+            method=~"Data[.].*",
+            kind=~"UNAVAILABLE|BUSY|UNKNOWN_OUTCOME|DEADLINE_EXCEEDED|STORAGE_FULL|CORRUPTION|INTERNAL"
+          }[5m]))
+          / sum by (cluster, region, method) (rate(tidemark_grpc_requests_total{method=~"Data[.].*"}[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the {{ $labels.method }} calls in {{ $labels.region }} fail."
+          runbook_url: docs/operations/monitoring.md#requests-fail
+
+      - alert: TidemarkFrequentElections
+        expr: |
+          sum by (cluster, region) (increase(tidemark_raft_elections_total[5m]))
+          > max by (cluster, region) (tidemark_cluster_tablets) / 2 + 5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The tablets of {{ $labels.region }} keep electing leaders."
+          runbook_url: docs/operations/monitoring.md#elections-are-frequent
+
+      - alert: TidemarkNodeRestarting
+        expr: changes(process_start_time_seconds{job="tidemark"}[30m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes."
+          runbook_url: docs/operations/monitoring.md#a-node-keeps-restarting
+
+  - name: tidemark-replication
+    rules:
+      # Measured by the receiving region, so it also fires when the peer is silent. Set the threshold to your objective.
+      - alert: TidemarkRpoHigh
+        expr: max by (cluster, region, table, peer) (tidemark_replication_rpo_seconds) > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            If {{ $labels.peer }} is lost now, {{ $labels.region }} may lack its last {{ $value | humanizeDuration }}
+            of writes to {{ $labels.table }}.
+          runbook_url: docs/operations/monitor-replication.md#causes
+
+      - alert: TidemarkReplicationLagging
+        expr: max by (cluster, region, table, peer) (tidemark_replication_lag_seconds) > 30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.peer }} has not applied the last {{ $value | humanizeDuration }} of writes to
+            {{ $labels.table }} in {{ $labels.region }}.
+          runbook_url: docs/operations/monitor-replication.md#states
+
+      - alert: TidemarkLinkDown
+        expr: max by (cluster, region, table, peer) (tidemark_replication_link_state{state=~"blocked|unknown"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.region }} does not ship {{ $labels.table }} to {{ $labels.peer }}, or cannot tell."
+          runbook_url: docs/operations/monitor-replication.md#causes
+
+      - alert: TidemarkLinkBroken
+        expr: max by (cluster, region, table, peer) (tidemark_replication_link_state{state="broken"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            The link of {{ $labels.table }} between {{ $labels.region }} and {{ $labels.peer }} has expired or was
+            rolled back, and needs a resync.
+          runbook_url: docs/operations/resync-a-region.md#a-rolled-back-or-expired-region
+
+      - alert: TidemarkLinkDegraded
+        expr: |
+          max by (cluster, region, table, peer, state) (tidemark_replication_link_state{state=~"paused|degraded"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The link of {{ $labels.table }} from {{ $labels.region }} to {{ $labels.peer }} is {{ $labels.state }}.
+          runbook_url: docs/operations/monitor-replication.md#states
+
+      - alert: TidemarkBacklogHigh
+        expr: |
+          max by (cluster, region, table, peer) (
+            tidemark_replication_backlog_bytes / tidemark_replication_backlog_budget_bytes
+          ) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The backlog of {{ $labels.table }} for {{ $labels.peer }} has {{ $value | humanizePercentage }} of its
+            budget in {{ $labels.region }}.
+          runbook_url: docs/operations/backlog.md#see-how-much-time-is-left
+
+      # Set the threshold to the time that you need to restore a region.
+      - alert: TidemarkLinkExpiresSoon
+        expr: min by (cluster, region, table, peer) (tidemark_replication_backlog_seconds_left) < 4 * 3600
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $labels.region }} expires the link of {{ $labels.table }} with {{ $labels.peer }} in
+            {{ $value | humanizeDuration }}. It then needs a resync.
+          runbook_url: docs/operations/backlog.md#see-how-much-time-is-left
+
+      - alert: TidemarkRowsQuarantined
+        expr: sum by (cluster, region, table, peer) (tidemark_replication_quarantined_rows) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.region }} cannot apply {{ $value }} row mutations of {{ $labels.table }} from
+            {{ $labels.peer }}.
+          runbook_url: docs/operations/quarantine.md
+
+      - alert: TidemarkSchemaChangePending
+        expr: max by (cluster, region, table, peer) (tidemark_replication_pending_schema_changes) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The schemas of {{ $labels.table }} in {{ $labels.region }} and {{ $labels.peer }} differ."
+          runbook_url: docs/operations/change-a-replicated-schema.md#pending-changes
+
+  - name: tidemark-storage
+    rules:
+      - alert: TidemarkDiskFull
+        expr: max by (cluster, region) (tidemark_cluster_problems{kind="DISK_LOW"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.region }} reject writes for lack of disk space."
+          runbook_url: docs/operations/full-disk.md
+
+      - alert: TidemarkDiskFilling
+        expr: |
+          tidemark_disk_free_bytes < 0.15 * (tidemark_disk_free_bytes + tidemark_disk_used_bytes)
+          or predict_linear(tidemark_disk_free_bytes[1h], 6 * 3600) < tidemark_disk_reserve_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is 85 % full, or will reach its reserve within 6 hours."
+          runbook_url: docs/operations/full-disk.md#free-up-space
+
+      - alert: TidemarkReplicaDamaged
+        expr: increase(tidemark_replica_corruptions_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found a damaged replica. Its disk may be failing."
+          runbook_url: docs/operations/corruption.md
+
+      - alert: TidemarkReplicaNotHealed
+        expr: max by (cluster, region) (tidemark_cluster_damaged_replicas) > 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replicas in {{ $labels.region }} remain damaged."
+          runbook_url: docs/operations/corruption.md
+
+      - alert: TidemarkReplicasDisagree
+        expr: increase(tidemark_scrub_unresolved_slices_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A scrub on {{ $labels.instance }} found data on which no majority of the replicas agrees."
+          runbook_url: docs/operations/corruption.md#scrub
+
+      - alert: TidemarkSlowDisk
+        expr: histogram_quantile(0.99, rate(tidemark_raft_log_sync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the log syncs on {{ $labels.instance }} take more than {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations/monitoring.md#syncs-are-slow
+
+      - alert: TidemarkWritesStalled
+        expr: tidemark_rocksdb_stalled_replicas > 0 or rate(tidemark_rocksdb_stall_seconds_total[5m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes on {{ $labels.instance }} wait for flushes or compactions."
+          runbook_url: docs/operations/monitoring.md#writes-stall
+
+  - name: tidemark-clocks
+    rules:
+      - alert: TidemarkClockUntrusted
+        expr: max by (cluster, region) (tidemark_cluster_problems{kind="CLOCK_UNTRUSTED"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.region }} reject writes because of their clocks."
+          runbook_url: docs/operations/clocks.md#within-a-region
+
+      - alert: TidemarkClockOffset
+        expr: abs(tidemark_clock_offset_seconds) > 0.125
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} from its region's median."
+          runbook_url: docs/operations/clocks.md#within-a-region
+
+      - alert: TidemarkPeerClockOffset
+        expr: min by (cluster, region, peer) (abs(tidemark_peer_clock_offset_seconds)) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The clocks of {{ $labels.region }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart.
+          runbook_url: docs/operations/clocks.md#between-regions
+
+  - name: tidemark-security
+    rules:
+      # Lower both thresholds if your certificates are renewed later than this.
+      - alert: TidemarkCertificateExpiresSoon
+        expr: tidemark_tls_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/certificates.md
+
+      - alert: TidemarkCertificateExpiring
+        expr: tidemark_tls_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/certificates.md
+
+      - alert: TidemarkCertificateReloadFails
+        expr: increase(tidemark_tls_reload_failures_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} cannot load its TLS files. It uses the previous ones, but would not start again.
+          runbook_url: docs/operations/certificates.md
+
+      - alert: TidemarkHandshakesFail
+        expr: rate(tidemark_tls_handshake_failures_total[5m]) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "TLS handshakes keep failing on the {{ $labels.listener }} listener of {{ $labels.instance }}."
+          runbook_url: docs/operations/certificates.md
+
+      - alert: TidemarkAccessDenied
+        expr: sum by (cluster, region, reason) (rate(tidemark_access_denials_total[5m])) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.region }} keeps denying requests with {{ $labels.reason }}."
+          runbook_url: docs/operations/audit.md
+
+      - alert: TidemarkAuditLogFails
+        expr: increase(tidemark_audit_failures_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its audit log."
+          runbook_url: docs/operations/audit.md
+
+      - alert: TidemarkAccessPolicyStale
+        expr: max by (cluster, region, peer) (tidemark_access_import_age_seconds) > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.region }} has not imported the grants and revocations of {{ $labels.peer }} for
+            {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/control-access.md
+
+  - name: tidemark-limits
+    rules:
+      - alert: TidemarkConnectionsNearLimit
+        expr: tidemark_connections / tidemark_connections_limit > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The {{ $labels.listener }} listener of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its
+            connections.
+          runbook_url: docs/operations/limits.md
+
+      - alert: TidemarkConnectionsEvicted
+        expr: rate(tidemark_connections_closed_total{reason=~"evicted|memory"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps closing connections to stay within its limits ({{ $labels.reason }})."
+          runbook_url: docs/operations/limits.md
+
+      - alert: TidemarkOpenFilesNearLimit
+        expr: process_open_fds{job="tidemark"} / process_max_fds{job="tidemark"} > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
+          runbook_url: docs/operations/limits.md
