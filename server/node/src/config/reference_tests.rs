@@ -52,6 +52,7 @@ const METRICS_INTRO: &str = "# Metrics
 
 Each node serves these metrics as Prometheus text at `/metrics` on its admin listener (`listen.admin`). A metric
 appears there after its first sample. A histogram is exported as `_bucket`, `_sum` and `_count` series.
+See [monitoring](../operations/monitoring.md) for alert rules and a dashboard.
 ";
 
 fn assert_page_is_current(name: &str, generated: &str) {
@@ -130,7 +131,7 @@ async fn metrics_reference_page_is_current() {
 
     let mut page = METRICS_INTRO.to_owned();
     page += &format!(
-        "\nA metric has at most {} label sets; further ones are counted under the label value `{}`.\n\n",
+        "\nA counter has at most {} label sets; further ones are counted under the label value `{}`.\n\n",
         tidemark_runtime::metrics::LABEL_SETS_MAX,
         tidemark_runtime::metrics::LABEL_OVERFLOW
     );
