@@ -56,7 +56,7 @@ async fn a_link_leaves_failing_nodes_behind_a_load_balancer_and_stays_with_a_hea
     let mut accepted = Vec::new();
     for _ in 0..12 {
         let shipped = link.ship(batch(1, 2, 0), TIMEOUT).await;
-        accepted.push(shipped.is_ok_and(|shipped| !shipped.clock_ahead));
+        accepted.push(shipped.is_ok_and(|shipped| !shipped.clock_quarantine));
         clock.advance(Duration::from_secs(1));
     }
     assert_eq!(accepted, [[false; 6], [true; 6]].concat());
