@@ -80,7 +80,7 @@ impl Machine {
             Some(stored) => (stored.applied, stored.state),
             None => (AppliedState::default(), CatalogState::new(identity)),
         };
-        if state.identity() != *identity {
+        if !state.identity().admits(identity) {
             let error = bootstrap::identity_mismatch(&state.identity(), identity);
             return Err(error.object(store::path(dir).display().to_string()));
         }
@@ -117,7 +117,7 @@ impl Machine {
 
     fn check_identity(&self) -> std::result::Result<(), StateMachineFault> {
         let stored = self.state.identity();
-        if stored == self.identity {
+        if stored.admits(&self.identity) {
             return Ok(());
         }
         Err(StateMachineFault(
@@ -249,7 +249,7 @@ impl StateMachine for Machine {
         })?;
         let stored = stored.ok_or_else(|| fault("the snapshot has no state file".to_owned()))?;
         // Check before replacing anything: another cluster's snapshot must not overwrite this state.
-        if stored.state.identity() != self.identity {
+        if !stored.state.identity().admits(&self.identity) {
             return Err(fault(
                 bootstrap::identity_mismatch(&stored.state.identity(), &self.identity).to_string(),
             ));

@@ -26,6 +26,15 @@ pub(crate) struct Identity {
     pub(crate) region: RegionId,
 }
 
+impl Identity {
+    /// Whether a node configured as `configured` may use this catalog. A region that was created without a cluster name
+    /// has its own name in that place, and joins a named cluster when it moves to TLS.
+    pub(crate) fn admits(&self, configured: &Identity) -> bool {
+        (self.cluster == configured.cluster || self.cluster == self.region_name)
+            && (&self.region_name, self.region) == (&configured.region_name, configured.region)
+    }
+}
+
 /// One table server process of this region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {

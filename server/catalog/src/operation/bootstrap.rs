@@ -15,7 +15,7 @@ pub(crate) fn apply(state: &mut CatalogState, cluster_id: &str, config: Option<&
     };
     if let Some(id) = &state.view.cluster_id {
         let stored = state.identity();
-        if stored != config.identity {
+        if !stored.admits(&config.identity) {
             return Err(identity_mismatch(&stored, &config.identity));
         }
         return Ok(Outcome::unchanged(CommandOutput::Cluster(id.clone())));

@@ -165,3 +165,30 @@ async fn a_node_with_the_wrong_certificate_cannot_join_or_pass_for_a_peer() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plaintext_region_moves_to_tls_and_then_grows() {
+    run_serially(async {
+        let mut cluster = TestCluster::one(1, "").await?;
+        cluster.create(&[]).await?;
+        cluster.table(0).put("a-row", FAMILY, "q", now_micros(), "v").await?;
+        let root = cluster.world.root().to_owned();
+        let (certs, east) = (Certs::create(root.join("ca"), "prod")?, &mut cluster.world.regions[0]);
+        east.kill_all()?;
+        let (join, id) = (east.addresses(), east.add_node(&root)?);
+        let spec = NodeSpec {
+            seeds: Vec::new(),
+            join,
+            ..east.node(id)?.spec().clone()
+        };
+        east.node(id)?.reconfigure(spec.clone())?;
+        east.nodes.iter().try_for_each(|node| certs.install(node))?;
+        east.start_all()?;
+        east.wait_ready(TIMEOUT).await?;
+        let options = ClientOptions::builder().region("east", [spec.grpc]).tls(certs.admin());
+        let client = Client::connect(options.cluster("prod").build()?).await?;
+        ensure!(client.table(TABLE).get("a-row").await?.is_some(), "the row is missing");
+        Ok(())
+    })
+    .await;
+}
