@@ -3,7 +3,9 @@
 //! A new decoder needs an entry here, which tests/tidy checks, and an example in `decoders_tests.rs`, which
 //! tests/decoders checks.
 
+use crate::access::{AccessChange, AccessPolicy, Permission, Principal, Privilege, SharedPolicy};
 use crate::codec::{self, Stored};
+use crate::command::RequestId;
 use crate::families::TableFamilies;
 use crate::store;
 use std::path::Path;
@@ -16,6 +18,7 @@ pub const DECODERS: &[Decoder] = &[
     ("catalog-command", "command", command),
     ("catalog-command", "response", |b| codec::decode_response(b).is_ok()),
     ("catalog-command", "families", families),
+    ("catalog-command", "access", access),
     ("catalog-state", "state", |b| Stored::decode(b).is_ok()),
 ];
 
@@ -34,6 +37,20 @@ fn families(bytes: &[u8]) -> bool {
     let is_json = codec::decode_families(bytes).is_ok();
     let merged = TableFamilies::decode(bytes).map(|theirs| TableFamilies::default().merge(&theirs));
     is_json && merged.is_ok()
+}
+
+/// Also checks that whatever a peer sends can be merged.
+fn access(bytes: &[u8]) -> bool {
+    let (Ok(_), Ok(policy)) = (codec::decode_access(bytes), SharedPolicy::decode(bytes)) else {
+        return false;
+    };
+    let (peer, request) = ("west".to_owned(), RequestId([0; 16]));
+    let trust = AccessChange::Grant {
+        principal: Principal::Region(peer.clone()),
+        privileges: vec![Privilege::new(Permission::Replicate, None)],
+    };
+    let trusting = AccessPolicy::default().changed(&trust, request);
+    trusting.is_ok_and(|own| own.changed(&AccessChange::Import { peer, policy }, request).is_ok())
 }
 
 /// Whether the bytes are a valid state file, including its header. Writes them to the catalog's file in `dir`.

@@ -1,7 +1,8 @@
 //! Checks that the corpus of tests/decoders holds an encoded example for each decoder.
 
 use super::*;
-use crate::command::{Command, CommandOutput, Envelope, FamilySpec, LinkChange, RequestId, Response};
+use crate::access::{Grant, SharedEntry, TokenRecord};
+use crate::command::{Command, CommandOutput, Envelope, FamilySpec, LinkChange, Response};
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::schema::Layout;
@@ -61,6 +62,33 @@ fn commands() {
                 peer: "west".into(),
                 change: LinkChange::Expire { link: 5 },
             },
+        ),
+    ]);
+}
+
+#[test]
+fn access_policies() {
+    let token = TokenRecord {
+        name: "ingest".into(),
+        hash: [7; 32],
+        created_ms: 5,
+        expires_ms: Some(9),
+    };
+    let grant = Grant {
+        principal: Principal::Token(token.id()),
+        privilege: Privilege::new(Permission::Write, Some("telemetry")),
+        id: REQUEST,
+    };
+    let policy = SharedPolicy {
+        own: vec![SharedEntry::Grant(grant)],
+        relayed: vec![SharedEntry::RevokedToken(token)],
+    };
+    let (shared, peer) = (policy.encode().to_vec(), "west".into());
+    corpus::holds(&[
+        ("catalog-command", "access", shared),
+        proposed(
+            "import-access",
+            Command::ChangeAccess(AccessChange::Import { peer, policy }),
         ),
     ]);
 }

@@ -2,6 +2,7 @@
 //! accurate.
 
 use super::*;
+use crate::access::AccessChange;
 use crate::command::{BootstrapConfig, Command, Envelope, FamilySpec, LinkChange, RequestId};
 use crate::record::PeerRecord;
 use crate::{MemberRole, NewTable, RoundMember, RoundPlan, RoundStep};
@@ -166,6 +167,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => prop_oneof![
             Just(Command::Barrier),
             Just(Command::ConfirmMove),
+            (0u8..3).prop_map(|byte| Command::ChangeAccess(AccessChange::RevokeCertificate([byte; 32]))),
             "[xy]".prop_map(|cluster_id| Command::Detach { cluster_id }),
         ],
     ]
@@ -352,6 +354,22 @@ fn a_new_incarnation_is_flushed_immediately() {
     machine.apply(log(vec![(77, command)])).unwrap();
     let reopened = Machine::open(home.path(), &identity()).unwrap();
     assert_eq!(reopened.published().view().nodes[&NodeId(9)].incarnation, "life");
+}
+
+#[test]
+fn a_revocation_is_flushed_immediately() {
+    let home = tempfile::tempdir().unwrap();
+    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let revoke = Command::ChangeAccess(AccessChange::RevokeCertificate([9; 32]));
+    machine.apply(log(vec![(77, revoke)])).unwrap();
+    let reopened = Machine::open(home.path(), &identity()).unwrap();
+    assert!(
+        reopened
+            .published()
+            .view()
+            .access
+            .is_certificate_revoked(&[9; 32], false)
+    );
 }
 
 /// A node that restarts without a quorum does not learn that its last entry is committed, but serves local reads.

@@ -201,11 +201,12 @@ impl AccessPolicy {
 }
 
 impl Provenance {
-    /// Needs no room, so a full policy never prevents a revocation. As a local entry it is shared before relayed ones.
+    /// An imported entry is shared as this region's own from now on, so that relayed entries cannot crowd it out.
     fn revoke(&mut self) {
-        if !self.revoked {
-            (self.revoked, self.quota) = (true, Quota::Local);
+        if !self.revoked && !self.is_local() {
+            self.quota = Quota::Revoked;
         }
+        self.revoked = true;
     }
 }
 

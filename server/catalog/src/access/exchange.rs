@@ -92,8 +92,8 @@ impl AccessPolicy {
             return shared;
         };
         let mut add = |entry, provenance: &Provenance| match provenance.quota {
-            Quota::Local => shared.own.push(entry),
-            _ => shared.relayed.push(entry),
+            Quota::Local | Quota::Revoked => shared.own.push(entry),
+            Quota::Peer(_) | Quota::Relayed(_) => shared.relayed.push(entry),
         };
         let mut tokens = BTreeSet::new();
         for (grant, provenance) in self.records.grants.iter().filter(|(grant, _)| scopes.concerns(grant)) {

@@ -14,7 +14,11 @@
 mod change;
 mod exchange;
 mod grant;
+#[cfg(test)]
+mod property_tests;
 mod rights;
+#[cfg(test)]
+mod tests;
 
 pub use change::{AccessChange, ImportedGrants};
 pub use exchange::{SharedEntry, SharedPolicy};
@@ -74,9 +78,11 @@ pub struct RevokedCertificate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Quota {
-    /// Made or revoked in this region.
+    /// Made in this region.
     #[default]
     Local,
+    /// Imported, and then revoked in this region. There is no limit, so that a revocation always succeeds.
+    Revoked,
     /// First received from this peer, as its own.
     Peer(String),
     /// First received from this peer, which had imported it.

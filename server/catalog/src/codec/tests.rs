@@ -239,6 +239,13 @@ fn golden_of_nodes() -> Vec<(Command, &'static str)> {
             },
             r#"{"change_tablet":{"tablet":7,"generation":2,"change":{"move":[4]}}}"#,
         ),
+        (
+            Command::ChangeAccess(crate::access::AccessChange::Grant {
+                principal: "cert:a".parse().unwrap(),
+                privileges: vec![crate::access::Privilege::new(crate::access::Permission::Read, None)],
+            }),
+            r#"{"change_access":{"grant":{"principal":"cert:a","privileges":[{"permission":"read"}]}}}"#,
+        ),
         (Command::Barrier, r#""barrier""#),
     ]
 }
