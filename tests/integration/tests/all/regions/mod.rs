@@ -2,6 +2,7 @@
 
 mod backlog;
 mod clocks;
+mod credentials;
 mod failover;
 mod freeze;
 mod identity;
