@@ -4,6 +4,7 @@
 
 mod admission;
 mod aggregates;
+mod console;
 mod joining;
 mod local_reads;
 mod long_rows;

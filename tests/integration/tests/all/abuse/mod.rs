@@ -242,7 +242,7 @@ impl Attack {
             sockets.push(
                 self.send(
                     Protocol::Http1,
-                    &b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n".repeat(1_000),
+                    &b"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(1_000),
                 )
                 .await?,
             );
