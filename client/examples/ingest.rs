@@ -65,13 +65,13 @@ async fn run() -> Result<()> {
     writer.close().await
 }
 
-/// Regions are preferred in the order in which they are added.
+/// Regions are preferred in the order in which they are added. A service would name them, with `region`.
 fn options() -> Result<ClientOptions> {
     let addresses = |position, variable| std::env::args().nth(position).or_else(|| std::env::var(variable).ok());
     let primary = addresses(1, "TIDEMARK_ADDRESS").unwrap_or_else(|| "127.0.0.1:7311".to_owned());
-    let mut builder = ClientOptions::builder().region("primary", primary.split(','));
+    let mut builder = ClientOptions::builder().unnamed_region(primary.split(','));
     if let Some(standby) = addresses(2, "TIDEMARK_REGION_ADDRESSES") {
-        builder = builder.region("standby", standby.split(','));
+        builder = builder.unnamed_region(standby.split(','));
     }
     builder.build()
 }
@@ -93,15 +93,11 @@ async fn create_table(client: &Client) -> Result<()> {
         if_not_exists: true,
         ..TableSpec::new(TABLE, [metrics, metadata])
     };
-    for region in client.options().regions() {
-        let admin = client.admin().in_region(&region.name)?;
-        match admin.create_table(spec.clone()).await {
+    for index in 0..client.options().regions().len() {
+        match client.admin().in_region_at(index)?.create_table(spec.clone()).await {
             Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::Unavailable && region.name != client.active_region() => {
-                eprintln!(
-                    "warning: cannot create the table in the {} region: {error}",
-                    region.name
-                );
+            Err(error) if error.kind() == ErrorKind::Unavailable && error.region() != client.active_region() => {
+                eprintln!("warning: cannot create the table in every region: {error}");
             }
             Err(error) => return Err(error),
         }

@@ -20,7 +20,9 @@ impl Client {
     /// # Errors
     ///
     /// Fails if no region responds within the [startup timeout](crate::ClientOptionsBuilder::startup_timeout),
-    /// typically with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable).
+    /// typically with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). Fails at once if a credential file is
+    /// unreadable, or the preferred region's TLS handshake fails, or it rejects the credentials, or its addresses lead
+    /// to the wrong cluster.
     ///
     /// # Examples
     ///
@@ -32,7 +34,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn connect(options: ClientOptions) -> Result<Client> {
-        let shared = Arc::new(Shared::new(options));
+        let shared = Arc::new(Shared::new(options)?);
         if shared.regions.len() > 1 {
             for region in 0..shared.regions.len() {
                 tokio::spawn(crate::failover::probe::run(Arc::downgrade(&shared), region));
@@ -46,6 +48,12 @@ impl Client {
     /// The name of the active region, which receives requests.
     pub fn active_region(&self) -> String {
         self.shared.watch_active().borrow().clone()
+    }
+
+    /// The name of the cluster that the active region belongs to.
+    pub fn cluster(&self) -> String {
+        let region = &self.shared.regions[self.shared.active()];
+        region.connections.expectation.identity().cluster.to_string()
     }
 
     /// Subscribes to changes of the active region's name.

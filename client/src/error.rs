@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error as BaseError, ErrorKind, Reason};
 use tidemark_proto::v1;
+use tidemark_tls::{Role, TlsError};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -209,7 +210,7 @@ impl StdError for ClientError {
 pub(crate) enum Delivery {
     /// It failed inside the client.
     Local,
-    /// No connection could be opened, so nothing was sent.
+    /// No connection could be opened, or the request was turned away before a handler saw it.
     Unsent,
     /// The connection broke or the attempt timed out. The server may have received the request.
     Lost,
@@ -233,6 +234,14 @@ impl Failure {
             error,
             delivery: Delivery::Local,
             leader: None,
+        }
+    }
+
+    /// A failure that had no effect, and that another attempt may not have.
+    pub(crate) fn unsent(error: ClientError) -> Failure {
+        Failure {
+            delivery: Delivery::Unsent,
+            ..Failure::local(error)
         }
     }
 
@@ -275,6 +284,14 @@ impl Failure {
         }
     }
 
+    /// Whether the client and the node do not accept each other. That is a matter of configuration, not an outage.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(
+            self.error.kind(),
+            ErrorKind::Unauthenticated | ErrorKind::PermissionDenied
+        ) || matches!(self.error.reason(), Reason::TlsFailed | Reason::WrongCluster)
+    }
+
     /// Whether the request may have been applied.
     pub(crate) fn may_have_effect(&self) -> bool {
         match self.delivery {
@@ -303,11 +320,25 @@ impl From<Status> for Failure {
             error.0.retry_after = retry_after;
             let leader = Some(get("leader_address")).filter(|address| !address.is_empty());
             error.0.source = Some(Arc::new(status));
+            let delivery = match error.reason() {
+                // To the client, a node of another cluster is as good as none.
+                Reason::WrongCluster => Delivery::Unsent,
+                _ => Delivery::Responded,
+            };
             return Failure {
                 error,
-                delivery: Delivery::Responded,
+                delivery,
                 leader,
             };
+        }
+        if let Some(cause) = tidemark_tls::handshake_error(&status) {
+            let reason = match cause {
+                TlsError::WrongServer { found: Some(found), .. } if found.role == Role::Node => Reason::WrongCluster,
+                _ => Reason::TlsFailed,
+            };
+            let message = format!("cannot connect to the server: {cause}");
+            let error = ClientError::new(ErrorKind::FailedPrecondition, reason, message);
+            return Failure::unsent(error.with_action(cause.next_step()));
         }
         let mut error = match is_timeout(&status) {
             true => ClientError::new(ErrorKind::DeadlineExceeded, Reason::RpcTimeout, "the request timed out")

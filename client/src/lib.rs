@@ -32,19 +32,36 @@
 //! | Manage tables and replication | [`Admin`] |
 //! | Handle errors | [`ClientError`] |
 //!
+//! # Security
+//!
+//! ```no_run
+//! # use tidemark_client::{ClientOptions, TlsFiles};
+//! let options = ClientOptions::builder()
+//!     .cluster("prod")
+//!     .region("east", ["east-1:7311", "east-2:7311"])
+//!     .tls(TlsFiles { ca: "ca.crt".into(), cert: None, key: None })
+//!     .token_file("/run/secrets/tidemark-token")
+//!     .build();
+//! ```
+//!
+//! Every request names the cluster and region that it is meant for, and other servers reject it with
+//! [`Reason::WrongCluster`]. Certificates and token files may be replaced while the client runs. Errors of TLS,
+//! authentication and authorization are returned at once and cause no failover. A single node with a wrong certificate
+//! or cluster is skipped.
+//!
 //! # Internals
 //!
-//! The crate depends on `tidemark-base` and `tidemark-proto`, and on no other server crate. Protobuf messages stay
-//! inside it.
+//! The crate depends on `tidemark-base`, `tidemark-proto` and `tidemark-tls`, and on no other server crate. Protobuf
+//! messages stay inside it.
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `client`, `options`, `error` | The entry point, its configuration and its errors |
+//! | `client`, `options`, `secret`, `error` | The entry point, its configuration and its errors |
 //! | `model` | Mutations, rows and filters |
 //! | `table` | Single-row operations, scans, aggregates, counts and digests |
 //! | `writer` | Write batching with bounded memory and per-row ordering |
 //! | `admin` | Table, replication and cluster administration |
-//! | `rpc` | Retry loop, routing cache and connection pool |
+//! | `rpc` | Retry loop, routing cache, connection pool, credentials and the cluster check |
 //! | `failover` | Region selection, health probes and failback |
 //!
 //! `rpc::retry` classifies failures for four retry loops: `rpc::call`, `table::scan`, `table::query` and

@@ -1,9 +1,11 @@
 //! Client configuration: regions, timeouts, retries and failover, with their defaults and valid ranges.
 
 use crate::error::{ClientError, Result};
+use crate::rpc::credentials::check_token_is_protected;
 use crate::secret::Secret;
 use std::path::PathBuf;
 use std::time::Duration;
+use tidemark_base::names::check_name;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
 use tidemark_tls::TlsFiles;
@@ -11,8 +13,9 @@ use tidemark_tls::TlsFiles;
 /// A region's name and seed addresses. The client discovers the other nodes from the seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionEndpoints {
-    /// The name that identifies the region in errors and in [`Written`](crate::Written).
-    pub name: String,
+    /// The servers' `region.name`. Servers of another region reject the client's requests. With `None`, the client
+    /// learns the name; see [`ClientOptionsBuilder::unnamed_region`].
+    pub name: Option<String>,
     /// Addresses (`host:port`) of one or more nodes. List several, so that one failed node is not mistaken for a lost
     /// region.
     pub addresses: Vec<String>,
@@ -101,9 +104,10 @@ impl ClientOptions {
         }
     }
 
-    /// Default settings for a single region with these addresses (`host:port`).
+    /// Default settings for a single [unnamed region](ClientOptionsBuilder::unnamed_region) with these addresses
+    /// (`host:port`).
     pub fn single<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<ClientOptions> {
-        ClientOptions::builder().region("default", addresses).build()
+        ClientOptions::builder().unnamed_region(addresses).build()
     }
 
     /// The regions, in order of preference.
@@ -131,9 +135,24 @@ pub struct ClientOptionsBuilder {
 
 impl ClientOptionsBuilder {
     /// Adds a region. Regions are preferred in the order in which they are added.
+    ///
+    /// `name` must be the servers' `region.name`. A server of another region rejects every request, and the client
+    /// skips it. The client carries on when the region is rebuilt under the same names.
     pub fn region<A: Into<String>>(self, name: impl Into<String>, addresses: impl IntoIterator<Item = A>) -> Self {
         self.endpoints(RegionEndpoints {
-            name: name.into(),
+            name: Some(name.into()),
+            addresses: addresses.into_iter().map(Into::into).collect(),
+        })
+    }
+
+    /// Like [`region`](Self::region), for whichever region responds at these addresses first. If they lead to several
+    /// clusters, [`Client::connect`](crate::Client::connect) fails with [`Reason::WrongCluster`].
+    ///
+    /// Unless a [cluster](Self::cluster) is named, the client also remembers the cluster's ID, so it must be restarted
+    /// after the region was rebuilt. The default name `local` counts as no name in this respect.
+    pub fn unnamed_region<A: Into<String>>(self, addresses: impl IntoIterator<Item = A>) -> Self {
+        self.endpoints(RegionEndpoints {
+            name: None,
             addresses: addresses.into_iter().map(Into::into).collect(),
         })
     }
@@ -145,17 +164,17 @@ impl ClientOptionsBuilder {
     }
 
     /// The name of the cluster that all regions must belong to: the servers' `region.cluster`. Default: the cluster of
-    /// the client's certificate, or else the one that responds first in each region.
+    /// the client's certificate, or else the one that each region reports at first contact.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.options.cluster = Some(name.into());
         self
     }
 
-    /// Connects with TLS, and authenticates with the certificate in `files` if there is one. New connections use
-    /// changed files. Default: plaintext.
+    /// Connects with TLS, and authenticates with the certificate in `files` if there is one. The client reads the files
+    /// again every second, and reconnects if they have changed. Default: plaintext.
     ///
     /// A server must present a node certificate of the [cluster](Self::cluster). If the client knows no cluster name,
-    /// the certificate must be valid for the host in the node's address instead.
+    /// a seed's certificate must be valid for the host in its address instead.
     pub fn tls(mut self, files: TlsFiles) -> Self {
         self.options.tls = Some(files);
         self
@@ -167,7 +186,7 @@ impl ClientOptionsBuilder {
         self
     }
 
-    /// Like [`token`](Self::token), for a file that holds the token. The client reads it again at most once a second,
+    /// Like [`token`](Self::token), for a file that holds the token. The client reads it again every second,
     /// and when a server rejects the token. If the token has changed, the rejected request is retried, and a scan
     /// continues.
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
@@ -282,16 +301,22 @@ impl ClientOptionsBuilder {
                 "a load-balanced client cannot fail over, so it takes only one region",
             ));
         }
+        if let Some(cluster) = &o.cluster {
+            check_name("cluster", cluster)?;
+        }
         for (at, region) in o.regions.iter().enumerate() {
-            tidemark_base::names::check_name("region", &region.name)?;
-            if o.regions[..at].iter().any(|r| r.name == region.name) {
-                return Err(invalid(format!("region {} is configured twice", region.name)));
+            if let Some(name) = &region.name {
+                check_name("region", name)?;
+                if o.regions[..at].iter().any(|r| r.name == region.name) {
+                    return Err(invalid(format!("region {name} is configured twice")));
+                }
             }
             if region.addresses.is_empty() {
-                return Err(invalid(format!("region {} has no address", region.name)));
+                return Err(invalid("every region needs an address"));
             }
             for address in &region.addresses {
                 check_address(address)?;
+                check_token_is_protected(&o, address)?;
             }
         }
         let ms = Duration::from_millis;
@@ -359,6 +384,8 @@ mod tests {
         assert!(good().build().is_ok());
         assert!(good().region("east", ["h:1"]).build().is_err());
         assert!(good().region("west", Vec::<String>::new()).build().is_err());
+        assert!(good().cluster("no/name").build().is_err());
+        assert!(good().unnamed_region(["h:2"]).unnamed_region(["h:3"]).build().is_ok());
         assert!(good().connections_per_node(8).build().is_ok());
         for bad in [
             good().connections_per_node(0),

@@ -382,8 +382,13 @@ impl Admin {
 
     /// Returns a handle that is pinned to the named region and never fails over.
     pub fn in_region(&self, region: &str) -> Result<Admin> {
+        self.in_region_at(self.shared.region_index(region)?)
+    }
+
+    /// Like [`Admin::in_region`], for a position in the client's list of regions. 0 is the preferred region.
+    pub fn in_region_at(&self, index: usize) -> Result<Admin> {
         Ok(Admin {
-            region: Some(self.shared.region_index(region)?),
+            region: Some(self.shared.region_at(index)?),
             shared: self.shared.clone(),
         })
     }

@@ -111,12 +111,12 @@ async fn switch(shared: &Shared, active: usize, region: usize, mut last_lag: Dur
 
 /// The highest lag of the tables in use towards `region`, or a description of a link that has not caught up.
 fn lag(shared: &Shared, links: &[LinkStatus], region: usize) -> Result<Duration, String> {
-    let name = shared.regions[region].reported_name.lock().clone();
+    let name = shared.regions[region].name();
     let tables = shared.tables_in_use();
     let mut highest_ms = 0;
     for link in links
         .iter()
-        .filter(|link| link.peer == name && tables.contains(&link.table))
+        .filter(|link| *link.peer == *name && tables.contains(&link.table))
     {
         let (table, state, lag_ms, cause) = (&link.table, &link.state, link.lag_ms, &link.cause);
         if !link.has_caught_up(shared.options.failback_lag) {

@@ -17,8 +17,11 @@ pub(crate) enum Health {
     Unable,
     /// No node responded.
     Lost,
-    /// A node missed the probe but responded to other requests, so it is overloaded rather than down.
+    /// A node that would decide the matter is up, but was too busy for the probe or has a certificate in error.
     Inconclusive,
+    /// The client and most nodes do not accept each other's credentials. This is no reason to leave the region, because
+    /// failover would only hide the mistake, and the region is no place to go to.
+    Refused,
 }
 
 /// What a region has of a table.

@@ -5,51 +5,57 @@
 //! the region is serving. Probes run twice a second, sooner after a failed or slow request, and four times per
 //! `failover_after` while the active region is suspect.
 
-use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::error::{Delivery, Failure, Result};
 use crate::failover::health::{Health, Report, classify, has_majority, newest};
 use crate::failover::state::Event;
-use crate::rpc::connections::MESSAGE_BYTES_MAX;
+use crate::rpc::contact::Probed;
 use crate::rpc::shared::Shared;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidemark_base::{ErrorKind, Reason};
+use tidemark_base::Reason;
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
 /// The probe interval while a region is not suspect.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The probe interval while a region refuses the client. Its servers record every refusal.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Waits at startup until the preferred region responds, or the probers have moved the client to another.
 pub(crate) async fn wait_for_region(shared: &Shared) -> Result<()> {
     let options = &shared.options;
     let timeout = options.startup_timeout.unwrap_or(options.request_timeout);
-    let preferred = &shared.regions[0];
-    let message = format!("no node responded within {} ms", timeout.as_millis());
-    let mut last = ClientError::new(ErrorKind::Unavailable, Reason::NoRegion, message)
-        .with_action("check that the region's servers are running and that the address is correct")
-        .at(&preferred.name, &preferred.seeds.join(","));
-    let responded = async {
+    let deadline = Instant::now() + timeout;
+    let contact = async {
+        let mut last = None;
         loop {
-            let seeds = preferred.seeds.iter();
-            let mut probes: FuturesUnordered<_> = seeds.map(|seed| probe_node(shared, 0, seed.clone(), &[])).collect();
-            while let Some((_, outcome)) = probes.next().await {
-                match outcome {
-                    Err(failure) if failure.delivery != Delivery::Responded => last = failure.error,
-                    _ => return,
-                }
+            let failure = match shared.identify(0, deadline).await {
+                Ok(()) => return Ok(()),
+                Err(failure) if failure.delivery == Delivery::Local => return Err(failure),
+                Err(failure) => failure,
+            };
+            // An attempt that the deadline cut short says less than the one before it.
+            let says_less = |last: &Failure| last.is_refusal() || failure.error.reason() == Reason::NoRegion;
+            let failure = last.filter(says_less).unwrap_or(failure);
+            tokio::time::sleep_until(deadline.min(Instant::now() + suspect_interval(shared))).await;
+            if Instant::now() >= deadline {
+                return Err(failure);
             }
-            tokio::time::sleep(suspect_interval(shared)).await;
+            last = Some(failure);
         }
     };
-    tokio::select! {
+    let last = tokio::select! {
         biased;
-        () = responded => return Ok(()),
+        outcome = contact => match outcome {
+            Ok(()) => return Ok(()),
+            Err(failure) if failure.delivery == Delivery::Local => return Err(failure.error),
+            Err(failure) => failure.error,
+        },
         () = shared.deactivated(0) => return Ok(()),
-        () = tokio::time::sleep(timeout) => {}
-    }
+    };
     // `failover_after` may exceed the startup timeout. No region is in use yet, so any that responds will do.
     shared.update_failover(|failover, now| {
         if failover.active() == 0 {
@@ -64,9 +70,15 @@ pub(crate) async fn run(client: Weak<Shared>, region: usize) {
     // Holding `shared` across the waits keeps a dropped client alive, but only briefly.
     while let Some(shared) = client.upgrade() {
         let started = Instant::now();
-        let report = probe(&shared, region, started).await;
+        let report = match first_contact(&shared, region, started).await {
+            Ok(()) => probe(&shared, region, Instant::now()).await,
+            Err(health) => Report::of(health, &shared.tables_in_use()),
+        };
         shared.record_probe(region, Event::Probed { started, report });
-        let soon = started + suspect_interval(&shared);
+        let soon = match shared.read_failover(|failover, _| failover.is_refused(region)) {
+            true => started + REFUSED_INTERVAL,
+            false => started + suspect_interval(&shared),
+        };
         let suspect = shared.read_failover(|failover, now| failover.is_suspect(region, now));
         let state = &shared.regions[region];
         let due = async {
@@ -84,6 +96,28 @@ pub(crate) async fn run(client: Weak<Shared>, region: usize) {
     }
 }
 
+/// Identifies the region if that is still to do. Returns its health if that fails.
+async fn first_contact(shared: &Shared, region: usize, started: Instant) -> std::result::Result<(), Health> {
+    if shared.regions[region].connections.expectation.is_settled() {
+        return Ok(());
+    }
+    match shared.identify(region, started + shared.options.probe_timeout).await {
+        Ok(()) => Ok(()),
+        Err(failure) if failure.delivery == Delivery::Local => {
+            warn_refused(shared, region, &failure);
+            Err(Health::Refused)
+        }
+        Err(_) => Err(Health::Lost),
+    }
+}
+
+/// Warns when a region starts to refuse the client. No request would reveal that of a standby until it is needed.
+fn warn_refused(shared: &Shared, region: usize, failure: &Failure) {
+    if !shared.read_failover(|failover, _| failover.is_refused(region)) {
+        tracing::warn!("the client cannot use one of its regions: {}", failure.error);
+    }
+}
+
 /// The shortest interval between probes of the same tables.
 fn suspect_interval(shared: &Shared) -> Duration {
     (shared.options.failover_after / 4).min(IDLE_INTERVAL / 2)
@@ -94,16 +128,21 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
     let state = &shared.regions[region];
     let tables = shared.tables_in_use();
     let deadline = started + shared.options.probe_timeout;
-    let mut asked: BTreeSet<Arc<str>> = state.seeds.iter().chain(&*state.nodes.lock()).cloned().collect();
+    let mut asked = state.addresses();
     let mut silent = asked.clone();
-    let ask = |address: Arc<str>| probe_node(shared, region, address, &tables);
+    let ask = |address: Arc<str>| shared.probe_node(region, address, &tables);
     let mut probes: FuturesUnordered<_> = asked.iter().cloned().map(ask).collect();
     let mut responses = BTreeMap::new();
-    let mut rejected = false;
-    while let Ok(Some((address, outcome))) = tokio::time::timeout_at(deadline, probes.next()).await {
+    let (mut rejected, mut refusals) = (false, Vec::new());
+    while let Ok(Some(Probed { address, outcome, .. })) = tokio::time::timeout_at(deadline, probes.next()).await {
         silent.remove(&address);
         let response = match outcome {
             Ok(response) => response,
+            // A node of another cluster counts as absent.
+            Err(failure) if failure.is_refusal() && failure.error.reason() != Reason::WrongCluster => {
+                refusals.push(failure);
+                continue;
+            }
             Err(failure) => {
                 rejected |= failure.delivery == Delivery::Responded;
                 continue;
@@ -119,14 +158,10 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
         }
     }
     if let Some(newest) = newest(&responses) {
-        state.reported_name.lock().clone_from(&newest.region);
         *state.nodes.lock() = addresses(newest).collect();
     }
     let mut overloaded = false;
-    for node in silent
-        .iter()
-        .filter_map(|address| shared.connections.node(address).ok())
-    {
+    for (node, _) in silent.iter().filter_map(|address| state.connections.node(address).ok()) {
         if node.responded_since(started) {
             overloaded = true;
         } else {
@@ -137,43 +172,25 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
     let report = classify(&tables, &responses);
     match report.health {
         Health::Serving => report,
-        _ if overloaded && !report.rolled_back => Report {
-            tables: report.tables,
-            ..Report::of(Health::Inconclusive, &[])
-        },
+        _ if refusals.len() > asked.len() / 2 => {
+            warn_refused(shared, region, &refusals[0]);
+            Report::of(Health::Refused, &tables)
+        }
+        _ if overloaded && !report.rolled_back => inconclusive(report),
+        // The nodes that refused may be the missing leaders.
+        Health::Electing if !refusals.is_empty() => inconclusive(report),
         Health::Lost if rejected => Report::of(Health::Unable, &tables),
         _ => report,
     }
 }
 
-fn addresses(response: &v1::ProbeResponse) -> impl Iterator<Item = Arc<str>> {
-    response.nodes.iter().map(|node| node.address.as_str().into())
+fn inconclusive(report: Report) -> Report {
+    Report {
+        tables: report.tables,
+        ..Report::of(Health::Inconclusive, &[])
+    }
 }
 
-/// Probes one node. The caller applies the timeout.
-async fn probe_node(
-    shared: &Shared,
-    region: usize,
-    address: Arc<str>,
-    tables: &[String],
-) -> (Arc<str>, std::result::Result<v1::ProbeResponse, Failure>) {
-    let node = match shared.connections.node(&address) {
-        Ok(node) => node,
-        Err(failure) => return (address, Err(failure)),
-    };
-    let mut cluster =
-        v1::cluster_client::ClusterClient::new(node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let request = v1::ProbeRequest {
-        tables: tables.to_vec(),
-    };
-    let outcome = cluster.probe(request).await.map_err(|status| {
-        let mut failure = Failure::from(status);
-        failure.error = failure.error.at(&shared.regions[region].name, &address);
-        failure
-    });
-    match &outcome {
-        Err(failure) if failure.delivery != Delivery::Responded => node.record_unreachable(),
-        _ => node.record_response(),
-    }
-    (address, outcome.map(tonic::Response::into_inner))
+fn addresses(response: &v1::ProbeResponse) -> impl Iterator<Item = Arc<str>> {
+    response.nodes.iter().map(|node| node.address.as_str().into())
 }

@@ -172,6 +172,12 @@ impl Failover {
             || self.regions[self.active].gaps().any(|(table, _)| fills(table))
     }
 
+    /// Whether the region's latest probe was refused.
+    pub(crate) fn is_refused(&self, region: usize) -> bool {
+        let probe = self.regions[region].probe.as_ref();
+        probe.is_some_and(|(_, report)| report.health == Health::Refused)
+    }
+
     /// Whether the region's latest probe asked about the table.
     pub(crate) fn has_probed(&self, region: usize, table: &str) -> bool {
         let probe = self.regions[region].probe.as_ref();
@@ -321,7 +327,7 @@ impl Failover {
 
     fn responds(&self, region: usize, now: Instant) -> bool {
         let report = self.regions[region].report(now);
-        report.is_some_and(|report| report.health != Health::Lost)
+        report.is_some_and(|report| !matches!(report.health, Health::Lost | Health::Refused))
     }
 
     /// A table that is incomplete in the region, or missing there although the active region has it.

@@ -119,7 +119,7 @@ impl Shared {
             _ => "retry, or allow a longer deadline",
         };
         let error = ClientError::new(kind, reason, message).with_action(action);
-        Failure::local(error.at(&self.regions[region].name, ""))
+        Failure::local(error.at(&self.regions[region].name(), ""))
     }
 
     /// Why the client stays in a failing region although another one responds, if a table is the reason.
@@ -131,7 +131,7 @@ impl Shared {
             } else {
                 "incomplete"
             };
-            let region = &self.regions[region].name;
+            let region = self.regions[region].name();
             Some(format!(
                 "no failover to region {region}, where table {table} is {state}"
             ))

@@ -145,7 +145,11 @@ impl Shared {
                 let view = self.request_routing(region, call.region.is_none(), table, stale, deadline);
                 Some(view.await.map_err(without_view)?)
             }
-            None => None,
+            None => {
+                let identified = self.ensure_identified(region, deadline.min(Instant::now() + call.timeout));
+                identified.await.map_err(without_view)?;
+                None
+            }
         };
         let timeout = call.timeout.min(deadline.saturating_duration_since(Instant::now()));
         let target = self.target(region, view, call.row, timeout).map_err(without_view)?;
@@ -223,13 +227,32 @@ impl Shared {
 
     /// Records a failure, and adds the region and node to its error.
     pub(crate) fn record_failure(&self, target: &Target, idempotency: Idempotency, mut failure: Failure) -> Failure {
-        failure.error = failure.error.at(&self.regions[target.region].name, &target.address);
+        failure.error = failure.error.at(&self.regions[target.region].name(), &target.address);
         self.update_after_failure(target, idempotency, &failure);
+        if failure.is_refusal() {
+            failure.delivery = self.after_refusal(target, &failure);
+            return failure;
+        }
         let is_outage = failure.delivery != Delivery::Responded || failure.error.kind().is_retryable();
         if is_outage && let Some(obstacle) = self.failover_obstacle() {
             failure.error = failure.error.with_note(&obstacle);
         }
         failure
+    }
+
+    /// Decides whether a refused request is tried again ([`Delivery::Unsent`]) or fails at once ([`Delivery::Local`]).
+    fn after_refusal(&self, target: &Target, failure: &Failure) -> Delivery {
+        let is_about_credentials =
+            failure.error.kind() == ErrorKind::Unauthenticated || failure.error.reason() == Reason::TlsFailed;
+        if is_about_credentials && self.credentials.reload() != target.headers.presented {
+            return Delivery::Unsent;
+        }
+        // A region whose addresses all lead elsewhere is lost, and the probes will find another one.
+        let may_fail_over = failure.error.reason() == Reason::WrongCluster && self.regions.len() > 1;
+        match failure.delivery {
+            Delivery::Unsent if may_fail_over || !self.regions[target.region].is_refused() => Delivery::Unsent,
+            _ => Delivery::Local,
+        }
     }
 
     /// Resolves when a node other than the target leads the tablet.

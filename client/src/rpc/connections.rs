@@ -1,10 +1,12 @@
-//! The connection pool: a few HTTP/2 channels per node, which connect lazily and reconnect automatically.
+//! A region's connection pool: a few HTTP/2 channels per node, which connect lazily and reconnect automatically.
 //!
 //! A connection that is silent for two seconds gets a keepalive ping, so a dead host is detected within four.
 
 use crate::error::{ClientError, Failure};
 use crate::options::{ClientOptions, check_address};
 use crate::rpc::commit_deadline::NodeTiming;
+use crate::rpc::credentials::{Credentials, check_token_is_protected};
+use crate::rpc::expectation::{Expectation, Headers};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +14,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
+use tidemark_tls::ExpectedServer;
 use tokio::time::Instant;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 /// Maximum message size in either direction: the largest batch (16 MiB) plus overhead.
@@ -28,30 +32,45 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 const NODES_MAX: usize = 4_096;
 /// How long other nodes are preferred over one that was unreachable.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
+/// The same for a node whose certificate or cluster was wrong, which lasts until someone corrects it.
+const REFUSED_FOR: Duration = Duration::from_secs(5);
+
+/// A channel whose requests carry the token and the expected identity.
+pub(crate) type NodeChannel = InterceptedService<Channel, Headers>;
 
 /// The channels to one node.
 #[derive(Debug)]
 pub(crate) struct NodeChannels {
     channels: Vec<Channel>,
     next: AtomicUsize,
+    /// The generation of the client's certificates when the channels were created.
+    certificates: u64,
     failed_at: Mutex<Option<Instant>>,
+    refused_at: Mutex<Option<Instant>>,
     responded_at: Mutex<Option<Instant>>,
     pub(crate) timing: Arc<NodeTiming>,
 }
 
 impl NodeChannels {
     /// The next channel, round-robin.
-    pub(crate) fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self, headers: Headers) -> NodeChannel {
         let at = self.next.fetch_add(1, Ordering::Relaxed) % self.channels.len();
-        self.channels[at].clone()
+        InterceptedService::new(self.channels[at].clone(), headers)
     }
 
     pub(crate) fn record_unreachable(&self) {
         *self.failed_at.lock() = Some(Instant::now());
     }
 
+    /// Records an attempt that got no response from this region.
+    pub(crate) fn record_failure(&self, failure: &Failure) {
+        self.record_unreachable();
+        *self.refused_at.lock() = failure.is_refusal().then(Instant::now);
+    }
+
     pub(crate) fn record_response(&self) {
         *self.failed_at.lock() = None;
+        *self.refused_at.lock() = None;
         *self.responded_at.lock() = Some(Instant::now());
     }
 
@@ -60,49 +79,60 @@ impl NodeChannels {
     }
 
     fn recently_unreachable(&self) -> bool {
-        self.failed_at.lock().is_some_and(|at| at.elapsed() < UNREACHABLE_FOR)
+        self.failed_at.lock().is_some_and(|at| at.elapsed() < UNREACHABLE_FOR) || self.recently_refused()
+    }
+
+    fn recently_refused(&self) -> bool {
+        self.refused_at.lock().is_some_and(|at| at.elapsed() < REFUSED_FOR)
     }
 }
 
-/// All channels of a client, by address.
+/// All channels to one region, by address.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    connect_timeout: Duration,
-    per_node: usize,
-    dialer: Dialer,
+    options: ClientOptions,
+    credentials: Arc<Credentials>,
+    pub(crate) expectation: Expectation,
     nodes: Mutex<HashMap<String, Arc<NodeChannels>>>,
 }
 
 impl Connections {
-    pub(crate) fn new(options: &ClientOptions) -> Connections {
+    pub(crate) fn new(options: &ClientOptions, region: Option<&str>, credentials: Arc<Credentials>) -> Connections {
         Connections {
-            connect_timeout: options.connect_timeout,
-            per_node: options.connections_per_node,
-            dialer: options.dialer.clone(),
+            options: options.clone(),
+            credentials,
+            expectation: Expectation::new(options.cluster.as_deref(), region),
             nodes: Mutex::new(HashMap::new()),
         }
     }
 
-    /// Returns the channels to an address. Does not block: the first request opens the connection.
-    pub(crate) fn node(&self, address: &str) -> Result<Arc<NodeChannels>, Failure> {
+    /// Returns the channels to an address, and the headers for a request. The first request opens the connection.
+    pub(crate) fn node(&self, address: &str) -> Result<(Arc<NodeChannels>, Headers), Failure> {
+        let headers = self.expectation.headers(self.credentials.current());
+        let certificates = headers.presented.certificates;
         let mut nodes = self.nodes.lock();
-        if let Some(node) = nodes.get(address) {
-            return Ok(node.clone());
+        // A connection keeps the certificate of its handshake, which will expire. Requests in flight finish on it.
+        if let Some(node) = nodes.get(address).filter(|node| node.certificates >= certificates) {
+            return Ok((node.clone(), headers));
         }
         check_address(address).map_err(Failure::local)?;
+        check_token_is_protected(&self.options, address).map_err(Failure::local)?;
         if nodes.len() >= NODES_MAX {
             nodes.clear();
         }
-        let endpoint = self.endpoint(address)?;
+        let (endpoint, dialer) = (self.endpoint(address)?, self.dialer());
+        let channels = (0..self.options.connections_per_node).map(|_| dialer.channel(&endpoint));
         let node = Arc::new(NodeChannels {
-            channels: (0..self.per_node).map(|_| self.dialer.channel(&endpoint)).collect(),
+            channels: channels.collect(),
             next: AtomicUsize::new(0),
+            certificates,
             failed_at: Mutex::new(None),
+            refused_at: Mutex::new(None),
             responded_at: Mutex::new(None),
-            timing: Arc::default(),
+            timing: nodes.get(address).map(|old| old.timing.clone()).unwrap_or_default(),
         });
         nodes.insert(address.to_owned(), node.clone());
-        Ok(node)
+        Ok((node, headers))
     }
 
     /// Whether the node was unreachable recently.
@@ -113,10 +143,30 @@ impl Connections {
             .is_some_and(|node| node.recently_unreachable())
     }
 
+    /// Whether the node's certificate or cluster was wrong recently.
+    pub(crate) fn recently_refused(&self, address: &str) -> bool {
+        let nodes = self.nodes.lock();
+        nodes.get(address).is_some_and(|node| node.recently_refused())
+    }
+
     /// Whether the node has not responded since it was last unreachable.
     pub(crate) fn is_failing(&self, address: &str) -> bool {
         let nodes = self.nodes.lock();
         nodes.get(address).is_some_and(|node| node.failed_at.lock().is_some())
+    }
+
+    /// The transport for a new channel. With TLS, it accepts only the certificates of this region's nodes.
+    fn dialer(&self) -> Dialer {
+        let dialer = self.options.dialer.clone();
+        let Some(tls) = &self.credentials.tls else {
+            return dialer;
+        };
+        let identity = self.expectation.identity();
+        let known = |name: &str| (!name.is_empty()).then(|| name.to_owned());
+        dialer.with_tls(tls.clone()).expecting(ExpectedServer {
+            cluster: known(&identity.cluster),
+            region: known(&identity.region),
+        })
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
@@ -129,7 +179,7 @@ impl Connections {
             ))
         })?;
         Ok(endpoint
-            .connect_timeout(self.connect_timeout)
+            .connect_timeout(self.options.connect_timeout)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true)

@@ -3,21 +3,22 @@
 
 use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::failover::state::{Event, Failover, FailoverTimeouts};
-use crate::options::{ClientOptions, RegionEndpoints};
-use crate::rpc::commit_deadline::{CommitDeadline, ServerTime};
-use crate::rpc::connections::Connections;
+use crate::options::ClientOptions;
+use crate::rpc::commit_deadline::CommitDeadline;
+use crate::rpc::credentials::Credentials;
+use crate::rpc::region::RegionState;
 use crate::rpc::retry::{Idempotency, suggests_stale_schema, suggests_wrong_leader};
 use crate::rpc::routing::RoutingView;
 use crate::rpc::target::Target;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Capacity of a region's routing cache and of the set of tables in use. Each is cleared when it is full.
@@ -27,37 +28,9 @@ const ROUTING_NODES_MAX: usize = 3;
 /// The timeout of one routing request. It is short because writes wait for it.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One region's seed addresses and routing cache.
-#[derive(Debug)]
-pub(crate) struct RegionState {
-    pub(crate) name: Arc<str>,
-    pub(crate) seeds: Vec<Arc<str>>,
-    /// The name that the region reports for itself, once a probe has succeeded. Replication links use this name.
-    pub(crate) reported_name: Mutex<String>,
-    /// The addresses of all nodes, according to the latest probe, routing or node list.
-    pub(crate) nodes: Mutex<Vec<Arc<str>>>,
-    /// Requests a probe ahead of schedule, after a failed or slow request.
-    pub(crate) probe_trigger: Notify,
-    /// Requests a probe immediately, because a request is waiting for one that covers its table.
-    pub(crate) new_table: Notify,
-    tables: Mutex<HashMap<String, Arc<TableSlot>>>,
-    next_node: AtomicUsize,
-    time: Arc<ServerTime>,
-}
-
-impl RegionState {
-    /// Remembers the region's nodes, so that the client outlives those that it was configured with.
-    pub(crate) fn learn_nodes<'a>(&self, addresses: impl Iterator<Item = &'a str>) {
-        let addresses: Vec<Arc<str>> = addresses.filter(|a| !a.is_empty()).map(Arc::from).collect();
-        if !addresses.is_empty() {
-            *self.nodes.lock() = addresses;
-        }
-    }
-}
-
 /// The cached routing of one table in one region.
 #[derive(Debug, Default)]
-struct TableSlot {
+pub(super) struct TableSlot {
     view: ArcSwapOption<RoutingView>,
     generations: AtomicU64,
     /// A stale generation that the next caller must refresh; see [`Shared::defer_refresh`].
@@ -79,7 +52,7 @@ impl TableSlot {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) options: ClientOptions,
-    pub(crate) connections: Connections,
+    pub(super) credentials: Arc<Credentials>,
     pub(crate) regions: Vec<RegionState>,
     failover: Mutex<Failover>,
     active_name: watch::Sender<String>,
@@ -90,32 +63,24 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(options: ClientOptions) -> Shared {
-        let region = |r: &RegionEndpoints| RegionState {
-            name: r.name.as_str().into(),
-            seeds: r.addresses.iter().map(|a| Arc::from(a.as_str())).collect(),
-            reported_name: Mutex::default(),
-            nodes: Mutex::default(),
-            probe_trigger: Notify::new(),
-            new_table: Notify::new(),
-            tables: Mutex::new(HashMap::new()),
-            next_node: AtomicUsize::new(0),
-            time: Arc::default(),
-        };
+    pub(crate) fn new(options: ClientOptions) -> Result<Shared> {
+        let credentials = Arc::new(Credentials::load(&options)?);
+        let region = |region| RegionState::new(&options, region, credentials.clone());
+        let regions: Vec<RegionState> = options.regions.iter().map(region).collect();
         let timeouts = FailoverTimeouts {
             failover_after: options.failover_after,
             stalled_after: options.failover_stalled_after.max(options.failover_after),
             failback_after: options.failback_after,
         };
-        Shared {
-            connections: Connections::new(&options),
-            regions: options.regions.iter().map(region).collect(),
+        Ok(Shared {
             failover: Mutex::new(Failover::new(options.regions.len(), timeouts)),
-            active_name: watch::Sender::new(options.regions[0].name.clone()),
+            active_name: watch::Sender::new(regions[0].name().to_string()),
             probes: watch::Sender::new(()),
             in_use: Mutex::default(),
+            credentials,
+            regions,
             options,
-        }
+        })
     }
 
     /// The retry deadline of a call that starts now.
@@ -135,19 +100,23 @@ impl Shared {
 
     /// The index of the named region.
     pub(crate) fn region_index(&self, name: &str) -> Result<usize> {
-        let at = self.regions.iter().position(|r| *r.name == *name);
-        at.ok_or_else(|| {
-            let message = format!("region {name} is not configured in this client");
-            ClientError::new(ErrorKind::InvalidArgument, Reason::RegionNotFound, message)
-        })
+        let at = self.regions.iter().position(|r| *r.name() == *name);
+        at.filter(|_| !name.is_empty()).ok_or_else(|| region_not_found(name))
+    }
+
+    /// Checks the index of a region.
+    pub(crate) fn region_at(&self, index: usize) -> Result<usize> {
+        self.regions
+            .get(index)
+            .map(|_| index)
+            .ok_or_else(|| region_not_found(index))
     }
 
     /// Resolves when the region is no longer active.
     pub(crate) async fn deactivated(&self, region: usize) {
         let mut name = self.active_name.subscribe();
-        let own = &self.regions[region].name;
         // The sender lives as long as `self`, so this cannot fail. If it did, never report a region change.
-        if name.wait_for(|active| **active != **own).await.is_err() {
+        if name.wait_for(|_| self.active() != region).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -180,13 +149,21 @@ impl Shared {
         // Subscribers take the channel's lock before this one.
         drop(failover);
         if from != to {
-            let name = |region: usize| &self.regions[region].name;
+            let name = |region: usize| self.regions[region].name();
             tracing::warn!(from = %name(from), to = %name(to), "switching the active region");
             // Read the region again, so that concurrent changes cannot be published out of order.
             self.active_name
                 .send_modify(|active| *active = name(self.active()).to_string());
         }
         result
+    }
+
+    /// Publishes the name of the active region, if it has only just been learned.
+    pub(super) fn publish_active(&self) {
+        self.active_name.send_if_modified(|active| {
+            let name = self.regions[self.active()].name().to_string();
+            std::mem::replace(active, name) != *active
+        });
     }
 
     /// Feeds an event to the failover state machine.
@@ -227,7 +204,7 @@ impl Shared {
             // The failover itself caused this failure, so it is no new evidence.
             Delivery::Lost if failure.error.reason() == Reason::FailedOver => {}
             Delivery::Unsent | Delivery::Lost => {
-                target.node.record_unreachable();
+                target.node.record_failure(failure);
                 self.regions[target.region].probe_trigger.notify_one();
             }
             Delivery::Responded => {
@@ -322,7 +299,7 @@ impl Shared {
         refreshed.unwrap_or_else(|_| {
             let timed_out = Failure::timed_out(requested_at.elapsed());
             Err(Failure {
-                error: timed_out.error.at(&self.regions[region].name, ""),
+                error: timed_out.error.at(&self.regions[region].name(), ""),
                 // The caller's own request has not been sent.
                 delivery: Delivery::Unsent,
                 leader: None,
@@ -370,10 +347,11 @@ impl Shared {
     }
 
     async fn fetch_routing(&self, region: usize, table: &str) -> std::result::Result<v1::Routing, Failure> {
+        let timeout = self.options.request_timeout.min(ROUTING_TIMEOUT);
+        self.ensure_identified(region, Instant::now() + timeout).await?;
         let mut tried = 0;
         loop {
             tried += 1;
-            let timeout = self.options.request_timeout.min(ROUTING_TIMEOUT);
             let target = self.target(region, None, None, timeout)?;
             let request = v1::GetRoutingRequest {
                 table: table.to_owned(),
@@ -432,45 +410,27 @@ impl Shared {
             (Some(view), Some(tablet)) if !self.options.load_balanced => view.tablets[tablet].leader(),
             _ => None,
         };
+        let state = &self.regions[region];
+        // The other nodes may still be able to forward to a leader whose certificate this client rejects.
+        let leader = leader.filter(|leader| !state.connections.recently_refused(leader));
         let is_leader = leader.is_some();
-        let address = leader.unwrap_or_else(|| self.any_node(region, view.as_deref(), tablet));
-        let node = self.connections.node(&address)?;
+        let address = leader.unwrap_or_else(|| state.any_node(view.as_deref(), tablet));
+        let (node, headers) = state.connections.node(&address)?;
         Ok(Target {
             region,
             is_leader,
-            commit_deadline: CommitDeadline::new(node.timing.clone(), self.regions[region].time.clone()),
+            commit_deadline: CommitDeadline::new(node.timing.clone(), state.time.clone()),
             node,
+            headers,
             address,
             view,
             tablet,
             timeout,
         })
     }
+}
 
-    fn any_node(&self, region: usize, view: Option<&RoutingView>, tablet: Option<usize>) -> Arc<str> {
-        let state = &self.regions[region];
-        let turn = state.next_node.fetch_add(1, Ordering::Relaxed);
-        let is_direct = !self.options.load_balanced;
-        let view = view.filter(|_| is_direct);
-        let replicas = view
-            .zip(tablet)
-            .map_or(&[][..], |(view, at)| &view.tablets[at].replicas);
-        let nodes = view.map_or(&[][..], |view| &view.nodes);
-        // All seeds may have been replaced. Once each has failed, the other known nodes take turns with them.
-        let mut seeds = state.seeds.clone();
-        if is_direct && seeds.iter().all(|seed| self.connections.is_failing(seed)) {
-            let learned = state.nodes.lock();
-            seeds.extend(learned.iter().filter(|node| !state.seeds.contains(node)).cloned());
-        }
-        for group in [replicas, nodes, &seeds] {
-            let reachable: Vec<&Arc<str>> = group
-                .iter()
-                .filter(|a| !self.connections.recently_unreachable(a))
-                .collect();
-            if !reachable.is_empty() {
-                return reachable[turn % reachable.len()].clone();
-            }
-        }
-        seeds[turn % seeds.len()].clone()
-    }
+fn region_not_found(region: impl std::fmt::Display) -> ClientError {
+    let message = format!("region {region} is not configured in this client");
+    ClientError::new(ErrorKind::InvalidArgument, Reason::RegionNotFound, message)
 }

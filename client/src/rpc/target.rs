@@ -3,7 +3,8 @@
 use crate::error::{ClientError, Failure};
 use crate::model::row::{Row, unpack};
 use crate::rpc::commit_deadline::CommitDeadline;
-use crate::rpc::connections::{MESSAGE_BYTES_MAX, NodeChannels};
+use crate::rpc::connections::{MESSAGE_BYTES_MAX, NodeChannel, NodeChannels};
+use crate::rpc::expectation::Headers;
 use crate::rpc::routing::RoutingView;
 use bytes::Bytes;
 use std::future::Future;
@@ -12,7 +13,6 @@ use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tidemark_proto::v1::tables_client::TablesClient;
-use tonic::transport::Channel;
 
 /// The destination of one attempt.
 #[derive(Clone, Debug)]
@@ -20,6 +20,7 @@ pub(crate) struct Target {
     pub(crate) region: usize,
     pub(crate) address: Arc<str>,
     pub(crate) node: Arc<NodeChannels>,
+    pub(crate) headers: Headers,
     pub(crate) view: Option<Arc<RoutingView>>,
     /// The tablet's index in the view.
     pub(crate) tablet: Option<usize>,
@@ -37,22 +38,26 @@ impl Target {
         request
     }
 
-    pub(crate) fn data(&self) -> v1::data_client::DataClient<Channel> {
-        v1::data_client::DataClient::new(self.node.channel())
+    pub(crate) fn channel(&self) -> NodeChannel {
+        self.node.channel(self.headers.clone())
+    }
+
+    pub(crate) fn data(&self) -> v1::data_client::DataClient<NodeChannel> {
+        v1::data_client::DataClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn tables(&self) -> TablesClient<Channel> {
-        TablesClient::new(self.node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    pub(crate) fn tables(&self) -> TablesClient<NodeChannel> {
+        TablesClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn replication(&self) -> v1::replication_client::ReplicationClient<Channel> {
-        v1::replication_client::ReplicationClient::new(self.node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    pub(crate) fn replication(&self) -> v1::replication_client::ReplicationClient<NodeChannel> {
+        v1::replication_client::ReplicationClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn cluster(&self) -> v1::cluster_client::ClusterClient<Channel> {
-        v1::cluster_client::ClusterClient::new(self.node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    pub(crate) fn cluster(&self) -> v1::cluster_client::ClusterClient<NodeChannel> {
+        v1::cluster_client::ClusterClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     pub(crate) fn access(&self) -> v1::access_client::AccessClient<Channel> {

@@ -35,7 +35,7 @@ fn silent_region(retry: RetryPolicy) -> Arc<Shared> {
         .region("east", ["a:1", "b:1", "c:1"])
         .dialer(Dialer::through(Arc::new(BlackHole)))
         .retry(retry);
-    Arc::new(Shared::new(options.build().unwrap()))
+    Arc::new(Shared::new(options.build().unwrap()).unwrap())
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +127,7 @@ async fn failover_briefly_waits_for_the_outcome_of_an_in_flight_attempt() {
         .region("east", ["a:1"])
         .region("west", ["b:1"])
         .dialer(Dialer::through(Arc::new(BlackHole)));
-    let shared = Shared::new(options.build().unwrap());
+    let shared = Shared::new(options.build().unwrap()).unwrap();
     let target = shared.target(0, None, None, Duration::from_secs(5)).unwrap();
     let (started, report) = (Instant::now(), Report::of(Health::Serving, &[]));
     shared.record_event(1, Event::Probed { started, report });

@@ -94,8 +94,13 @@ impl Table {
 
     /// Returns a handle that is pinned to the named region and never fails over.
     pub fn in_region(&self, region: &str) -> Result<Table> {
+        self.in_region_at(self.shared.region_index(region)?)
+    }
+
+    /// Like [`Table::in_region`], for a position in the client's list of regions. 0 is the preferred region.
+    pub fn in_region_at(&self, index: usize) -> Result<Table> {
         Ok(Table {
-            region: Some(self.shared.region_index(region)?),
+            region: Some(self.shared.region_at(index)?),
             ..self.clone()
         })
     }
@@ -530,7 +535,7 @@ impl Table {
                 leader: None,
             }),
             None => Ok(Written {
-                region: self.shared.regions[target.region].name.to_string(),
+                region: self.shared.regions[target.region].name().to_string(),
             }),
         }
     }

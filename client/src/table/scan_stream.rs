@@ -384,7 +384,7 @@ fn truncated_row(shared: &Shared, target: &Target) -> Failure {
     let message = "the scan stream ended in the middle of a row";
     let error = ClientError::new(ErrorKind::Unavailable, Reason::ScanInterrupted, message);
     Failure {
-        error: error.at(&shared.regions[target.region].name, &target.address),
+        error: error.at(&shared.regions[target.region].name(), &target.address),
         delivery: Delivery::Responded,
         leader: None,
     }

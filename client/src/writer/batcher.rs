@@ -137,8 +137,8 @@ impl Batcher {
         self.send_at = Some(now);
     }
 
-    /// Fails every write that is not in flight, because the table does not exist in the region.
-    pub(crate) fn fail_missing_table(&mut self, error: &ClientError, now: Instant) {
+    /// Fails every write that is not in flight, because the region lacks the table or refuses the client.
+    pub(crate) fn fail_waiting(&mut self, error: &ClientError, now: Instant) {
         let failed = self.remove_writes(|_| true, now);
         self.finish(failed.into_iter().map(|write| (write, Err(error.clone()))).collect());
         self.due_retries.clear();

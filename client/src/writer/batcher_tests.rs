@@ -304,7 +304,7 @@ fn a_dropped_table_fails_all_queued_writes() {
     harness.complete_batch(batch, "~++");
     let gone = ClientError::new(ErrorKind::NotFound, Reason::TableNotFound, "gone");
     let now = harness.now();
-    harness.batcher.fail_missing_table(&gone, now);
+    harness.batcher.fail_waiting(&gone, now);
     assert_eq!(harness.results(), "-++---");
     assert!(harness.batcher.is_idle());
 }
@@ -444,7 +444,7 @@ fn an_unknown_outcome_survives_a_dropped_table() {
     harness.complete_batch(batch, "?~+");
     let gone = ClientError::new(ErrorKind::NotFound, Reason::TableNotFound, "gone");
     let now = harness.now();
-    harness.batcher.fail_missing_table(&gone, now);
+    harness.batcher.fail_waiting(&gone, now);
     assert_eq!(harness.results(), "?-+");
 }
 

@@ -69,8 +69,8 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
             }
             Some(found) = lookups.join_next() => match found {
                 Ok(Ok(view)) => batcher.set_view(view, Instant::now()),
-                Ok(Err(failure)) if failure.error.kind() == ErrorKind::NotFound => {
-                    batcher.fail_missing_table(&failure.error, Instant::now());
+                Ok(Err(failure)) if is_final(&failure) => {
+                    batcher.fail_waiting(&failure.error, Instant::now());
                 }
                 // The lookup has already backed off. Waiting writes fail at their deadlines.
                 Ok(Err(_)) | Err(_) => {}
@@ -83,6 +83,11 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
             () = &mut timer, if wake_at.is_some() => {}
         }
     }
+}
+
+/// Whether a failed routing lookup will fail again: the table does not exist, or the client has no access to it.
+fn is_final(failure: &Failure) -> bool {
+    failure.error.kind() == ErrorKind::NotFound || (failure.is_refusal() && failure.delivery == Delivery::Local)
 }
 
 fn handle_message(batcher: &mut Batcher, inbox: &mut mpsc::Receiver<Message>, message: Message, now: Instant) {
@@ -161,7 +166,7 @@ async fn send(table: Table, batch: Batch) -> BatchResult {
         rows,
     } = batch;
     let (region, generation, tablet_id) = (view.region, view.generation, view.tablets[tablet].id);
-    let name = table.shared.regions[region].name.clone();
+    let name = table.shared.regions[region].name();
     if let Some(packed) = packed {
         // The request may run until the latest deadline of its rows.
         let last = rows.iter().map(|pending| pending.deadline).max();

@@ -59,17 +59,16 @@ impl Lag {
         self.fleet.check()?;
         ensure!(self.probes > 0.0, "--probes must be above 0");
         let seconds = self.load.seconds.context("lag needs --seconds: how long to measure")?;
-        let regions = target.client.options().regions();
-        let [first, second] = regions else {
-            anyhow::bail!("lag needs a second region: pass its nodes with --region-addresses");
-        };
-        let (first, second) = (first.name.clone(), second.name.clone());
-        let table = self.replicated(&target.client, &first, &second).await?;
-        let before = link(&target.client.admin().in_region(&first)?, &self.table).await?;
+        ensure!(
+            target.client.options().regions().len() == 2,
+            "lag needs a second region: pass its nodes with --region-addresses"
+        );
+        let table = self.replicated(&target.client).await?;
+        let (admin, there) = (target.client.admin().in_region_at(0)?, table.in_region_at(1)?);
+        let before = link(&admin, &self.table).await?;
         let probers = (0..PROBERS).map(|n| Prober {
             here: table.clone(),
-            there: None,
-            second: second.clone(),
+            there: there.clone(),
             row: format!("~probe-{n:03}"),
         });
         let limits = RunLimits {
@@ -87,7 +86,7 @@ impl Lag {
         let probes = metered(target, "lag", &["seen"], probers.collect(), limits, options_of(self));
         let (load, probes) = tokio::join!(load, probes);
         let (load, (mut report, _)) = (load?, probes?);
-        let after = link(&target.client.admin().in_region(&first)?, &self.table).await?;
+        let after = link(&admin, &self.table).await?;
         let loaded_for = load.elapsed.as_secs_f64().max(1e-9);
         report.figure("load_samples_per_s", round(load.samples as f64 / loaded_for, 0));
         report.figure("load_errors", load.errors);
@@ -121,12 +120,12 @@ impl Lag {
     }
 
     /// Creates the table in the first region, registers the regions as peers, and enables replication.
-    async fn replicated(&self, client: &Client, first: &str, second: &str) -> Result<Table> {
+    async fn replicated(&self, client: &Client) -> Result<Table> {
         let splits = self.fleet.splits(self.tablets);
         let table = table::create(client, &self.table, self.layout, splits, false)
             .await?
-            .in_region(first)?;
-        let (here, there) = (client.admin().in_region(first)?, client.admin().in_region(second)?);
+            .in_region_at(0)?;
+        let (here, there) = (client.admin().in_region_at(0)?, client.admin().in_region_at(1)?);
         let (this, other) = (as_peer(&here).await?, as_peer(&there).await?);
         let name = other.name.clone();
         here.add_peer(other).await?;
@@ -167,17 +166,12 @@ async fn link(admin: &Admin, table: &str) -> Result<LinkStatus> {
 
 struct Prober {
     here: Table,
-    there: Option<Table>,
-    second: String,
+    there: Table,
     row: String,
 }
 
 impl Worker for Prober {
     async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
-        let there = match &self.there {
-            Some(there) => there.clone(),
-            None => self.there.insert(self.here.in_region(&self.second)?).clone(),
-        };
         let timestamp = now_micros();
         self.here.put(&self.row, FAMILY, "probe", timestamp, 1.0).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
@@ -187,7 +181,7 @@ impl Worker for Prober {
             ..OpResult::default()
         };
         loop {
-            let row = there.get(&self.row).await?;
+            let row = self.there.get(&self.row).await?;
             if row.is_some_and(|row| row.cells.iter().any(|cell| cell.timestamp == timestamp)) {
                 return Ok(done);
             }

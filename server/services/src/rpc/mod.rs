@@ -7,6 +7,7 @@ pub mod call;
 pub mod channel;
 pub(crate) mod damage;
 pub mod errors;
+pub(crate) mod expectation;
 pub mod forward;
 pub(crate) mod http2;
 pub(crate) mod memory;

@@ -1,0 +1,146 @@
+//! The first contact with a region: asks all seeds who they are, and fails if they disagree or refuse the client.
+
+use crate::error::{ClientError, Delivery, Failure};
+use crate::rpc::connections::MESSAGE_BYTES_MAX;
+use crate::rpc::expectation::Identity;
+use crate::rpc::shared::Shared;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::v1;
+use tokio::time::Instant;
+
+/// How long to wait for a seed that is unlikely to contradict the first one. A frozen seed adds this to the startup.
+const AGREEMENT_WAIT: Duration = Duration::from_millis(100);
+
+/// One node's reaction to a probe.
+pub(crate) struct Probed {
+    pub(crate) address: Arc<str>,
+    /// Also present if the node responded with an error.
+    identity: Option<Identity>,
+    pub(crate) outcome: Result<v1::ProbeResponse, Failure>,
+}
+
+impl Probed {
+    /// The failure that makes the node useless to this client. Lacking a grant, or an overload, does not.
+    fn failure(&self) -> Option<&Failure> {
+        let failure = self.outcome.as_ref().err()?;
+        (self.identity.is_none() || failure.error.kind() == ErrorKind::Unauthenticated).then_some(failure)
+    }
+}
+
+impl Shared {
+    /// Makes first contact, unless the request's headers already single out the region.
+    pub(crate) async fn ensure_identified(&self, region: usize, deadline: Instant) -> Result<(), Failure> {
+        match self.regions[region].connections.expectation.is_specific() {
+            true => Ok(()),
+            false => self.identify(region, deadline).await,
+        }
+    }
+
+    /// Learns the region's identity from its seeds. A failure is [`Delivery::Local`] if trying again is pointless, and
+    /// otherwise [`Delivery::Unsent`].
+    pub(crate) async fn identify(&self, region: usize, deadline: Instant) -> Result<(), Failure> {
+        let state = &self.regions[region];
+        let started = Instant::now();
+        let answers = self.ask_seeds(region, deadline).await;
+        let identities = answers.iter().filter_map(|answer| answer.identity.as_ref());
+        if identities.clone().next().is_some() {
+            if !state.connections.expectation.learn(identities) {
+                return Err(Failure::local(disagreement(&answers)));
+            }
+            self.publish_active();
+        }
+        if answers.iter().any(|a| a.identity.is_some() && a.failure().is_none()) {
+            return Ok(());
+        }
+        let failures = answers.iter().filter_map(Probed::failure);
+        let refusals: Vec<&Failure> = failures.clone().filter(|f| f.is_refusal()).collect();
+        let Some(failure) = refusals.first().copied().or(failures.clone().next_back()) else {
+            let message = format!("no node responded within {} ms", started.elapsed().as_millis());
+            let error = ClientError::new(ErrorKind::Unavailable, Reason::NoRegion, message)
+                .with_action("check that the region's servers are running and that the address is correct");
+            return Err(Failure::unsent(error.at(&state.name(), &state.seeds.join(","))));
+        };
+        // The region may be down, with some of its addresses reused. Another region can then take over.
+        let about_client = refusals.iter().filter(|f| f.error.reason() != Reason::WrongCluster);
+        let is_final = refusals.len() == state.seeds.len()
+            || about_client.count() > state.seeds.len() / 2
+            || (self.regions.len() == 1 && !refusals.is_empty() && answers.len() == state.seeds.len());
+        let error = failure.error.clone().at(&state.name(), failure.error.node());
+        Err(if is_final {
+            Failure::local(error)
+        } else {
+            Failure::unsent(error)
+        })
+    }
+
+    /// Probes all seeds. After the first response, the others have only a short time.
+    async fn ask_seeds(&self, region: usize, mut deadline: Instant) -> Vec<Probed> {
+        let state = &self.regions[region];
+        let is_specific = state.connections.expectation.is_specific();
+        let ask = |seed: &Arc<str>| self.probe_node(region, seed.clone(), &[]);
+        let mut probes: FuturesUnordered<_> = state.seeds.iter().map(ask).collect();
+        let mut answers: Vec<Probed> = Vec::new();
+        while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, probes.next()).await {
+            let members = answer.outcome.as_ref().map_or(&[][..], |response| &response.nodes);
+            let is_accounted_for = |seed: &Arc<str>| {
+                let has_answered = answers.iter().chain([&answer]).any(|other| other.address == *seed);
+                has_answered || members.iter().any(|node| *node.address == **seed)
+            };
+            let wait = match answer.failure() {
+                None if is_specific || state.seeds.iter().all(is_accounted_for) => Some(AGREEMENT_WAIT),
+                // A seed that this cluster does not know may belong to a more distant one.
+                None => Some(AGREEMENT_WAIT.max(self.options.probe_timeout / 2)),
+                Some(failure) => failure.is_refusal().then_some(self.options.probe_timeout),
+            };
+            deadline = wait.map_or(deadline, |wait| deadline.min(Instant::now() + wait));
+            answers.push(answer);
+        }
+        answers
+    }
+
+    /// Probes one node. The caller applies the timeout.
+    pub(crate) async fn probe_node(&self, region: usize, address: Arc<str>, tables: &[String]) -> Probed {
+        let state = &self.regions[region];
+        let mut identity = None;
+        let outcome = async {
+            let (node, headers) = state.connections.node(&address)?;
+            let mut cluster = v1::cluster_client::ClusterClient::new(node.channel(headers))
+                .max_decoding_message_size(MESSAGE_BYTES_MAX);
+            let tables = tables.to_vec();
+            let response = cluster.probe(v1::ProbeRequest { tables }).await;
+            let headers = response
+                .as_ref()
+                .map_or_else(tonic::Status::metadata, |ok| ok.metadata());
+            identity = Identity::from_headers(headers);
+            let outcome = response.map(tonic::Response::into_inner).map_err(Failure::from);
+            match &outcome {
+                Err(failure) if failure.delivery != Delivery::Responded => node.record_failure(failure),
+                _ => node.record_response(),
+            }
+            outcome
+        };
+        let outcome = outcome.await.map_err(|failure: Failure| Failure {
+            error: failure.error.at(&state.name(), &address),
+            ..failure
+        });
+        Probed {
+            address,
+            identity,
+            outcome,
+        }
+    }
+}
+
+fn disagreement(answers: &[Probed]) -> ClientError {
+    let by_address = answers.iter().filter_map(|a| Some((&a.address, a.identity.as_ref()?)));
+    let by_address: BTreeMap<_, _> = by_address.collect();
+    let described: Vec<String> = by_address.iter().map(|(at, who)| format!("{at} is {who}")).collect();
+    let message = format!("the addresses belong to different clusters: {}", described.join("; "));
+    ClientError::new(ErrorKind::FailedPrecondition, Reason::WrongCluster, message)
+        .with_action("remove the wrong addresses, or name the expected region and cluster (--expect-region, --cluster)")
+}
