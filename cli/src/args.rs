@@ -2,7 +2,7 @@
 
 use crate::commands::{
     access, aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, export, get, import,
-    increment, node, peer, put, replication, scan, table, token,
+    increment, node, peer, profile, put, replication, scan, table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -13,7 +13,7 @@ In arguments and output, \\xNN is a byte that is not printable UTF-8, and \\\\ i
 
 Exit codes:
   0  success
-  1  rejected or not found
+  1  rejected, not allowed or not found
   2  usage error
   3  unavailable or timed out
   4  unknown outcome: the write may have been applied
@@ -120,6 +120,15 @@ Examples:
   tidemark token list"
     )]
     Token(token::Command),
+    /// Save addresses and credentials under a name
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark profile set east --address east-1:7311 --ca ca.crt --cert admin-ana.crt
+  tidemark profile use east"
+    )]
+    Profile(profile::Command),
     Digest(digest::Digest),
     Bench(bench::Bench),
     Completions(completions::Completions),

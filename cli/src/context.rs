@@ -1,46 +1,28 @@
 //! The global flags, and the [`Context`] that turns them into a client and an output format for each command.
 
-use crate::failure::Result;
+use crate::connection::{Connection, Settings};
+use crate::failure::{Failure, Result};
 use crate::output::OutputFormat;
 use crate::syntax::time::duration_arg;
 use clap::Args;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ClientOptions, Reason, RetryPolicy, Table};
+use tidemark_client::{Admin, Client, ClientError, ClientOptionsBuilder, Peer, Reason, RetryPolicy, Table};
 
 /// The default for `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a server's first response. It is short, so that a server that is not running is reported
 /// quickly.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The client's local names for the two regions. The configured names appear in the cluster status.
-const REGIONS: [&str; 2] = ["first", "second"];
+pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags that apply to every command.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Global {
-    /// Comma-separated addresses (host:port) of any nodes of the region
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEMARK_ADDRESS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7311",
-        help_heading = "Global options"
-    )]
-    pub(crate) address: Vec<String>,
-    /// Comma-separated addresses of a second region, for failover of reads and writes
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEMARK_REGION_ADDRESSES",
-        value_delimiter = ',',
-        help_heading = "Global options"
-    )]
-    pub(crate) region_addresses: Vec<String>,
-    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
-    #[arg(long, global = true, help_heading = "Global options")]
-    pub(crate) load_balanced: bool,
+    /// Profile with the connection options; see `tidemark profile` [env: TIDEMARK_PROFILE]
+    #[arg(long, global = true, value_name = "NAME", help_heading = "Connection options")]
+    pub(crate) profile: Option<String>,
+    #[command(flatten)]
+    pub(crate) connection: Settings,
     /// Output format [default: table on a terminal, otherwise jsonl; csv for export]
     #[arg(long, global = true, value_enum, help_heading = "Global options")]
     pub(crate) output: Option<OutputFormat>,
@@ -56,6 +38,7 @@ pub(crate) struct Global {
 pub(crate) struct Context {
     pub(crate) global: Global,
     pub(crate) format: OutputFormat,
+    connection: OnceLock<Connection>,
 }
 
 impl Context {
@@ -63,6 +46,7 @@ impl Context {
         Context {
             format: OutputFormat::or_default(global.output),
             global,
+            connection: OnceLock::new(),
         }
     }
 
@@ -86,41 +70,60 @@ impl Context {
         self.connect(self.timeout_or(TIMEOUT), connections).await
     }
 
+    /// The connection settings. They are resolved on first use, so that local commands work despite a broken profile.
+    fn connection(&self) -> Result<&Connection> {
+        if let Some(connection) = self.connection.get() {
+            return Ok(connection);
+        }
+        let connection = Connection::resolve(&self.global.connection, self.global.profile.as_deref())?;
+        if let Some(profile) = connection.profile.as_ref().filter(|_| connection.is_redirected) {
+            eprintln!("warning: TIDEMARK_ADDRESS replaces the addresses of profile {profile}");
+        }
+        Ok(self.connection.get_or_init(|| connection))
+    }
+
     async fn connect(&self, timeout: Duration, connections: usize) -> Result<Client> {
         let started = Instant::now();
         let min = Duration::from_millis(10);
-        let mut options = ClientOptions::builder()
-            .region(REGIONS[0], self.global.address.clone())
+        let connection = self.connection()?;
+        let mut options = (connection.settings.options())
             .request_timeout(timeout.clamp(min, Duration::from_secs(30)))
             .startup_timeout(timeout.clamp(min, STARTUP_TIMEOUT))
             .connections_per_node(connections)
-            .load_balanced(self.global.load_balanced)
             .retry(RetryPolicy {
                 deadline: timeout.max(min),
                 ..RetryPolicy::default()
             });
-        if !self.global.region_addresses.is_empty() {
-            options = options.region(REGIONS[1], self.global.region_addresses.clone());
+        for region in connection.settings.regions() {
+            options = options.endpoints(region);
         }
-        let client = Client::connect(options.build()?).await.map_err(|error| {
-            let is_unreachable = error.reason() == Reason::NodeUnreachable;
-            let failure = crate::failure::Failure::from(error);
-            match is_unreachable {
-                true => failure.replace_hint("start a server (tidemarkd --dev) or specify one with --address"),
-                false => failure,
-            }
-        })?;
-        let addresses = match client.active_region() == REGIONS[0] {
-            true => &self.global.address,
-            false => &self.global.region_addresses,
-        };
+        let client = Client::connect(options.build()?).await;
+        let client = client.map_err(|error| connect_failure(error, connection))?;
         self.verbose(&format!(
-            "connected to the {} region ({}) in {} ms",
+            "connected to region {} of cluster {} in {} ms (profile: {})",
             client.active_region(),
-            addresses.join(","),
-            started.elapsed().as_millis()
+            client.cluster(),
+            started.elapsed().as_millis(),
+            connection.profile.as_deref().unwrap_or("none"),
         ));
         Ok(client)
+    }
+
+    /// Client options for a peer region, with this command's credentials.
+    pub(crate) fn peer_options(&self, peer: &Peer) -> Result<ClientOptionsBuilder> {
+        let mut settings = self.connection()?.settings.clone();
+        // Without TLS, each region may have its own cluster name.
+        settings.cluster = settings.cluster.filter(|_| settings.ca.is_some());
+        Ok(settings.options().region(&peer.name, peer.addresses.clone()))
+    }
+
+    /// The flags that direct another command to a peer region.
+    pub(crate) fn peer_flags(&self, peer: &Peer) -> String {
+        let address = format!("--address {}", peer.addresses.join(","));
+        match self.connection.get().and_then(|connection| connection.profile.as_ref()) {
+            Some(profile) => format!("--profile {profile} --expect-region {} {address}", peer.name),
+            None => address,
+        }
     }
 
     /// Returns an admin handle that is pinned to the first region. If that region is lost, a command must not change,
@@ -131,12 +134,12 @@ impl Context {
 
     /// Like [`Context::admin`], with `timeout` as the retry deadline.
     pub(crate) async fn admin_with_timeout(&self, timeout: Duration) -> Result<Admin> {
-        Ok(self.client_with_timeout(timeout).await?.admin().in_region(REGIONS[0])?)
+        Ok(self.client_with_timeout(timeout).await?.admin().in_region_at(0)?)
     }
 
     /// Returns a table handle that is pinned to the first region, like [`Context::admin`].
     pub(crate) async fn pinned_table(&self, name: &str) -> Result<Table> {
-        Ok(self.table(name).await?.in_region(REGIONS[0])?)
+        Ok(self.table(name).await?.in_region_at(0)?)
     }
 
     /// Returns a table handle that may fail over.
@@ -149,5 +152,20 @@ impl Context {
         if self.global.verbose {
             eprintln!("{text}");
         }
+    }
+}
+
+/// Adds what the settings have to do with a failure to connect.
+fn connect_failure(error: ClientError, connection: &Connection) -> Failure {
+    let (reason, settings) = (error.reason(), &connection.settings);
+    let failure = Failure::from(error);
+    match &connection.profile {
+        Some(profile) => failure.at(&format!("profile {profile}")),
+        None if reason == Reason::NodeUnreachable => {
+            failure.replace_hint("start a server (tidemarkd --dev) or specify one with --address")
+        }
+        None if reason == Reason::TlsFailed && settings.ca.is_none() => failure
+            .replace_hint("add --ca and credentials, or --profile: the default profile is not used with an address"),
+        None => failure,
     }
 }

@@ -63,6 +63,15 @@ impl Failure {
         self
     }
 
+    /// Adds to the location.
+    pub(crate) fn at(mut self, place: &str) -> Failure {
+        self.location = match self.location.is_empty() {
+            true => place.to_owned(),
+            false => format!("{place}, {}", self.location),
+        };
+        self
+    }
+
     /// The exit code.
     pub(crate) fn code(&self) -> ExitStatus {
         self.code
@@ -161,6 +170,7 @@ fn suggestion(error: &ClientError) -> String {
         ErrorKind::NotFound => "tidemark table list",
         ErrorKind::DeadlineExceeded => "use a longer --timeout or a smaller request, or check: tidemark cluster status",
         ErrorKind::Unavailable | ErrorKind::NotLeader => "tidemark cluster status",
+        ErrorKind::PermissionDenied => "tidemark access whoami",
         ErrorKind::Busy => "try again in a moment",
         _ => "",
     };

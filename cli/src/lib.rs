@@ -6,6 +6,7 @@
 //! | `commands` | One module per command: arguments, help and implementation |
 //! | `confirm` | Asking before a command destroys something |
 //! | `context` | Global flags, and connecting the client |
+//! | `connection`, `profiles` | Addresses and credentials from flags, the environment and the profiles file |
 //! | `syntax` | Parsing and formatting of bytes, times, families, selections and split points |
 //! | `output` | Table, JSON and CSV output |
 //! | `listing` | Streaming cells to the output of `get`, `scan` and `export` |
@@ -21,10 +22,12 @@
 mod args;
 mod commands;
 mod confirm;
+mod connection;
 mod context;
 mod failure;
 mod listing;
 mod output;
+mod profiles;
 #[cfg(test)]
 mod reference;
 mod syntax;

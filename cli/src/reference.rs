@@ -18,9 +18,7 @@ The help text of every `tidemark` command. The global options are listed once, u
 ";
 
 fn render() -> String {
-    // The help would otherwise show the current values of environment variables.
-    let root = Cli::command().mut_args(|arg| arg.hide_env_values(true));
-    let mut root = root.term_width(WIDTH).disable_help_subcommand(true);
+    let mut root = Cli::command().term_width(WIDTH).disable_help_subcommand(true);
     root.build();
     let globals = root.get_arguments().filter(|arg| arg.is_global_set());
     let globals: Vec<&str> = globals.map(|arg| arg.get_id().as_str()).collect();

@@ -138,7 +138,7 @@ impl Issue {
         let cluster = match (authority.cluster(), self.cluster.as_deref()) {
             (Some(own), Some(given)) if own != given => {
                 let message = format!("the CA belongs to cluster {own}, not to {given}");
-                return Err(Failure::usage(message).hint("check --dir, --cluster and TIDEMARK_CLUSTER"));
+                return Err(Failure::usage(message).hint("check --dir and --cluster"));
             }
             (Some(cluster), _) | (None, Some(cluster)) => cluster.to_owned(),
             (None, None) => return Err(Failure::usage("the CA names no cluster").hint("pass --cluster NAME")),

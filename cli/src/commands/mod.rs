@@ -17,6 +17,7 @@ pub(crate) mod import;
 pub(crate) mod increment;
 pub(crate) mod node;
 pub(crate) mod peer;
+pub(crate) mod profile;
 pub(crate) mod put;
 pub(crate) mod recover;
 pub(crate) mod replication;
@@ -50,6 +51,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Cert(command) => cert::run(command, &context).await,
         Command::Access(command) => access::run(command, &context).await,
         Command::Token(command) => token::run(command, &context).await,
+        Command::Profile(command) => profile::run(command, &context).await,
         Command::Digest(command) => digest::run(command, &context).await,
         Command::Bench(command) => bench::run(command, &context).await,
         Command::Completions(command) => completions::run(&command),

@@ -43,7 +43,7 @@ pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
         .mutate_row(mutation(&row, &cells, &types, timestamp)?)
         .await
         .map_err(failed)?;
-    context.verbose(&format!("written in the {} region", written.region));
+    context.verbose(&format!("written in region {}", written.region));
     Ok(())
 }
 

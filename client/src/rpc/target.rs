@@ -60,8 +60,8 @@ impl Target {
         v1::cluster_client::ClusterClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) fn access(&self) -> v1::access_client::AccessClient<Channel> {
-        v1::access_client::AccessClient::new(self.node.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    pub(crate) fn access(&self) -> v1::access_client::AccessClient<NodeChannel> {
+        v1::access_client::AccessClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Runs an RPC with the attempt's timeout.

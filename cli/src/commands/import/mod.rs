@@ -146,7 +146,7 @@ pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
     }
     let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
     let table = find_table(&import, &inputs, &client).await?;
-    let checkpoints = checkpoints(&import, &inputs, &table, &client).await?;
+    let checkpoints = checkpoints(&import, &inputs, &table, &client)?;
     let schema = Schema::new(table.families, import.family.as_deref(), import.create);
     if let Some(family) = &import.family {
         schema.family(family)?;
@@ -205,18 +205,12 @@ fn family_flags(families: &[Family]) -> String {
 
 /// The checkpoint of each input. Without `--resume`, old checkpoints are removed up front, including those of files
 /// that the import may never reach.
-async fn checkpoints(
-    import: &Import,
-    inputs: &[Input],
-    table: &TableInfo,
-    client: &Client,
-) -> Result<Vec<ImportCheckpoint>> {
-    let region = client.admin().cluster_status(false).await?;
+fn checkpoints(import: &Import, inputs: &[Input], table: &TableInfo, client: &Client) -> Result<Vec<ImportCheckpoint>> {
     let mut destination = Destination::new();
     destination.insert("table".into(), table.name.as_str().into());
     destination.insert("table ID".into(), table.id.into());
-    destination.insert("region".into(), region.region.as_str().into());
-    destination.insert("region ID".into(), region.region_id.into());
+    destination.insert("region".into(), client.active_region().into());
+    destination.insert("cluster".into(), client.cluster().into());
     let open = if import.resume {
         ImportCheckpoint::resume
     } else {

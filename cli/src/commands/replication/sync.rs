@@ -10,7 +10,7 @@ use crate::syntax::size::{rate_arg, size_arg};
 use clap::Args;
 use serde_json::Value;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ClientOptions, LinkOptions, LinkStatus, Peer, ResyncPlan};
+use tidemark_client::{Admin, Client, LinkOptions, LinkStatus, Peer, ResyncPlan};
 
 /// The default timeout of a request that starts a round. It involves the catalogs and tablets of all regions.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -185,13 +185,13 @@ async fn follow(admin: &Admin, table: &str, peer: &str, context: &Context) -> Re
         .await;
     drop(display);
     let waited_ms = started.elapsed().as_millis() as u64;
-    let salvaged = report_salvage(admin, &link?).await;
+    let salvaged = report_salvage(admin, &link?, context).await;
     Ok([("waited_ms", waited_ms.into()), ("salvaged_cells", salvaged.into())])
 }
 
 /// Prints how to export each region's salvage list, unless it is empty. Returns the total of their cells, if every
 /// region has reported. A region salvages the cells that it receives, so any of them may have some.
-async fn report_salvage(admin: &Admin, link: &LinkStatus) -> Option<u64> {
+async fn report_salvage(admin: &Admin, link: &LinkStatus, context: &Context) -> Option<u64> {
     let table = &link.table;
     let report = |region: &str, option: &str, cells: Option<u64>| {
         let export = format!("tidemark{option} replication salvage export {table}");
@@ -207,8 +207,8 @@ async fn report_salvage(admin: &Admin, link: &LinkStatus) -> Option<u64> {
         return report("each peer", " --address HOST:PORT", None);
     };
     for peer in peers.iter().filter(|peer| info.peers.contains(&peer.name)) {
-        let there = tokio::time::timeout(PEER_TIMEOUT, salvaged_at(peer, table)).await;
-        let option = format!(" --address {}", peer.addresses.join(","));
+        let there = tokio::time::timeout(PEER_TIMEOUT, salvaged_at(peer, table, context)).await;
+        let option = format!(" {}", context.peer_flags(peer));
         cells.push(report(&peer.name, &option, there.ok().flatten()));
     }
     cells.into_iter().sum()
@@ -222,8 +222,8 @@ async fn salvaged_cells(admin: &Admin, link: &LinkStatus) -> Option<u64> {
     }
 }
 
-async fn salvaged_at(peer: &Peer, table: &str) -> Option<u64> {
-    let options = ClientOptions::builder().region(&peer.name, peer.addresses.clone());
+async fn salvaged_at(peer: &Peer, table: &str, context: &Context) -> Option<u64> {
+    let options = context.peer_options(peer).ok()?;
     let options = options.startup_timeout(PEER_TIMEOUT / 4).build().ok()?;
     let admin = Client::connect(options).await.ok()?.admin();
     let links = admin.replication_status(Some(table), false).await.ok()?;

@@ -1,0 +1,272 @@
+//! Where and as whom to connect: the flags, the environment and a profile, in this order of precedence.
+
+use crate::failure::{Failure, Result};
+use crate::profiles::Profiles;
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, Secret, TlsFiles};
+
+const DEFAULT_ADDRESS: &str = "127.0.0.1:7311";
+const HEADING: &str = "Connection options";
+
+/// The connection settings of one source. clap does not read the variables, because it would not say which source a
+/// value came from, and would show the values in the help.
+#[derive(Clone, Debug, Default, PartialEq, Args, Serialize, Deserialize)]
+#[command(about = None, long_about = None)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Settings {
+    /// Comma-separated addresses (host:port) of any nodes of the region [env: TIDEMARK_ADDRESS]
+    /// [default: 127.0.0.1:7311]
+    #[arg(long, global = true, value_delimiter = ',', help_heading = HEADING)]
+    pub(crate) address: Vec<String>,
+    /// Comma-separated addresses of a second region, for failover of reads and writes [env: TIDEMARK_REGION_ADDRESSES]
+    #[arg(long, global = true, value_delimiter = ',', help_heading = HEADING)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) region_addresses: Vec<String>,
+    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
+    #[arg(long, global = true, help_heading = HEADING)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) load_balanced: bool,
+    /// Name of the cluster that the servers must belong to [env: TIDEMARK_CLUSTER]
+    #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
+    pub(crate) cluster: Option<String>,
+    /// Name of the region at --address and, after a comma, of the one at --region-addresses
+    /// [env: TIDEMARK_EXPECT_REGION]
+    #[arg(long, global = true, value_name = "NAME", value_delimiter = ',', help_heading = HEADING)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) expect_region: Vec<String>,
+    /// CA certificate that the servers' certificates are signed with; turns on TLS [env: TIDEMARK_CA]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    pub(crate) ca: Option<PathBuf>,
+    /// Client certificate to authenticate with [env: TIDEMARK_CERT]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    pub(crate) cert: Option<PathBuf>,
+    /// Its private key [env: TIDEMARK_KEY] [default: the certificate's path with .key]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    pub(crate) key: Option<PathBuf>,
+    /// File with an API token or JWT to authenticate with [env: TIDEMARK_TOKEN_FILE, or the token in TIDEMARK_TOKEN]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Only from the environment: other users can see a process's arguments, and a profile holds no secret.
+    #[arg(skip)]
+    #[serde(skip)]
+    token: Option<Secret>,
+}
+
+impl Settings {
+    fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Settings {
+        let list = |name| variable(name).map_or_else(Vec::new, |text| text.split(',').map(str::to_owned).collect());
+        let path = |name| variable(name).map(PathBuf::from);
+        Settings {
+            address: list("TIDEMARK_ADDRESS"),
+            region_addresses: list("TIDEMARK_REGION_ADDRESSES"),
+            load_balanced: false,
+            cluster: variable("TIDEMARK_CLUSTER"),
+            expect_region: list("TIDEMARK_EXPECT_REGION"),
+            ca: path("TIDEMARK_CA"),
+            cert: path("TIDEMARK_CERT"),
+            key: path("TIDEMARK_KEY"),
+            token_file: path("TIDEMARK_TOKEN_FILE"),
+            token: variable("TIDEMARK_TOKEN").map(Secret::from),
+        }
+    }
+
+    /// Takes what is missing from `lower`. The certificate and the token come from one source, so that a command never
+    /// acts under a more powerful identity than the one it was given.
+    pub(crate) fn or(self, lower: Settings) -> Settings {
+        let list = |own: Vec<String>, lower| if own.is_empty() { lower } else { own };
+        let (cert, key, token_file, token) = match (&self.cert, &self.token_file, &self.token) {
+            (None, None, None) => (lower.cert, self.key.or(lower.key), lower.token_file, lower.token),
+            _ => (self.cert, self.key, self.token_file, self.token),
+        };
+        Settings {
+            address: list(self.address, lower.address),
+            region_addresses: list(self.region_addresses, lower.region_addresses),
+            load_balanced: self.load_balanced || lower.load_balanced,
+            cluster: self.cluster.or(lower.cluster),
+            expect_region: list(self.expect_region, lower.expect_region),
+            ca: self.ca.or(lower.ca),
+            cert,
+            key,
+            token_file,
+            token,
+        }
+    }
+
+    /// The paths of the credentials.
+    pub(crate) fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        [&mut self.ca, &mut self.cert, &mut self.key, &mut self.token_file]
+            .into_iter()
+            .flatten()
+    }
+
+    /// Rejects combinations in which a setting would be ignored.
+    pub(crate) fn check(&self) -> Result<()> {
+        let (problem, hint) = if self.cert.is_some() && self.ca.is_none() {
+            ("a client certificate needs TLS", "add --ca with the CA certificate")
+        } else if self.key.is_some() && self.cert.is_none() {
+            ("a key was given without a certificate", "add --cert")
+        } else if self.token.is_some() && self.token_file.is_some() {
+            ("both TIDEMARK_TOKEN and TIDEMARK_TOKEN_FILE are set", "unset one")
+        } else if self.expect_region.len() > self.regions().len() {
+            (
+                "--expect-region names more regions than there are addresses for",
+                "give one name for --address, and one for --region-addresses",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(problem).hint(hint))
+    }
+
+    /// The regions, in order of preference.
+    pub(crate) fn regions(&self) -> Vec<RegionEndpoints> {
+        let first = match self.address.is_empty() {
+            true => vec![DEFAULT_ADDRESS.to_owned()],
+            false => self.address.clone(),
+        };
+        let lists = [first, self.region_addresses.clone()].into_iter().enumerate();
+        let regions = lists.map(|(at, addresses)| RegionEndpoints {
+            name: self.expect_region.get(at).cloned(),
+            addresses,
+        });
+        regions.filter(|region| !region.addresses.is_empty()).collect()
+    }
+
+    /// Client options with the credentials and the expected cluster, and no region yet.
+    pub(crate) fn options(&self) -> ClientOptionsBuilder {
+        let mut options = ClientOptions::builder().load_balanced(self.load_balanced);
+        if let Some(cluster) = &self.cluster {
+            options = options.cluster(cluster);
+        }
+        if let Some(ca) = self.ca.clone() {
+            let (cert, key) = (self.cert.clone(), self.key.clone());
+            options = options.tls(TlsFiles { ca, cert, key });
+        }
+        match (&self.token_file, &self.token) {
+            (Some(path), _) => options.token_file(path),
+            (None, Some(token)) => options.token(token.clone()),
+            (None, None) => options,
+        }
+    }
+}
+
+/// The settings from all sources.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) settings: Settings,
+    /// The profile that contributed to them.
+    pub(crate) profile: Option<String>,
+    /// Whether a variable replaces the addresses of a profile that was asked for by name, which is easy to overlook.
+    pub(crate) is_redirected: bool,
+}
+
+impl Connection {
+    /// Combines the flags with this process's environment and profiles.
+    pub(crate) fn resolve(flags: &Settings, profile: Option<&str>) -> Result<Connection> {
+        Connection::resolve_from(flags, profile, variable, Profiles::load)
+    }
+
+    fn resolve_from(
+        flags: &Settings,
+        profile: Option<&str>,
+        variable: impl Fn(&str) -> Option<String>,
+        load: impl FnOnce() -> Result<Profiles>,
+    ) -> Result<Connection> {
+        let mut profile = profile.map(str::to_owned).or_else(|| variable("TIDEMARK_PROFILE"));
+        let mut settings = flags.clone().or(Settings::from_environment(variable));
+        let is_redirected = profile.is_some() && flags.address.is_empty() && !settings.address.is_empty();
+        // The default profile's credentials are for its own addresses only.
+        if profile.is_some() || settings.address.is_empty() {
+            let profiles = load()?;
+            profile = profile.or(profiles.default.clone());
+            if let Some(name) = &profile {
+                settings = settings.or(profiles.get(name)?);
+            }
+        }
+        settings.check()?;
+        Ok(Connection {
+            settings,
+            profile,
+            is_redirected,
+        })
+    }
+}
+
+/// The value of an environment variable, unless it is empty.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PROFILES: &str = r#"
+        default = "prod"
+        [profiles.prod]
+        address = ["prod:1"]
+        cluster = "prod"
+        ca = "/ca.crt"
+        cert = "/admin.crt"
+        key = "/admin.pem"
+    "#;
+
+    fn resolve(flags: Settings, profile: Option<&str>, variables: &[(&str, &str)]) -> Result<Settings> {
+        let variable = |name: &str| {
+            variables
+                .iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, v)| v.to_string())
+        };
+        let load = || Profiles::parse(PROFILES, "/profiles.toml".into());
+        Ok(Connection::resolve_from(&flags, profile, variable, load)?.settings)
+    }
+
+    fn at(address: &str) -> Settings {
+        Settings {
+            address: vec![address.to_owned()],
+            ..Settings::default()
+        }
+    }
+
+    #[test]
+    fn flags_override_the_environment_which_overrides_the_profile() {
+        let variables = [("TIDEMARK_ADDRESS", "variable:1"), ("TIDEMARK_CA", "/other.crt")];
+        let settings = resolve(at("flag:1"), Some("prod"), &variables).unwrap();
+        assert_eq!(settings.address, ["flag:1"]);
+        assert_eq!(settings.ca, Some("/other.crt".into()));
+        assert_eq!(settings.cert, Some("/admin.crt".into()));
+        assert_eq!(settings.cluster.as_deref(), Some("prod"));
+    }
+
+    #[test]
+    fn the_default_profile_is_not_used_with_other_addresses() {
+        assert_eq!(resolve(Settings::default(), None, &[]).unwrap().address, ["prod:1"]);
+        assert_eq!(resolve(at("x:1"), None, &[]).unwrap(), at("x:1"));
+        let variables = [("TIDEMARK_ADDRESS", "x:1")];
+        assert_eq!(resolve(Settings::default(), None, &variables).unwrap(), at("x:1"));
+    }
+
+    #[test]
+    fn a_token_replaces_the_certificate_of_the_profile() {
+        let settings = resolve(Settings::default(), None, &[("TIDEMARK_TOKEN", "tmk_x")]).unwrap();
+        assert!(settings.token.is_some() && settings.ca.is_some());
+        assert_eq!((settings.cert, settings.key), (None, None));
+    }
+
+    #[test]
+    fn settings_that_would_be_ignored_are_errors() {
+        let cases: [&[(&str, &str)]; 4] = [
+            &[("TIDEMARK_CERT", "a.crt")],
+            &[("TIDEMARK_CA", "ca.crt"), ("TIDEMARK_KEY", "a.key")],
+            &[("TIDEMARK_TOKEN", "a"), ("TIDEMARK_TOKEN_FILE", "b")],
+            &[("TIDEMARK_EXPECT_REGION", "east,west")],
+        ];
+        for variables in cases {
+            assert!(resolve(at("x:1"), None, variables).is_err(), "{variables:?}");
+        }
+    }
+}
