@@ -2,6 +2,7 @@
 
 use assert_cmd::Command;
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 
 /// An address with no listener: the port was free a moment ago.
 fn unused_address() -> String {
@@ -14,16 +15,21 @@ fn unused_address() -> String {
 
 fn tidemark(arguments: &[&str]) -> Command {
     let mut command = Command::cargo_bin("tidemark").expect("the binary is built with its tests");
-    command
-        .args(arguments)
-        .env_remove("TIDEMARK_ADDRESS")
-        .env_remove("TIDEMARK_REGION_ADDRESSES");
+    // The developer's own settings and profiles must not reach the tests.
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("TIDEMARK_")) {
+        command.env_remove(name);
+    }
+    command.args(arguments).env("TIDEMARK_PROFILES", "/dev/null");
     command
 }
 
 /// Runs the binary and returns its exit code, stdout and stderr.
 fn run(arguments: &[&str]) -> (i32, String, String) {
-    let output = tidemark(arguments).output().expect("the binary runs");
+    outcome(&mut tidemark(arguments))
+}
+
+fn outcome(command: &mut Command) -> (i32, String, String) {
+    let output = command.output().expect("the binary runs");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("the output is UTF-8");
     (
         output.status.code().unwrap_or(-1),
@@ -51,6 +57,7 @@ fn help_begins_with_examples_and_names_every_command() {
         "replication",
         "peer",
         "cluster",
+        "profile",
         "digest",
         "bench",
         "completions",
@@ -236,4 +243,88 @@ fn completions_for_every_shell() {
         assert_eq!(code, 0);
         assert!(script.contains("tidemark") && script.contains("replication"), "{shell}");
     }
+}
+
+#[test]
+fn profiles_are_saved_selected_and_removed() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let run = |arguments: &[&str]| {
+        let mut command = tidemark(&[arguments, &["--timeout", "100ms"]].concat());
+        command
+            .env_remove("TIDEMARK_PROFILES")
+            .env("XDG_CONFIG_HOME", home.path());
+        outcome(command.current_dir(home.path()))
+    };
+    let (address, other) = ("127.0.0.1:1", "127.0.0.1:2");
+    let (code, _, stderr) = run(&["profile", "set", "east", "--address", address]);
+    assert!(code == 0 && stderr.contains("did not respond"), "{stderr}");
+    let file = home.path().join("tidemark/profiles.toml");
+    assert_eq!(file.metadata().expect("the file exists").mode() & 0o777, 0o600);
+
+    let (code, _, stderr) = run(&["table", "list", "--profile", "eats"]);
+    assert!(code == 2 && stderr.contains("next:  use one of: east"), "{stderr}");
+    assert_eq!(run(&["profile", "use", "eats"]).0, 2);
+    assert_eq!(run(&["profile", "use", "east"]).0, 0);
+    let (code, _, stderr) = run(&["table", "list"]);
+    assert_eq!(code, 3);
+    assert!(
+        stderr.contains(&format!("where: profile east, node {address}")),
+        "{stderr}"
+    );
+
+    // The other settings stay, and a path no longer depends on the working directory.
+    assert_eq!(run(&["profile", "set", "east", "--ca", "ca.crt", "--offline"]).0, 0);
+    let shown = run(&["profile", "show"]).1;
+    assert!(shown.contains(address) && shown.contains("\"ca\":\"/"), "{shown}");
+    let (code, _, stderr) = run(&["table", "list"]);
+    assert!(code == 2 && stderr.contains("ca.crt"), "{stderr}");
+    let (code, _, stderr) = run(&["table", "list", "--address", other]);
+    assert!(
+        code == 3 && stderr.contains(&format!("where: node {other}")),
+        "{stderr}"
+    );
+
+    assert!(
+        run(&["profile", "list"])
+            .1
+            .contains("\"profile\":\"east\",\"default\":true")
+    );
+    assert_eq!(run(&["profile", "remove", "east"]).0, 0);
+    assert_eq!(run(&["profile", "list"]).1, "");
+    assert_eq!(
+        std::fs::read_to_string(&file).ok().filter(|text| text.contains("east")),
+        None
+    );
+}
+
+#[test]
+fn no_output_shows_a_token() {
+    const TOKEN: &str = "tmk_hush";
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let run = |arguments: &[&str], code: i32| {
+        let mut command = tidemark(arguments);
+        let outcome = outcome(
+            command
+                .env("TIDEMARK_TOKEN", TOKEN)
+                .env("TIDEMARK_PROFILES", file.path()),
+        );
+        assert!(
+            outcome.0 == code && !format!("{outcome:?}").contains(TOKEN),
+            "{outcome:?}"
+        );
+        outcome.2
+    };
+    run(&["--help"], 0);
+    assert!(run(&["table", "list", "--address", "192.0.2.1:7311"], 2).contains("without TLS"));
+    run(&["table", "list", "--token-file", TOKEN], 2);
+    let set = ["profile", "set", "p", "--address", "localhost:1", "--offline"];
+    run(&[&set[..], &["--token-file", TOKEN]].concat(), 2);
+    run(&set, 0);
+    assert!(
+        !std::fs::read_to_string(file.path())
+            .expect("it was written")
+            .contains(TOKEN)
+    );
+    std::fs::write(file.path(), format!("[profiles.p]\ntoken = \"{TOKEN}\"\n")).expect("a file can be written");
+    assert!(run(&["table", "list"], 2).contains("line 2"));
 }

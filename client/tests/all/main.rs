@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used)] // Fixture functions unwrap too.
 
 mod aggregates;
+mod credentials;
 mod fake;
+mod identity;
 mod regions;
 mod scans;
 mod writes;

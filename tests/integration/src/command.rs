@@ -39,6 +39,8 @@ impl Tidemark {
     /// Runs a command to completion.
     pub async fn run<S: AsRef<str>>(&self, arguments: &[S]) -> Result<CommandOutput> {
         let output = tokio::process::Command::new(&self.binary)
+            // The developer's own variables and profiles must not reach the tests.
+            .env_clear()
             .arg("--address")
             .arg(&self.address)
             .args(arguments.iter().map(AsRef::as_ref))

@@ -33,7 +33,7 @@ pub(super) struct Position {
     pub(super) digest: u64,
 }
 
-/// The names and IDs of the table and the region, which must match on resume.
+/// The table's name and ID and the names of its region and cluster, which must match on resume.
 pub(super) type Destination = Map<String, Value>;
 
 #[derive(Deserialize)]

@@ -69,7 +69,7 @@ impl v1::cluster_server::Cluster for Node {
             address: address.clone(),
             zone: String::new(),
         };
-        Ok(Response::new(v1::ProbeResponse {
+        let mut response = Response::new(v1::ProbeResponse {
             region: state.region.clone(),
             node: self.at as u64 + 1,
             catalog_revision: 1,
@@ -77,6 +77,8 @@ impl v1::cluster_server::Cluster for Node {
             disk_low: state.disks_low,
             clock_untrusted: state.clocks_untrusted,
             tables: exists.then_some(table).into_iter().collect(),
-        }))
+        });
+        self.identify(&state, response.metadata_mut());
+        Ok(response)
     }
 }

@@ -5,6 +5,7 @@
 #![allow(dead_code, clippy::unwrap_used)]
 
 mod cluster;
+mod security;
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -56,6 +57,7 @@ type Columns = BTreeMap<(FamilyId, Vec<u8>, i64), Vec<u8>>;
 #[derive(Debug, Default)]
 pub struct State {
     pub region: String,
+    pub security: security::Security,
     pub tablets: Vec<FakeTablet>,
     pub families: Vec<String>,
     /// How often the table was recreated. Family IDs are derived from it.
@@ -146,6 +148,11 @@ impl FakeRegion {
             tablets: (0..starts.len()).map(tablet).collect(),
             families: vec!["m".to_owned()],
             healthy: true,
+            security: security::Security {
+                cluster: "test".into(),
+                id: format!("id-{region}"),
+                ..Default::default()
+            },
             ..State::default()
         };
         let mut this = FakeRegion {
@@ -186,11 +193,12 @@ impl FakeRegion {
         };
         let accepting = runtime.spawn(async move {
             let served = tonic::transport::Server::builder()
+                .layer(tonic::service::InterceptorLayer::new(node.clone()))
                 .add_service(v1::data_server::DataServer::new(node.clone()).max_decoding_message_size(24 << 20))
                 .add_service(v1::tables_server::TablesServer::new(node.clone()))
                 .add_service(v1::replication_server::ReplicationServer::new(node.clone()))
-                .add_service(v1::cluster_server::ClusterServer::new(node))
-                .serve_with_incoming(TcpIncoming::from(listener))
+                .add_service(v1::cluster_server::ClusterServer::new(node.clone()))
+                .serve_with_incoming(node.accept(TcpIncoming::from(listener)))
                 .await;
             served.unwrap();
         });

@@ -385,6 +385,26 @@ async fn a_write_stream_preserves_order_and_responds_to_each_request() {
     assert_eq!(format_cells(&rows), ["a=299", "z=299"]);
 }
 
+/// INV-67.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_stream_for_another_cluster_has_no_effect() {
+    let world = World::start(1).await;
+    let node = &world.nodes[0];
+    node.tables().create_table(create("t", &[])).await.unwrap();
+    let mut request = tonic::Request::new(tokio_stream::iter([v1::WriteStreamRequest {
+        id: 1,
+        write: Some(write("t", vec![put("a", "m", "q", 1, "x")])),
+    }]));
+    let other = "other".parse().unwrap();
+    request
+        .metadata_mut()
+        .insert(tidemark_proto::EXPECT_CLUSTER_HEADER, other);
+    let status = node.data().write_stream(request).await.unwrap_err();
+    assert_eq!(from_status(&status).error.reason(), Reason::WrongCluster);
+    let read = node.data().read(read("t", &["a"])).await.unwrap();
+    assert!(read.get_ref().rows.is_empty());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn families_are_added_and_dropped() {
     let world = World::start(1).await;

@@ -25,3 +25,4 @@ mod series;
 mod single_node;
 mod splits;
 mod tour;
+mod wrong_cluster;
