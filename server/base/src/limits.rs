@@ -13,6 +13,8 @@ pub const BATCH_BYTES_MAX: usize = ROW_MUTATION_BYTES_MAX + (64 << 10);
 /// The cells of a packed batch, each expanded with its row key and qualifier, in bytes. This bounds the memory of one
 /// apply. A row mutation with the longest key and the maximum number of puts fits.
 pub const BATCH_EXPANDED_BYTES_MAX: usize = 512 << 20;
+/// The expanded size up to which several batches share a log entry or a ship batch, which is applied at once (INV-66).
+pub const COALESCED_EXPANDED_BYTES_MAX: usize = 64 << 20;
 /// Row mutations in one packed batch. Each consumes one commit timestamp, and the hybrid logical clock has 65,536 per
 /// millisecond.
 pub const BATCH_ROWS_MAX: usize = 65_536;

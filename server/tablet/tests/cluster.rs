@@ -35,6 +35,31 @@ fn increment(token: u8) -> ReadModifyWrite {
     }
 }
 
+/// INV-66: an entry is applied at once, so a few small batches with long keys could otherwise take gigabytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_expand_are_not_coalesced() {
+    const WRITES: u64 = 4;
+    let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
+    let leader = cluster.leader().await;
+    let mut builder = BatchBuilder::new();
+    builder.begin_row(&[b'r'; 4_096]).unwrap();
+    for timestamp in 0..9_000 {
+        builder.put(family(), b"q", timestamp, b"").unwrap();
+    }
+    builder.end_row().unwrap();
+    let batch = builder.finish().unwrap();
+    assert!(batch.bytes().len() < 128 << 10 && batch.expanded_bytes() > 32 << 20);
+    let before = leader.group().status().last_index.unwrap();
+    for outcome in join_all((0..WRITES).map(|_| leader.write(batch.clone(), 0))).await {
+        assert!(outcome.unwrap().failures.is_empty());
+    }
+    until("each has an entry of its own", || {
+        leader.group().status().last_index.unwrap() - before >= WRITES
+    })
+    .await;
+    cluster.stop().await;
+}
+
 /// Re-encoded without a useful dictionary, a batch is many times larger. Coalescing by the original sizes could exceed
 /// the Raft message limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

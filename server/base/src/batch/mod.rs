@@ -268,6 +268,12 @@ impl PackedBatch {
         self.rows
     }
 
+    /// An upper bound on the size of the cells, each with its row key and qualifier. It can be thousands of times the
+    /// encoded size.
+    pub fn expanded_bytes(&self) -> usize {
+        self.summary.expanded_bytes
+    }
+
     /// True if some put leaves its timestamp to the leader.
     pub fn has_server_timestamps(&self) -> bool {
         self.server_timestamps

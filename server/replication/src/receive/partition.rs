@@ -93,6 +93,18 @@ pub struct DecodedBatch {
 }
 
 impl DecodedBatch {
+    /// How many of the records may be applied at once: the first, and those that expand to little with it (INV-66).
+    pub(crate) fn coalescible_len(&self) -> usize {
+        let mut expanded = 0;
+        let fits = |(index, record): &(usize, &Decoded)| {
+            if let Decoded::Write { batch, .. } = record {
+                expanded += batch.expanded_bytes();
+            }
+            *index == 0 || expanded <= tidemark_base::limits::COALESCED_EXPANDED_BYTES_MAX
+        };
+        self.records.iter().enumerate().take_while(fits).count()
+    }
+
     /// Accounts for a readable record whose greatest HLC time is `hlc`.
     fn push_record(&mut self, hlc: u64, written_ms: u64) {
         self.hlc_max = self.hlc_max.max(hlc);

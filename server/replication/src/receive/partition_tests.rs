@@ -332,3 +332,24 @@ proptest! {
         }
     }
 }
+
+/// INV-66.
+#[test]
+fn records_that_expand_are_shipped_alone() {
+    let coalescible = |puts: i64| {
+        let mut builder = BatchBuilder::new();
+        builder.begin_row(&[b'r'; 4_096]).unwrap();
+        (0..puts).for_each(|timestamp| builder.put(FAMILY, b"q", timestamp, b"").unwrap());
+        builder.end_row().unwrap();
+        let record = Decoded::Write {
+            seq: 1,
+            first: commit_ts(1),
+            offsets: vec![0],
+            token: None,
+            batch: builder.finish().unwrap(),
+            body: Bytes::new(),
+        };
+        ship_batch(RowRange::all(), vec![record; 3]).decoded.coalescible_len()
+    };
+    assert_eq!([10, 7_000, 20_000].map(coalescible), [3, 2, 1]);
+}

@@ -408,6 +408,10 @@ async fn unpack(ship: &Ship, link: u64) -> Result<ShipBatch> {
             .map_err(|error| Error::internal(format!("decoding task failed: {error}")))??,
         false => job()?,
     };
+    if decoded.coalescible_len() < decoded.records.len() {
+        let message = "the records of a ship batch expand to more than can be applied at once";
+        return Err(Error::invalid(Reason::ShipBatchTooLarge, message));
+    }
     // INV-44: only the start of a stream may precede the first record. Any other gap would be marked as applied and
     // never shipped again.
     let covered = |first: u64| ship.first_seq == first || (ship.first_seq == 1 && first > 1);

@@ -69,7 +69,7 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
     }
     let read_bytes: usize = feed.iter().map(|record| record.bytes.len()).sum();
     // The read stops before a record that would not fit, so a full batch can be smaller than the limit.
-    let full = read_bytes >= bytes_max / 2 || feed.len() > SHIP_BATCH_RECORDS_MAX;
+    let mut full = read_bytes >= bytes_max / 2 || feed.len() > SHIP_BATCH_RECORDS_MAX;
     feed.truncate(SHIP_BATCH_RECORDS_MAX);
     let mut records: Vec<BatchRecord> = feed
         .into_iter()
@@ -79,7 +79,11 @@ pub fn read_batch(tablet: &Tablet, from_seq: u64, fresh: bool, bytes_max: usize)
             unreadable: None,
         })
         .collect();
-    let decoded = decode_records(records.clone());
+    let mut decoded = decode_records(records.clone());
+    if decoded.coalescible_len() < records.len() {
+        records.truncate(decoded.coalescible_len());
+        (decoded, full) = (decode_records(records.clone()), true);
+    }
     let unreadable = records.iter().zip(&decoded.records);
     let unreadable = unreadable.filter(|(_, decoded)| matches!(decoded, Decoded::Unreadable(_)));
     // `min` asks about every record, so that they are all compared before the next attempt.

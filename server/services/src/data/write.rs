@@ -35,9 +35,16 @@ pub struct Plan {
     options: WriteOptions,
     /// The tablet that the sender expected to hold the rows, if it no longer exists.
     outdated: Option<TabletId>,
+    expanded_bytes: usize,
 }
 
 impl Plan {
+    /// The least that the request takes from the write budget. It matters only for a batch that expands to many times
+    /// its size, of which the budget would otherwise admit thousands (INV-66).
+    pub fn budget_bytes_min(&self) -> usize {
+        self.expanded_bytes.min(limits::BATCH_EXPANDED_BYTES_MAX) / 8
+    }
+
     /// Gives the request its place in a stream.
     pub fn append_to(&self, order: &mut StreamOrder) -> (Turn, OrderSlots) {
         order.append(&self.table, self.partitioned.tablets.keys().copied())
@@ -50,8 +57,11 @@ pub async fn write(
     call: &Call,
     request: v1::WriteRequest,
 ) -> Result<v1::WriteResponse, Failure> {
-    let _bytes = context.admission.write(request.encoded_len())?;
+    let bytes = request.encoded_len();
+    let _bytes = context.admission.write(bytes)?;
     let plan = plan(context, &request).await?;
+    let expansion = plan.budget_bytes_min().checked_sub(bytes);
+    let _expansion = expansion.map(|bytes| context.admission.write(bytes)).transpose()?;
     drop(request);
     execute(context, call, plan, None).await
 }
@@ -95,7 +105,14 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             let view = &table.view;
             !view.tablets.contains_key(tablet) && (view.retired.contains_key(tablet) || view.is_dropped(*tablet))
         };
+        // The parts of a packed batch all have the bound of the whole.
+        let parts = partitioned.tablets.values().flatten();
+        let expanded_bytes = match &packed {
+            Some(batch) => batch.expanded_bytes(),
+            None => parts.map(|part| part.batch.expanded_bytes()).sum(),
+        };
         Ok(Plan {
+            expanded_bytes,
             table: table.clone(),
             partitioned,
             options,
@@ -132,6 +149,7 @@ pub async fn execute(
         partitioned,
         options,
         outdated,
+        ..
     } = plan;
     // This node may lead only some of the children, and cannot forward the rest.
     if let Some(parent) = outdated.filter(|_| call.forwarded) {
@@ -250,6 +268,8 @@ impl TabletWrite<'_> {
                 turn.wait_for_earlier().await;
             }
             let plan = Plan {
+                // The request has been admitted already.
+                expanded_bytes: 0,
                 partitioned: partition_packed(sub_batch.batch.clone(), &table)?,
                 table,
                 options: self.options,

@@ -143,7 +143,8 @@ impl<'a> WriteStream<'a> {
             let work = async {
                 let ((turn, slots), plan) = planned?;
                 turn.wait_for_fence().await;
-                let _bytes = context.admission.write_with_timeout(bytes, ADMISSION_TIMEOUT).await?;
+                let budget = bytes.max(plan.budget_bytes_min());
+                let _bytes = context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?;
                 execute(context, &call, plan, Some((&turn, slots))).await
             };
             let outcome = tokio::time::timeout(DATA_TIMEOUT, work).await;

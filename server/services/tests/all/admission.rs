@@ -141,3 +141,21 @@ async fn a_write_stream_whose_responses_are_not_read_ends_with_an_error() {
     );
     assert!(received < REQUESTS);
 }
+
+/// INV-66.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_expands_needs_more_of_the_budget() {
+    let world = World::start(1).await;
+    let context = &world.nodes[0].context;
+    world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
+    let mut row = put(&"r".repeat(4_096), "m", "q", 1, "x");
+    row.mutations = (0..10_000)
+        .flat_map(|at| put("r", "m", "q", at, "x").mutations)
+        .collect();
+    let call = Call::new(&context.clock, &MetadataMap::new(), DATA_TIMEOUT);
+    let request = write("t", vec![row]);
+    assert!(prost::Message::encoded_len(&request) < 1 << 20);
+    let _all_but_two_mib = context.admission.write(62 << 20).unwrap();
+    let refused = tidemark_services::data::write::write(context, &call, request).await;
+    assert_eq!(refused.unwrap_err().error.reason(), Reason::WritesBusy);
+}

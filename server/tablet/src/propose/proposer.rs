@@ -35,6 +35,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tidemark_base::limits::COALESCED_EXPANDED_BYTES_MAX;
 use tidemark_base::{CommitTs, Error, Reason, Result, TableSchema};
 use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
 use tidemark_runtime::{CancellationToken, Permit, TimeKind, hlc_ms, mutant};
@@ -285,7 +286,7 @@ impl Proposer {
         }
         let mut batches = Vec::with_capacity(writes.len());
         let mut responders = Vec::with_capacity(writes.len());
-        let mut bytes = 0;
+        let (mut bytes, mut expanded) = (0, 0);
         for (write, responder, permit) in writes {
             if responder.is_closed() {
                 continue;
@@ -295,8 +296,9 @@ impl Proposer {
                     // Assigning timestamps re-encodes a batch, which can make it many times larger. Coalescing by the
                     // original sizes alone could produce an entry too large for a Raft message.
                     bytes += assigned.batch.bytes().len();
-                    if bytes > self.shared.settings.proposal_bytes_max {
-                        bytes = assigned.batch.bytes().len();
+                    expanded += assigned.batch.expanded_bytes();
+                    if bytes > self.shared.settings.proposal_bytes_max || expanded > COALESCED_EXPANDED_BYTES_MAX {
+                        (bytes, expanded) = (assigned.batch.bytes().len(), assigned.batch.expanded_bytes());
                         let full = (std::mem::take(&mut batches), std::mem::take(&mut responders));
                         self.submit_writes(term, full.0, full.1).await;
                     }
