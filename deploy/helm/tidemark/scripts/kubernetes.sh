@@ -8,7 +8,8 @@ api_get() {
     [[ $host != *:* ]] || host="[$host]"
     # The header comes from a pipe, so that the token is in no argument list.
     response="$(curl --silent --show-error --max-time 10 --noproxy '*' --write-out '%{http_code}' \
-        --cacert "$SERVICE_ACCOUNT/ca.crt" --header @<(printf 'Authorization: Bearer %s' "$(<"$SERVICE_ACCOUNT/token")") \
+        --cacert "$SERVICE_ACCOUNT/ca.crt" \
+        --header @<(printf 'Authorization: Bearer %s' "$(<"$SERVICE_ACCOUNT/token")") \
         "https://$host:$KUBERNETES_SERVICE_PORT$1")" || return
     case "${response: -3}" in
         200) printf '%s' "${response%???}" ;;
