@@ -215,11 +215,12 @@ impl Records {
         if matches!(principal, Principal::Token(token) if self.token(token).is_none()) {
             return Err(no_token());
         }
-        let mut used = count_local(self.grants.values());
+        let used = count_local(self.grants.values());
         let own = self.live_grants().filter(|(_, provenance)| provenance.is_local());
         let own = own.filter(|(grant, _)| grant.principal == *principal);
         let mut held: BTreeSet<Privilege> = own.map(|(grant, _)| grant.privilege.clone()).collect();
-        for privilege in privileges.iter().filter(|privilege| held.insert((*privilege).clone())) {
+        let new = privileges.iter().filter(|privilege| held.insert((*privilege).clone()));
+        for (added, privilege) in new.enumerate() {
             let (principal, privilege) = (principal.clone(), privilege.clone());
             let grant = Grant {
                 principal,
@@ -227,9 +228,8 @@ impl Records {
                 id,
             };
             grant.check()?;
-            check_room(used, "grants")?;
+            check_room(used + added, "grants")?;
             self.grants.entry(grant).or_default();
-            used += 1;
         }
         Ok(())
     }
@@ -248,7 +248,7 @@ impl Records {
             return Err(Error::new(ErrorKind::AlreadyExists, Reason::TokenExists, message)
                 .object(format!("token {name}"))
                 .action(format!(
-                    "choose another name; if the secret was lost or never arrived, first run: tidemark token revoke {name}"
+                    "choose another name; if the secret is lost, first run: tidemark token revoke {name}"
                 )));
         }
         check_room(count_local(self.tokens.values().map(|entry| &entry.1)), "tokens")?;

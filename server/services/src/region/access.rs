@@ -12,9 +12,10 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 use tidemark_catalog::access::{AccessChange, AccessPolicy, SharedPolicy};
 use tidemark_catalog::{CatalogView, Command, PeerRecord};
+use tidemark_control::Observations;
 use tidemark_proto::region as wire;
 use tidemark_replication::RegionIdentity;
 use tidemark_runtime::{CancellationToken, Metrics, next_tick};
@@ -31,7 +32,6 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Responses(Mutex<BTreeMap<String, (Arc<AccessPolicy>, wire::PullAccessResponse)>>);
 
 impl Responses {
-    /// A stale view is harmless, because merging never undoes anything.
     pub(super) fn respond(
         &self,
         view: &CatalogView,
@@ -55,6 +55,18 @@ impl Responses {
             policy: response.policy.clone().filter(|_| response.digest[..] != *digest),
         })
     }
+}
+
+/// Fails if this node's catalog `revision` may lag, so that the peer asks another node. An isolated node would otherwise
+/// hide revocations for as long as the peer reaches it. It uses the pings, because a read barrier writes to the log.
+pub(super) fn check_current(revision: u64, voters: &BTreeSet<NodeId>, seen: &Observations) -> Result<()> {
+    let reported = voters.iter().filter_map(|voter| seen.pong(*voter));
+    let reported: Vec<u64> = reported.map(|pong| pong.health.catalog_revision).collect();
+    if reported.len() > voters.len() / 2 && reported.iter().all(|other| *other <= revision) {
+        return Ok(());
+    }
+    let message = "the responding node cannot confirm that its view of the catalog is current";
+    Err(Error::unavailable(Reason::CatalogStale, message, PULL_INTERVAL))
 }
 
 /// How a peer's policy differs from this region's.
@@ -208,5 +220,31 @@ pub async fn import_access(context: ServiceContext, metrics: Metrics, shutdown: 
             Some(name) = following.next() => followed.retain(|other| *other != name),
             () = next_tick(&puller.context.clock, PULL_INTERVAL) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidemark_control::{NodeObservation, Pong};
+
+    #[test]
+    fn an_isolated_or_lagging_node_does_not_respond() {
+        let is_current = |revisions: [Option<u64>; 3]| {
+            let observe = |revision: Option<u64>| {
+                let mut pong = Pong::default();
+                pong.health.catalog_revision = revision.unwrap_or(0);
+                NodeObservation {
+                    pong: revision.map(|_| Arc::new(pong)),
+                    unchanged_for: Duration::ZERO,
+                }
+            };
+            let nodes: BTreeMap<_, _> = (1..).map(NodeId).zip(revisions.map(observe)).collect();
+            let voters = nodes.keys().copied().collect();
+            check_current(5, &voters, &Observations { nodes }).is_ok()
+        };
+        assert!(is_current([Some(5), Some(4), None]));
+        assert!(!is_current([Some(5), None, None]));
+        assert!(!is_current([Some(5), Some(5), Some(6)]));
     }
 }

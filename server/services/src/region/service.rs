@@ -3,7 +3,7 @@
 use crate::access::{Authorization, authorize, authorize_later};
 use crate::context::ServiceContext;
 use crate::convert::region as convert;
-use crate::region::access::Responses;
+use crate::region::access::{Responses, check_current};
 use crate::region::transport::{Incoming, Replies, respond};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, check_cluster, handle};
 use crate::rpc::forward::leader_of;
@@ -241,6 +241,7 @@ impl Region for RegionService {
             target?;
             context.replicator.check_home()?;
             let (view, from) = (context.catalog.view(), convert::region(message.from)?);
+            check_current(view.revision, &context.catalog.voters(), &context.region.get())?;
             Ok(self.shared_access.respond(&view, &from, &message.digest)?)
         })
         .await
