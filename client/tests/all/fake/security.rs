@@ -62,9 +62,10 @@ impl Interceptor for Node {
         let mut state = self.state.lock();
         let header = |name: &str| request.metadata().get(name).map(|value| value.to_str().unwrap());
         let expected = [EXPECT_CLUSTER_HEADER, EXPECT_REGION_HEADER, EXPECT_ID_HEADER].map(header);
-        let mut pairs = expected.into_iter().zip(self.identity(&state));
+        let is_foreign = std::iter::zip(expected, self.identity(&state))
+            .any(|(expected, own)| expected.is_some_and(|expected| expected != own));
         let bearer = state.security.token.as_ref().map(|token| format!("Bearer {token}"));
-        let status = if pairs.any(|(expected, own)| expected.is_some_and(|expected| expected != own)) {
+        let status = if is_foreign {
             rejection_with_reason("FAILED_PRECONDITION", Reason::WrongCluster.name(), None)
         } else if bearer.is_some_and(|bearer| header("authorization") != Some(bearer.as_str())) {
             let mut status = rejection_with_reason("UNAUTHENTICATED", Reason::TokenRejected.name(), None);
