@@ -23,17 +23,21 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     Schema::of(&FileDescriptorSet::decode(tidemark_proto::DESCRIPTORS).expect("the build script wrote the descriptors"))
 });
 
-/// What the limits need to know about a gRPC method. The default is for one that is not Tidemark's.
-#[derive(Clone, Copy, Debug, Default)]
+/// What the limits need to know about a gRPC method.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Method {
-    /// The request's type in the schema.
+    /// The request's type in the schema; `None` if the method is not Tidemark's.
     request: Option<usize>,
     pub(crate) streams_responses: bool,
 }
 
 impl Method {
     pub(crate) fn of(path: &str) -> Method {
-        SCHEMA.methods.get(path).copied().unwrap_or_default()
+        SCHEMA.methods.get(path).copied().unwrap_or_else(|| Method {
+            request: None,
+            // While its responses are not read, its requests fill the receive window.
+            streams_responses: path.starts_with("/grpc.reflection."),
+        })
     }
 }
 
