@@ -57,8 +57,8 @@ impl Responses {
     }
 }
 
-/// Fails if this node's catalog `revision` may lag, so that the peer asks another node. An isolated node would otherwise
-/// hide revocations for as long as the peer reaches it. It uses the pings, because a read barrier writes to the log.
+/// Fails if this node's catalog `revision` may lag, so that the peer asks another node. An isolated node would
+/// otherwise hide revocations while the peer reaches it. It uses the pings, because a read barrier writes to the log.
 pub(super) fn check_current(revision: u64, voters: &BTreeSet<NodeId>, seen: &Observations) -> Result<()> {
     let reported = voters.iter().filter_map(|voter| seen.pong(*voter));
     let reported: Vec<u64> = reported.map(|pong| pong.health.catalog_revision).collect();
