@@ -64,6 +64,10 @@ pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService
 
 /// Without TLS nothing can be verified, so a caller is what it behaves like.
 fn rank(own: &NodeIdentity, connection: &Connection, request: &http::Request<Body>) -> Rank {
+    // Access control lets health checks through even with a revoked certificate.
+    if request.uri().path().starts_with("/grpc.health.") {
+        return Rank::Client;
+    }
     if !connection.is_secure() {
         return match request.uri().path() {
             path if path.starts_with("/tidemark.region.") => Rank::Peer,

@@ -367,7 +367,8 @@ mod tests {
         fn no_bytes_hide_elements_from_the_meter(
             message in prop::collection::vec(prop_oneof![Just(0x12_u8), 0..6_u8, any::<u8>()], 0..24),
         ) {
-            if let (Ok((peak, _)), Ok(request)) = (measure(&framed(&message), 3), v1::WriteRequest::decode(&message[..])) {
+            let measured = measure(&framed(&message), 3);
+            if let (Ok((peak, _)), Ok(request)) = (measured, v1::WriteRequest::decode(&message[..])) {
                 let elements: usize = request.rows.iter().map(|row| 1 + row.mutations.len()).sum();
                 prop_assert_eq!(peak, message.len() + elements * ELEMENT_BYTES);
             }
