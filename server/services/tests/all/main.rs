@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // Test support code may unwrap too.
 
+mod access;
 mod admission;
 mod aggregates;
 mod console;

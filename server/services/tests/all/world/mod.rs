@@ -3,15 +3,18 @@
 #![allow(dead_code)] // Not every test uses every item.
 
 pub mod request;
+pub mod secure;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::RwLock;
+use secure::Security;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tidemark_access::AccessControl;
 use tidemark_base::{Error, NodeId, Reason, RegionId, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, CatalogOptions, Command, LeaderCache, Origin, TabletChange, TabletRecord};
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog, Role};
@@ -56,7 +59,9 @@ pub struct Node {
     pub info: Arc<FakeNodeInfo>,
     tablets: Arc<Tablets>,
     shutdown: CancellationToken,
-    _dir: tempfile::TempDir,
+    /// Has an admin certificate, if the node is secure.
+    admin: Option<Dialer>,
+    dir: tempfile::TempDir,
 }
 
 impl World {
@@ -67,6 +72,15 @@ impl World {
 
     /// Starts a region with the given name and ID.
     pub async fn start_region(name: &str, region: RegionId, count: u64) -> World {
+        World::start_with(None, name, region, count).await
+    }
+
+    /// Like [`World::start_region`], with TLS and access control.
+    pub async fn start_secure(security: &Security, name: &str, region: RegionId, count: u64) -> World {
+        World::start_with(Some(security), name, region, count).await
+    }
+
+    async fn start_with(security: Option<&Security>, name: &str, region: RegionId, count: u64) -> World {
         let mut listeners = Vec::new();
         let mut seeds = BTreeMap::new();
         for id in 1..=count {
@@ -76,7 +90,7 @@ impl World {
         }
         let mut nodes = Vec::new();
         for (id, listener) in listeners {
-            nodes.push(Node::start(id, name, region, &seeds, listener).await);
+            nodes.push(Node::start(id, name, region, &seeds, listener, security).await);
         }
         let world = World { region, nodes };
         for node in &world.nodes {
@@ -163,13 +177,19 @@ impl Node {
         region: RegionId,
         seeds: &BTreeMap<NodeId, String>,
         listener: TcpListener,
+        security: Option<&Security>,
     ) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let (clock, rng_source) = (SystemClock::shared(), RngSource::from_os());
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let shutdown = CancellationToken::new();
         let identity = identity(id, region_name, region, &seeds[&id], &rng_source);
-        let nodes = NodeClients::new(identity.clone(), seeds.clone(), Dialer::system());
+        let tls = security.map(|security| security.tls(Some(&format!("{CLUSTER}/node/{region_name}"))));
+        let acceptor = tls
+            .as_ref()
+            .map(|tls| tls.acceptor(tidemark_tls::Protocol::Http2).unwrap());
+        let dialer = tls.map_or_else(Dialer::system, |tls| Dialer::system().with_tls(tls));
+        let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone());
         let host = open_host(id, dir.path(), nodes.clone()).await;
         let catalog = Catalog::start(CatalogOptions {
             host: host.clone(),
@@ -196,11 +216,11 @@ impl Node {
             leaders: LeaderCache::new(),
         });
         let replicator = Replicator::start(ReplicatorOptions {
-            enforces_grants: false,
+            enforces_grants: security.is_some(),
             address: identity.address.clone(),
             catalog: catalog.clone(),
             tablets: tablets.clone(),
-            peers: RegionClients::new(identity.clone(), Dialer::system(), clock.clone()),
+            peers: RegionClients::new(identity.clone(), dialer, clock.clone()),
             clock: clock.clone(),
             rng_source: rng_source.fork(),
             tasks: tasks.clone(),
@@ -212,7 +232,9 @@ impl Node {
             disk_low: AtomicBool::new(false),
         });
         let context = ServiceContext {
-            access: tidemark_access::AccessControl::open(),
+            access: security.map_or_else(AccessControl::open, |security| {
+                security.access(region_name, &catalog, dir.path(), &metrics)
+            }),
             catalog: catalog.clone(),
             tablets: tablets.clone(),
             replicator,
@@ -231,7 +253,12 @@ impl Node {
         };
         tasks.spawn(
             "grpc",
-            serve(listener, plaintext(&metrics), context.clone(), shutdown.clone()),
+            serve(
+                listener,
+                tidemark_listener::Listener::new("grpc", Default::default(), acceptor, &metrics),
+                context.clone(),
+                shutdown.clone(),
+            ),
         );
         let deps = TabletDeps {
             host,
@@ -256,7 +283,8 @@ impl Node {
             info,
             tablets,
             shutdown,
-            _dir: dir,
+            admin: security.map(|security| security.dialer(Some("test/admin/setup"))),
+            dir,
         }
     }
 
@@ -322,8 +350,15 @@ impl Node {
         count.map_or(0, |count| count.parse().unwrap())
     }
 
+    pub fn audit_log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("audit.log")).unwrap()
+    }
+
     /// A new channel to this node.
     pub fn channel(&self) -> Channel {
+        if let Some(admin) = &self.admin {
+            return tidemark_services::rpc::channel::channel(admin, &self.address).unwrap();
+        }
         Channel::from_shared(format!("http://{}", self.address))
             .unwrap()
             .connect_lazy()
