@@ -32,6 +32,15 @@ pub(crate) enum Presence {
     /// The table lacks data that another region has, also after a rollback.
     Incomplete,
     Complete,
+    /// The client has no grant on the table there. That is no reason to leave the region, but one not to go there.
+    Denied,
+}
+
+impl Presence {
+    /// Whether another region may have more of the table.
+    pub(crate) fn is_gap(self) -> bool {
+        matches!(self, Presence::Missing | Presence::Incomplete)
+    }
 }
 
 /// The result of one probe of a region.
@@ -75,6 +84,8 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
     }
     for table in &newest.tables {
         let presence = match table.incomplete || table.rolled_back {
+            // Every table has a tablet.
+            _ if table.replica_sets.is_empty() => Presence::Denied,
             true => Presence::Incomplete,
             false => Presence::Complete,
         };
@@ -94,7 +105,7 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
         }
     }
     // Without a tablet to judge by, a region needs a majority of its nodes.
-    let undecided = newest.tables.is_empty() && !has_majority(responses);
+    let undecided = newest.tables.iter().all(|table| table.replica_sets.is_empty()) && !has_majority(responses);
     if unable || report.rolled_back {
         report.health = Health::Unable;
     } else if undecided || !report.unserved.is_empty() {

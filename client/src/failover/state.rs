@@ -130,9 +130,7 @@ impl Region {
 
     /// The tables that are missing or incomplete.
     fn gaps(&self) -> impl Iterator<Item = (&String, &TableCopy)> {
-        self.tables
-            .iter()
-            .filter(|(_, copy)| copy.presence != Presence::Complete)
+        self.tables.iter().filter(|(_, copy)| copy.presence.is_gap())
     }
 }
 
@@ -259,7 +257,7 @@ impl Failover {
     /// Decides whether requests may use the active region's copy of a table.
     pub(crate) fn check_copy(&self, table: &str, now: Instant) -> Result<(), Refusal> {
         let copy = self.regions[self.active].tables.get(table);
-        let Some(copy) = copy.filter(|copy| copy.presence != Presence::Complete) else {
+        let Some(copy) = copy.filter(|copy| copy.presence.is_gap()) else {
             return Ok(());
         };
         if self
@@ -330,17 +328,20 @@ impl Failover {
         report.is_some_and(|report| !matches!(report.health, Health::Lost | Health::Refused))
     }
 
-    /// A table that is incomplete in the region, or missing there although the active region has it.
+    /// A table that is incomplete in the region, or missing or denied there although the active region has it.
     fn blocking_gap(&self, region: usize) -> Option<(&str, Presence)> {
         let exists = |table| {
             self.regions[self.active]
                 .presence(table)
-                .is_some_and(|it| it != Presence::Missing)
+                .is_some_and(|it| matches!(it, Presence::Complete | Presence::Incomplete))
         };
-        let mut gaps = self.regions[region]
-            .gaps()
-            .map(|(table, copy)| (table.as_str(), copy.presence));
-        gaps.find(|(table, presence)| *presence == Presence::Incomplete || exists(table))
+        let tables = self.regions[region].tables.iter();
+        let mut tables = tables.map(|(table, copy)| (table.as_str(), copy.presence));
+        tables.find(|(table, presence)| match presence {
+            Presence::Complete => false,
+            Presence::Incomplete => true,
+            Presence::Missing | Presence::Denied => exists(table),
+        })
     }
 
     /// Whether the region can serve, and has a complete copy of the table.

@@ -126,10 +126,10 @@ impl Shared {
     pub(crate) fn failover_obstacle(&self) -> Option<String> {
         self.read_failover(|failover, now| {
             let (region, table, presence) = failover.obstacle(now)?;
-            let state = if presence == Presence::Missing {
-                "missing"
-            } else {
-                "incomplete"
+            let state = match presence {
+                Presence::Missing => "missing",
+                Presence::Denied => "not granted to this client",
+                Presence::Incomplete | Presence::Complete => "incomplete",
             };
             let region = self.regions[region].name();
             Some(format!(

@@ -93,14 +93,15 @@ async fn a_rejected_token_fails_at_once_and_causes_no_failover() {
 }
 
 #[tokio::test]
-async fn a_writer_reports_a_denial_at_once() {
-    let east = FakeRegion::start("east", 1, &[]);
+async fn a_denial_is_reported_at_once_and_causes_no_failover() {
+    let (east, west) = (FakeRegion::start("east", 1, &[]), FakeRegion::start("west", 1, &[]));
     east.state.lock().routing_rejected = Some("PERMISSION_DENIED");
-    let client = connect(options(&[&east])).await.unwrap();
+    let client = connect(options(&[&east, &west])).await.unwrap();
     let writer = client.table("t").writer(WriterOptions::default());
     let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
     let error = without_hanging(ticket).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+    assert!(west.state.lock().log.is_empty());
 }
 
 #[tokio::test]

@@ -63,6 +63,13 @@ impl v1::cluster_server::Cluster for Node {
             }],
             writable: led.map(|t| t.id).collect(),
         };
+        let table = match state.routing_rejected {
+            Some("PERMISSION_DENIED") => v1::TableProbe {
+                name: table.name,
+                ..v1::TableProbe::default()
+            },
+            _ => table,
+        };
         let exists = state.routing_rejected != Some("NOT_FOUND") && request.get_ref().tables.contains(&table.name);
         let node = |(at, address): (usize, &String)| v1::Node {
             id: at as u64 + 1,

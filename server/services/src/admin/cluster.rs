@@ -115,9 +115,9 @@ impl Cluster for ClusterService {
 
     async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
         let authorization = Authorization::of(&request);
-        let (metadata, _, mut message) = request.into_parts();
-        message.tables.retain(|table| authorization.may_see(table));
-        let work = |_| async move { Ok(probe::respond(&self.context, &message.tables)) };
+        let (metadata, _, message) = request.into_parts();
+        let may_see = move |table: &str| authorization.may_see(table);
+        let work = |_| async move { Ok(probe::respond(&self.context, &message.tables, may_see)) };
         handle(&self.context, "Cluster.Probe", &metadata, ADMIN_TIMEOUT, work).await
     }
 }

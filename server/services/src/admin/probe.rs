@@ -8,7 +8,14 @@ use tidemark_catalog::{CatalogView, NodeLiveness, RolledBack, TableRecord};
 use tidemark_proto::v1;
 
 /// Reports this node's state and its part in serving `tables`.
-pub(super) fn respond(context: &ServiceContext, tables: &[String]) -> v1::ProbeResponse {
+///
+/// A table that the caller may not see is reported with its name only, whether or not it exists. If it were left out,
+/// the client would take the denial for a missing table, and move to another region.
+pub(super) fn respond(
+    context: &ServiceContext,
+    tables: &[String],
+    may_see: impl Fn(&str) -> bool,
+) -> v1::ProbeResponse {
     let view = context.catalog.view();
     let disk_low = context.admission.check_disk().is_err();
     let clock_untrusted = context.check_clock().is_err();
@@ -18,7 +25,13 @@ pub(super) fn respond(context: &ServiceContext, tables: &[String]) -> v1::ProbeR
     };
     // Repeated names must not multiply the size of the response.
     let names: BTreeSet<&String> = tables.iter().collect();
-    let tables = names.into_iter().filter_map(|name| view.table(name));
+    let tables = names.into_iter().filter_map(|name| match may_see(name) {
+        true => view.table(name).map(|table| table_probe(&view, table, is_writable)),
+        false => Some(v1::TableProbe {
+            name: name.clone(),
+            ..v1::TableProbe::default()
+        }),
+    });
     // A client expects a majority of these to respond, and dead nodes stay listed until they are decommissioned.
     let nodes = view.nodes.values().filter(|node| node.liveness != NodeLiveness::Dead);
     v1::ProbeResponse {
@@ -28,7 +41,7 @@ pub(super) fn respond(context: &ServiceContext, tables: &[String]) -> v1::ProbeR
         nodes: nodes.map(convert::node).collect(),
         disk_low,
         clock_untrusted,
-        tables: tables.map(|table| table_probe(&view, table, is_writable)).collect(),
+        tables: tables.collect(),
     }
 }
 
