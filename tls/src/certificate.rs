@@ -10,7 +10,9 @@ use std::path::Path;
 use std::str::FromStr;
 use x509_parser::extensions::GeneralName;
 
-/// The SHA-256 hash of a certificate's DER encoding.
+/// The SHA-256 hash of a certificate's public key (its `SubjectPublicKeyInfo`).
+///
+/// A hash of the whole certificate could not revoke it: anyone can turn an ECDSA signature into another valid one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 
@@ -38,9 +40,9 @@ impl fmt::Debug for Fingerprint {
 impl FromStr for Fingerprint {
     type Err = TlsError;
 
-    /// Also accepts the colons that openssl prints.
+    /// Rejects colons: a value with them is most likely openssl's hash of the whole certificate.
     fn from_str(text: &str) -> Result<Fingerprint, TlsError> {
-        let digits: Option<Vec<u32>> = text.chars().filter(|c| *c != ':').map(|c| c.to_digit(16)).collect();
+        let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
         match digits {
             Some(digits) if digits.len() == 64 => Ok(Fingerprint(std::array::from_fn(|i| {
                 (digits[2 * i] * 16 + digits[2 * i + 1]) as u8
@@ -93,7 +95,7 @@ impl Certificate {
                 [uri] => uri.parse().ok(),
                 _ => None,
             },
-            fingerprint: Fingerprint::of(der),
+            fingerprint: Fingerprint::of(parsed.public_key().raw),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
             subject: parsed.subject().to_string(),

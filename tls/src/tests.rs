@@ -334,6 +334,18 @@ fn a_saved_authority_signs_from_a_bundle_and_keeps_keys_private() {
 }
 
 #[test]
+fn another_signature_does_not_change_the_fingerprint() {
+    let side = Side::new(&authority(), INGEST);
+    let path = side.files().cert.unwrap();
+    let mut der = crate::material::parse_chain(&path, &fs::read(&path).unwrap()).unwrap()[0].to_vec();
+    let fingerprint = Certificate::from_der(&der).unwrap().fingerprint;
+    *der.last_mut().unwrap() ^= 1;
+    assert_eq!(Certificate::from_der(&der).unwrap().fingerprint, fingerprint);
+    let other = Side::new(&authority(), INGEST).load();
+    assert_ne!(other.certificate().unwrap().fingerprint, fingerprint);
+}
+
+#[test]
 fn identities_and_fingerprints_are_parsed_strictly() {
     assert_eq!(EAST.parse::<Identity>().unwrap().to_string(), EAST);
     for path in [
@@ -349,7 +361,7 @@ fn identities_and_fingerprints_are_parsed_strictly() {
     }
     let fingerprint = Fingerprint::of(b"");
     assert_eq!(fingerprint.to_string().parse(), Ok(fingerprint));
-    assert_eq!(["AB"; 32].join(":").parse(), Ok(Fingerprint([0xab; 32])));
+    assert!(["AB"; 32].join(":").parse::<Fingerprint>().is_err());
     assert!("abc".parse::<Fingerprint>().is_err());
 }
 

@@ -85,7 +85,7 @@ pub(crate) struct Revoke {
 #[derive(Debug, Args)]
 #[command(before_help = "Examples:\n  tidemark cert revoke certs/client-ingest.crt")]
 pub(crate) struct RevokeCertificate {
-    /// The certificate's file, or its SHA-256 fingerprint
+    /// The certificate's file, or the fingerprint of its key from `tidemark cert show`
     #[arg(value_name = "FILE|FINGERPRINT")]
     certificate: String,
     /// Do not ask for confirmation
