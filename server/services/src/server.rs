@@ -63,8 +63,8 @@ pub async fn serve_connections<S: Socket>(
 fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
     let service = HttpService::new(routes.prepare());
     let service = crate::access::layer(context, service);
-    let service = crate::rpc::memory::layer(context, service);
     let service = crate::rpc::expectation::layer(context, service);
+    let service = crate::rpc::memory::layer(context, service);
     // Metrics, which also count the requests that the other layers reject.
     crate::rpc::metrics::layer(context, service)
 }
