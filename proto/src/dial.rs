@@ -84,6 +84,15 @@ impl Dialer {
         self.tls.as_ref().map_or(0, Tls::generation)
     }
 
+    /// Changes when the name in `address` no longer has one of its IP addresses. Channels to it should then be
+    /// replaced, because they may lead to another node.
+    pub fn address_generation(&self, address: &str) -> u64 {
+        match self.transport {
+            Some(_) => 0,
+            None => crate::tcp::generation(address),
+        }
+    }
+
     /// Creates a channel that connects on first use and reconnects after a failure.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());

@@ -2,12 +2,15 @@
 //!
 //! Every connection looks its name up again. A lookup cannot be cancelled and may take much longer than a connect
 //! timeout, so it runs on a thread of its own, at most one per name, and its answer is kept for later attempts.
+//!
+//! A stale answer may lead to another node that has taken the address over, and that connection does not fail. Owners
+//! of connections therefore watch [`generation`].
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -16,6 +19,8 @@ use tokio::task::JoinSet;
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(200);
 /// How long one of a name's addresses is tried before the next is tried too.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
+/// How often [`generation`] looks a name up.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Capacity of the table of names. When it is full, those without a running lookup are dropped.
 const NAMES_MAX: usize = 4_096;
 
@@ -24,6 +29,11 @@ static SYSTEM: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(|address| Ok(
 /// Connects to `host:port` with the operating system's name service. The caller applies the timeout.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
     SYSTEM.connect(address).await
+}
+
+/// Changes when `host:port` loses an address. Does not block: it looks the name up in the background.
+pub fn generation(address: &str) -> u64 {
+    SYSTEM.generation(address)
 }
 
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -41,7 +51,10 @@ struct Name {
     /// Why the latest lookup failed.
     failure: Option<String>,
     is_pending: bool,
-    /// Counts the attempts to connect.
+    started_at: Option<Instant>,
+    /// Counts the answers that lacked an address of the previous one.
+    generation: u64,
+    /// Counts the uses of the name.
     turn: usize,
 }
 
@@ -62,6 +75,25 @@ impl Resolver {
         };
         stream.set_nodelay(true)?;
         Ok(stream)
+    }
+
+    /// See [`generation`].
+    pub fn generation(&self, address: &str) -> u64 {
+        if address.parse::<SocketAddr>().is_ok() {
+            return 0;
+        }
+        let names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let (generation, is_due) = names.get(address).map_or((0, false), |name| {
+            let name = name.borrow();
+            let is_old = name.started_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
+            (name.generation, is_old && !name.is_pending)
+        });
+        drop(names);
+        if is_due {
+            // If no thread can be started, the next interval tries again.
+            let _ = self.start_lookup(address);
+        }
+        generation
     }
 
     async fn connect_by_name(&self, address: &str) -> io::Result<TcpStream> {
@@ -95,6 +127,7 @@ impl Resolver {
         state.send_modify(|name| {
             was_pending = std::mem::replace(&mut name.is_pending, true);
             name.turn = name.turn.wrapping_add(1);
+            name.started_at = Some(Instant::now());
         });
         if !was_pending {
             let (lookup, address, answered) = (self.lookup.clone(), address.to_owned(), state.clone());
@@ -112,7 +145,11 @@ impl Name {
     fn record(&mut self, answer: io::Result<Vec<SocketAddr>>) {
         self.is_pending = false;
         match answer {
-            Ok(addresses) => (self.addresses, self.failure) = (addresses, None),
+            Ok(addresses) => {
+                // An added or reordered address leaves the connections valid.
+                self.generation += u64::from(self.addresses.iter().any(|old| !addresses.contains(old)));
+                (self.addresses, self.failure) = (addresses, None);
+            }
             Err(error) => self.failure = Some(error.to_string()),
         }
     }

@@ -45,6 +45,8 @@ pub(crate) struct NodeChannels {
     next: AtomicUsize,
     /// The generation of the client's certificates when the channels were created.
     certificates: u64,
+    /// See [`Dialer::address_generation`].
+    address_generation: u64,
     failed_at: Mutex<Option<Instant>>,
     refused_at: Mutex<Option<Instant>>,
     responded_at: Mutex<Option<Instant>>,
@@ -110,9 +112,13 @@ impl Connections {
     pub(crate) fn node(&self, address: &str) -> Result<(Arc<NodeChannels>, Headers), Failure> {
         let headers = self.expectation.headers(self.credentials.current());
         let certificates = headers.presented.certificates;
+        let address_generation = self.options.dialer.address_generation(address);
         let mut nodes = self.nodes.lock();
         // A connection keeps the certificate of its handshake, which will expire. Requests in flight finish on it.
-        if let Some(node) = nodes.get(address).filter(|node| node.certificates >= certificates) {
+        if let Some(node) = nodes.get(address)
+            && node.certificates >= certificates
+            && node.address_generation == address_generation
+        {
             return Ok((node.clone(), headers));
         }
         check_address(address).map_err(Failure::local)?;
@@ -126,6 +132,7 @@ impl Connections {
             channels: channels.collect(),
             next: AtomicUsize::new(0),
             certificates,
+            address_generation,
             failed_at: Mutex::new(None),
             refused_at: Mutex::new(None),
             responded_at: Mutex::new(None),

@@ -69,8 +69,8 @@ pub struct NodeClients {
 #[derive(Clone)]
 struct NodeChannels {
     address: String,
-    /// See [`Dialer::generation`].
-    generation: u64,
+    /// See [`Dialer::generation`] and [`Dialer::address_generation`].
+    generation: (u64, u64),
     /// Shares its connection with `small`.
     ping: Channel,
     small: RaftStream,
@@ -93,7 +93,7 @@ impl NodeChannels {
             snapshots: stream(bulk.clone()),
             bulk,
             data: channel()?,
-            generation: dialer.generation(),
+            generation: (dialer.generation(), dialer.address_generation(&address)),
             address,
         })
     }
@@ -324,11 +324,10 @@ impl NodeClients {
             let delay = Duration::from_millis(500);
             Error::unavailable(Reason::NodeNotFound, format!("the address of {node} is unknown"), delay)
         })?;
+        let generation = (self.dialer.generation(), self.dialer.address_generation(&address));
         let mut nodes = self.nodes.lock();
         match nodes.get(&node) {
-            Some(channels) if channels.address == address && channels.generation == self.dialer.generation() => {
-                Ok(channels.clone())
-            }
+            Some(channels) if channels.address == address && channels.generation == generation => Ok(channels.clone()),
             _ => {
                 let channels = NodeChannels::new(&self.dialer, address)?;
                 nodes.insert(node, channels.clone());

@@ -118,9 +118,18 @@ impl Site {
         // These nodes keep running, so every connection to or from them goes silent without being closed.
         for node in WEST {
             self.nodes[node].set_address(&ip(node, 2)).await?;
+        }
+        // Two names first lead to each other's node, as when addresses are reused while old answers are cached.
+        for (name, node) in [("west-1", "west-2"), ("west-2", "west-1"), ("west-3", "west-3")] {
+            self.lan.set_name(&dns_name(name), Some(&ip(node, 2)))?;
+        }
+        let misled = "until grep -q 'the wrong node responds' /run/tidemarkd.log; do sleep 0.2; done";
+        self.nodes["west-3"].run(misled).await?;
+        for node in WEST {
             self.lan.set_name(&dns_name(node), Some(&ip(node, 2)))?;
         }
-        self.run("exchange running").await?;
+        self.run("tidemark --profile west cluster health --wait 5m; exchange running")
+            .await?;
 
         // INV-45: a region that restarts under the same names has not moved. Its names resolve only later.
         for node in EAST {
