@@ -119,6 +119,8 @@ tests:
         values: '0+1000x40'
       - series: 'tidemark_grpc_requests_total{region="east",instance="1",method="Data.Write",kind="UNAVAILABLE"}'
         values: '0x4 500+500x35'
+      - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Scan",kind="UNAVAILABLE"}'
+        values: '0+1x40'
       - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Write",kind="OK"}'
         values: '0+1000x40'
       - series: 'tidemark_grpc_requests_total{region="west",instance="1",method="Data.Write",kind="BUSY"}'

@@ -94,12 +94,13 @@ groups:
           runbook_url: docs/operations/check-health.md#problems
 
       # Redirects, cancellations and the callers' own mistakes are not the server's faults.
+      # The first threshold, in failures per second, keeps one failure of a rare call from firing the alert.
       - alert: TidemarkErrorRate
         expr: |
-          sum by (cluster, region, method) (rate(tidemark_grpc_requests_total{
+          (sum by (cluster, region, method) (rate(tidemark_grpc_requests_total{
             method=~"Data[.].*",
             kind=~"UNAVAILABLE|BUSY|UNKNOWN_OUTCOME|DEADLINE_EXCEEDED|STORAGE_FULL|CORRUPTION|INTERNAL"
-          }[5m]))
+          }[5m])) > 0.05)
           / sum by (cluster, region, method) (rate(tidemark_grpc_requests_total{method=~"Data[.].*"}[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
