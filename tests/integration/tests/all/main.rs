@@ -8,6 +8,7 @@ mod cases;
 mod certificates;
 mod conflicts;
 mod corruption;
+mod credentials;
 mod demo;
 mod disk_full;
 mod disk_loss;
