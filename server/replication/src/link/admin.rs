@@ -41,6 +41,8 @@ pub struct ResyncPlan {
     pub replaces_link: bool,
     /// The regions that take part, this one first.
     pub members: Vec<String>,
+    /// Other tables whose links with the rebuilt peer expire.
+    pub expiring_tables: Vec<String>,
     /// Further consequences, for the operator.
     pub notes: Vec<String>,
 }
@@ -94,12 +96,9 @@ impl LinkAdmin {
             false => self.start(table, peer, true, request).await?.resync,
         };
         let is_linked = |other: &&TableRecord| other.name != table && other.links.contains_key(peer);
-        let others = view.tables.values().filter(is_linked).map(|other| &other.name[..]);
-        let others: Vec<&str> = others.collect();
-        if plan.new_cluster && !others.is_empty() {
-            let others = others.join(", ");
-            let note = format!("the links of these tables with {peer} expire, and each needs a resync: {others}");
-            plan.notes.push(note);
+        if plan.new_cluster {
+            let others = view.tables.values().filter(is_linked);
+            plan.expiring_tables = others.map(|other| other.name.clone()).collect();
         }
         if !dry_run {
             self.set_options(table, peer, options).await?;

@@ -193,7 +193,7 @@ async fn a_wiped_peer_is_rebuilt_with_its_old_region_id_or_a_new_one() {
         let rejected = east.replicator.enable("t", "west").await.unwrap_err();
         assert!(rejected.next_action().contains("replication resync"), "{rejected}");
         let plan = east.replicator.resync("t", "west", true).await.unwrap();
-        assert!(plan.new_cluster && plan.creates_table && plan.notes[0].ends_with("other"));
+        assert!(plan.new_cluster && plan.creates_table && plan.expiring_tables == ["other"]);
         assert!(west.view().table("t").is_none());
         assert_eq!(east.replicator.resync("t", "west", false).await.unwrap(), plan);
         assert!(!is_incomplete(&east));

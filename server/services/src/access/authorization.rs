@@ -36,7 +36,7 @@ struct Checked {
 
 #[derive(Default)]
 struct State {
-    /// The tables that a long call has used.
+    /// The tables that a watched call has used.
     tables: BTreeSet<String>,
     /// When a message was last denied by an up-to-date view.
     denied_at: Option<Duration>,
@@ -119,7 +119,7 @@ impl Authorization {
             call.require(*need, table).await?;
         }
         let mut state = call.state.lock();
-        if let Some(table) = table.filter(|table| call.rule.is_long && table.len() <= NAME_BYTES_MAX)
+        if let Some(table) = table.filter(|table| call.rule.is_watched && table.len() <= NAME_BYTES_MAX)
             && !state.tables.contains(table)
             && state.tables.len() < TABLES_MAX
         {

@@ -39,13 +39,13 @@ async fn serve(
     request: Request<Body>,
 ) -> Response<Body> {
     let (mut head, body) = request.into_parts();
-    let (authorization, is_long) = match admit(access, clock, &mut head).await {
+    let (authorization, is_watched) = match admit(access, clock, &mut head).await {
         Ok(admitted) => admitted,
         Err(error) => return to_status(&error, None).into_http(),
     };
     head.extensions.insert(authorization.clone());
     let request = Request::from_parts(head, body);
-    let Ok(mut response) = match is_long {
+    let Ok(mut response) = match is_watched {
         true => Ok(serve_until_revoked(authorization.clone(), inner, request).await),
         false => inner.oneshot(request).await,
     };
@@ -93,7 +93,7 @@ async fn admit(access: AccessControl, clock: SharedClock, head: &mut Parts) -> R
     if rule.is_inspected {
         head.headers.insert(UNCHECKED, HeaderValue::from_static("1"));
     }
-    Ok((Authorization::new(access, clock, caller, (name, rule)), rule.is_long))
+    Ok((Authorization::new(access, clock, caller, (name, rule)), rule.is_watched))
 }
 
 async fn serve_until_revoked(

@@ -17,29 +17,31 @@ pub(super) struct Rule {
     pub(super) table: &'static [Need],
     /// The handler must present its message: for its table, its claimed region or its audit record.
     pub(super) is_inspected: bool,
-    /// The call can last for minutes, so a revocation ends it.
-    pub(super) is_long: bool,
+    /// A revocation ends the call. It can last for minutes, or nothing checks it again once its body has arrived.
+    pub(super) is_watched: bool,
 }
 
 const OPEN: Rule = Rule {
     entry: None,
     table: &[],
     is_inspected: false,
-    is_long: false,
+    is_watched: false,
 };
 
 const fn only(need: Need) -> Rule {
     Rule {
         entry: Some(need),
+        is_watched: true,
         ..OPEN
     }
 }
 
 const fn inspected(entry: Need, table: &'static [Need]) -> Rule {
     Rule {
+        entry: Some(entry),
         table,
         is_inspected: true,
-        ..only(entry)
+        is_watched: false,
     }
 }
 
@@ -47,8 +49,11 @@ const fn on_table(needs: &'static [Need]) -> Rule {
     inspected(Need::Credentials, needs)
 }
 
-const fn long(rule: Rule) -> Rule {
-    Rule { is_long: true, ..rule }
+const fn watched(rule: Rule) -> Rule {
+    Rule {
+        is_watched: true,
+        ..rule
+    }
 }
 
 const TABLE_ADMIN: Rule = on_table(&[ADMIN]);
@@ -72,9 +77,9 @@ macro_rules! rules {
 rules! {
     "tidemark.v1" Data {
         Write => on_table(&[WRITE]),
-        WriteStream => long(on_table(&[WRITE])),
+        WriteStream => watched(on_table(&[WRITE])),
         Read => on_table(&[READ]),
-        Scan | Aggregate | Count | Digest => long(on_table(&[READ])),
+        Scan | Aggregate | Count | Digest => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
     }
@@ -104,22 +109,21 @@ rules! {
         Grant | Revoke | CreateToken | RevokeToken | RevokeCertificate => CLUSTER_ACTION,
     }
     "tidemark.internal.v1" Internode {
-        RaftStream => long(NODE),
-        Join | Ping | ReplicationReport | ProposeCatalog | ApplyRemote | CallTablet | Scrub | SetSchema => NODE,
-        Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,
+        Join | RaftStream | Ping | ReplicationReport | ProposeCatalog | ApplyRemote | CallTablet | Scrub => NODE,
+        SetSchema | Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,
     }
     "tidemark.region.v1" Region {
         Clock => only(Need::Peer),
         // Their responses cover only the tables that the peer is granted.
         Identify | PullAccess => inspected(Need::Peer, &[]),
         ReleaseTable | Call => inspected(Need::Peer, &[REPLICATE]),
-        Ship => long(inspected(Need::Peer, &[REPLICATE])),
+        Ship => watched(inspected(Need::Peer, &[REPLICATE])),
     }
     "grpc.health.v1" Health {
         Check => OPEN,
-        Watch => long(only(Need::Credentials)),
+        Watch => only(Need::Credentials),
     }
     "grpc.reflection.v1" ServerReflection {
-        ServerReflectionInfo => long(only(Need::Credentials)),
+        ServerReflectionInfo => only(Need::Credentials),
     }
 }

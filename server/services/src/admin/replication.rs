@@ -98,6 +98,7 @@ impl Replication for ReplicationService {
         &self,
         request: Request<v1::ResyncReplicationRequest>,
     ) -> RpcResult<v1::ResyncReplicationResponse> {
+        let authorization = Authorization::of(&request);
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             self.context.check_clock()?;
@@ -112,12 +113,13 @@ impl Replication for ReplicationService {
                     options,
                 )
                 .await?;
+            let expiry = expiry_note(&authorization, &message.peer, &plan.expiring_tables);
             Ok(v1::ResyncReplicationResponse {
                 new_cluster: plan.new_cluster,
                 creates_table: plan.creates_table,
                 replaces_link: plan.replaces_link,
                 members: plan.members,
-                notes: plan.notes,
+                notes: plan.notes.into_iter().chain(expiry).collect(),
             })
         };
         handle(
@@ -383,6 +385,18 @@ async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidema
             )));
     }
     Ok(identity.region)
+}
+
+/// Names only the tables that the caller may see.
+fn expiry_note(authorization: &Authorization, peer: &str, tables: &[String]) -> Option<String> {
+    let (mut names, hidden): (Vec<String>, _) = tables.iter().cloned().partition(|table| authorization.may_see(table));
+    if !hidden.is_empty() {
+        names.push(format!("{} on which the caller has no permission", hidden.len()));
+    }
+    let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
+    Some(format!(
+        "the links of these tables with {peer} expire, and each needs a resync: {names}"
+    ))
 }
 
 fn link_options(options: Option<v1::LinkOptions>) -> LinkOptions {

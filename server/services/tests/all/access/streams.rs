@@ -93,6 +93,14 @@ async fn each_kind_of_revocation_ends_its_idle_streams_and_no_others() {
     let mut by_token = Open::writing(&bearer(&secret)).await;
     let mut by_jwt = Open::writing(&bearer(&security.jwt("ada", &[]))).await;
     let mut survivor = Open::writing(&certified("test/client/c")).await;
+    // A request whose body is withheld must not outlive its credentials either.
+    let holder = own.clone();
+    let withheld = tokio::spawn(async move {
+        let path = "/tidemark.internal.v1.Internode/ProposeCatalog";
+        settled(|| holder.open(path, futures::stream::pending()))
+            .await
+            .map(drop)
+    });
     let mut raft = Open::new(&own, "/tidemark.internal.v1.Internode/RaftStream").await;
     let mut ship = Open::new(&peer, "/tidemark.region.v1.Region/Ship").await;
 
@@ -112,6 +120,8 @@ async fn each_kind_of_revocation_ends_its_idle_streams_and_no_others() {
     for open in [&mut by_certificate, &mut raft, &mut ship] {
         revoked(&mut open.responses, "has been revoked").await;
     }
+    let reason = withheld.await.unwrap().unwrap_err().reason();
+    assert!([Reason::AccessRevoked, Reason::CertificateRejected].contains(&reason));
 
     survivor.write("t").await.unwrap();
     security.clock.advance(Duration::from_secs(2 * 86_400));
