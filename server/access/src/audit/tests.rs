@@ -83,7 +83,7 @@ fn failures_are_counted_and_writing_resumes_on_a_new_line() {
     let log = AuditLog::open(&path, 1 << 20, ManualClock::new(0).shared(), &metrics).unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
     drop_table(&log, json!({}));
-    assert!(metrics.encode().contains("tidemark_audit_failures_total 1"));
+    assert_eq!(AuditLog::declare_metrics(&metrics).1.get(), 1);
 
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(&path, "{\"torn").unwrap();

@@ -22,7 +22,8 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
     run_concurrently(async {
         let dir = tempfile::tempdir()?;
         let path = |name: &str| dir.path().join(name).display().to_string();
-        let (old_key, new_key) = (rcgen::KeyPair::generate()?, rcgen::KeyPair::generate()?);
+        let generate = || rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256);
+        let (old_key, new_key) = (generate()?, generate()?);
         fs::write(path("keys.pem"), old_key.public_key_pem())?;
         let extra_config = format!(
             "[auth]\njwt_keys = {:?}\njwt_issuer = 'idp'\njwt_audience = 'db'\njwt_groups_claim = 'roles'\n\

@@ -52,9 +52,14 @@ async fn a_caller_learns_no_name_of_another_table() {
 
     let listed: v1::ListTablesResponse = app.call("Tables/ListTables", ()).await.unwrap();
     assert_eq!(Vec::from_iter(listed.tables.iter().map(|table| &table.name)), ["mine"]);
-    let tables = vec!["mine".into(), "payroll".into()];
+    let tables = vec!["mine".into(), "nothing".into(), "payroll".into()];
     let probed: v1::ProbeResponse = app.call("Cluster/Probe", v1::ProbeRequest { tables }).await.unwrap();
-    assert_eq!(Vec::from_iter(probed.tables.iter().map(|table| &table.name)), ["mine"]);
+    let echo = |name: &str| v1::TableProbe {
+        name: name.into(),
+        ..v1::TableProbe::default()
+    };
+    assert_eq!(probed.tables[0].replica_sets.len(), 1);
+    assert_eq!(probed.tables[1..], [echo("nothing"), echo("payroll")]);
 
     let existing = app.denial("Data/Scan", scan("payroll")).await.to_string();
     let missing = app.denial("Data/Scan", scan("nothing")).await.to_string();

@@ -21,7 +21,8 @@ pub struct Security {
 
 impl Security {
     pub fn create() -> Security {
-        let (dir, jwt_key) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let jwt_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let authority = Authority::create(super::CLUSTER, 30).unwrap();
         authority.save(dir.path()).unwrap();
         std::fs::write(dir.path().join("jwt.pem"), jwt_key.public_key_pem()).unwrap();
