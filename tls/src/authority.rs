@@ -5,7 +5,7 @@ use crate::material::{parse_chain, parse_key, read_file};
 use crate::{Certificate, Fingerprint, Identity, Role, TlsError};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SanType,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use std::fmt;
@@ -60,7 +60,7 @@ impl Authority {
     /// Creates a CA for a cluster.
     pub fn create(cluster: &str, days: u32) -> Result<Authority, TlsError> {
         check_name(cluster)?;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         // During a rotation, the suffix tells the old CA from the new one.
         let suffix = Fingerprint::of(key.der_bytes()).to_string();
         let name = format!("CA {}", &suffix[..8]);
@@ -148,7 +148,7 @@ impl Authority {
         if identity.role == Role::Node {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         issued(&params.signed_by(&key, &self.issuer).map_err(failed)?, &key)
     }
 }

@@ -97,8 +97,8 @@ impl Connector {
         let connector = tokio_rustls::TlsConnector::from(Arc::new(self.config(material)?));
         let connecting = connector.connect(server_name(address)?, buffered(io));
         let mut stream = connecting.await.map_err(explain)?;
-        // In TLS 1.3 the client finishes before the server has seen its certificate. An HTTP/2 server sends its settings
-        // unasked, so waiting for them turns a refusal into a failure to connect, not a request of unknown outcome.
+        // In TLS 1.3 the client finishes before the server has seen its certificate. An HTTP/2 server speaks first,
+        // so waiting for it turns a refusal into a failure to connect, not a request of unknown outcome.
         if has_certificate && self.protocol == Protocol::Http2 && stream.fill_buf().await.map_err(explain)?.is_empty() {
             return Err(explain(io::ErrorKind::UnexpectedEof.into()));
         }

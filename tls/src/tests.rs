@@ -352,7 +352,7 @@ fn identities_and_fingerprints_are_parsed_strictly() {
         "prod",
         "prod/node",
         "prod/node/",
-        "prod/root/a",
+        "prod/owner/a",
         "prod/node/a/b",
         "a@prod/node/b",
         "prod/node/%61",

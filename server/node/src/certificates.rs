@@ -40,7 +40,7 @@ pub(crate) fn spawn(shared: &SharedDeps, catalog: &Catalog) {
             monitor.report_expiry(&tls, verdict.now_micros(TimeKind::Current) / 1_000_000);
             tokio::time::sleep(POLL_INTERVAL).await;
             let reloading = tls.clone();
-            if let Ok(outcome) = tokio::task::spawn_blocking(move || reloading.reload()).await {
+            if let Ok(outcome) = tidemark_runtime::spawn_blocking(move || reloading.reload()).await {
                 monitor.report_reload(&tls, outcome);
             }
         }
