@@ -99,7 +99,7 @@ impl Monitor {
                 }
                 self.failures.inc();
                 if self.reported.as_ref() != Some(&error) {
-                    warn!(%error, "cannot reload the TLS files; the previous ones stay in use, but a restart would fail");
+                    warn!(%error, "cannot reload the TLS files; keeping the old ones, but a restart would fail");
                     self.reported = Some(error);
                 }
             }
