@@ -120,7 +120,11 @@ impl Context {
     /// The flags that direct another command to a peer region.
     pub(crate) fn peer_flags(&self, peer: &Peer) -> String {
         let address = format!("--address {}", peer.addresses.join(","));
-        match self.connection.get().and_then(|connection| connection.profile.as_ref()) {
+        let secure = self
+            .connection
+            .get()
+            .filter(|connection| connection.settings.ca.is_some());
+        match secure.and_then(|connection| connection.profile.as_ref()) {
             Some(profile) => format!("--profile {profile} --expect-region {} {address}", peer.name),
             None => address,
         }

@@ -133,6 +133,9 @@ async fn learn_names(settings: &mut Settings, context: &Context) -> Result<()> {
                 if settings.expect_region.len() == at {
                     settings.expect_region.push(client.active_region());
                 }
+                if client.cluster() == "local" && client.active_region() == "local" {
+                    eprintln!("warning: the profile will accept any cluster with the default name; set region.cluster");
+                }
                 clusters.push(Some(client.cluster()));
             }
             Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
