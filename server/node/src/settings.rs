@@ -292,9 +292,9 @@ impl Settings {
 fn is_setting(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_mutant_switch = cfg!(feature = "mutants") && name == "mutant";
-    !(["address", "region_addresses", "config", "log"].contains(&name.as_str())
-        || name.starts_with("test_")
-        || is_mutant_switch)
+    let others =
+        "config log address region_addresses cluster expect_region ca cert key token token_file profile profiles";
+    !(others.split(' ').any(|other| other == name) || name.starts_with("test_") || is_mutant_switch)
 }
 
 /// Reads defaults, then `file`, then the environment, then `flags` (dotted name -> value).

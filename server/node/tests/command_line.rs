@@ -38,7 +38,15 @@ fn config_check_prints_each_value_with_its_origin() {
         "--region-id",
         "7",
     ];
-    let output = tidemarkd(&args, &[("TIDEMARK_NODE__ID", "3"), ("TIDEMARK_REGION__ID", "3")]);
+    let variables = [
+        ("TIDEMARK_NODE__ID", "3"),
+        ("TIDEMARK_REGION__ID", "3"),
+        // Those of the CLI are not settings.
+        ("TIDEMARK_CLUSTER", "prod"),
+        ("TIDEMARK_PROFILE", "east"),
+        ("TIDEMARK_TOKEN", "tmk_x"),
+    ];
+    let output = tidemarkd(&args, &variables);
     assert!(output.status.success(), "{output:?}");
     let printed = String::from_utf8_lossy(&output.stdout);
     for (name, value, origin) in [
