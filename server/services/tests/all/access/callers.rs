@@ -23,8 +23,7 @@ async fn a_new_token_works_at_once_on_every_node_and_only_nodes_can_forward() {
         // A follower that believed this header would answer NOT_LEADER.
         let client = Client::new(&security, node, None).header("tidemark-forwarded", "1");
         let (client, request) = (client.bearer(&secret), write("t", vec![put("r", "m", "q", 1, "v")]));
-        let written: v1::WriteResponse = client.call("Data/Write", request).await.unwrap();
-        assert_eq!(written.failures, []);
+        client.write(request).await;
         let denial = client.denial("Data/Read", read("t", &["r"])).await;
         let command = format!("tidemark access grant read --to token:w{index} --table t");
         assert!(denial.next_action().ends_with(&command), "{denial}");

@@ -15,7 +15,8 @@ use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_catalog::Command;
 use tidemark_catalog::access::{AccessChange, ImportedGrants, Permission, Principal, Privilege, TokenRecord};
-use tidemark_services::rpc::errors::from_status;
+use tidemark_proto::v1::{WriteRequest, WriteResponse, WriteStreamResponse, write_stream_response};
+use tidemark_services::rpc::errors::{from_status, from_wire};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -82,6 +83,16 @@ impl Client {
         Ok(R::decode(self.call_raw(method, encode(&message)).await?).unwrap())
     }
 
+    /// Retries also if only a row has failed for lack of a leader.
+    async fn write(&self, request: WriteRequest) {
+        let writing = settled(|| async {
+            let response: WriteResponse = self.call("Data/Write", request.clone()).await?;
+            let failure = response.failures.first().and_then(|failure| failure.error.as_ref());
+            failure.map_or(Ok(()), |error| Err(from_wire(error)))
+        });
+        writing.await.unwrap();
+    }
+
     async fn denial(&self, method: &str, message: impl Message) -> Error {
         self.call_raw(method, encode(&message)).await.unwrap_err()
     }
@@ -96,10 +107,9 @@ fn error(status: Status) -> Error {
 }
 
 fn write_outcome(response: Bytes) -> Result<()> {
-    use tidemark_proto::v1::{WriteStreamResponse, write_stream_response};
     match WriteStreamResponse::decode(response).unwrap().result.unwrap() {
         write_stream_response::Result::Response(_) => Ok(()),
-        write_stream_response::Result::Error(error) => Err(tidemark_services::rpc::errors::from_wire(&error)),
+        write_stream_response::Result::Error(error) => Err(from_wire(&error)),
     }
 }
 

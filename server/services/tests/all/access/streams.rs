@@ -141,8 +141,7 @@ async fn a_scan_ends_while_its_client_is_not_reading() {
     );
     for row in 0..ROWS {
         let request = write("t", vec![put(&row.to_string(), "m", "q", 1, &value)]);
-        let written: v1::WriteResponse = root.call("Data/Write", request).await.unwrap();
-        assert_eq!(written.failures, []);
+        root.write(request).await;
     }
     grant(node, "cert:app", Permission::Read, Some("t")).await;
     let app = Client::new(&security, node, Some("test/client/app"));
