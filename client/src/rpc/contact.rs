@@ -55,6 +55,14 @@ impl Shared {
             self.publish_active();
         }
         if answers.iter().any(|a| a.identity.is_some() && a.failure().is_none()) {
+            // The first requests must not wait for a seed that is frozen.
+            let silent = state
+                .seeds
+                .iter()
+                .filter(|seed| answers.iter().all(|a| a.address != **seed));
+            for (node, _) in silent.filter_map(|seed| state.connections.node(seed).ok()) {
+                node.record_unreachable();
+            }
             return Ok(());
         }
         let failures = answers.iter().filter_map(Probed::failure);
