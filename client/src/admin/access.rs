@@ -145,7 +145,7 @@ pub struct TokenInfo {
 /// A revoked certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevokedCertificate {
-    /// The SHA-256 of the certificate.
+    /// The SHA-256 of the certificate's public key.
     pub fingerprint: Vec<u8>,
     /// It has no effect here on a node or admin certificate, because it came from a region without cluster admin.
     pub clients_only: bool,
@@ -318,7 +318,7 @@ impl Admin {
         Ok(response.warnings)
     }
 
-    /// Revokes the certificate with this SHA-256, permanently. A peer region ignores the revocation of a node or admin
+    /// Revokes the certificate with this fingerprint for good. A peer region ignores the revocation of a node or admin
     /// certificate unless this region has cluster admin there.
     pub async fn revoke_certificate(&self, fingerprint: &[u8; 32]) -> Result<Vec<String>> {
         let request = v1::RevokeCertificateRequest {

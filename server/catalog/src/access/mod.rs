@@ -66,7 +66,7 @@ impl std::fmt::Debug for TokenRecord {
 /// The revocation of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokedCertificate {
-    /// The SHA-256 of the certificate.
+    /// The SHA-256 of the certificate's public key.
     #[serde(with = "serde_adapter")]
     pub fingerprint: [u8; 32],
     /// It came through a region without cluster admin, so it does not affect a node or admin certificate.

@@ -134,16 +134,15 @@ impl CatalogState {
                 round,
                 plan,
                 create,
-            } => sync_round::join(
-                self,
-                &sync_round::Join {
+            } => {
+                let join = sync_round::Join {
                     table,
                     round: *round,
                     plan,
                     now_ms: now.ms,
-                },
-                create.as_ref(),
-            ),
+                };
+                sync_round::join(self, &join, create.as_ref())
+            }
             Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),
             Command::ChangeNode { node, change } => super::change_node::apply(self, *node, *change),
             Command::ChangeTablet {
