@@ -313,7 +313,7 @@ groups:
         annotations:
           summary: >-
             The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/certificates.md
+          runbook_url: docs/operations/certificates.md#rotate-a-certificate
 
       - alert: TidemarkCertificateExpiring
         expr: tidemark_tls_certificate_expiry_timestamp_seconds - time() < 3 * 86400
@@ -322,7 +322,7 @@ groups:
         annotations:
           summary: >-
             The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/certificates.md
+          runbook_url: docs/operations/certificates.md#rotate-a-certificate
 
       - alert: TidemarkCertificateReloadFails
         expr: increase(tidemark_tls_reload_failures_total[2m]) > 0
@@ -331,7 +331,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.instance }} cannot load its TLS files. It uses the previous ones, but would not start again.
-          runbook_url: docs/operations/certificates.md
+          runbook_url: docs/operations/certificates.md#rotate-a-certificate
 
       - alert: TidemarkHandshakesFail
         expr: rate(tidemark_tls_handshake_failures_total[5m]) > 1
@@ -339,7 +339,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "TLS handshakes keep failing on the {{ $labels.listener }} listener of {{ $labels.instance }}."
-          runbook_url: docs/operations/certificates.md
+          runbook_url: docs/operations/limits.md#tls-handshakes-fail
 
       - alert: TidemarkAccessDenied
         expr: sum by (cluster, region, reason) (rate(tidemark_access_denials_total[5m])) > 1
@@ -347,14 +347,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.region }} keeps denying requests with {{ $labels.reason }}."
-          runbook_url: docs/operations/audit.md
+          runbook_url: docs/operations/audit.md#requests-keep-being-denied
 
       - alert: TidemarkAuditLogFails
         expr: increase(tidemark_audit_failures_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log."
-          runbook_url: docs/operations/audit.md
+          runbook_url: docs/operations/audit.md#the-log-cannot-be-written
 
       - alert: TidemarkAccessPolicyStale
         expr: max by (cluster, region, peer) (tidemark_access_import_age_seconds) > 300
@@ -364,7 +364,7 @@ groups:
           summary: >-
             {{ $labels.region }} has not imported the grants and revocations of {{ $labels.peer }} for
             {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/control-access.md
+          runbook_url: docs/operations/control-access.md#check-what-another-region-has
 
   - name: tidemark-limits
     rules:
@@ -376,7 +376,7 @@ groups:
           summary: >-
             The {{ $labels.listener }} listener of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its
             connections.
-          runbook_url: docs/operations/limits.md
+          runbook_url: docs/operations/limits.md#too-many-connections
 
       - alert: TidemarkConnectionsEvicted
         expr: rate(tidemark_connections_closed_total{reason=~"evicted|memory"}[5m]) > 0
@@ -392,4 +392,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
-          runbook_url: docs/operations/limits.md
+          runbook_url: docs/operations/limits.md#too-many-connections
