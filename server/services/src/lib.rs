@@ -17,7 +17,7 @@
 //! | [`context`] | The dependencies that the services share; table lookup |
 //! | [`node_info`] | This node's identity and its ping response |
 //! | [`convert`] | Conversion and validation between protobuf messages and domain types |
-//! | [`rpc`] | HTTP/2 and memory limits, deadlines, metrics, admission control, leader forwarding, error mapping, channels |
+//! | [`rpc`] | HTTP/2, memory limits, deadlines, metrics, admission, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
 //! | [`console`] | The data of the web console, from the same handlers |
 //! | [`admin`] | The `Tables`, `Replication`, `Cluster` and `Access` services |

@@ -35,7 +35,7 @@ const REQUEST_BYTES: usize = 16 << 10;
 /// The size of a header's entry in the map, without its name and value.
 const HEADER_BYTES: usize = 128;
 /// An estimate of what queues behind a response stream that is not being read: a few messages like the last one.
-const BACKLOG_MESSAGES: usize = 4;
+const BACKLOG_MESSAGES: usize = 8;
 const BACKLOG_BYTES_MIN: usize = 2 << 20;
 /// Retry delay for `REQUESTS_BUSY`.
 const RETRY: Duration = Duration::from_millis(100);

@@ -95,9 +95,9 @@ impl Victim {
 pub struct Caller(SendRequest<Bytes>);
 
 impl Caller {
-    /// Starts a call of the `Data` service, without a message.
-    pub async fn open(&self, method: &str, encoding: &str) -> Result<(ResponseFuture, SendStream<Bytes>)> {
-        let request = http::Request::post(format!("http://node/tidemark.v1.Data/{method}"))
+    /// Starts a call, without a message.
+    pub async fn open(&self, path: &str, encoding: &str) -> Result<(ResponseFuture, SendStream<Bytes>)> {
+        let request = http::Request::post(format!("http://node{path}"))
             .header("content-type", "application/grpc")
             .header("grpc-encoding", encoding)
             .body(())?;
@@ -105,8 +105,8 @@ impl Caller {
     }
 
     /// Sends a whole request and waits for the response's headers.
-    pub async fn call(&self, method: &str, encoding: &str, message: &[u8]) -> Result<http::Response<h2::RecvStream>> {
-        let (response, mut body) = self.open(method, encoding).await?;
+    pub async fn call(&self, path: &str, encoding: &str, message: &[u8]) -> Result<http::Response<h2::RecvStream>> {
+        let (response, mut body) = self.open(path, encoding).await?;
         // The server may have answered already.
         let _ = body.send_data([&prefix(message.len())[..], message].concat().into(), true);
         Ok(response.await?)

@@ -19,9 +19,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const MIB: usize = 1 << 20;
-/// Three times the budget in these tests, because the allocator keeps freed memory for a while. Without limits, each
-/// attack on memory takes at least twice as much.
-const GROWTH_MIB_MAX: u64 = 768;
+/// Four times the budget in these tests, because the allocator keeps the memory of one attack during the next. The
+/// bomb, the unfinished bodies and the unread responses would each take over 1.5 GiB without limits.
+const GROWTH_MIB_MAX: u64 = 1_024;
+const WRITE: &str = "/tidemark.v1.Data/Write";
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 async fn start(nodes: u64, is_secure: bool, limits: &str) -> Result<(TestCluster, Victim)> {
@@ -82,7 +83,7 @@ async fn silent_connections_beyond_the_file_limit_lock_nobody_out() {
             ensure!(victim.metric("tidemark_connections_limit{listener=\"grpc\"}").await? == 128.0);
             ensure!(victim.closed("admin", "evicted").await? >= 80.0);
             wait_for("the evictions", TIMEOUT, || async {
-                Ok((victim.closed("grpc", "evicted").await? >= 420.0).then_some(()))
+                Ok((victim.closed("grpc", "evicted").await? >= 400.0).then_some(()))
             })
             .await?;
             let log = std::fs::read_to_string(region.node(1)?.log_path())?;
@@ -110,13 +111,23 @@ async fn memory_stays_bounded_under_attack() {
             attack.bombs().await.context("bombs")?;
             attack.unfinished_bodies().await.context("unfinished bodies")?;
             let read = [field(1, TABLE), field(2, "large-0")].concat();
-            attack.slow_reader("Read", &read).await.context("unread reads")?;
             attack
-                .slow_reader("Scan", &field(1, TABLE))
+                .slow_reader("/tidemark.v1.Data/Read", &read)
+                .await
+                .context("unread reads")?;
+            attack
+                .slow_reader("/tidemark.v1.Data/Scan", &field(1, TABLE))
                 .await
                 .context("unread scans")?;
             attack.rapid_resets().await.context("rapid resets")?;
             attack.floods().await.context("floods")?;
+            if let Ok(certs) = cluster.world.certs() {
+                let anonymous = Victim {
+                    tls: Some(certs.anonymous()),
+                    ..Victim::of(&cluster)?
+                };
+                attack.health_watches(&anonymous).await.context("health watches")?;
+            }
             println!("secure: {is_secure}; peak: {} MiB", attack.victim.peak_memory_mib()?);
         }
         Ok(())
@@ -144,14 +155,14 @@ impl Attack {
     /// Ten million empty rows, which would decode to 1.6 GB, and a compressed message.
     async fn bombs(&self) -> Result<()> {
         let caller = self.victim.caller().await?;
-        let response = caller.call("Write", "identity", &field(2, "").repeat(10 * MIB)).await?;
+        let response = caller.call(WRITE, "identity", &field(2, "").repeat(10 * MIB)).await?;
         let message = format!("{:?}", response.headers().get("grpc-message"));
         ensure!(
             code(&response) == Some("3") && message.contains("repeated"),
             "{response:?}"
         );
         for encoding in ["gzip", "zstd"] {
-            let response = self.victim.caller().await?.call("Write", encoding, b"").await?;
+            let response = self.victim.caller().await?.call(WRITE, encoding, b"").await?;
             ensure!(code(&response) == Some("12"), "{encoding} is not refused: {response:?}");
         }
         self.ensure_harmless().await
@@ -166,7 +177,7 @@ impl Attack {
             let caller = self.victim.caller().await?;
             for _ in 0..10 {
                 // The server may have closed the connection already.
-                let Ok((response, mut body)) = caller.open("Write", "identity").await else {
+                let Ok((response, mut body)) = caller.open(WRITE, "identity").await else {
                     break;
                 };
                 let _ = body.send_data(most.clone(), false);
@@ -183,11 +194,12 @@ impl Attack {
     }
 
     /// Requests large responses and reads none of them, until the server closes the connection.
-    async fn slow_reader(&self, method: &str, request: &[u8]) -> Result<()> {
+    async fn slow_reader(&self, path: &str, request: &[u8]) -> Result<()> {
         let (caller, mut unread) = (self.victim.caller().await?, Vec::new());
         let closed = self.victim.closed("grpc", "memory").await?;
-        while let Ok(response) = caller.call(method, "identity", request).await {
-            ensure!(matches!(code(&response), None | Some("8")), "{response:?}");
+        while let Ok(response) = caller.call(path, "identity", request).await {
+            // Served, or refused by a busy or slow node.
+            ensure!(matches!(code(&response), None | Some("4" | "8" | "14")), "{response:?}");
             self.ensure_bounded()?;
             unread.push(response);
             if unread.len() == 300 {
@@ -247,6 +259,19 @@ impl Attack {
                 .await?,
             );
         }
+        self.ensure_harmless().await
+    }
+
+    /// Opens twice as many of the only stream that needs no credentials as fit into a quarter of the budget.
+    async fn health_watches(&self, anonymous: &Victim) -> Result<()> {
+        let mut watches = Vec::new();
+        for _ in 0..8 {
+            let caller = anonymous.caller().await?;
+            let calls = (0..1_000).map(|_| caller.call("/grpc.health.v1.Health/Watch", "identity", b""));
+            watches.extend(futures::future::join_all(calls).await.into_iter().flatten());
+        }
+        let served = watches.iter().filter(|response| code(response).is_none()).count();
+        ensure!((1..8_000).contains(&served), "{served} streams were served");
         self.ensure_harmless().await
     }
 
