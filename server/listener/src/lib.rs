@@ -22,7 +22,7 @@ mod socket;
 
 pub use connection::{Charge, Connection, Rank, Request};
 pub use limits::Limits;
-pub use listener::{Listener, Protocol, tcp_connections};
+pub use listener::{Listener, Protocol, bind, tcp_connections};
 pub use session::Accepted;
 pub use socket::Socket;
 

@@ -17,6 +17,8 @@ pub(crate) const SWEEPS_PER_WARNING: u64 = 15;
 pub(crate) const CLOSE_GRACE: Duration = Duration::from_secs(2);
 /// How long the requests of an evicted connection may take to finish: the longest timeout of a write.
 pub(crate) const EVICTION_GRACE: Duration = Duration::from_secs(30);
+/// Connections that wait to be accepted. A burst overflows tokio's 128, and each dropped SYN costs its client a second.
+pub(crate) const ACCEPT_QUEUE: u32 = 4_096;
 /// Pause after a failed `accept`, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 

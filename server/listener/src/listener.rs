@@ -2,7 +2,7 @@
 
 use crate::connection::{Budget, Connection, Rank};
 use crate::eviction::{self, Candidate, Eviction, Standing, Usage};
-use crate::limits::{ACCEPT_BACKOFF, ANONYMOUS_MAX, Limits, SWEEP_INTERVAL, SWEEPS_PER_WARNING};
+use crate::limits::{ACCEPT_BACKOFF, ACCEPT_QUEUE, ANONYMOUS_MAX, Limits, SWEEP_INTERVAL, SWEEPS_PER_WARNING};
 use crate::report::{CloseReason, Report};
 use crate::session::{self, Accepted};
 use crate::socket::Socket;
@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tidemark_runtime::{CancellationToken, Metrics};
 use tidemark_tls::Acceptor;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -28,6 +28,17 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// How long open requests may take to finish at shutdown.
     fn drain_timeout(&self) -> Duration;
+}
+
+/// Like `TcpListener::bind`, with a longer queue of connections to accept.
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(ACCEPT_QUEUE)
 }
 
 /// The connections that arrive at a socket, with their remote addresses.

@@ -145,11 +145,11 @@ impl Network for SystemNetwork {
     }
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
-        TcpListener::bind(address).await.map(Listener::Socket)
+        tidemark_listener::bind(address).map(Listener::Socket)
     }
 
     async fn listen_admin(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
-        TcpListener::bind(address).await.map(Some)
+        tidemark_listener::bind(address).map(Some)
     }
 }
 
