@@ -30,7 +30,9 @@ export function number(value) {
 }
 
 export const count = (amount, noun) => `${number(amount)} ${noun}${amount === 1 ? '' : 's'}`;
-export const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+
+// A name such as `token:ops` keeps its case.
+export const sentence = (text) => `${text.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase())}.`;
 
 // `2026-03-01 12:00:05`, in UTC.
 export function time(ms) {

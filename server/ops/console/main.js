@@ -44,22 +44,21 @@ function route() {
 async function poll() {
   const own = ++generation;
   while (own === generation) {
-    const [result] = await Promise.all([fetchOverview(own), overview && page.refresh?.()]);
+    const result = await attempt('overview');
+    if (own !== generation) return;
+    accept(result);
+    if (result.data) await page.refresh?.();
     // Repeating a refused request would only fill the audit log.
-    if (own !== generation || isRefused() || document.hidden) return;
-    if (result !== 'first') await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    if (isRefused() || document.hidden) return;
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
 }
 
-async function fetchOverview(own) {
-  const result = await attempt('overview');
-  if (own !== generation) return 'abandoned';
-  const isFirst = !overview && result.data;
+function accept(result) {
   error = result.error;
   if (result.data) [overview, measuredAt] = [result.data, now()];
   if (isRefused()) overview = undefined;
   draw();
-  return isFirst ? 'first' : 'later';
 }
 
 function draw() {

@@ -67,7 +67,7 @@ export function nodesPage() {
     selected.sort((a, b) => rank(a) - rank(b) || a.id - b.id);
     if (first >= selected.length) first = 0;
     const rows = selected.slice(first, first + PAGE_ROWS).map((tablet) => tabletRow(tablet, silent));
-    const headings = ['Tablet', 'Table', 'From', 'To', 'Replicas', 'State', '>Size'];
+    const headings = ['Tablet', 'Table', 'From', 'To', 'Replicas', 'State', '>Data files'];
     fill(list, rows.length ? table(headings, rows) : empty('No tablet matches.'));
     const turn = (label, by, disabled) =>
       h('button', { type: 'button', disabled: disabled && '', click: () => goTo(first + by) }, label);

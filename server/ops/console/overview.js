@@ -100,7 +100,8 @@ function drawHistory({ data, receivedAt }, frames, legend) {
 }
 
 export function overviewPage() {
-  const [top, picture, problems, perTable, trouble] = Array.from({ length: 5 }, () => h('div', {}));
+  const [top, picture, perTable, trouble] = Array.from({ length: 4 }, () => h('div', {}));
+  const problems = h('div.problems', {});
   const [legend, frames] = [h('div.legend', {}), PLOTS.map(() => h('div.frame', {}))];
   let samples;
 

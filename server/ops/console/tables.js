@@ -29,7 +29,7 @@ function familyRow(family) {
 function tableCard({ name, tablets, disk_bytes, peers, families }) {
   const facts = [
     count(tablets, 'tablet'),
-    disk_bytes === null ? 'size unknown' : bytes(disk_bytes),
+    disk_bytes === null ? 'size unknown' : `${bytes(disk_bytes)} in data files`,
     peers.length ? `replicated with ${peers.join(', ')}` : 'not replicated',
   ];
   const browse = h('a', { href: tableLink(name).getAttribute('href') }, 'Browse rows');

@@ -2,6 +2,7 @@
 //!
 //! It iterates over the catalog's tables and links, so a missing report makes a loss unknown, never zero (INV-43).
 
+use std::collections::BTreeSet;
 use tidemark_proto::v1;
 
 /// A table as the catalog records it.
@@ -63,6 +64,8 @@ pub(super) struct TableLoss {
     pub(super) loss: Loss,
     pub(super) level: Level,
     pub(super) text: String,
+    /// The peer on which the answer relies, if its link is down: that peer may be lost too.
+    unconfirmed_peer: Option<String>,
 }
 
 #[derive(Debug)]
@@ -85,11 +88,15 @@ pub(super) fn summarize(region: &str, tables: &[TableLinks], links: &[v1::LinkSt
         // The view may lack whole tables.
         true => (
             Level::Unknown,
-            format!("What you would lose if {region} died now is unknown: this node reaches no quorum of the catalog."),
+            format!("Unknown: this node reaches no quorum of the catalog of {region}."),
         ),
         false => (
             tables.first().map_or(Level::Ok, |worst| worst.level),
-            format!("If {region} died now, you would lose {}.", describe(&tables)),
+            format!(
+                "If {region} died now, you would lose {}.{}",
+                describe(&tables),
+                caveat(&tables)
+            ),
         ),
     };
     Summary {
@@ -109,15 +116,25 @@ fn of_table(table: &TableLinks, links: &[v1::LinkStatus], is_stale: bool) -> Tab
         } else {
             Level::Ok
         };
-        (loss, Level::of(link, is_stale).max(floor), text)
+        let is_down = link.is_some_and(|link| ["BLOCKED", "CONNECTING"].contains(&link.state.as_str()));
+        let unconfirmed_peer = (is_down && loss != Loss::Unknown).then(|| peer.clone());
+        (loss, Level::of(link, is_stale).max(floor), text, unconfirmed_peer)
     });
-    let unreplicated = || (Loss::Everything, Level::Danger, "Everything: not replicated".to_owned());
-    let (loss, level, text) = peers.min().unwrap_or_else(unreplicated);
+    let unreplicated = || {
+        (
+            Loss::Everything,
+            Level::Danger,
+            "Everything: not replicated".to_owned(),
+            None,
+        )
+    };
+    let (loss, level, text, unconfirmed_peer) = peers.min().unwrap_or_else(unreplicated);
     TableLoss {
         table: table.name.clone(),
         loss,
         level,
         text,
+        unconfirmed_peer,
     }
 }
 
@@ -164,6 +181,19 @@ fn describe(tables: &[TableLoss]) -> String {
         (None, Some(tables)) => format!("nothing yet, but the replication of {tables} needs attention"),
         (None, None) if tables.is_empty() => "nothing: it has no tables".to_owned(),
         (None, None) => "nothing: every write has reached another region".to_owned(),
+    }
+}
+
+fn caveat(tables: &[TableLoss]) -> String {
+    let peers = tables.iter().filter_map(|table| table.unconfirmed_peer.as_deref());
+    let peers: Vec<&str> = peers.collect::<BTreeSet<_>>().into_iter().collect();
+    match peers[..] {
+        [] => String::new(),
+        [peer] => format!(" This assumes that {peer} is intact; its link is down."),
+        _ => format!(
+            " This assumes that {} are intact; their links are down.",
+            peers.join(" and ")
+        ),
     }
 }
 
@@ -226,7 +256,12 @@ pub(super) mod tests {
         );
         links[1] = link("a", "west", "STREAMING", 1_201);
         expect(&tables, &links, Level::Ok, "up to 1.3 s of writes to table a");
-        expect(&tables, &links[..1], Level::Danger, "up to 90 s of writes to table a");
+        expect(
+            &tables,
+            &links[..1],
+            Level::Danger,
+            "up to 90 s of writes to table a. This assumes that north is intact; its link is down",
+        );
     }
 
     #[test]
@@ -247,11 +282,12 @@ pub(super) mod tests {
     #[test]
     fn an_idle_link_that_does_not_stream_is_not_green() {
         let loss = "nothing yet, but the replication of table a needs attention";
-        for (state, level) in [
-            ("BLOCKED", Level::Danger),
-            ("PAUSED", Level::Warning),
-            ("CONNECTING", Level::Unknown),
-            ("A_FUTURE_STATE", Level::Unknown),
+        let down = format!("{loss}. This assumes that west is intact; its link is down");
+        for (state, level, loss) in [
+            ("BLOCKED", Level::Danger, down.as_str()),
+            ("PAUSED", Level::Warning, loss),
+            ("CONNECTING", Level::Unknown, down.as_str()),
+            ("A_FUTURE_STATE", Level::Unknown, loss),
         ] {
             expect(&[table("a", &["west"])], &[link("a", "west", state, 0)], level, loss);
         }
@@ -264,7 +300,7 @@ pub(super) mod tests {
         expect(&tables, &[], Level::Unknown, "an unknown part of table a");
 
         let stale = summarize("east", &tables, &links, true);
-        assert!(stale.sentence.contains("is unknown"), "{stale:?}");
+        assert!(stale.sentence.starts_with("Unknown"), "{stale:?}");
         assert_eq!((stale.level, stale.tables[0].level), (Level::Unknown, Level::Unknown));
         assert_eq!(summarize("east", &[], &[], true).level, Level::Unknown);
 

@@ -155,7 +155,11 @@ async fn broken_states(browser: &Browser, world: &mut World, east: &Client) -> R
         .wait_text(".verdict.danger", "of writes to table telemetry")
         .await?;
     browser.wait_text(".findings", "LINK_BLOCKED").await?;
-    browser.wait_text(".plot .span.disturbed", "").await?;
+    browser.wait_text(".verdict", "assumes that west is intact").await?;
+    // The first copy has shaded the start of the plot.
+    let is_recent = "(span) => span.getBBox().x > span.ownerSVGElement.clientWidth / 2";
+    let shaded = format!("return [...document.querySelectorAll('.span.disturbed')].some({is_recent})");
+    browser.wait_until(&shaded).await?;
     browser.screenshot("peer-down").await?;
 
     world.region("east")?.node(3)?.kill()?;
