@@ -266,7 +266,7 @@ run_check() {
     cargo test --locked --quiet --package tidemark-tidy --test tidy
     say "clippy"
     if [[ -z "$package" ]]; then
-        cargo clippy "${TEST_BUILD[@]}" --all-targets -- --deny warnings
+        cargo clippy "${TEST_BUILD[@]}" --features interop --all-targets -- --deny warnings
     else
         cargo clippy --locked --package "$package" --all-targets -- --deny warnings
         say "tests of $package"
@@ -278,7 +278,7 @@ run_tests() {
     setup_for_faults
     check_formatting
     say "clippy"
-    cargo clippy "${TEST_BUILD[@]}" --all-targets -- --deny warnings
+    cargo clippy "${TEST_BUILD[@]}" --features interop --all-targets -- --deny warnings
     say "rustdoc"
     RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --no-deps --lib
     build_tests
@@ -322,7 +322,7 @@ install_helm() {
         die "Debian has no Helm; install helm or micromamba, and run this again"
 }
 
-# Runs the ignored tests of tests/interop, whose module names are the NAMEs.
+# Runs the tests of tests/interop, whose module names are the NAMEs.
 run_interop() {
     (($# <= 1)) || die "usage: ./x interop [NAME]"
     local name names=("$@") packages=()
@@ -338,7 +338,7 @@ run_interop() {
     done
     setup "${packages[@]}"
     build_tests
-    cargo test "${TEST_BUILD[@]}" --test interop -- --ignored --test-threads 1 "${names[@]/%/::}"
+    cargo test "${TEST_BUILD[@]}" --features interop --test interop -- --test-threads 1 "${names[@]/%/::}"
 }
 
 # Runs every stage even after a failure, and names the failed ones at the end.

@@ -70,7 +70,7 @@ impl Certs {
         self.issue(Role::Node, region, &[], &self.dir, &format!("node-{region}"))
     }
 
-    /// Gives a node a new certificate, which makes it secure from its next start on. A node that has a CA file keeps it.
+    /// Gives a node a new certificate, which makes it secure from its next start on. An existing CA file is kept.
     pub fn install(&self, node: &NodeProcess) -> Result<()> {
         let (ip, _) = node.spec().grpc.rsplit_once(':').context("the address has no port")?;
         let hosts = [ip.to_owned(), "localhost".to_owned()];

@@ -191,7 +191,6 @@ async fn frozen_node(browser: &Browser, world: &mut World) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by ./x interop"]
 async fn the_console_shows_healthy_and_broken_regions() -> Result<()> {
     let mut options = WorldOptions::two(3).secure();
     options.regions[1].nodes = 1;

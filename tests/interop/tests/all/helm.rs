@@ -50,7 +50,6 @@ fn object<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
 }
 
 #[test]
-#[ignore = "run by ./x interop"]
 fn the_chart_passes_lint_and_rejects_bad_values() {
     helm(&["lint", "--strict", CHART]).unwrap();
     helm(&["lint", "--strict", CHART, "--set", ALL_OPTIONS]).unwrap();
@@ -76,7 +75,6 @@ fn the_chart_passes_lint_and_rejects_bad_values() {
 }
 
 #[test]
-#[ignore = "run by ./x interop"]
 fn scaling_restarts_no_pod_but_a_new_setting_does() {
     let pod = |values| object(&render(values).unwrap(), "StatefulSet")["spec"]["template"].clone();
     assert_eq!(pod("replicas=3"), pod("replicas=9"));
@@ -84,7 +82,6 @@ fn scaling_restarts_no_pod_but_a_new_setting_does() {
 }
 
 #[tokio::test]
-#[ignore = "run by ./x interop"]
 async fn pods_join_drain_and_recover_as_the_statefulset_changes() -> Result<()> {
     let Some(lan) = Lan::create().await? else {
         return skip("the pods of the Helm chart need root for namespaces");

@@ -220,7 +220,6 @@ fn dashboard_queries() -> Result<Vec<String>> {
 }
 
 #[test]
-#[ignore = "run by ./x interop"]
 fn the_alert_rules_pass_their_tests() -> Result<()> {
     promtool(&["check", "rules", "alerts.yml"], "")?;
     promtool(&["test", "rules", "alerts.test.yml"], "")?;
@@ -228,7 +227,6 @@ fn the_alert_rules_pass_their_tests() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "run by ./x interop"]
 async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_series() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let demo = Demo::start(&dir.path().join("demo")).await?;

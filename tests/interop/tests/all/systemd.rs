@@ -56,7 +56,6 @@ fn allowed_calls() -> Result<BTreeSet<String>> {
 }
 
 #[test]
-#[ignore = "run by ./x interop"]
 fn the_unit_is_valid_and_hardened() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("tidemarkd.service");
@@ -87,7 +86,6 @@ fn write_settings(dir: &Path) -> Result<()> {
 }
 
 #[test]
-#[ignore = "run by ./x interop"]
 fn the_server_notifies_systemd_and_stays_within_the_filters() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let (dir, server) = (scratch.path(), binary("tidemarkd")?);
