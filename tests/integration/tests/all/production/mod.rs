@@ -184,7 +184,7 @@ exchange balanced
 
 tidemark --profile east access grant replicate --to region:west --table events
 tidemark --profile west access grant replicate --to region:east --table events
-tidemark --profile east table create events --family m --split-at b --split-at c
+tidemark --profile east table create events --if-not-exists --family m --split-at b --split-at c
 for row in a b c; do tidemark --profile east put events $row m:q=copied; done
 tidemark --profile east replication enable events --peer west
 tidemark --profile east replication verify events --peer west
