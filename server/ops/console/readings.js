@@ -33,9 +33,12 @@ function drawReadings(parent, { buckets, bucket_micros }, { family, qualifier, s
   const pauses = points.slice(1).map((point, index) => point.at - points[index].at).sort((a, b) => a - b);
   const gap = 3 * (pauses[Math.floor((pauses.length - 1) / 2)] ?? step);
   const skipped = buckets.length - points.length;
+  // A new row's readings would otherwise be squeezed against the right edge.
+  const isNew = points.length > 1 && skipped === 0 && points[0].at * 1e3 > start + 0.75 * (end - start);
   const caption = [
     `${count(buckets.reduce((sum, bucket) => sum + bucket.cells, 0), 'reading')}.`,
     numeric.length ? `Mean, minimum and maximum per ${duration(step)}.` : `Not numbers: cells per ${duration(step)}.`,
+    isNew ? 'None earlier in this range.' : '',
     skipped > 0 ? `Not drawn: ${count(skipped, 'bucket')} without a finite mean.` : '',
   ];
   const frame = h('div', {});
@@ -43,7 +46,8 @@ function drawReadings(parent, { buckets, bucket_micros }, { family, qualifier, s
   parent.replaceChildren(h('figure', {}, heading, frame));
   return plot(frame, {
     series: [{ name: numeric.length ? 'mean' : 'cells', colour: 'colour-0', points }],
-    start: start / 1e3, end: end / 1e3, gap, format: number, steps: STEPS.decimal, floor: numeric.length ? 0 : 4,
+    start: isNew ? points[0].at : start / 1e3, end: end / 1e3, gap,
+    format: number, steps: STEPS.decimal, floor: numeric.length ? 0 : 4,
     height: 280, label: `Readings of ${name}`,
   });
 }

@@ -3,6 +3,7 @@
 //! It iterates over the catalog's tables and links, so a missing report makes a loss unknown, never zero (INV-43).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 use tidemark_proto::v1;
 
 /// A table as the catalog records it.
@@ -79,6 +80,20 @@ pub(super) struct Summary {
 /// Finds the status of a table's link with a peer.
 pub(super) fn find<'a>(links: &'a [v1::LinkStatus], table: &str, peer: &str) -> Option<&'a v1::LinkStatus> {
     links.iter().find(|link| link.table == table && link.peer == peer)
+}
+
+/// INV-43: a survey measures the lag first and may then wait seconds for a silent peer, while the lag grows.
+pub(super) fn aged(mut link: v1::LinkStatus, waited: Duration) -> v1::LinkStatus {
+    let waited_ms = waited.as_millis() as u64;
+    if let (Some(outgoing), Some(incoming)) = (&mut link.outgoing, &mut link.incoming)
+        && link.state != "STREAMING"
+    {
+        (incoming.rpo_ms, incoming.rpo_exact) = (incoming.rpo_ms.saturating_add(waited_ms), false);
+        if outgoing.lag_ms > 0 {
+            (outgoing.lag_ms, outgoing.lag_exact) = (outgoing.lag_ms.saturating_add(waited_ms), false);
+        }
+    }
+    link
 }
 
 pub(super) fn summarize(region: &str, tables: &[TableLinks], links: &[v1::LinkStatus], is_stale: bool) -> Summary {
@@ -290,6 +305,14 @@ pub(super) mod tests {
             ("A_FUTURE_STATE", Level::Unknown, loss),
         ] {
             expect(&[table("a", &["west"])], &[link("a", "west", state, 0)], level, loss);
+        }
+    }
+
+    #[test]
+    fn the_wait_for_a_silent_peer_counts_as_lag() {
+        for (state, expected) in [("CONNECTING", (3_060, false)), ("STREAMING", (60, true))] {
+            let link = aged(link("a", "west", state, 60), Duration::from_secs(3));
+            assert_eq!(link.outgoing.map(|out| (out.lag_ms, out.lag_exact)), Some(expected));
         }
     }
 

@@ -28,12 +28,15 @@ pub(super) struct Snapshot {
 }
 
 pub(super) async fn take(context: &ServiceContext) -> Snapshot {
+    let started = context.clock.monotonic();
     let (survey, listed) = tokio::join!(
         health::survey(context, HEALTH_TIMEOUT),
         nodes::list(context, NODES_TIMEOUT)
     );
     let (view, status) = (context.catalog.view(), cluster::status(context, &survey.observed, true));
-    let links: Vec<_> = survey.links.into_iter().map(|link| wire_link(context, link)).collect();
+    let waited = context.clock.monotonic().saturating_sub(started);
+    let links = survey.links.into_iter().map(|link| wire_link(context, link));
+    let links: Vec<_> = links.map(|link| loss::aged(link, waited)).collect();
     let tables: Vec<TableLinks> = view.tables.values().map(table_links).collect();
     let summary = loss::summarize(&status.region, &tables, &links, listed.stale);
     let losses = summary.tables.iter().map(|table| {
