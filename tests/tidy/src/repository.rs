@@ -116,6 +116,10 @@ fn walk(folder: &Path, prefix: &str, files: &mut Vec<File>) {
             if !SKIPPED.contains(&name.as_str()) && !name.starts_with("tidemark-dev") {
                 walk(&entry.path(), &format!("{path}/"), files);
             }
+        } else if name.ends_with(".png") {
+            // An image has no text to check, but pages link to it.
+            let text = String::new();
+            files.push(File { path, text });
         } else if kind.is_file()
             // In a git worktree, `.git` is a file that contains a machine path.
             && name != ".git"
