@@ -70,6 +70,12 @@ impl Context {
         self.connect(self.timeout_or(TIMEOUT), connections).await
     }
 
+    /// The certificate with which commands authenticate, if there is one and it is readable.
+    pub(crate) fn certificate(&self) -> Result<Option<tidemark_tls::Certificate>> {
+        let path = self.connection()?.settings.cert.as_deref();
+        Ok(path.and_then(|path| tidemark_tls::Certificate::read(path).ok()))
+    }
+
     /// The connection settings. They are resolved on first use, so that local commands work despite a broken profile.
     fn connection(&self) -> Result<&Connection> {
         if let Some(connection) = self.connection.get() {

@@ -192,13 +192,31 @@ fn print_certificates(list: &AccessList, context: &Context) -> Result<()> {
     printer.finish()
 }
 
+/// Reads a file with exactly one certificate that is not a CA. Revocations are not checked against issuers.
+fn read_revocable(path: &Path) -> Result<Certificate> {
+    let hint = "give a PEM file, or the fingerprint from: tidemark cert show";
+    // The argument may be a misplaced secret, so it is repeated only if it names a file.
+    if !path.exists() {
+        return Err(Failure::usage("the argument is neither a file nor a fingerprint").hint(hint));
+    }
+    let mut leaves = Certificate::read_all(path).map_err(|error| Failure::usage(error.to_string()).hint(hint))?;
+    leaves.retain(|certificate| !certificate.is_ca);
+    match leaves.len() {
+        1 => Ok(leaves.remove(0)),
+        0 => Err(
+            Failure::usage(format!("{} is a CA, which cannot be revoked", path.display()))
+                .hint("remove it from the nodes' CA files; see \"Rotate the CA\" in docs/operations/certificates.md"),
+        ),
+        count => Err(Failure::usage(format!("{} holds {count} certificates", path.display()))
+            .hint("revoke each by its fingerprint, from: tidemark cert show")),
+    }
+}
+
 pub(crate) async fn revoke_certificate(command: RevokeCertificate, context: &Context) -> Result<()> {
     let (fingerprint, identity) = match command.certificate.parse::<Fingerprint>() {
         Ok(fingerprint) => (fingerprint, None),
         Err(_) => {
-            let certificate = Certificate::read(Path::new(&command.certificate)).map_err(|error| {
-                Failure::usage(error.to_string()).hint("give a PEM file, or the fingerprint from: tidemark cert show")
-            })?;
+            let certificate = read_revocable(Path::new(&command.certificate))?;
             (certificate.fingerprint, certificate.identity)
         }
     };
@@ -210,6 +228,12 @@ pub(crate) async fn revoke_certificate(command: RevokeCertificate, context: &Con
     let role = identity.map(|identity| identity.role);
     if role.is_none_or(|role| role == Role::Node) {
         consequences.push("a node that still uses it is cut off from its region until it gets a new one".to_owned());
+    }
+    if role.is_none() {
+        consequences.push("if it is a CA or an intermediate, this has no effect: rotate the CA instead".to_owned());
+    }
+    if context.certificate()?.is_some_and(|own| own.fingerprint == fingerprint) {
+        consequences.push("this command authenticates with it, so you will need other credentials".to_owned());
     }
     confirm(&format!("revoking certificate {holder}"), &consequences, command.yes)?;
     let warnings = context.admin().await?.revoke_certificate(&fingerprint.0).await?;
@@ -244,5 +268,24 @@ pub(super) fn time(ms: Option<u64>) -> Value {
 pub(super) fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("warning: {warning}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_a_file_with_one_leaf_can_be_revoked() {
+        let (dir, ca) = (
+            tempfile::tempdir().unwrap(),
+            tidemark_tls::Authority::create("prod", 1).unwrap(),
+        );
+        let leaf = ca.issue(&"tidemark://prod/client/a".parse().unwrap(), &[], 1).unwrap();
+        let read = |parts: &[&str]| {
+            std::fs::write(dir.path().join("f"), parts.concat()).unwrap();
+            super::read_revocable(&dir.path().join("f")).map_err(|failure| failure.to_string())
+        };
+        assert_eq!(read(&[&leaf.cert_pem, ca.cert_pem()]).unwrap(), leaf.certificate);
+        assert!(read(&[ca.cert_pem()]).unwrap_err().contains("is a CA"));
+        assert!(read(&[&leaf.cert_pem, &leaf.cert_pem]).unwrap_err().contains("holds 2"));
     }
 }
