@@ -2,7 +2,7 @@
 
 use crate::error::explain;
 use crate::material::PROVIDER;
-use crate::stream::buffered;
+use crate::stream::{Start, buffered};
 use crate::{Certificate, Protocol, ServerStream, Tls, TlsError, TlsStream};
 use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
@@ -67,10 +67,10 @@ impl Acceptor {
             let _ = refuse_plaintext(io.take(PLAINTEXT_BYTES_MAX)).await;
             return Err(TlsError::Plaintext.into());
         }
-        let generation = self.tls.loaded_generation();
+        let start = Start::now(&self.tls);
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(self.config()?));
         let stream = acceptor.accept(io).await.map_err(explain)?;
-        let stream = TlsStream::new(stream.into(), self.tls.clone(), generation)?;
+        let stream = TlsStream::new(stream.into(), self.tls.clone(), start)?;
         let certificate = stream.peer_certificate().cloned();
         Ok((stream, certificate))
     }

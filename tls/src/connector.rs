@@ -3,7 +3,7 @@
 
 use crate::error::explain;
 use crate::material::{Material, PROVIDER};
-use crate::stream::buffered;
+use crate::stream::{Start, buffered};
 use crate::{Certificate, ClientStream, Protocol, Role, Tls, TlsError, TlsStream, handshake_error};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
@@ -91,7 +91,7 @@ impl Connector {
     }
 
     async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(&self, address: &str, io: S) -> io::Result<ClientStream<S>> {
-        let generation = self.tls.loaded_generation();
+        let start = Start::now(&self.tls);
         let material = self.tls.material();
         let has_certificate = material.credentials.is_some();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(self.config(material)?));
@@ -102,7 +102,7 @@ impl Connector {
         if has_certificate && self.protocol == Protocol::Http2 && stream.fill_buf().await.map_err(explain)?.is_empty() {
             return Err(explain(io::ErrorKind::UnexpectedEof.into()));
         }
-        TlsStream::new(stream.into(), self.tls.clone(), generation)
+        TlsStream::new(stream.into(), self.tls.clone(), start)
     }
 
     fn config(&self, material: Arc<Material>) -> Result<ClientConfig, TlsError> {

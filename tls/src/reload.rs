@@ -113,6 +113,19 @@ impl Tls {
         self.material().ca_not_after
     }
 
+    /// Fails if a node's certificate, or an intermediate that it needs, has expired since it was loaded.
+    pub fn check_expiry(&self) -> Result<(), TlsError> {
+        let (material, now) = (self.material(), UnixTime::now());
+        let own = material
+            .credentials
+            .as_ref()
+            .map_or(i64::MAX, |own| own.certificate.not_after);
+        match now.as_secs() as i64 > own.min(material.ca_not_after) {
+            true => material.check_node(now),
+            false => Ok(()),
+        }
+    }
+
     /// Makes connectors refuse, and established connections drop, the servers whose certificate `is_revoked`. The check
     /// runs at every read and write. Only the first call has an effect.
     pub fn refuse_servers(&self, is_revoked: impl Fn(&Certificate) -> bool + Send + Sync + 'static) {

@@ -43,6 +43,23 @@ pub type ClientStream<S> = TlsStream<S>;
 /// A connection that this side accepted.
 pub type ServerStream<S> = TlsStream<S>;
 
+/// The circumstances at the start of a handshake. Taken before the material, so that it is never newer.
+pub(crate) struct Start {
+    generation: u64,
+    time: i64,
+    own_not_after: i64,
+}
+
+impl Start {
+    pub(crate) fn now(tls: &Tls) -> Start {
+        Start {
+            generation: tls.loaded_generation(),
+            time: UnixTime::now().as_secs() as i64,
+            own_not_after: tls.certificate().map_or(i64::MAX, |own| own.not_after),
+        }
+    }
+}
+
 /// An encrypted byte stream.
 pub struct TlsStream<S> {
     inner: tokio_rustls::TlsStream<BufReader<S>>,
@@ -50,24 +67,38 @@ pub struct TlsStream<S> {
     peer: Option<Arc<Certificate>>,
     /// The generation of the material against which the other side was last verified.
     generation: u64,
+    own_not_after: i64,
     /// Set while the CA file lacks the other side's CA.
     closes_at: Option<Instant>,
 }
 
 impl<S> TlsStream<S> {
-    pub(crate) fn new(inner: tokio_rustls::TlsStream<BufReader<S>>, tls: Tls, generation: u64) -> io::Result<Self> {
-        let leaf = inner.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let peer = leaf.map(|der| Certificate::from_der(der)).transpose()?.map(Arc::new);
+    pub(crate) fn new(inner: tokio_rustls::TlsStream<BufReader<S>>, tls: Tls, start: Start) -> io::Result<Self> {
+        let chain = inner.get_ref().1.peer_certificates().unwrap_or_default();
+        let mut peer = chain.first().map(|der| Certificate::from_der(der)).transpose()?;
+        if let Some(peer) = &mut peer {
+            // A chain ends with its first certificate to expire. One that had expired already was not part of the path.
+            let intermediates = chain[1..].iter().filter_map(|der| Certificate::from_der(der).ok());
+            let expiries = intermediates.map(|one| one.not_after).filter(|end| *end >= start.time);
+            peer.not_after = expiries.fold(peer.not_after, i64::min);
+        }
         Ok(TlsStream {
             inner,
             tls,
-            peer,
-            generation,
+            peer: peer.map(Arc::new),
+            generation: start.generation,
+            own_not_after: start.own_not_after,
             closes_at: None,
         })
     }
 
-    /// The other side's verified certificate. A server always has one.
+    /// When the first of the two sides' certificates expires, in Unix seconds.
+    pub fn not_after(&self) -> i64 {
+        let peer = self.peer.as_ref().map_or(i64::MAX, |peer| peer.not_after);
+        peer.min(self.own_not_after)
+    }
+
+    /// The other side's verified certificate, with the expiry of its whole chain. A server always has one.
     pub fn peer_certificate(&self) -> Option<&Arc<Certificate>> {
         self.peer.as_ref()
     }
@@ -80,9 +111,12 @@ impl<S> TlsStream<S> {
     fn check_trust(&mut self) -> io::Result<()> {
         let Some(peer) = &self.peer else { return Ok(()) };
         let aborted = |error: TlsError| io::Error::new(io::ErrorKind::ConnectionAborted, error.to_string());
-        // Revoked clients are left to access control, which can tell them why.
+        // Revoked and expired clients are left to access control, which can tell them why.
         if self.is_outbound() {
             self.tls.check_not_revoked(peer).map_err(aborted)?;
+            if UnixTime::now().as_secs() as i64 > peer.not_after {
+                return Err(aborted(TlsError::Untrusted("has expired".into())));
+            }
         }
         let generation = self.tls.loaded_generation();
         if generation != self.generation {
@@ -103,7 +137,7 @@ impl<S> TlsStream<S> {
         let (Some(peer), Some([leaf, intermediates @ ..])) = (&self.peer, chain) else {
             return false;
         };
-        // A server that has renewed its certificate still has connections with the old one, which may have expired.
+        // Expiry is handled separately.
         let time = UnixTime::now().as_secs().min(peer.not_after as u64);
         let time = UnixTime::since_unix_epoch(Duration::from_secs(time));
         let material = self.tls.material();
@@ -163,5 +197,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+impl<S> TlsStream<S> {
+    /// Stands in for the passing of time, which certificates take from the system's clock.
+    pub(crate) fn expire_peer(&mut self) {
+        self.peer.iter_mut().for_each(|peer| Arc::make_mut(peer).not_after = 0);
     }
 }

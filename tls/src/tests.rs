@@ -290,6 +290,25 @@ fn a_bad_replacement_keeps_the_previous_certificate() {
     assert_eq!(node.certificate().as_deref(), Some(&good.certificate));
 }
 
+/// INV-62
+#[tokio::test]
+async fn a_connection_lasts_no_longer_than_the_chain_of_its_server() {
+    let ca = authority();
+    let (client, server) = (Side::new(&ca, INGEST), Side::new(&ca, EAST));
+    let mut leaf = ca.issue(&EAST.parse().unwrap(), &[], 9).unwrap();
+    let sooner = Authority::create("prod", 5).unwrap();
+    leaf.cert_pem += &(expired(&ca, EAST).cert_pem + sooner.cert_pem());
+    server.install(&leaf);
+    let (mut near, mut far) = connect(&client.load(), &server.load()).await.unwrap();
+    assert_eq!(
+        near.peer_certificate().unwrap().not_after,
+        sooner.certificate().not_after
+    );
+    transfer(&mut near, &mut far).await.unwrap();
+    near.expire_peer();
+    assert!(near.write_u8(1).await.is_err());
+}
+
 /// Kubernetes updates a mounted secret in this way.
 #[tokio::test(start_paused = true)]
 async fn a_client_follows_a_swapped_symbolic_link_by_itself() {

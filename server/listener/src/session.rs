@@ -36,10 +36,14 @@ pub(crate) async fn run(
 ) {
     let serving = async {
         let socket = Metered::new(socket, connection.clone());
-        let (socket, certificate) = match &listener.tls {
-            None => (Box::new(socket) as Box<dyn Socket>, None),
+        let (not_after, socket, certificate) = match &listener.tls {
+            None => (None, Box::new(socket) as Box<dyn Socket>, None),
             Some(acceptor) => match acceptor.accept(socket).await {
-                Ok((socket, certificate)) => (Box::new(socket) as Box<dyn Socket>, certificate),
+                Ok((socket, certificate)) => (
+                    Some(socket.not_after()),
+                    Box::new(socket) as Box<dyn Socket>,
+                    certificate,
+                ),
                 // A TCP probe leaves without sending anything.
                 Err(_) if connection.transferred.load(Relaxed) == 0 => return,
                 Err(error) => return listener.report.handshake_failed(connection.remote, &error),
@@ -59,7 +63,7 @@ pub(crate) async fn run(
         tokio::select! {
             biased;
             () = &mut serving => return,
-            () = certificate_outdated(&info) => connection.close(CloseReason::Certificate),
+            () = certificate_outdated(&info, not_after) => connection.close(CloseReason::Certificate),
         }
         serving.await;
     };
@@ -71,12 +75,12 @@ pub(crate) async fn run(
     }
 }
 
-/// Completes when the client should reconnect with another certificate.
-async fn certificate_outdated(info: &ConnectionInfo) {
+/// Completes when the client should reconnect, because its certificate or this server's is about to become invalid.
+async fn certificate_outdated(info: &ConnectionInfo, not_after: Option<i64>) {
     // Certificates are verified against the system's clock, and the simulation has none.
-    let left = info.certificate.as_ref().and_then(|certificate| {
+    let left = not_after.and_then(|not_after| {
         let now = SystemClock::shared().now_micros() / 1_000_000;
-        u64::try_from(certificate.not_after - now - RENEWAL_MARGIN_SECONDS).ok()
+        u64::try_from(not_after - now - RENEWAL_MARGIN_SECONDS).ok()
     });
     match left.filter(|seconds| *seconds > 0) {
         Some(seconds) => drop(timeout(Duration::from_secs(seconds), info.reconnect.notified()).await),
