@@ -85,7 +85,7 @@ groups:
       - alert: TidemarkHealthProblem
         expr: |
           max by (cluster, region, kind) (tidemark_cluster_problems{
-            kind=~"VIEW_STALE|NODE_PARTITIONED|CATALOG_UNDER_REPLICATED|ZONE_SHARED|DRAIN_STUCK|OPERATION_STUCK"
+            kind=~"VIEW_STALE|NODE_(PARTITIONED|TLS_FAILED)|CATALOG_UNDER_REPLICATED|ZONE_SHARED|.*_STUCK"
           }) > 0
         for: 15m
         labels: {severity: warning}

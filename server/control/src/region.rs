@@ -77,6 +77,10 @@ pub struct NodeHealth {
     pub catalog_voters: Vec<NodeId>,
     /// The catalog's group, if it leads it.
     pub catalog_leading: Option<LeadingGroup>,
+    /// What is wrong with its own TLS files: they expire soon, have expired or cannot be reloaded. Empty if nothing is.
+    pub certificate_warning: String,
+    /// The nodes whose latest ping failed because of a certificate, with the error.
+    pub tls_errors: BTreeMap<NodeId, String>,
 }
 
 /// One node as this node sees it.

@@ -1,8 +1,11 @@
 //! Reloads the TLS files while the node runs, and reports how long the certificates remain valid.
 
-use crate::wiring::SharedDeps;
+use crate::health::status::NodeStatus;
+use crate::wiring::{Layers, SharedDeps};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
-use tidemark_catalog::Catalog;
+use tidemark_base::NodeId;
 use tidemark_runtime::{Counter, GaugeFamily, Metrics, TimeKind};
 use tidemark_tls::{Tls, TlsError};
 use tracing::{error, info, warn};
@@ -14,12 +17,23 @@ const POLLS_BEFORE_REPORT: u64 = 5;
 const EXPIRY_WARNING_SECONDS: i64 = 14 * 86_400;
 const EXPIRY_WARNING_INTERVAL_SECONDS: i64 = 3_600;
 
+/// The certificates' part in the node's health and readiness.
+#[derive(Clone, Default)]
+pub(crate) struct TlsReport {
+    /// What an operator must fix; empty if nothing.
+    pub(crate) warning: String,
+    /// Why nobody accepts this node's certificate any more.
+    pub(crate) unusable: Option<TlsError>,
+    /// The nodes that a certificate keeps this one from reaching.
+    pub(crate) errors: BTreeMap<NodeId, String>,
+}
+
 /// Starts the reload task of a secure node, and makes its connections refuse revoked servers (INV-62).
-pub(crate) fn spawn(shared: &SharedDeps, catalog: &Catalog) {
+pub(crate) fn spawn(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStatus>) {
     let mut monitor = Monitor::new(&shared.metrics);
     let Some(tls) = shared.tls.clone() else { return };
     let (catalog, verdict, stop) = (
-        catalog.clone(),
+        layers.catalog.clone(),
         shared.clock_verdict.clone(),
         shared.shutdown.child_token(),
     );
@@ -35,9 +49,17 @@ pub(crate) fn spawn(shared: &SharedDeps, catalog: &Catalog) {
             }
         }
     };
+    let (status, peers) = (status.clone(), layers.peers.clone());
     let polling = async move {
         loop {
-            monitor.report_expiry(&tls, verdict.now_micros(TimeKind::Current) / 1_000_000);
+            let mut warnings = monitor.report_expiry(&tls, verdict.now_micros(TimeKind::Current) / 1_000_000);
+            let unreadable = monitor.reported.as_ref();
+            warnings.extend(unreadable.map(|error| format!("it cannot reload its TLS files, or restart: {error}")));
+            status.set_tls(TlsReport {
+                warning: warnings.join("; "),
+                unusable: tls.check_expiry().err(),
+                errors: peers.tls_errors(),
+            });
             tokio::time::sleep(POLL_INTERVAL).await;
             let reloading = tls.clone();
             if let Ok(outcome) = tidemark_runtime::spawn_blocking(move || reloading.reload()).await {
@@ -106,13 +128,20 @@ impl Monitor {
         }
     }
 
-    fn report_expiry(&mut self, tls: &Tls, now: i64) {
-        let Some(own) = tls.certificate() else { return };
+    /// Returns a warning for each certificate that is near or past its expiry.
+    fn report_expiry(&mut self, tls: &Tls, now: i64) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let Some(own) = tls.certificate() else { return warnings };
         let margin = EXPIRY_WARNING_SECONDS.min((own.not_after - own.not_before) / 4);
         let may_warn = now >= self.next_warning_at;
         for (kind, not_after) in [("node", own.not_after), ("ca", tls.ca_not_after())] {
             self.expiry.with(&[kind]).set(not_after as f64);
-            if may_warn && now >= not_after - margin {
+            if now < not_after - margin {
+                continue;
+            }
+            let verb = if now > not_after { "expired" } else { "expires" };
+            warnings.push(format!("its {kind} certificate {verb} at {}", date(not_after)));
+            if may_warn {
                 self.next_warning_at = now + EXPIRY_WARNING_INTERVAL_SECONDS;
                 let (expires, runbook) = (date(not_after), "docs/operations/certificates.md");
                 if now > not_after {
@@ -122,6 +151,7 @@ impl Monitor {
                 }
             }
         }
+        warnings
     }
 }
 
@@ -161,5 +191,9 @@ mod tests {
         assert_eq!(poll(), (1, first));
         let second = install(2);
         assert_eq!(poll(), (1, second));
+        let mut warnings_at = |before_expiry: i64| monitor.report_expiry(&tls, second as i64 - before_expiry).concat();
+        assert_eq!(warnings_at(86_400), "");
+        assert!(warnings_at(3_600).starts_with("its node certificate expires at"));
+        assert!(warnings_at(-1).starts_with("its node certificate expired at"));
     }
 }

@@ -186,7 +186,7 @@ pub(crate) fn spawn_tasks(
     let ops = crate::admin_pages::build(settings, shared, status, layers.access.clone(), console.clone());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     spawn_clock_tasks(settings, shared, &context);
-    crate::certificates::spawn(shared, &layers.catalog);
+    crate::certificates::spawn(shared, layers, status);
     spawn_controllers(shared, layers, &context, console);
     match grpc {
         Listener::Socket(socket) => tasks.spawn(

@@ -31,6 +31,8 @@ macro_rules! kinds {
 kinds! {
     /// The reporting node's information is out of date.
     ViewStale = "VIEW_STALE",
+    /// A node cannot connect to others because of a certificate. It precedes the problems that it causes.
+    NodeTlsFailed = "NODE_TLS_FAILED",
     /// No majority of the catalog's voters can vote.
     CatalogQuorumLost = "CATALOG_QUORUM_LOST",
     /// No majority of a tablet's replicas can vote.
@@ -73,6 +75,8 @@ kinds! {
     LinkDegraded = "LINK_DEGRADED",
     /// A node's clock is halfway to not being trusted.
     ClockOffset = "CLOCK_OFFSET",
+    /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.
+    CertificateAtRisk = "CERTIFICATE_AT_RISK",
     /// Replicas share a zone although the region has another.
     ZoneShared = "ZONE_SHARED",
     /// A leaving node's replicas have no place to go.

@@ -7,11 +7,12 @@
 //! |---|---|
 //! | `finding` | the kinds of problems and operations |
 //! | `groups` | the leader and the healthy replicas of each Raft group |
-//! | `nodes`, `replicas`, `operations`, `links` | the checks |
+//! | `nodes`, `certificates`, `replicas`, `operations`, `links` | the checks |
 //! | `serving` | whether a node reaches enough of the region to be ready |
 //! | `monitor`, `gauges`, `alerts` | the loop that exports the result as metrics and logs lasting problems |
 
 mod alerts;
+mod certificates;
 mod finding;
 mod gauges;
 mod groups;
@@ -81,6 +82,8 @@ pub fn assess(inputs: &Inputs<'_>) -> Health {
     findings.extend(replicas::check(inputs, &groups));
     findings.extend(operations::check(inputs, &groups));
     findings.extend(links::check(inputs));
+    findings.extend(certificates::check(inputs));
+    certificates::correct_advice(&mut findings);
     findings.sort_by_key(|finding| finding.kind);
     let (problems, operations) = findings.into_iter().partition(|finding| finding.kind.is_problem());
     let tablets = || groups.tablets.values();

@@ -15,6 +15,7 @@ pub(super) fn check(inputs: &Inputs<'_>, groups: &Groups) -> Vec<Finding> {
     for node in inputs.view.nodes.values() {
         match inputs.observed.pong(node.id) {
             Some(pong) => findings.extend(check_running(inputs, node, pong)),
+            None if super::certificates::is_locked_out(inputs, node.id) => {}
             None => findings.push(silent(inputs, groups, node)),
         }
         if !node.is_active() {
@@ -35,7 +36,8 @@ fn check_running(inputs: &Inputs<'_>, node: &NodeRecord, pong: &Pong) -> Vec<Fin
         let action = format!("check its disk and restart it, or replace it: {}", decommission(id));
         report(Kind::NodeFailed, format!("{id}: {}", health.log_error), &action);
     }
-    let is_running = |other: &&NodeId| inputs.observed.pong(**other).is_some();
+    let is_running =
+        |other: &&NodeId| inputs.observed.pong(**other).is_some() && !health.tls_errors.contains_key(*other);
     let unreachable: Vec<&NodeId> = health.unreachable.iter().filter(is_running).collect();
     if !unreachable.is_empty() {
         let message = format!("{id} cannot reach {}", list(unreachable));

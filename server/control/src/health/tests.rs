@@ -279,6 +279,24 @@ fn a_follower_counts_only_if_both_sides_agree() {
 }
 
 #[test]
+fn a_bad_certificate_is_not_taken_for_lost_nodes() {
+    let mut region = Region::of("abc", 1);
+    region.pong(1).health.certificate_warning = "it expires soon".into();
+    assert_eq!(region.kinds(), [Kind::CertificateAtRisk]);
+    for node in [2, 3] {
+        region.kill(node);
+        region.pong(1).health.tls_errors.insert(NodeId(node), "expired".into());
+    }
+    let problems = region.assess().problems;
+    assert_eq!(
+        problems[0].message,
+        "n2 is running, but n1 cannot connect to it: expired"
+    );
+    let misleads = |problem: &Finding| problem.kind == Kind::NodeDown || problem.action.contains("recover");
+    assert!(!problems.iter().any(misleads), "{problems:?}");
+}
+
+#[test]
 fn a_partition_between_running_nodes_is_reported() {
     let mut region = Region::of("abc", 1);
     region.pong(1).health.unreachable = ids([3]);

@@ -1,5 +1,6 @@
 //! [`NodeStatus`] reports this node's state: readiness, the `/status` page and responses to pings.
 
+use crate::certificates::TlsReport;
 use crate::health::disk::DiskGauge;
 use crate::settings::Settings;
 use parking_lot::Mutex;
@@ -45,6 +46,7 @@ pub struct NodeStatus {
     tablet_bytes: Mutex<BTreeMap<TabletId, u64>>,
     /// The last result of [`describe_backlog`]. Cached because every write that a full disk rejects includes it.
     backlog: Mutex<String>,
+    tls: Mutex<TlsReport>,
 }
 
 impl NodeStatus {
@@ -72,6 +74,7 @@ impl NodeStatus {
             stopping: AtomicBool::new(false),
             tablet_bytes: Mutex::default(),
             backlog: Mutex::default(),
+            tls: Mutex::default(),
         }
     }
 
@@ -98,6 +101,11 @@ impl NodeStatus {
     /// Records that this node is shutting down, which makes it not ready.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Records the state of the certificates.
+    pub(crate) fn set_tls(&self, report: TlsReport) {
+        *self.tls.lock() = report;
     }
 
     /// Updates the cached tablet sizes and backlogs.
@@ -206,7 +214,10 @@ impl NodeStatus {
         let status = catalog.status();
         let failed = self.registry.errors().into_iter().map(|(id, why)| (id.group(), why));
         let silent = observed.nodes.iter().filter(|(_, seen)| seen.pong.is_none());
+        let tls = self.tls.lock().clone();
         NodeHealth {
+            certificate_warning: tls.warning,
+            tls_errors: tls.errors,
             stopping: self.stopping.load(Ordering::Relaxed),
             log_error: self.fatal_error().unwrap_or_default(),
             clock_error: self.clock_verdict.distrust_reason(MAX_SKEW_MS).unwrap_or_default(),
@@ -335,6 +346,9 @@ impl Readiness for NodeStatus {
         }
         if !self.registered.load(Ordering::Relaxed) {
             return Err("not registered in the catalog yet: are most nodes of the region up?".into());
+        }
+        if let Some(error) = &self.tls.lock().unusable {
+            return Err(error.to_string());
         }
         self.check_started()?;
         let (view, voters) = (self.catalog.view(), self.catalog.group().status().voters);

@@ -27,6 +27,7 @@ pub(crate) fn leading(leading: wire::LeadingGroup) -> LeadingGroup {
 pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
     let failed = health.failed.into_iter();
     let failed = failed.map(|(group, error)| wire::FailedReplica { group: group.0, error });
+    let tls_errors = health.tls_errors.into_iter();
     wire::NodeHealth {
         stopping: health.stopping,
         log_error: health.log_error,
@@ -39,11 +40,16 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         catalog_revision: health.catalog_revision,
         catalog_voters: wire_nodes(&health.catalog_voters),
         catalog_leading: health.catalog_leading.map(wire_leading),
+        certificate_warning: health.certificate_warning,
+        tls_errors: tls_errors
+            .map(|(node, error)| wire::TlsError { node: node.0, error })
+            .collect(),
     }
 }
 
 pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
     let failed = health.failed.into_iter();
+    let tls_errors = health.tls_errors.into_iter();
     NodeHealth {
         stopping: health.stopping,
         log_error: health.log_error,
@@ -56,6 +62,8 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
         catalog_revision: health.catalog_revision,
         catalog_voters: nodes(health.catalog_voters),
         catalog_leading: health.catalog_leading.map(leading),
+        certificate_warning: health.certificate_warning,
+        tls_errors: tls_errors.map(|one| (NodeId(one.node), one.error)).collect(),
     }
 }
 

@@ -21,9 +21,20 @@ pub(super) struct AddressState {
     live_at: Option<String>,
     /// The operator has been told that another node responds at its address.
     has_warned: bool,
+    /// Why the latest ping failed, if a certificate was the cause.
+    tls_error: Option<String>,
 }
 
 impl NodeClients {
+    /// The nodes whose latest ping failed because of a certificate, theirs or this node's, with the error.
+    pub fn tls_errors(&self) -> std::collections::BTreeMap<NodeId, String> {
+        let states = self.address_states.lock();
+        let errors = states
+            .iter()
+            .filter_map(|(node, state)| Some((*node, state.tls_error.clone()?)));
+        errors.collect()
+    }
+
     /// The address currently in use for a node.
     pub(super) fn address(&self, node: NodeId) -> Option<String> {
         match self.registered(node) {
@@ -103,6 +114,16 @@ impl NodeClients {
             Err(_) => state.live_at = None,
         }
         state.has_warned &= !succeeded;
+        let is_about_tls = |error: &&Error| {
+            matches!(
+                error.reason(),
+                Reason::TlsFailed | Reason::CertificateRejected | Reason::CertificateMismatch
+            )
+        };
+        state.tls_error = advertised
+            .err()
+            .filter(is_about_tls)
+            .map(|error| error.message().to_owned());
         if let Err(error) = advertised
             && error.reason() == Reason::WrongNode
             && !std::mem::replace(&mut state.has_warned, true)
