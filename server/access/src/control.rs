@@ -184,6 +184,13 @@ impl AccessControl {
         error
     }
 
+    /// Queues the record of a change that this region has taken over from a peer.
+    pub fn record_import(&self, peer: &str, action: Action) {
+        if let Some(enforcer) = &self.0 {
+            enforcer.options.audit.import(peer, action);
+        }
+    }
+
     /// Queues the record of an admin action. The result, which may be dropped, waits briefly until it is on disk.
     pub fn record(&self, caller: &Caller, action: Action) -> impl Future<Output = ()> + Send + use<> {
         let written = self

@@ -17,6 +17,11 @@ pub fn generate() -> (String, [u8; 32]) {
     (secret, hash)
 }
 
+/// True if the text seems to contain an API token or a JWT, which an operator may pass where a name belongs.
+pub fn looks_secret(text: &str) -> bool {
+    text.contains(PREFIX) || (text.contains("eyJ") && text.contains(".ey"))
+}
+
 /// The SHA-256 of a secret.
 pub fn hash(secret: &str) -> [u8; 32] {
     let mut hash = [0; 32];

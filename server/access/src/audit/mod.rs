@@ -159,14 +159,26 @@ impl AuditLog {
     }
 
     /// The result completes once the record is on disk, or has failed.
-    pub(crate) fn action(&self, caller: &Caller, mut action: Action) -> oneshot::Receiver<()> {
+    pub(crate) fn action(&self, caller: &Caller, action: Action) -> oneshot::Receiver<()> {
+        self.send_action(Record::of(caller), action)
+    }
+
+    pub(crate) fn import(&self, peer: &str, action: Action) {
+        let origin = Record {
+            caller: Some(format!("region:{peer}")),
+            ..Record::default()
+        };
+        drop(self.send_action(origin, action));
+    }
+
+    fn send_action(&self, origin: Record<'static>, mut action: Action) -> oneshot::Receiver<()> {
         bound(&mut action.arguments);
         let record = Record {
             method: Some(action.method.to_owned()),
             table: action.table.as_deref().map(shorten),
             arguments: Some(action.arguments),
             outcome: Some(&action.outcome),
-            ..Record::of(caller)
+            ..origin
         };
         let (written, waiter) = oneshot::channel();
         self.send(record.line("action", &self.shared.clock), Some(written));

@@ -11,6 +11,7 @@
 //! matrix test and in docs/reference/permissions.md.
 
 mod authorization;
+pub(crate) mod imports;
 mod layer;
 mod requests;
 mod revocable;

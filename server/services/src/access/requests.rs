@@ -161,14 +161,8 @@ fn grant(principal: &str, permissions: impl Iterator<Item = v1::Permission>, tab
     json!({"principal": without_secret(principal), "permissions": permissions, "table": table})
 }
 
-/// An operator may pass an API token or a JWT where its name belongs.
 fn without_secret(name: &str) -> &str {
-    let is_jwt = name.contains("eyJ") && name.contains(".ey");
-    if name.contains(token::PREFIX) || is_jwt {
-        "(a secret)"
-    } else {
-        name
-    }
+    if token::looks_secret(name) { "(a secret)" } else { name }
 }
 
 fn call(request: &region::CallRequest) -> Result<Subject<'_>> {

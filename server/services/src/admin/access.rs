@@ -39,6 +39,12 @@ impl AccessService {
     }
 
     async fn resolve(&self, principal: &str) -> Result<Principal> {
+        if tidemark_access::token::looks_secret(principal) {
+            return Err(
+                Error::invalid(Reason::GrantInvalid, "the principal looks like a secret")
+                    .action("name a token (token:NAME), or the subject or a group of a JWT"),
+            );
+        }
         let view = self.current().await?;
         let principal = view.access.resolve(principal, self.context.clock.now_ms())?;
         principal.check().map(|()| principal)

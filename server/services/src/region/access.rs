@@ -3,6 +3,7 @@
 //! The catalog's leader pulls from every peer that holds a grant here. While nothing changes, a pull carries only a
 //! digest, and neither side does more than compare it.
 
+use crate::access::imports;
 use crate::context::ServiceContext;
 use crate::convert::region as convert;
 use crate::region::client::RegionClients;
@@ -146,11 +147,16 @@ impl Puller {
             return difference.check_room().map(|()| Some(difference.digest));
         }
         let entries = difference.missing.len();
+        let changes = imports::describe(&view.access, &difference.missing);
         let import = AccessChange::Import {
             peer: peer.name.clone(),
             policy: difference.missing,
         };
-        self.context.catalog.execute(Command::ChangeAccess(import)).await?;
+        // Recorded also if this task is cancelled, or the command's outcome is unknown.
+        let mut record = imports::Record::new(&self.context.access, &peer.name, changes);
+        let imported = self.context.catalog.execute(Command::ChangeAccess(import)).await;
+        record.set_outcome(imported.as_ref().err());
+        imported?;
         tracing::info!(peer = peer.name, entries, "imported changes of the access policy");
         Ok(None)
     }

@@ -1,5 +1,5 @@
 //! A secure node accepts JWTs from its configured keys, table grants suffice for the CLI's data commands, and no secret
-//! reaches a log.
+//! reaches a log. A peer's changes of the policy are audited.
 
 use anyhow::{Result, ensure};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
@@ -88,6 +88,40 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
             );
         }
         Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_peer_changes_in_the_policy_is_audited() {
+    run_concurrently(async {
+        let cluster = TestCluster::start(WorldOptions::two(1).secure()).await?;
+        for (client, peer) in cluster.clients.iter().zip(["region:west", "region:east"]) {
+            client
+                .admin()
+                .grant(peer, &[Permission::Replicate], Some(TABLE))
+                .await?;
+        }
+        cluster.replicate(&[]).await?;
+        let (west, path) = (
+            cluster.clients[1].admin(),
+            cluster.world.regions[0].nodes[0].data_dir().join("audit.log"),
+        );
+        let recorded = |change: &'static str| {
+            let path = &path;
+            let parts = ["\"region:west\"", "\"Import\"", change];
+            wait_for(change, TIMEOUT, move || async move {
+                let audit = fs::read_to_string(path)?;
+                Ok(audit
+                    .lines()
+                    .find(|line| parts.iter().all(|part| line.contains(part)))
+                    .map(drop))
+            })
+        };
+        west.grant("group:bi", &[Permission::Read], Some(TABLE)).await?;
+        recorded("grant read").await?;
+        west.revoke("group:bi", &[Permission::Read], Some(TABLE)).await?;
+        recorded("revoke read").await
     })
     .await;
 }

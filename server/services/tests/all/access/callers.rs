@@ -131,6 +131,12 @@ async fn a_token_outranks_the_certificate_and_reaches_no_record() {
             token: misplaced.clone(),
         };
         errors.push(root.denial("Access/RevokeToken", request).await);
+        let request = v1::GrantRequest {
+            principal: format!("jwt:{misplaced}"),
+            permissions: vec![v1::Permission::Read.into()],
+            table: None,
+        };
+        errors.push(root.denial("Access/Grant", request).await);
     }
     security.clock.advance(Duration::from_secs(7_200));
     let malformed = root.clone().header("authorization", &secret);

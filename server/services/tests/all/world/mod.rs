@@ -25,7 +25,7 @@ use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
 use tidemark_replication::{TabletMethod, tablet_call};
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SystemClock, Tasks};
+use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_services::{
     Admission, CallMetrics, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, ReadIndexWaiters,
     RegionClients, ServiceContext, TabletDirectory, serve,
@@ -191,22 +191,7 @@ impl Node {
         let dialer = tls.map_or_else(Dialer::system, |tls| Dialer::system().with_tls(tls));
         let nodes = NodeClients::new(identity.clone(), seeds.clone(), dialer.clone());
         let host = open_host(id, dir.path(), nodes.clone()).await;
-        let catalog = Catalog::start(CatalogOptions {
-            host: host.clone(),
-            dir: dir.path().join("catalog"),
-            cluster: CLUSTER.into(),
-            region_name: region_name.into(),
-            region,
-            node: id,
-            clock: clock.clone(),
-            rng_source: rng_source.fork(),
-            forward: nodes.clone(),
-            initial_voters: seeds.keys().copied().collect(),
-            bootstrap_delay: std::time::Duration::ZERO,
-            joined: None,
-        })
-        .await
-        .unwrap();
+        let catalog = start_catalog(&identity, seeds, &host, &nodes, &clock, dir.path()).await;
         nodes.follow(catalog.clone());
         let tablets = Arc::new(Tablets {
             node: id,
@@ -251,15 +236,8 @@ impl Node {
             host: host.clone(),
             node_info: info.clone(),
         };
-        tasks.spawn(
-            "grpc",
-            serve(
-                listener,
-                tidemark_listener::Listener::new("grpc", Default::default(), acceptor, &metrics),
-                context.clone(),
-                shutdown.clone(),
-            ),
-        );
+        let limits = tidemark_listener::Listener::new("grpc", Default::default(), acceptor, &metrics);
+        tasks.spawn("grpc", serve(listener, limits, context.clone(), shutdown.clone()));
         let deps = TabletDeps {
             host,
             factory: Arc::new(MemoryFactory::new()),
@@ -410,6 +388,31 @@ fn identity(id: NodeId, region_name: &str, region: RegionId, address: &str, rng_
         // Unique, because a concurrent test may be assigned the port of a node that was killed here.
         incarnation: format!("incarnation {:x}", rng_source.next_u64()),
     }
+}
+
+async fn start_catalog(
+    identity: &NodeIdentity,
+    seeds: &BTreeMap<NodeId, String>,
+    host: &Host,
+    nodes: &Arc<NodeClients>,
+    clock: &SharedClock,
+    dir: &Path,
+) -> Catalog {
+    let options = CatalogOptions {
+        host: host.clone(),
+        dir: dir.join("catalog"),
+        cluster: CLUSTER.into(),
+        region_name: identity.region_name.clone(),
+        region: identity.region,
+        node: identity.node,
+        clock: clock.clone(),
+        rng_source: RngSource::from_os(),
+        forward: nodes.clone(),
+        initial_voters: seeds.keys().copied().collect(),
+        bootstrap_delay: Duration::ZERO,
+        joined: None,
+    };
+    Catalog::start(options).await.unwrap()
 }
 
 async fn open_host(node: NodeId, dir: &Path, nodes: Arc<NodeClients>) -> Host {
