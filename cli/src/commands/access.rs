@@ -189,7 +189,20 @@ fn print_certificates(list: &AccessList, context: &Context) -> Result<()> {
         let roles = if revoked.clients_only { "clients" } else { "any role" };
         printer.push(vec![fingerprint.to_string().into(), source(&revoked.via), roles.into()])?;
     }
-    printer.finish()
+    printer.finish()?;
+    let partial = list.revoked_certificates.iter().filter(|revoked| revoked.clients_only);
+    warn(partial_revocations_warning(partial.count()).as_slice());
+    Ok(())
+}
+
+/// A revocation holds only a fingerprint, so the region cannot tell whether an imported one has any effect.
+fn partial_revocations_warning(count: usize) -> Option<String> {
+    (count > 0).then(|| {
+        format!(
+            "{count} imported revocation(s) apply to clients only: a node or admin certificate among them is still \
+             accepted here; to reject it in any role: tidemark cert revoke FINGERPRINT"
+        )
+    })
 }
 
 /// Reads a file with exactly one certificate that is not a CA. Revocations are not checked against issuers.
