@@ -452,6 +452,28 @@ tests:
         expr: count by (region) (ALERTS{alertname="TidemarkCertificateReloadFails",alertstate="firing"})
         exp_samples: [{labels: '{region="east"}', value: 1}]
 
+  - name: TidemarkJwtKeysReloadFails
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_jwt_keys_reload_failures_total{region="east",instance="1"}', values: '0x4 60+60x35'}
+      - {series: 'tidemark_jwt_keys_reload_failures_total{region="west",instance="1"}', values: '0x4 9x35'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkJwtKeysReloadFails",alertstate="firing"}'}
+      - eval_time: 13m
+        expr: count by (region) (ALERTS{alertname="TidemarkJwtKeysReloadFails",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  - name: TidemarkNodeTlsFails
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_cluster_problems{region="east",instance="1",kind="NODE_TLS_FAILED"}', values: '0x4 1x35'}
+      - {series: 'tidemark_cluster_problems{region="west",instance="1",kind="NODE_TLS_FAILED"}', values: '0x40'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="TidemarkNodeTlsFails",alertstate="firing"}'}
+      - eval_time: 9m
+        expr: count by (region) (ALERTS{alertname="TidemarkNodeTlsFails",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
   - name: TidemarkHandshakesFail
     interval: 1m
     input_series:

@@ -333,6 +333,22 @@ groups:
             {{ $labels.instance }} cannot load its TLS files. It uses the previous ones, but would not start again.
           runbook_url: docs/operations/certificates.md#rotate-a-certificate
 
+      - alert: TidemarkJwtKeysReloadFails
+        expr: increase(tidemark_jwt_keys_reload_failures_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its JWT keys. It still accepts the previous ones, and no others."
+          runbook_url: docs/operations/jwt.md#rotate-keys
+
+      - alert: TidemarkNodeTlsFails
+        expr: max by (cluster, region) (tidemark_cluster_problems{kind="NODE_TLS_FAILED"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes of {{ $labels.region }} cannot connect to each other because of a certificate."
+          runbook_url: docs/operations/certificates.md#diagnose-tls_failed
+
       - alert: TidemarkHandshakesFail
         expr: rate(tidemark_tls_handshake_failures_total[5m]) > 1
         for: 15m

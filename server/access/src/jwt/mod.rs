@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_catalog::access::Principal;
-use tidemark_runtime::{CancellationToken, SharedClock, next_tick, spawn_blocking};
+use tidemark_runtime::{CancellationToken, Counter, SharedClock, next_tick, spawn_blocking};
 
 /// How often the key file is read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -107,8 +107,8 @@ impl JwtVerifier {
         Ok(is_changed)
     }
 
-    /// Reloads the key file periodically, until `shutdown`.
-    pub async fn follow_file(self, clock: SharedClock, shutdown: CancellationToken) {
+    /// Reloads the key file periodically, until `shutdown`. `failures` counts the attempts that fail.
+    pub async fn follow_file(self, clock: SharedClock, failures: Counter, shutdown: CancellationToken) {
         let mut reported = None;
         while shutdown
             .run_until_cancelled(next_tick(&clock, RELOAD_INTERVAL))
@@ -126,6 +126,7 @@ impl JwtVerifier {
                 }
                 _ => {}
             }
+            failures.add(reloaded.is_err().into());
             reported = reloaded.err();
         }
     }

@@ -201,3 +201,16 @@ fn the_cache_is_bounded() {
         (CACHE_BYTES_MAX, CACHE_BYTES_MAX)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_key_file_is_counted_as_a_failure() {
+    let (verifier, file) = load(&Issuer::new().pair.public_key_pem()).unwrap();
+    let (failures, clock) = (Counter::default(), tidemark_runtime::SystemClock::shared());
+    tokio::spawn(verifier.follow_file(clock, failures.clone(), CancellationToken::new()));
+    tokio::time::sleep(3 * RELOAD_INTERVAL).await;
+    assert_eq!(failures.get(), 0);
+    drop(file);
+    // Paused time stands still while a reload runs.
+    tokio::time::sleep(3 * RELOAD_INTERVAL).await;
+    assert!(failures.get() > 0);
+}

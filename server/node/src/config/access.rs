@@ -41,6 +41,9 @@ pub(crate) fn load_jwt_keys(auth: &AuthSection) -> Result<Option<JwtVerifier>> {
 
 /// A node enforces access control exactly if it has TLS.
 pub(crate) fn start(settings: &Settings, shared: &SharedDeps, catalog: &Catalog) -> Result<AccessControl> {
+    let help = "Failed attempts, one per second, to reload `auth.jwt_keys`. The previous keys stay in use.";
+    let failures = shared.metrics.counter("tidemark_jwt_keys_reload_failures", help, &[]);
+    let failures = failures.unlabelled();
     if shared.tls.is_none() {
         AuditLog::declare_metrics(&shared.metrics);
         return Ok(AccessControl::open());
@@ -48,7 +51,7 @@ pub(crate) fn start(settings: &Settings, shared: &SharedDeps, catalog: &Catalog)
     let raw = &settings.raw;
     let jwt = load_jwt_keys(&raw.auth)?;
     if let Some(jwt) = jwt.clone() {
-        let following = jwt.follow_file(shared.clock.clone(), shared.shutdown.child_token());
+        let following = jwt.follow_file(shared.clock.clone(), failures, shared.shutdown.child_token());
         shared.tasks.spawn("jwt-keys", following);
     }
     let path = raw.node.data_dir.join(&raw.audit.file);
