@@ -43,7 +43,7 @@ pub(crate) struct Settings {
     #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     pub(crate) cert: Option<PathBuf>,
     /// Its private key [env: TIDEMARK_KEY] [default: the certificate's path with .key]
-    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING, allow_hyphen_values = true)]
     pub(crate) key: Option<PathBuf>,
     /// File with an API token or JWT to authenticate with [env: TIDEMARK_TOKEN_FILE, or the token in TIDEMARK_TOKEN]
     #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
@@ -103,7 +103,15 @@ impl Settings {
 
     /// Rejects combinations in which a setting would be ignored.
     pub(crate) fn check(&self) -> Result<()> {
-        let (problem, hint) = if self.cert.is_some() && self.ca.is_none() {
+        let mut paths = [&self.ca, &self.cert, &self.key, &self.token_file]
+            .into_iter()
+            .flatten();
+        let (problem, hint) = if paths.any(|path| tidemark_tls::is_file_contents(path)) {
+            (
+                "the contents of a key or certificate were given in place of its path",
+                "give the file's path",
+            )
+        } else if self.cert.is_some() && self.ca.is_none() {
             ("a client certificate needs TLS", "add --ca with the CA certificate")
         } else if self.key.is_some() && self.cert.is_none() {
             ("a key was given without a certificate", "add --cert")

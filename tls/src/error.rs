@@ -75,11 +75,23 @@ impl TlsError {
     }
 
     pub(crate) fn file(path: &Path, problem: impl fmt::Display) -> TlsError {
+        if is_file_contents(path) {
+            return TlsError::Invalid("the contents of a key or certificate were given in place of its path".into());
+        }
         TlsError::File {
             path: path.to_owned(),
             problem: problem.to_string(),
         }
     }
+}
+
+/// Whether a supposed path looks like what a key file holds: PEM, also in Base64 as in a Kubernetes secret, or JSON.
+/// Such a value must not be shown.
+pub fn is_file_contents(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    ["\n", "-----BEGIN", "PRIVATE KEY", "LS0tLS1CRUdJTi", "{\""]
+        .iter()
+        .any(|mark| text.contains(mark))
 }
 
 impl From<TlsError> for io::Error {

@@ -28,7 +28,7 @@ pub use acceptor::{Acceptor, ConnectionInfo};
 pub use authority::{Authority, Issued};
 pub use certificate::{Certificate, Fingerprint};
 pub use connector::{Connector, ExpectedServer};
-pub use error::{TlsError, handshake_error};
+pub use error::{TlsError, handshake_error, is_file_contents};
 pub use identity::{Identity, Role};
 pub use material::TlsFiles;
 pub use reload::Tls;

@@ -365,6 +365,15 @@ fn another_signature_does_not_change_the_fingerprint() {
 }
 
 #[test]
+fn a_key_in_place_of_its_path_is_not_shown() {
+    let side = Side::new(&authority(), EAST);
+    let pem = fs::read_to_string(side.0.path().join("own.key")).unwrap();
+    let key = Some(pem.clone().into());
+    let error = Tls::load(TlsFiles { key, ..side.files() }).unwrap_err();
+    assert!(!format!("{error} {error:?}").contains(pem.lines().nth(1).unwrap()));
+}
+
+#[test]
 fn identities_and_fingerprints_are_parsed_strictly() {
     assert_eq!(EAST.parse::<Identity>().unwrap().to_string(), EAST);
     for path in [
