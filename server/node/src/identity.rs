@@ -45,6 +45,13 @@ pub struct Identity {
     pub log_begun: bool,
 }
 
+impl Identity {
+    /// Reads the identity of a directory that may be in use. `None` if it has none that can be read.
+    pub(crate) fn peek(root: &Path) -> Option<Identity> {
+        serde_json::from_slice(&fs::read(root.join(IDENTITY_FILE)).ok()?).ok()
+    }
+}
+
 /// A locked data directory. The lock is released when the process ends, even by a crash.
 #[derive(Debug)]
 pub struct DataDir {

@@ -344,6 +344,9 @@ fn log_start(settings: &Settings) {
         settings = %effective,
         "starting"
     );
+    for warning in crate::config::tls::warnings(settings) {
+        warn!("{warning}");
+    }
 }
 
 #[cfg(test)]

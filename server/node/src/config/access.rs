@@ -9,6 +9,10 @@ use tidemark_catalog::Catalog;
 
 pub(crate) fn check(raw: &RawSettings) -> Result<()> {
     let auth = &raw.auth;
+    ensure!(
+        !tidemark_tls::is_file_contents(&auth.jwt_keys),
+        "auth.jwt_keys must be the path of a file, not its contents"
+    );
     let has_keys = !auth.jwt_keys.as_os_str().is_empty();
     ensure!(
         has_keys != auth.jwt_issuer.is_empty() && has_keys != auth.jwt_audience.is_empty(),

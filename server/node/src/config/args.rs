@@ -86,7 +86,7 @@ pub struct Options {
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_cert: Option<String>,
     /// PEM file of the certificate's key, if it is not next to the certificate with the extension key.
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub tls_key: Option<String>,
     /// Allow listening on non-loopback addresses without TLS or access control.
     #[arg(long, global = true)]

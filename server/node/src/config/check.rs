@@ -2,12 +2,15 @@
 
 use crate::certificates::date;
 use crate::config::args::Options;
-use anyhow::Result;
+use crate::identity::Identity;
+use crate::settings::Settings;
+use anyhow::{Result, ensure};
 use std::io::Write;
 
 /// Loads the settings as the server would and prints them. Fails with the same error as the server.
 pub fn check(options: &Options) -> Result<()> {
     let settings = options.settings()?;
+    check_files(&settings)?;
     let mut out = std::io::stdout().lock();
     let raw = serde_json::to_value(&settings.raw)?;
     for (name, origin) in &settings.origins {
@@ -28,11 +31,30 @@ pub fn check(options: &Options) -> Result<()> {
         ),
         None => eprintln!("TLS and access control are off"),
     }
+    for warning in super::tls::warnings(&settings) {
+        eprintln!("warning: {warning}");
+    }
     if settings.is_seed() {
         let (node, region) = (settings.node.0, &settings.raw.region);
         eprintln!("ok: node {node} of region {} (ID {})", region.name, region.id);
     } else {
         eprintln!("ok: joins the region at {}", settings.contacts().join(","));
     }
+    Ok(())
+}
+
+/// Makes the checks that the server makes only as it starts, without changing any file.
+pub(super) fn check_files(settings: &Settings) -> Result<()> {
+    let (raw, data_dir) = (&settings.raw, &settings.raw.node.data_dir);
+    if let Some(identity) = Identity::peek(data_dir).filter(|identity| identity.node != 0) {
+        crate::join::adopt(&mut settings.clone(), &identity)?;
+    }
+    super::access::load_jwt_keys(&raw.auth)?;
+    let audit = data_dir.join(&raw.audit.file);
+    ensure!(
+        settings.tls.is_none() || audit.parent().is_some_and(|dir| dir == data_dir || dir.is_dir()),
+        "the directory of audit.file {} does not exist",
+        audit.display()
+    );
     Ok(())
 }

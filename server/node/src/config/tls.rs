@@ -1,9 +1,12 @@
 //! Validates the `[tls]` section and loads its files.
 
-use crate::settings::RawSettings;
+use crate::certificates::date;
+use crate::settings::{RawSettings, Settings};
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use tidemark_runtime::SystemClock;
 use tidemark_tls::{Tls, TlsFiles};
 
 /// Returns the certificates if TLS is configured, and takes the names of the cluster and region from them. These then
@@ -50,10 +53,41 @@ pub(crate) fn load(raw: &mut RawSettings, origins: &mut BTreeMap<String, String>
     Ok(Some(tls))
 }
 
+/// What is unsafe, but no reason to keep a node from starting.
+pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
+    let (raw, mut warnings) = (&settings.raw, Vec::new());
+    let Some(tls) = &settings.tls else {
+        // Only a secure node writes an audit log.
+        if raw.node.data_dir.join(&raw.audit.file).is_file() {
+            warnings
+                .push("this node has run with TLS; without it, no grant is enforced and anyone may do anything".into());
+        }
+        return warnings;
+    };
+    if tls.ca_not_after() < SystemClock::shared().now_micros() / 1_000_000 {
+        let expiry = date(tls.ca_not_after());
+        warnings.push(format!(
+            "a CA expired at {expiry}; browsers, Prometheus and other clients reject what it signed"
+        ));
+    }
+    let key = match raw.tls.key.as_os_str().is_empty() {
+        true => raw.tls.cert.with_extension("key"),
+        false => raw.tls.key.clone(),
+    };
+    if key.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
+        warnings.push(format!(
+            "every user can read the key {}; run chmod o-r on it",
+            key.display()
+        ));
+    }
+    warnings
+}
+
 #[cfg(test)]
 mod tests {
     use crate::settings::{RawSettings, Settings, check};
     use std::collections::BTreeMap;
+    use std::os::unix::fs::PermissionsExt;
     use tidemark_tls::Authority;
 
     fn settings(identity: &str, change: impl FnOnce(&mut RawSettings)) -> anyhow::Result<Settings> {
@@ -66,6 +100,36 @@ mod tests {
         (raw.tls.ca, raw.tls.cert) = (dir.path().join("ca.crt"), dir.path().join("node.crt"));
         change(&mut raw);
         check(raw, BTreeMap::new())
+    }
+
+    #[test]
+    fn config_check_finds_what_the_start_would() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut east = settings("tidemark://prod/node/east", |raw| raw.node.data_dir = dir.path().into()).unwrap();
+        let check_files = crate::config::check::check_files;
+        check_files(&east).unwrap();
+        east.raw.audit.file = dir.path().join("missing/audit.log");
+        assert!(check_files(&east).unwrap_err().to_string().contains("audit.file"));
+        let stored = crate::identity::Identity {
+            node: 1,
+            cluster: "test".into(),
+            region: "east".into(),
+            ..Default::default()
+        };
+        std::fs::write(dir.path().join("identity.json"), serde_json::to_vec(&stored).unwrap()).unwrap();
+        assert!(check_files(&east).unwrap_err().to_string().contains("of cluster test"));
+    }
+
+    #[test]
+    fn a_readable_key_and_dropping_tls_are_warned_of() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut east = settings("tidemark://prod/node/east", |_| ()).unwrap();
+        (east.raw.tls.key, east.raw.audit.file) = (file.path().into(), file.path().into());
+        assert!(super::warnings(&east).is_empty());
+        std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(super::warnings(&east).concat().contains("every user can read"));
+        east.tls = None;
+        assert!(super::warnings(&east).concat().contains("has run with TLS"));
     }
 
     #[test]
