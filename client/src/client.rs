@@ -22,7 +22,7 @@ impl Client {
     /// Fails if no region responds within the [startup timeout](crate::ClientOptionsBuilder::startup_timeout),
     /// typically with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). Fails at once if a credential file is
     /// unreadable, or the preferred region's TLS handshake fails, or it rejects the credentials, or its addresses lead
-    /// to the wrong cluster.
+    /// to the wrong cluster. A token that only another region accepts makes the client start there.
     ///
     /// # Examples
     ///

@@ -32,15 +32,8 @@ pub(crate) enum Presence {
     /// The table lacks data that another region has, also after a rollback.
     Incomplete,
     Complete,
-    /// The client has no grant on the table there. That is no reason to leave the region, but one not to go there.
+    /// The client has no grant on the table there.
     Denied,
-}
-
-impl Presence {
-    /// Whether another region may have more of the table.
-    pub(crate) fn is_gap(self) -> bool {
-        matches!(self, Presence::Missing | Presence::Incomplete)
-    }
 }
 
 /// The result of one probe of a region.

@@ -51,6 +51,13 @@ pub(crate) async fn wait_for_region(shared: &Shared) -> Result<()> {
         biased;
         outcome = contact => match outcome {
             Ok(()) => return Ok(()),
+            // A region that is being rebuilt does not know the token yet. Another one may.
+            Err(failure) if failure.error.reason() == Reason::TokenRejected => {
+                let is_probed = |at| shared.read_failover(|failover, now| failover.probed_within(at, timeout, now));
+                let probed = shared.after_probes(|| (1..shared.regions.len()).all(is_probed));
+                let _ = tokio::time::timeout_at(deadline, probed).await;
+                failure.error
+            }
             Err(failure) if failure.delivery == Delivery::Local => return Err(failure.error),
             Err(failure) => failure.error,
         },

@@ -76,6 +76,18 @@ struct TableCopy {
     was_complete: bool,
 }
 
+impl TableCopy {
+    /// Whether another region may be better for the table. A region that is being rebuilt lacks the grants as well as
+    /// the data, but a grant that was in use has been revoked on purpose.
+    fn is_gap(&self) -> bool {
+        match self.presence {
+            Presence::Missing | Presence::Incomplete => true,
+            Presence::Denied => !self.was_complete,
+            Presence::Complete => false,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Region {
     /// The latest probe, and when it finished.
@@ -128,9 +140,9 @@ impl Region {
         self.tables.get(table).map(|copy| copy.presence)
     }
 
-    /// The tables that are missing or incomplete.
+    /// The tables for which another region may be better.
     fn gaps(&self) -> impl Iterator<Item = (&String, &TableCopy)> {
-        self.tables.iter().filter(|(_, copy)| copy.presence.is_gap())
+        self.tables.iter().filter(|(_, copy)| copy.is_gap())
     }
 }
 
@@ -257,7 +269,7 @@ impl Failover {
     /// Decides whether requests may use the active region's copy of a table.
     pub(crate) fn check_copy(&self, table: &str, now: Instant) -> Result<(), Refusal> {
         let copy = self.regions[self.active].tables.get(table);
-        let Some(copy) = copy.filter(|copy| copy.presence.is_gap()) else {
+        let Some(copy) = copy.filter(|copy| copy.is_gap()) else {
             return Ok(());
         };
         if self

@@ -1,7 +1,7 @@
 //! Tests of the failover state machine.
 
 use crate::failover::health::Health::{self, Electing, Inconclusive, Lost, Serving, Unable};
-use crate::failover::health::Presence::{self, Complete, Incomplete, Missing};
+use crate::failover::health::Presence::{self, Complete, Denied, Incomplete, Missing};
 use crate::failover::health::Report;
 use crate::failover::state::{Access, Event, Failover, FailoverTimeouts, Refusal};
 use std::time::Duration;
@@ -155,8 +155,19 @@ fn a_missing_or_incomplete_copy_is_no_target_even_for_a_lost_region() {
 }
 
 #[test]
+fn a_revoked_grant_is_no_reason_to_leave() {
+    let mut rig = Rig::new();
+    rig.probe(0, EAST, Serving);
+    for ms in [1, 3, 5] {
+        assert_eq!(rig.probe_copy(ms, EAST, Serving, Denied), EAST);
+        rig.probe(ms + 1, WEST, Serving);
+    }
+    assert_eq!(rig.check_copy(7), Ok(()));
+}
+
+#[test]
 fn a_missing_or_incomplete_copy_is_left_for_a_complete_one() {
-    for presence in [Missing, Incomplete] {
+    for presence in [Missing, Incomplete, Denied] {
         let mut rig = Rig::new();
         assert_eq!(rig.probe_copy(0, EAST, Serving, presence), EAST);
         assert_eq!(rig.check_copy(0), Err(Refusal::Leaving), "west is not probed yet");

@@ -74,6 +74,16 @@ async fn a_rotated_token_file_loses_and_repeats_nothing() {
 async fn a_rejected_token_fails_at_once_and_causes_no_failover() {
     let (east, west) = (FakeRegion::start("east", 1, &[]), FakeRegion::start("west", 1, &[]));
     require(&east, "good");
+    let (rebuilt, survivor) = (FakeRegion::start("east", 1, &[]), FakeRegion::start("west", 1, &[]));
+    require(&rebuilt, "none yet");
+    let client = connect(options(&[&rebuilt, &survivor]).token("good")).await.unwrap();
+    assert_eq!(
+        client.active_region(),
+        "west",
+        "a new client starts where its token is known"
+    );
+
+    require(&west, "good");
     let error = connect(options(&[&east, &west]).token("bad")).await.unwrap_err();
     assert_eq!((error.kind(), error.region()), (ErrorKind::Unauthenticated, "east"));
 

@@ -67,6 +67,25 @@ async fn start() -> Result<(TestCluster, [Service; 2])> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_that_starts_during_a_rebuild_uses_the_survivor() {
+    run_concurrently(async {
+        let (mut cluster, services) = start().await?;
+        cluster.world.regions[EAST].kill_all()?;
+        cluster.world.regions[EAST].node(1)?.wipe()?;
+        cluster.world.start_all().await?;
+        for service in &services {
+            // East responds, but knows neither the token nor the grant.
+            let client = wait_for("the service to connect", TIMEOUT, || async {
+                service.connect(both_regions(&cluster)).await.map(Some)
+            });
+            wait_write_in(&client.await?.table(TABLE), "west").await?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_survive_a_failover_and_revocations_follow() {
     run_concurrently(async {
         let (mut cluster, services) = start().await?;
