@@ -76,7 +76,7 @@ pub(crate) struct Revoke {
     /// For a lost or retired region: the grants imported from it keep their effect
     #[arg(long, conflicts_with = "drop_imported")]
     keep_imported: bool,
-    /// For a region that is no longer trusted: the grants imported from it lose their effect
+    /// For a region that is no longer trusted: the grants imported from it are deleted
     #[arg(long)]
     drop_imported: bool,
 }

@@ -25,7 +25,7 @@ pub enum ImportedGrants {
     Refuse,
     /// Those imported so far keep their effect.
     Keep,
-    /// They lose their effect.
+    /// They are deleted, so that a later grant to a region of that name does not revive them.
     Drop,
 }
 
@@ -148,7 +148,37 @@ impl AccessPolicy {
         if imported == ImportedGrants::Refuse {
             self.check_nobody_loses(&after, principal)?;
         }
-        Ok(after)
+        Ok(match imported {
+            ImportedGrants::Drop => after.without_imports(peer),
+            ImportedGrants::Keep | ImportedGrants::Refuse => after,
+        })
+    }
+
+    /// Forgets what came from `peer` and no longer concerns it. Revoking it instead would spread to regions that still
+    /// trust the peer, and use up their quotas.
+    fn without_imports(self, peer: &str) -> AccessPolicy {
+        let (mut records, scopes) = (self.records, self.delegations.get(peer));
+        records.grants.retain(|grant, state| {
+            let stays = state.revoked || !state.kept.is_empty() || scopes.is_some_and(|held| held.concerns(grant));
+            stays || !state.via.remove(peer) || !state.via.is_empty()
+        });
+        let holders: BTreeSet<Principal> = records
+            .live_grants()
+            .map(|(grant, _)| grant.principal.clone())
+            .collect();
+        records.tokens.retain(|id, (_, state)| {
+            state.revoked || !state.via.iter().eq([peer]) || holders.contains(&Principal::Token(*id))
+        });
+        if scopes.is_none() {
+            let tokens = records.tokens.values_mut().map(|entry| &mut entry.1);
+            let revoked = records.grants.values_mut().chain(tokens).filter(|state| state.revoked);
+            for state in revoked.chain(records.certificates.values_mut().map(|entry| &mut entry.1)) {
+                if matches!(&state.quota, Quota::Peer(name) | Quota::Relayed(name) if name == peer) {
+                    state.quota = Quota::Dropped;
+                }
+            }
+        }
+        AccessPolicy::new(records)
     }
 
     /// Cleaning up after a lost region must not lock out the services that have failed over from it.

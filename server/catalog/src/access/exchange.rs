@@ -93,7 +93,7 @@ impl AccessPolicy {
         };
         let mut add = |entry, provenance: &Provenance| match provenance.quota {
             Quota::Local | Quota::Revoked => shared.own.push(entry),
-            Quota::Peer(_) | Quota::Relayed(_) => shared.relayed.push(entry),
+            Quota::Peer(_) | Quota::Relayed(_) | Quota::Dropped => shared.relayed.push(entry),
         };
         let mut tokens = BTreeSet::new();
         for (grant, provenance) in self.records.grants.iter().filter(|(grant, _)| scopes.concerns(grant)) {

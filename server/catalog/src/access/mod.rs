@@ -1,8 +1,8 @@
 //! The access policy: grants, API tokens and revoked certificates (ADR 39).
 //!
-//! The policy is an observed-remove set. Entries are never deleted, and revoking one sets a flag that no merge clears,
-//! so regions converge without clocks. An imported grant applies only as far as a region that it came from holds that
-//! access here (INV-63).
+//! The policy is an observed-remove set. Revoking an entry sets a flag that no merge clears, so regions converge
+//! without clocks. An imported grant applies only as far as a region that it came from holds that access here (INV-63).
+//! Entries are deleted only with [`ImportedGrants::Drop`], and revocations never.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -87,6 +87,8 @@ enum Quota {
     Peer(String),
     /// First received from this peer, which had imported it.
     Relayed(String),
+    /// A revocation from a peer that has since been dropped. It leaves that peer's quotas to its successor.
+    Dropped,
 }
 
 /// Where an entry came from, and whether it is revoked.

@@ -327,6 +327,27 @@ fn revoking_a_region_requires_a_decision_about_its_grants() {
 }
 
 #[test]
+fn a_dropped_region_leaves_its_successor_no_grants_and_an_empty_quota() {
+    let (mut east, mut west) = pair();
+    west.grant("cert:own", Read, T).unwrap();
+    east.create_token(token("backdoor", 1, None), "t").unwrap();
+    east.run(AccessChange::RevokeCertificate([9; 32])).unwrap();
+    west.pull(&east);
+    let junk = (0..ACCESS_ENTRIES_MAX as u128).map(|id| SharedEntry::RevokedGrant(forged("cert:junk", Read, T, id)));
+    west.import("east", &own(junk.collect()));
+    assert!(west.allows("token:backdoor", Write, T));
+
+    west.revoke_with("region:east", Privilege::new(Replicate, T), ImportedGrants::Drop)
+        .unwrap();
+    west.grant("region:east", Replicate, T).unwrap();
+    assert!(!west.allows("token:backdoor", Write, T) && west.policy.tokens().next().is_none());
+    assert!(west.allows("cert:own", Read, T) && west.policy.is_certificate_revoked(&[9; 32], true));
+    let new = [1, 2].map(|id| SharedEntry::Grant(forged(&format!("cert:new{id}"), Read, T, id)));
+    west.import("east", &own(new.into()));
+    assert!(west.allows("cert:new2", Read, T));
+}
+
+#[test]
 fn the_formats_are_stable() {
     let (mut east, mut west) = pair();
     east.create_token(token("svc", 0, Some(5)), "t").unwrap();

@@ -98,13 +98,19 @@ impl AccessService {
             privileges: privileges.clone(),
             imported,
         };
+        let before = self.context.catalog.view();
         let view = self.change(change).await?;
         let mut warnings = Vec::from_iter(remaining_access(&view, &principal, &privileges));
         if let Principal::Region(peer) = &principal {
             warnings.extend(blocked_links(&view, peer));
             if imported == ImportedGrants::Drop {
-                warnings.extend(still_effective(&view, peer));
+                warnings.extend(still_effective(&before, peer));
+                warnings.extend(view.access.is_shared_with(peer).then(|| {
+                    format!("{principal} has other grants, so what it passed on for those or for the cluster remains")
+                }));
             }
+        } else {
+            warnings.extend(self.unreached(&view).await);
         }
         let warnings = self.warnings(warnings);
         Ok(v1::RevokeResponse { warnings })
@@ -136,6 +142,23 @@ impl AccessService {
         Some(format!(
             "grants and revocations of region {name} may be missing: {cause}"
         ))
+    }
+
+    /// A warning for each peer that shares the policy, and probably cannot fetch a revocation now.
+    async fn unreached(&self, view: &CatalogView) -> Vec<String> {
+        let is_sharing = |peer: &&PeerRecord| peer.cluster_id.is_some() && view.access.is_shared_with(&peer.name);
+        let peers: Vec<&PeerRecord> = view.peers.values().filter(is_sharing).collect();
+        let mut attempts = Vec::new();
+        for peer in peers {
+            attempts.push(async move {
+                let comparing = tokio::time::timeout(COMPARE_TIMEOUT, self.puller.compare(view, peer, Bytes::new()));
+                (!matches!(comparing.await, Ok(Ok(_)))).then(|| {
+                    let name = &peer.name;
+                    format!("region {name} is unreachable and may lack this revocation; if it runs, repeat it there")
+                })
+            });
+        }
+        join_all(attempts).await.into_iter().flatten().collect()
     }
 
     async fn add_token(&self, request: v1::CreateTokenRequest) -> Result<v1::CreateTokenResponse> {
@@ -180,10 +203,10 @@ impl AccessService {
     async fn end_token(&self, request: v1::RevokeTokenRequest) -> Result<v1::RevokeTokenResponse> {
         let view = self.current().await?;
         let (token, _) = view.access.find_token(&request.token, self.context.clock.now_ms())?;
-        self.change(AccessChange::RevokeToken(token.hash)).await?;
+        let after = self.change(AccessChange::RevokeToken(token.hash)).await?;
         Ok(v1::RevokeTokenResponse {
             id: token.id().to_string(),
-            warnings: self.warnings(Vec::new()),
+            warnings: self.warnings(self.unreached(&after).await),
         })
     }
 
@@ -191,8 +214,8 @@ impl AccessService {
         let fingerprint = <[u8; 32]>::try_from(&request.fingerprint[..])
             .map_err(|_| Error::invalid(Reason::GrantInvalid, "a certificate's fingerprint has 32 bytes"))?;
         self.check_not_own(&fingerprint)?;
-        self.change(AccessChange::RevokeCertificate(fingerprint)).await?;
-        let warnings = self.warnings(Vec::new());
+        let view = self.change(AccessChange::RevokeCertificate(fingerprint)).await?;
+        let warnings = self.warnings(self.unreached(&view).await);
         Ok(v1::RevokeCertificateResponse { warnings })
     }
 
