@@ -254,6 +254,12 @@ pub(crate) async fn revoke_certificate(command: RevokeCertificate, context: &Con
     if role != Some(Role::Client) {
         eprintln!("a node or admin certificate must be revoked in every region; repeat the command there");
     }
+    if role == Some(Role::Node) {
+        eprintln!(
+            "if a peer region's key was stolen, tokens and grants made with it stay valid until you run: tidemark \
+             access revoke replicate --from region:NAME --table TABLE --drop-imported"
+        );
+    }
     warn(&warnings);
     Ok(())
 }
