@@ -345,7 +345,10 @@ impl Readiness for NodeStatus {
             return Err("stopping".into());
         }
         if !self.registered.load(Ordering::Relaxed) {
-            return Err("not registered in the catalog yet: are most nodes of the region up?".into());
+            return Err(match self.tls.lock().errors.first_key_value() {
+                Some((node, error)) => format!("not registered in the catalog yet; cannot connect to {node}: {error}"),
+                None => "not registered in the catalog yet: are most nodes of the region up?".to_owned(),
+            });
         }
         if let Some(error) = &self.tls.lock().unusable {
             return Err(error.to_string());
