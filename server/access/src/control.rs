@@ -39,6 +39,8 @@ pub struct AccessControl(Option<Arc<Enforcer>>);
 struct Enforcer {
     options: AccessOptions,
     refresher: Refresher,
+    /// Until this monotonic time, an unknown token may be one that a peer created while this region was down.
+    importing_until: Duration,
 }
 
 impl AccessControl {
@@ -50,7 +52,16 @@ impl AccessControl {
     /// Denies whatever the policy does not allow.
     pub fn enforcing(options: AccessOptions) -> AccessControl {
         let refresher = Refresher::new();
-        AccessControl(Some(Arc::new(Enforcer { options, refresher })))
+        let view = options.catalog.view();
+        let importing_until = match view.peers.keys().any(|peer| view.access.is_shared_with(peer)) {
+            true => options.clock.monotonic() + FIRST_IMPORT_TIME,
+            false => Duration::ZERO,
+        };
+        AccessControl(Some(Arc::new(Enforcer {
+            options,
+            refresher,
+            importing_until,
+        })))
     }
 
     /// False for [`AccessControl::open`].
@@ -207,6 +218,8 @@ impl AccessControl {
 
 /// How long the response to an admin action waits for its audit record.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time after a restart in which the catalog elects a leader, and that imports the peers' policies.
+const FIRST_IMPORT_TIME: Duration = Duration::from_secs(5);
 /// Retry delay while the node has no catalog.
 const CATALOG_RETRY: Duration = Duration::from_millis(500);
 
@@ -224,6 +237,14 @@ impl Enforcer {
             return refreshed;
         }
         let message = "this node has not received the catalog, which holds the tokens and grants";
+        Err(Error::unavailable(Reason::CatalogNotReady, message, CATALOG_RETRY))
+    }
+
+    fn check_imported(&self) -> Result<()> {
+        if self.options.clock.monotonic() >= self.importing_until {
+            return Ok(());
+        }
+        let message = "this node has just started, and may not have the newest tokens of its peer regions yet";
         Err(Error::unavailable(Reason::CatalogNotReady, message, CATALOG_RETRY))
     }
 
@@ -270,7 +291,7 @@ impl Enforcer {
             if let Some(identified) = self.identify_token(&hash) {
                 return Ok(identified);
             }
-            let refreshed = self.refresh().await;
+            let refreshed = self.refresh().await.and_then(|()| self.check_imported());
             let unknown = || refreshed.err().unwrap_or_else(|| self.unknown_token());
             return self.identify_token(&hash).ok_or_else(unknown);
         }
