@@ -27,7 +27,7 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
         fs::write(path("keys.pem"), old_key.public_key_pem())?;
         let extra_config = format!(
             "[auth]\njwt_keys = {:?}\njwt_issuer = 'idp'\njwt_audience = 'db'\njwt_groups_claim = 'roles'\n\
-             [log]\nlevel = 'trace,openraft=info'\n",
+             [log]\nlevel = 'trace,h2=trace'\n",
             path("keys.pem")
         );
         let options = WorldOptions {
