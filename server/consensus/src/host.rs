@@ -181,26 +181,7 @@ impl Host {
             .await
             .map_err(|error| ConsensusError::Stopped(error.to_string()))?
             .map_err(|fault| ConsensusError::Stopped(fault.to_string()))?;
-        // openraft applies entries that are appended but not yet on disk. After a crash the state machine may therefore
-        // be ahead of the log, which may still hold entries that were being replaced. If the log lacks the applied
-        // entry, each of its entries is either applied or obsolete.
-        if let Some(applied) = shared.applied_position() {
-            let purged = inner.log.state(id).purged;
-            let is_purged = purged.is_some_and(|purged| purged.index >= applied.index);
-            if !is_purged && inner.log.position(id, applied.index) != Some(applied) {
-                inner.log.truncate_from(id, 0)?;
-            }
-            // A state machine that was cloned from another group starts with no log or vote. openraft marks its
-            // position as purged, but the next term must also follow that position's.
-            if inner.log.state(id).vote.is_none() {
-                let vote = Vote {
-                    term: applied.term,
-                    node: applied.leader,
-                    committed: false,
-                };
-                durably(|done| inner.log.save_vote(id, vote, done)).await?;
-            }
-        }
+        self.align_log(id, &shared).await?;
         let members_changed = MembersChanged::default();
         let log = RaftLog {
             store: inner.log.clone(),
@@ -269,6 +250,32 @@ impl Host {
             members_changed,
             last_transfer: Mutex::default(),
         }))
+    }
+
+    /// Makes the log and the vote consistent with the state machine's applied position.
+    async fn align_log(&self, id: GroupId, shared: &MachineShared) -> Result<(), ConsensusError> {
+        let inner = &self.inner;
+        // openraft applies entries that are appended but not yet on disk. After a crash the state machine may therefore
+        // be ahead of the log, which may still hold entries that were being replaced. If the log lacks the applied
+        // entry, each of its entries is either applied or obsolete.
+        if let Some(applied) = shared.applied_position() {
+            let purged = inner.log.state(id).purged;
+            let is_purged = purged.is_some_and(|purged| purged.index >= applied.index);
+            if !is_purged && inner.log.position(id, applied.index) != Some(applied) {
+                inner.log.truncate_from(id, 0)?;
+            }
+            // A state machine that was cloned from another group starts with no log or vote. openraft marks its
+            // position as purged, but the next term must also follow that position's.
+            if inner.log.state(id).vote.is_none() {
+                let vote = Vote {
+                    term: applied.term,
+                    node: applied.leader,
+                    committed: false,
+                };
+                durably(|done| inner.log.save_vote(id, vote, done)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// This node's ID.
