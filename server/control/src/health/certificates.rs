@@ -13,14 +13,14 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
         };
         if !pong.health.certificate_warning.is_empty() {
             let message = format!("{id}: {}", pong.health.certificate_warning);
-            let action = format!("replace its TLS files, which needs no restart: {RUNBOOK}");
+            let action = format!("replace its TLS files (tidemark cert), which needs no restart: {RUNBOOK}");
             findings.push(Finding::new(Kind::CertificateAtRisk, id, message).action(action));
         }
     }
     for id in inputs.view.nodes.keys() {
         if let Some((from, error)) = failure_to(inputs, *id) {
             let message = format!("{id} is running, but {from} cannot connect to it: {error}");
-            let action = format!("correct the certificate or CA file of {from} or {id}: {RUNBOOK}");
+            let action = format!("correct the TLS files of {from} or {id} (tidemark cert show FILE): {RUNBOOK}");
             findings.push(Finding::new(Kind::NodeTlsFailed, id, message).action(action));
         }
     }
@@ -49,7 +49,10 @@ pub(super) fn correct_advice(findings: &mut [Finding]) {
             )
         };
         for finding in findings.iter_mut().filter(|finding| advises_force(finding.kind)) {
-            finding.action = format!("resolve {} first", Kind::NodeTlsFailed.name());
+            finding.action = format!(
+                "resolve {} first, then check again: tidemark cluster health",
+                Kind::NodeTlsFailed.name()
+            );
         }
     }
 }
