@@ -123,7 +123,7 @@ async fn memory_stays_bounded_under_attack() {
             attack.floods().await.context("floods")?;
             if let Ok(certs) = cluster.world.certs() {
                 let anonymous = Victim {
-                    tls: Some(certs.anonymous()),
+                    tls: Some(certs.client("ungranted")?),
                     ..Victim::of(&cluster)?
                 };
                 attack.health_watches(&anonymous).await.context("health watches")?;
@@ -262,7 +262,7 @@ impl Attack {
         self.ensure_harmless().await
     }
 
-    /// Opens twice as many of the only stream that needs no credentials as fit into a quarter of the budget.
+    /// Opens twice as many of a stream that needs no grant as fit into a quarter of the budget.
     async fn health_watches(&self, anonymous: &Victim) -> Result<()> {
         let mut watches = Vec::new();
         for _ in 0..8 {
