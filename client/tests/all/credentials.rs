@@ -102,16 +102,23 @@ async fn a_rejected_token_fails_at_once_and_causes_no_failover() {
     assert_eq!(client.active_region(), "east");
 }
 
+/// A region that is being rebuilt lacks the grant at first.
 #[tokio::test]
-async fn a_denial_is_reported_at_once_and_causes_no_failover() {
+async fn a_denial_is_reported_unless_another_region_has_the_grant() {
     let (east, west) = (FakeRegion::start("east", 1, &[]), FakeRegion::start("west", 1, &[]));
+    let write = async || {
+        let client = connect(options(&[&east, &west])).await.unwrap();
+        let writer = client.table("t").writer(WriterOptions::default());
+        let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
+        without_hanging(ticket).await
+    };
     east.state.lock().routing_rejected = Some("PERMISSION_DENIED");
-    let client = connect(options(&[&east, &west])).await.unwrap();
-    let writer = client.table("t").writer(WriterOptions::default());
-    let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
-    let error = without_hanging(ticket).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+    west.state.lock().routing_rejected = Some("PERMISSION_DENIED");
+    assert_eq!(write().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert!(west.state.lock().log.is_empty());
+    west.state.lock().routing_rejected = None;
+    write().await.unwrap();
+    assert!(!west.state.lock().log.is_empty());
 }
 
 #[tokio::test]
