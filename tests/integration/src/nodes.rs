@@ -24,7 +24,7 @@ impl TestCluster {
             output.code == 0 && output.stderr.contains(&format!("n{id} is removed")),
             "{output:?}"
         );
-        ensure_exits(node, "was removed from region")
+        ensure_excluded(node, "was removed from region")
     }
 
     /// Waits until exactly `nodes` hold replicas, every tablet has three in distinct zones, three of the nodes vote in
