@@ -257,8 +257,12 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
                 ErrorKind::PermissionDenied,
                 ErrorKind::Internal,
             ];
+            // Test nodes lack a scrubber, which a scrub needs if the concurrent `CreateTable` wins.
+            let has_run = result
+                .as_ref()
+                .is_err_and(|error| error.message() == "this node has no scrubber");
             let is_right = match rpc.allowed.contains(&role) {
-                true => kind.is_none_or(|kind| !refusals.contains(&kind)),
+                true => has_run || kind.is_none_or(|kind| !refusals.contains(&kind)),
                 false => kind == Some(denial),
             };
             if !is_right {
