@@ -28,6 +28,20 @@ pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         .unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
+/// Follows tokio's time, paused or not. With another clock, periodic loops would tick at random intervals.
+#[derive(Debug)]
+struct TokioClock(tokio::time::Instant);
+
+impl tidemark_runtime::Clock for TokioClock {
+    fn now_micros(&self) -> i64 {
+        i64::try_from(self.monotonic().as_micros()).unwrap()
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
 /// A numbered command.
 pub fn numbered(i: u64) -> Bytes {
     Bytes::from(format!("command {i}"))
@@ -105,7 +119,7 @@ impl Cluster {
             settings: self.settings.clone(),
             rng_source: tidemark_runtime::RngSource::from_os(),
             metrics: metrics.clone(),
-            clock: tidemark_runtime::SystemClock::shared(),
+            clock: Arc::new(TokioClock(tokio::time::Instant::now())),
         };
         let host = Host::open(options).await.unwrap();
         self.network.attach(node, host.clone());
