@@ -93,7 +93,7 @@ impl Tls {
         Ok(true)
     }
 
-    /// Counts the reloads that changed something. A connection keeps the certificate of its handshake, so whoever
+    /// Counts the reloads that changed something. A connection keeps the certificate of its handshake, so code that
     /// caches connections should open new ones when this changes. Cheap enough to call for every request.
     pub fn generation(&self) -> u64 {
         let is_due = |read_at: &Instant| read_at.elapsed() >= REFRESH_INTERVAL;

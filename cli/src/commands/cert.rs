@@ -127,7 +127,7 @@ fn create_ca(cluster: &str, days: u32, target: &Target, context: &Context) -> Re
     let authority = Authority::create(cluster, days).map_err(failure)?;
     authority.save(&target.dir).map_err(failure)?;
     target.report("ca", authority.certificate(), context.format)?;
-    eprintln!("keep ca.key off the nodes: whoever has it can make themselves an administrator");
+    eprintln!("keep ca.key off the nodes: it can issue administrator certificates");
     Ok(())
 }
 

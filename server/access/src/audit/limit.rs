@@ -1,4 +1,4 @@
-//! The rate limit on the records of denials. One source cannot hide the others, nor strangers the known callers.
+//! Rate-limits denial records, so that neither one source nor unauthenticated callers can hide the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

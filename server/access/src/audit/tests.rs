@@ -49,7 +49,7 @@ fn a_flood_of_denials_is_counted_and_actions_are_still_recorded() {
 }
 
 #[test]
-fn strangers_cannot_hide_the_denials_of_known_callers() {
+fn unauthenticated_callers_cannot_hide_the_denials_of_known_callers() {
     let mut limit = DenialLimit::default();
     let admitted = (0..5_000).filter(|host| limit.admit(false, host.to_string(), true));
     assert_eq!(admitted.count(), PER_CLASS_MAX as usize);

@@ -209,7 +209,7 @@ async fn no_call_or_copy_reaches_another_table() {
         (Reason::AccessDenied, "table t")
     );
 
-    // A round on the granted table can bring in neither a stranger nor a forged cluster of a third region.
+    // A round on the granted table can bring in neither an unknown region nor a forged cluster of a third region.
     let north = World::start_secure(&security, "north", RegionId(3), 1).await;
     let peer = Some(v1::Peer {
         name: "north".into(),
