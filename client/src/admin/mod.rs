@@ -55,7 +55,7 @@ pub enum Layout {
     Cells,
     /// Columnar blocks, one per row and time interval. Intended for time series.
     Series {
-        /// The time interval that a block covers, from 1 s to 31 days. `None` means one hour.
+        /// The time interval that a block covers, from 10 ms to 31 days. `None` means one hour.
         block: Option<Duration>,
     },
 }

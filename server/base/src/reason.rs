@@ -275,7 +275,7 @@ pub enum Reason {
     /// Each tablet of a split inherits the replication backlog, which would then exceed its budget. Let the peer catch
     /// up, raise the budget, or split at fewer keys.
     BacklogTooLarge,
-    /// The time block of a series family is not between 1 second and 31 days. Choose one that holds a few hundred
+    /// The time block of a series family is not between 10 ms and 31 days. Choose one that holds a few hundred
     /// points per row, such as `1h`.
     TimeBlockInvalid,
     /// The TTL is too long to represent. Use a shorter one, or `none` to keep cells indefinitely.

@@ -27,8 +27,9 @@ pub const COMMAND_BYTES_MAX: usize = 8 << 20;
 pub const REPLICAS: usize = 3;
 /// The shortest time to live, in microseconds. Timestamps are microseconds, but clocks agree to milliseconds at best.
 pub const TTL_MICROS_MIN: i64 = 1_000;
-/// The shortest time block of a series family, in microseconds. Shorter ones hold too few points to compress well.
-pub const SERIES_BLOCK_MICROS_MIN: i64 = 1_000_000;
+/// The shortest time block of a series family, in microseconds. It suits sampling at kilohertz rates, and benchmarks
+/// in accelerated time.
+pub const SERIES_BLOCK_MICROS_MIN: i64 = 10_000;
 /// The longest time block (31 days): reading one point decodes its column's whole block.
 pub const SERIES_BLOCK_MICROS_MAX: i64 = 31 * 24 * 3600 * 1_000_000;
 /// The greatest `max_future_micros` (a hundred years), so that adding it to a clock never overflows.

@@ -35,7 +35,7 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
     if block.is_some_and(|block| !(SERIES_BLOCK_MICROS_MIN..=SERIES_BLOCK_MICROS_MAX).contains(&block)) {
         return Err(Error::invalid(
             Reason::TimeBlockInvalid,
-            "the time block of a series family must be between 1 s and 31 days",
+            "the time block of a series family must be between 10 ms and 31 days",
         )
         .object(object)
         .action("choose a block that holds a few hundred points per series, such as block=1h"));
