@@ -1,11 +1,18 @@
 //! Reads the CPU time and memory of processes from /proc.
 
 use serde::Serialize;
+use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
 /// `USER_HZ`: fixed by the kernel's ABI, independent of its internal tick rate.
 const TICKS_PER_SECOND: u64 = 100;
+/// Servers are idle if each uses less than this share of a core, on average, for `IDLE_POLLS` polls.
+const IDLE_CORES: f64 = 0.05;
+const IDLE_POLLS: usize = 12;
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long background work may go on after a load.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A process's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,6 +99,34 @@ impl Meter {
         cost.cores = (cost.server_cpu_s + cost.client_cpu_s) / self.started.elapsed().as_secs_f64().max(1e-9);
         Ok(cost)
     }
+
+    /// Blocks until the servers are idle. Returns the usage from the start until their background work ended, and how
+    /// long that work went on after this call. Fails if it does not end.
+    pub fn cost_when_idle(&self) -> io::Result<(Cost, Duration)> {
+        let called = Instant::now();
+        let mut polls = VecDeque::from([(self.cost()?, Duration::ZERO)]);
+        while !self.servers.is_empty() && !is_idle(&polls, self.servers.len()) {
+            if called.elapsed() > IDLE_TIMEOUT {
+                let message = format!("the servers are still busy {IDLE_TIMEOUT:?} after the load");
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+            }
+            std::thread::sleep(IDLE_POLL_INTERVAL);
+            polls.push_back((self.cost()?, called.elapsed()));
+            if polls.len() > IDLE_POLLS + 1 {
+                polls.pop_front();
+            }
+        }
+        // The idle period may begin with the last of the work, so its CPU counts.
+        Ok((polls[polls.len() - 1].0, polls[0].1))
+    }
+}
+
+/// Whether the polls cover a whole idle period.
+fn is_idle(polls: &VecDeque<(Cost, Duration)>, servers: usize) -> bool {
+    let (Some((first, from)), Some((last, to))) = (polls.front(), polls.get(IDLE_POLLS)) else {
+        return false;
+    };
+    last.server_cpu_s - first.server_cpu_s < IDLE_CORES * servers as f64 * (*to - *from).as_secs_f64()
 }
 
 #[cfg(test)]
@@ -104,6 +139,24 @@ mod tests {
         assert_eq!(cpu_ticks(stat), Some(300));
         assert_eq!(cpu_ticks("nothing"), None);
         assert_eq!(kilobytes("Name:\tx\nVmRSS:\t  1234 kB\n", "VmRSS:"), Some(1234));
+    }
+
+    #[test]
+    fn servers_are_idle_only_after_a_whole_quiet_period() {
+        let polls = |count: usize, cores: f64| {
+            let poll = |n: usize| {
+                let at = IDLE_POLL_INTERVAL * n as u32;
+                let cost = Cost {
+                    server_cpu_s: 100.0 + cores * at.as_secs_f64(),
+                    ..Cost::default()
+                };
+                (cost, at)
+            };
+            (0..=count).map(poll).collect()
+        };
+        assert!(is_idle(&polls(IDLE_POLLS, 0.1), 3));
+        assert!(!is_idle(&polls(IDLE_POLLS, 0.1), 1));
+        assert!(!is_idle(&polls(IDLE_POLLS - 1, 0.0), 3));
     }
 
     #[test]
