@@ -1,7 +1,7 @@
 //! Write-through for the row cache: removes the rows of a write batch, applies its puts and reinserts them (INV-12).
 
 use super::row::{Applied, CachedRow};
-use super::{RowCache, cache_key};
+use super::{RowCache, STRIPES, cache_key};
 use hashbrown::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,10 +15,15 @@ pub(crate) struct RowCacheBatch<'a> {
     pub(super) tracking: Tracking,
     families: Arc<[FamilyId]>,
     schema_epoch: u64,
-    /// The rows removed from the cache, in order: one item for each run of cells with the same row and family.
+    /// One bit for each stripe in which this batch blocks fills. Rows that are not cached leave no other trace.
+    blocked: [u64; STRIPES / 64],
+    /// The rows removed from the cache.
     taken: Vec<Taken>,
-    /// Maps a [`cache_key`] to its index in `taken`, for rows that were cached.
-    index: HashMap<u64, usize>,
+    /// Maps a row hash and a family to an index in `taken`.
+    index: HashMap<(u64, FamilyId), usize>,
+    /// The row and family of the last cell, and their index in `taken` if they were cached.
+    row: Vec<u8>,
+    family: Option<FamilyId>,
     at: Option<usize>,
     /// The column index at which the next cell is expected.
     next: usize,
@@ -39,9 +44,7 @@ pub(super) enum Invalidation {
 
 struct Taken {
     hash: u64,
-    family: FamilyId,
-    row: Vec<u8>,
-    /// `None` if the row was not cached or has been invalidated.
+    /// `None` if the row has been invalidated.
     cached: Option<CachedRow>,
 }
 
@@ -62,8 +65,11 @@ impl<'a> RowCacheBatch<'a> {
                 Tracking::Untracked => Arc::default(),
                 Tracking::Tracked(_) => cache.families.lock().clone(),
             },
+            blocked: [0; STRIPES / 64],
             taken: Vec::new(),
             index: HashMap::new(),
+            row: Vec::new(),
+            family: None,
             at: None,
             next: 0,
         }
@@ -88,11 +94,9 @@ impl<'a> RowCacheBatch<'a> {
     }
 
     fn put_single(&mut self, cell: &CellRef<'_>) {
-        // Other families are never cached.
-        if self.families.binary_search(&cell.family).is_err() {
+        let Some(at) = self.enter(cell.row, cell.family) else {
             return;
-        }
-        let at = self.enter(cell.row, cell.family);
+        };
         let Some(cached) = &mut self.taken[at].cached else {
             return;
         };
@@ -110,8 +114,9 @@ impl<'a> RowCacheBatch<'a> {
         }
         let families = self.families.clone();
         for of_row in families.iter().filter(|id| family.is_none_or(|family| family == **id)) {
-            let at = self.enter(row, *of_row);
-            self.invalidate(at);
+            if let Some(at) = self.enter(row, *of_row) {
+                self.invalidate(at);
+            }
         }
     }
 
@@ -132,47 +137,47 @@ impl<'a> RowCacheBatch<'a> {
         }
     }
 
-    /// Removes the row from the cache unless this batch already holds it. Returns its index in `taken`.
-    fn enter(&mut self, row: &[u8], family: FamilyId) -> usize {
-        let is_same = |taken: &Taken| taken.family == family && taken.row == row;
-        if let Some(at) = self.at.filter(|at| is_same(&self.taken[*at])) {
-            return at;
+    /// Blocks fills of the row and removes it from the cache. Returns its index in `taken` if it was cached.
+    #[inline]
+    fn enter(&mut self, row: &[u8], family: FamilyId) -> Option<usize> {
+        if self.family != Some(family) || self.row != row {
+            self.row.clear();
+            self.row.extend_from_slice(row);
+            (self.family, self.next) = (Some(family), 0);
+            self.at = self.take(row, family);
         }
-        self.next = 0;
-        let hash = xxh3_64(row);
-        // Only cached rows are deduplicated. The others carry no state.
-        let known = self.index.get(&cache_key(hash, family)).copied();
-        let known = known.filter(|at| is_same(&self.taken[*at]));
-        let at = known.unwrap_or_else(|| self.take(hash, row, family));
-        self.at = Some(at);
-        at
+        self.at
     }
 
-    fn take(&mut self, hash: u64, row: &[u8], family: FamilyId) -> usize {
-        let key = cache_key(hash, family);
-        let mut stripe = self.cache.stripe(hash).lock();
-        stripe.begun += 1;
-        stripe.in_flight += 1;
-        // A different row with the same cache key is evicted.
-        let cached = stripe.rows.remove(&key);
-        drop(stripe);
-        let cached = cached.and_then(|cached| {
-            if *cached.row == *row && cached.family == family {
-                return Some(cached);
-            }
-            self.cache.budget.release(cached.charged);
-            None
-        });
-        if cached.is_some() {
-            self.index.insert(key, self.taken.len());
+    fn take(&mut self, row: &[u8], family: FamilyId) -> Option<usize> {
+        // Other families are never cached.
+        self.families.binary_search(&family).ok()?;
+        let hash = xxh3_64(row);
+        let is_same = |cached: &CachedRow| *cached.row == *row && cached.family == family;
+        if let Some(&at) = self.index.get(&(hash, family)) {
+            return self.taken[at].cached.as_ref().is_some_and(is_same).then_some(at);
         }
+        let number = hash as usize % STRIPES;
+        let (word, bit) = (&mut self.blocked[number / 64], 1 << (number % 64));
+        let mut stripe = self.cache.stripe(hash).lock();
+        if *word & bit == 0 {
+            *word |= bit;
+            stripe.begun += 1;
+            stripe.in_flight += 1;
+        }
+        let cached = stripe.rows.remove(&cache_key(hash, family))?;
+        drop(stripe);
+        // A different row with the same cache key is evicted.
+        if !is_same(&cached) {
+            self.cache.budget.release(cached.charged);
+            return None;
+        }
+        self.index.insert((hash, family), self.taken.len());
         self.taken.push(Taken {
             hash,
-            family,
-            row: row.to_vec(),
-            cached,
+            cached: Some(cached),
         });
-        self.taken.len() - 1
+        Some(self.taken.len() - 1)
     }
 
     /// Reinserts the updated rows. Call this after a successful commit.
@@ -186,14 +191,20 @@ impl<'a> RowCacheBatch<'a> {
             && self.tracking == Tracking::Tracked(Invalidation::Single)
             && self.schema_epoch == self.cache.schema_epoch.load(Ordering::SeqCst);
         for taken in self.taken.drain(..) {
-            let mut stripe = self.cache.stripe(taken.hash).lock();
-            stripe.in_flight -= 1;
             let Some(mut row) = taken.cached else { continue };
             budget.release(row.charged);
             row.charged = row.size();
+            let mut stripe = self.cache.stripe(taken.hash).lock();
             // Another commit may be in flight in this stripe, but not for this row: a tablet has a single writer.
             if reinsert && budget.reserve(row.charged) {
-                stripe.rows.insert(cache_key(taken.hash, taken.family), row);
+                stripe.rows.insert(cache_key(taken.hash, row.family), row);
+            }
+        }
+        for (at, word) in self.blocked.iter_mut().enumerate() {
+            while *word != 0 {
+                let number = at * 64 + word.trailing_zeros() as usize;
+                self.cache.stripes()[number].lock().in_flight -= 1;
+                *word &= *word - 1;
             }
         }
         match std::mem::replace(&mut self.tracking, Tracking::Tracked(Invalidation::Single)) {

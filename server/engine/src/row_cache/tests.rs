@@ -208,6 +208,35 @@ fn a_failed_batch_invalidates_its_rows() {
 }
 
 #[test]
+fn a_batch_may_return_to_a_row() {
+    let engine = engine();
+    for row in ["cached", "other"] {
+        put(&engine, row, "plain", "a", 1, "x");
+    }
+    read(&engine, "cached", 0);
+    let mut batch = engine.write_batch();
+    for timestamp in 2..5 {
+        for row in ["cached", "other"] {
+            batch.put_cell(CellRef {
+                row: row.as_bytes(),
+                family: family("plain"),
+                qualifier: b"a",
+                timestamp,
+                commit_ts: CommitTs::MIN,
+                value: b"y",
+            });
+        }
+    }
+    assert_eq!(read(&engine, "other", 0), "a=x@1 ");
+    batch.commit().unwrap();
+    assert_eq!(cached(&engine, "cached", 0).unwrap(), "a=y@4 ");
+    assert_eq!(cached(&engine, "other", 0), None);
+    // The batch has unblocked the stripe.
+    read(&engine, "other", 0);
+    assert_eq!(cached(&engine, "other", 0).unwrap(), "a=y@4 ");
+}
+
+#[test]
 fn a_write_invalidates_fill_tokens() {
     let rows = RowCache::new(RowCacheBudget::new(1 << 20));
     rows.set_schema(Some(&schema()));
