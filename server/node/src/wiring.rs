@@ -29,6 +29,7 @@ use tidemark_runtime::{
     BUCKETS_SECONDS, CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
 };
 use tidemark_services::console::Console;
+use tidemark_services::data::inline_reads::InlineReads;
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
 use tidemark_tablet::EngineFactory;
@@ -177,6 +178,7 @@ pub(crate) fn spawn_tasks(
             status.clone(),
         )),
         read_index_waiters: ReadIndexWaiters::default(),
+        inline_reads: InlineReads::default(),
         calls: CallMetrics::new(&shared.metrics),
         identity: layers.identity.clone(),
         host: layers.host.clone(),

@@ -1,5 +1,6 @@
 //! [`ServiceContext`]: the dependencies that all services share, and table lookup against the catalog.
 
+use crate::data::inline_reads::InlineReads;
 use crate::internode::client::NodeClients;
 use crate::node_info::{NodeIdentity, NodeInfo};
 use crate::rpc::admission::{Admission, ReadIndexWaiters};
@@ -63,6 +64,8 @@ pub struct ServiceContext {
     pub admission: Arc<Admission>,
     /// Limits the reads that wait for a read index.
     pub read_index_waiters: ReadIndexWaiters,
+    /// Whether small reads have recently been served from memory.
+    pub inline_reads: InlineReads,
     /// Request metrics.
     pub calls: CallMetrics,
     /// This node's identity.

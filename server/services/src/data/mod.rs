@@ -3,6 +3,7 @@
 pub mod aggregate;
 pub mod count;
 pub mod digest;
+pub mod inline_reads;
 pub mod partition;
 mod query;
 pub mod read;

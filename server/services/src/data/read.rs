@@ -3,8 +3,8 @@
 //! Each tablet's part takes the first of three paths that applies:
 //!
 //! 1. The row cache, which holds the latest cells of recently read rows. It serves any number of rows inline.
-//! 2. An inline, memory-only read, for the latest cells of a few rows. These are nearly always in memory, and reading
-//!    them costs less than switching to a blocking thread and back.
+//! 2. An inline, memory-only read, for the latest cells of a few rows. It costs less than switching to a blocking
+//!    thread and back, and is left out while most such reads need the disk.
 //! 3. A blocking thread. An inline read that would need the disk, or that visits too much data, restarts here.
 
 use crate::context::{ServiceContext, TableView};
@@ -230,7 +230,7 @@ impl<'a> Part<'a> {
             return Ok(result);
         }
         if read.may_run_inline()
-            && let Some(result) = read.try_in_memory()?
+            && let Some(result) = self.context.inline_reads.attempt(|| read.try_in_memory())?
         {
             return Ok(result);
         }

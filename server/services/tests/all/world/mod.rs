@@ -26,6 +26,7 @@ use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
 use tidemark_replication::{TabletMethod, tablet_call};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
+use tidemark_services::data::inline_reads::InlineReads;
 use tidemark_services::{
     Admission, CallMetrics, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, ReadIndexWaiters,
     RegionClients, ServiceContext, TabletDirectory, serve,
@@ -231,6 +232,7 @@ impl Node {
             rng_source,
             admission: Arc::new(Admission::new(64 << 20, SCANS_MAX, info.clone())),
             read_index_waiters: ReadIndexWaiters::default(),
+            inline_reads: InlineReads::default(),
             calls: CallMetrics::new(&metrics),
             identity,
             host: host.clone(),
