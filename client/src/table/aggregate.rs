@@ -12,7 +12,8 @@ use futures::{Stream, TryStreamExt};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
+use tidemark_base::aggregate::{Interval, NumberForm, Stats, unpack_groups};
+use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tonic::{Response, Status, Streaming};
 
@@ -87,6 +88,7 @@ impl AggregateRequest {
             timezone: self.timezone.clone(),
             by_row: self.by_row,
             consistency: table.wire_consistency(&self.scan),
+            packed: true,
             ..v1::AggregateRequest::default()
         }
     }
@@ -133,8 +135,8 @@ impl Table {
     pub fn aggregate(&self, request: AggregateRequest) -> Aggregation {
         let query = Query::new(self, &request.scan, request.to_wire(self));
         let messages = stream::try_unfold(query, |mut query| async move {
-            let groups = query.next().await?.map(|message| message.groups);
-            Ok::<_, ClientError>(groups.map(|groups| (stream::iter(groups.into_iter().map(group).map(Ok)), query)))
+            let groups = query.next().await?.map(|message| groups(&message.packed)).transpose()?;
+            Ok::<_, ClientError>(groups.map(|groups| (stream::iter(groups.into_iter().map(Ok)), query)))
         });
         Aggregation(Box::pin(messages.try_flatten()))
     }
@@ -156,37 +158,17 @@ impl QueryRequest for v1::AggregateRequest {
     }
 }
 
-fn group(group: v1::AggregateGroup) -> AggregateGroup {
-    AggregateGroup {
-        stats: Stats {
-            count: group.count,
-            nan: group.nan,
-            non_numeric: group.non_numeric,
-            sum: group.sum.map(|sum| Sum::from_parts(number(sum), group.sum_error)),
-            min: group.min.map(number),
-            max: group.max.map(number),
-            first: group.first.and_then(sample),
-            last: group.last.and_then(sample),
-        },
-        row: group.row,
-        family: group.family,
-        qualifier: group.qualifier,
-        bucket: group.bucket,
-    }
-}
-
-fn number(number: v1::Number) -> Number {
-    number
-        .integer
-        .parse()
-        .map_or(Number::Float(number.value), Number::Integer)
-}
-
-fn sample(sample: v1::Sample) -> Option<Sample> {
-    let value = match sample.value? {
-        v1::sample::Value::Number(value) => SampleValue::Number(number(value)),
-        v1::sample::Value::Text(text) => SampleValue::String(text),
-    };
-    let timestamp = sample.timestamp;
-    Some(Sample { timestamp, value })
+fn groups(packed: &[u8]) -> Result<Vec<AggregateGroup>> {
+    let mut groups = Vec::new();
+    let unpacked = unpack_groups(packed, |key, stats| {
+        groups.push(AggregateGroup {
+            row: key.row,
+            family: String::from(&*key.family),
+            qualifier: key.qualifier,
+            bucket: key.bucket,
+            stats,
+        });
+    });
+    unpacked.map_err(|e| ClientError::new(ErrorKind::Corruption, Reason::PackedCellsMalformed, e.to_string()))?;
+    Ok(groups)
 }

@@ -9,6 +9,7 @@ use crate::rpc::retry::{Idempotency, RejectedView, RetryDecision, backoff_after,
 use crate::rpc::target::Target;
 use crate::table::Table;
 use crate::table::scan::ScanRequest;
+use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tokio::time::Instant;
@@ -35,6 +36,8 @@ pub(super) trait QueryRequest {
 pub(super) struct Query<R: QueryRequest> {
     table: Table,
     request: R,
+    /// The start of the first range. Its tablet's leader coordinates the query, which saves small queries a hop.
+    first_row: Option<Bytes>,
     /// The region that the query is pinned to, if any.
     region: Option<usize>,
     /// Whether the query may continue in another region after it has received results.
@@ -50,6 +53,12 @@ impl<R: QueryRequest> Query<R> {
         Query {
             table: table.clone(),
             request,
+            // Queries of the whole table are spread over all nodes.
+            first_row: scan
+                .ranges
+                .first()
+                .map(|range| range.start.clone())
+                .filter(|row| !row.is_empty()),
             region: table.region,
             failover: scan.failover,
             open: None,
@@ -99,7 +108,9 @@ impl<R: QueryRequest> Query<R> {
                 let view = shared.request_routing(region, may_fail_over, &self.table.name, generation, deadline);
                 let view = view.await?;
                 *stale = Some((region, view.generation));
-                (shared.target(region, Some(view), None, QUERY_TIMEOUT)?, None)
+                // After a failure any node will do: it finds the leaders itself.
+                let row = self.first_row.take();
+                (shared.target(region, Some(view), row.as_deref(), QUERY_TIMEOUT)?, None)
             }
         };
         let opening = self.request.send(&target);

@@ -10,7 +10,7 @@
 use crate::codec::{Malformed, Reader, put_slice, same_name};
 use crate::ids::FamilyId;
 use crate::limits;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 const MAGIC: [u8; 2] = [b'C', 1];
 const SAME_ROW: u8 = 1;
@@ -69,6 +69,7 @@ impl CellsBuilder {
     }
 
     /// Adds one cell.
+    #[inline]
     pub fn push(&mut self, cell: PackedCell<'_>) {
         let first = self.cells == 0;
         let mut flags = 0;
@@ -111,12 +112,10 @@ impl CellsBuilder {
 
     /// The finished bytes; the builder is empty afterwards.
     pub fn finish(&mut self) -> Bytes {
-        let this = std::mem::replace(self, CellsBuilder::new());
-        let mut out = BytesMut::with_capacity(this.out.len() + 4);
-        out.put_slice(&this.out);
+        let mut out = std::mem::replace(self, CellsBuilder::new()).out;
         let sum = crc32c::crc32c(&out);
-        out.put_u32_le(sum);
-        out.freeze()
+        out.extend_from_slice(&sum.to_le_bytes());
+        out.into()
     }
 }
 

@@ -146,6 +146,7 @@ pub fn same_name(a: &[u8], b: &[u8]) -> bool {
 }
 
 /// Appends a LEB128 integer.
+#[inline]
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push((value as u8) | 0x80);
@@ -160,6 +161,7 @@ pub fn varint_len(value: u64) -> usize {
 }
 
 /// Appends a varint length and the bytes.
+#[inline]
 pub fn put_slice(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);

@@ -56,7 +56,7 @@ pub const TOKEN_BYTES: usize = 16;
 pub const TABLETS_AT_CREATE_MAX: usize = 1_024;
 /// Default for how far a client's timestamp may be ahead of the leader's clock (R8): one day.
 pub const MAX_FUTURE_MICROS_DEFAULT: i64 = 24 * 3600 * 1_000_000;
-/// The groups that one pass of an aggregation holds, on its coordinator and for each tablet: about 32,000.
+/// The groups that one pass of an aggregation yields for each tablet: about 40,000.
 pub const AGGREGATE_PASS_BYTES_MAX: usize = 16 << 20;
 /// Tablets that one aggregation or count reads concurrently. Each occupies a blocking thread.
 pub const AGGREGATE_TABLET_CONCURRENCY: usize = 4;

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidemark_base::aggregate::{GroupKey, Stats, pack_groups};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::{FamilyId, MutationRef, PackedBatch, RowRange, RowRef};
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, Reason};
@@ -539,10 +540,8 @@ impl v1::data_server::Data for Node {
         let start = request.start_at.unwrap_or_default().row;
         let mut state = self.state.lock();
         let message = |row: &[u8]| v1::AggregateResponse {
-            groups: vec![v1::AggregateGroup {
-                row: row.to_vec().into(),
-                ..v1::AggregateGroup::default()
-            }],
+            groups: Vec::new(),
+            packed: pack_groups(&[(GroupKey::before(row.to_vec().into(), 0), Stats::default())]),
             resume_at: Some(v1::GroupPosition {
                 row: [row, b"\0"].concat().into(),
                 ..v1::GroupPosition::default()

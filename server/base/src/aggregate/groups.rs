@@ -1,12 +1,15 @@
 //! [`Aggregates`]: the groups of one pass, in bounded memory.
 //!
-//! When the groups exceed the memory budget, the greatest is evicted and the window ends at its key. The window only
-//! shrinks, so a group that is still inside it has received every one of its cells.
+//! Values are added to a hash table. When that exceeds the memory budget, and at the end, it is sorted and merged into
+//! an ordered list. The list keeps the least groups that fit in the budget, and the window ends at the first that does
+//! not. The window only shrinks, so a group that is still inside it has received every one of its cells.
 
 use super::buckets::Buckets;
 use super::number::{Decoding, NumberForm};
-use super::stats::Stats;
+use super::stats::{Stats, Summary};
+use super::table::{ColumnId, GroupTable};
 use super::{Accumulator, Values};
+use crate::codec::same_name;
 use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, TimestampRange};
@@ -14,12 +17,13 @@ use crate::read::ReadFilter;
 use crate::schema::TableSchema;
 use crate::value::ColumnTypes;
 use bytes::Bytes;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 /// The memory of a group, excluding its byte strings. It also exceeds the group's size on the wire.
-const GROUP_BYTES: usize = 512;
+pub(super) const GROUP_BYTES: usize = 384;
+const _: () = assert!(size_of::<(GroupKey, Stats)>() <= GROUP_BYTES);
 /// Capacity of the cache of bucket bounds, which is cleared when it is full.
 const CACHED_BUCKETS_MAX: usize = 1 << 16;
 
@@ -47,6 +51,9 @@ pub struct GroupKey {
     pub qualifier: Bytes,
 }
 
+/// A borrowed [`GroupKey`], with the same order.
+type Position<'a> = (&'a [u8], i64, &'a str, &'a [u8]);
+
 impl GroupKey {
     /// The position before all groups of `row` whose bucket starts at or after `bucket`.
     pub fn before(row: Bytes, bucket: i64) -> GroupKey {
@@ -58,7 +65,12 @@ impl GroupKey {
         }
     }
 
+    fn position(&self) -> Position<'_> {
+        (&self.row, self.bucket, &self.family, &self.qualifier)
+    }
+
     /// An upper bound on the size of this group, in memory and on the wire.
+    #[inline]
     pub fn group_bytes(&self, stats: &Stats) -> usize {
         GROUP_BYTES + self.row.len() + self.family.len() + self.qualifier.len() + stats.string_bytes()
     }
@@ -83,8 +95,8 @@ impl Default for Window {
 }
 
 impl Window {
-    fn contains(&self, key: &GroupKey) -> bool {
-        self.start <= *key && self.end.as_ref().is_none_or(|end| key < end)
+    fn contains(&self, key: Position<'_>) -> bool {
+        self.start.position() <= key && self.end.as_ref().is_none_or(|end| key < end.position())
     }
 }
 
@@ -101,45 +113,77 @@ pub struct PassResult {
 #[derive(Debug)]
 pub struct Aggregates {
     spec: AggregateSpec,
-    families: BTreeMap<FamilyId, (Arc<str>, ColumnTypes)>,
+    /// In name order.
+    families: Vec<Family>,
     window: Window,
-    groups: BTreeMap<GroupKey, Stats>,
-    bytes: usize,
+    table: GroupTable,
+    /// In order. `table` may have more values for the same groups.
+    sorted: Vec<(GroupKey, Stats)>,
     bytes_max: usize,
     /// The last timestamps of known buckets, by their start. Every row and column visits the same buckets.
     cached_buckets: BTreeMap<i64, i64>,
     open: OpenGroup,
 }
 
-/// The group that is receiving values. It is merged into the others when the column or the bucket changes.
+#[derive(Debug)]
+struct Family {
+    id: FamilyId,
+    name: Arc<str>,
+    types: ColumnTypes,
+}
+
+/// The group that is receiving values.
 #[derive(Debug)]
 struct OpenGroup {
-    key: GroupKey,
+    row: Vec<u8>,
     family: Option<FamilyId>,
+    /// The family's index, unless `decoding` is [`Decoding::Skip`].
+    family_at: usize,
+    qualifier: Vec<u8>,
     decoding: Decoding,
-    timestamps: TimestampRange,
-    stats: Stats,
+    /// Assigned with the column's first group in the table.
+    column: Option<ColumnId>,
+    bucket: TimestampRange,
+    slot: Slot,
+}
+
+/// Where the open group is in the table.
+#[derive(Clone, Copy, Debug)]
+enum Slot {
+    /// It has not been looked up.
+    Unknown,
+    /// It is outside the window, or its family is ignored.
+    Excluded,
+    At(usize),
 }
 
 impl Aggregates {
     /// Creates an empty accumulator. It ignores families that `schema` does not list.
     pub fn new(spec: AggregateSpec, schema: &TableSchema, window: Window) -> Aggregates {
-        let families = schema.families.iter();
-        let families = families.map(|family| (family.id, (family.name.as_str().into(), family.types.clone())));
-        let timestamps = spec.buckets.as_ref().map(|buckets| buckets.containing(0));
+        let families = schema.families.iter().map(|family| Family {
+            id: family.id,
+            name: family.name.as_str().into(),
+            types: family.types.clone(),
+        });
+        let mut families: Vec<Family> = families.collect();
+        families.sort_by(|a, b| a.name.cmp(&b.name));
+        let bucket = spec.buckets.as_ref().map(|buckets| buckets.containing(0));
         Aggregates {
             open: OpenGroup {
-                key: GroupKey::before(Bytes::new(), timestamps.map_or(0, |bucket| bucket.from)),
+                row: Vec::new(),
                 family: None,
+                family_at: 0,
+                qualifier: Vec::new(),
                 decoding: Decoding::Skip,
-                timestamps: timestamps.unwrap_or(TimestampRange::ALL),
-                stats: Stats::default(),
+                column: None,
+                bucket: bucket.unwrap_or(TimestampRange::ALL),
+                slot: Slot::Unknown,
             },
             spec,
-            families: families.collect(),
+            families,
             window,
-            groups: BTreeMap::new(),
-            bytes: 0,
+            table: GroupTable::default(),
+            sorted: Vec::new(),
             bytes_max: limits::AGGREGATE_PASS_BYTES_MAX,
             cached_buckets: BTreeMap::new(),
         }
@@ -183,64 +227,99 @@ impl Aggregates {
     }
 
     /// Merges the result of another tablet, whose window had the same start and did not end earlier than this one.
-    pub fn merge(&mut self, part: PassResult) {
-        if let Some(end) = part.end.filter(|end| self.window.contains(end)) {
-            let beyond = self.groups.split_off(&end);
-            self.bytes -= beyond.iter().map(|(key, stats)| key.group_bytes(stats)).sum::<usize>();
+    pub fn merge(&mut self, mut part: PassResult) {
+        self.sort_table();
+        if let Some(end) = part.end.filter(|end| self.window.contains(end.position())) {
             self.window.end = Some(end);
         }
-        for (key, stats) in part.groups {
-            self.insert(key, stats);
+        if let Some(end) = &self.window.end {
+            for groups in [&mut self.sorted, &mut part.groups] {
+                groups.truncate(groups.partition_point(|(key, _)| key < end));
+            }
         }
+        match self.sorted.is_empty() {
+            true => self.sorted = part.groups,
+            false => self.merge_sorted(part.groups.into_iter()),
+        }
+        self.trim();
     }
 
     /// Ends the pass.
     pub fn finish(mut self) -> PassResult {
-        self.close();
+        self.sort_table();
         PassResult {
-            groups: self.groups.into_iter().collect(),
+            groups: self.sorted,
             end: self.window.end,
         }
     }
 
-    fn insert(&mut self, key: GroupKey, stats: Stats) {
-        if !self.window.contains(&key) {
-            return;
-        }
-        match self.groups.entry(key) {
-            Entry::Vacant(entry) => {
-                self.bytes += entry.key().group_bytes(&stats);
-                entry.insert(stats);
-            }
-            Entry::Occupied(mut entry) => {
-                self.bytes -= entry.get().string_bytes();
-                entry.get_mut().merge(&stats);
-                self.bytes += entry.get().string_bytes();
-            }
-        }
-        while self.bytes > self.bytes_max
-            && self.groups.len() > 1
-            && let Some((key, stats)) = self.groups.pop_last()
-        {
-            self.bytes -= key.group_bytes(&stats);
-            self.window.end = Some(key);
+    /// Moves the table's groups to the ordered list.
+    fn sort_table(&mut self) {
+        if self.table.bytes() > 0 {
+            let families = self.families.iter().map(|family| family.name.clone()).collect();
+            let groups = std::mem::take(&mut self.table).into_sorted(families);
+            self.merge_sorted(groups);
+            self.trim();
+            (self.open.column, self.open.slot) = (None, Slot::Unknown);
         }
     }
 
-    fn close(&mut self) {
-        let stats = std::mem::take(&mut self.open.stats);
-        if stats.count + stats.nan + stats.non_numeric > 0 {
-            self.insert(self.open.key.clone(), stats);
+    fn merge_sorted(&mut self, new: impl ExactSizeIterator<Item = (GroupKey, Stats)>) {
+        let mut new = new.peekable();
+        let mut added = Vec::new();
+        // Tablets and rows mostly have the same groups, which are updated in place.
+        let mut at = 0;
+        while let (Some(old), Some((key, stats))) = (self.sorted.get_mut(at), new.peek()) {
+            match old.0.cmp(key) {
+                Ordering::Less => at += 1,
+                Ordering::Equal => {
+                    old.1.merge(stats);
+                    at += 1;
+                    new.next();
+                }
+                Ordering::Greater => added.extend(new.next()),
+            }
+        }
+        self.sorted.reserve_exact(new.len() + added.len());
+        self.sorted.extend(new);
+        if !added.is_empty() {
+            self.sorted.append(&mut added);
+            // The stable sort merges the two runs in linear time.
+            self.sorted.sort_by(|a, b| a.0.cmp(&b.0));
         }
     }
 
-    /// Opens the selected column's group for another bucket.
+    /// Ends the window at the first group that exceeds the budget.
+    fn trim(&mut self) {
+        let mut bytes = 0;
+        let excess = self.sorted.iter().enumerate().position(|(at, (key, stats))| {
+            bytes += key.group_bytes(stats);
+            bytes > self.bytes_max && at > 0
+        });
+        if let Some(at) = excess {
+            self.window.end = Some(self.sorted[at].0.clone());
+            self.sorted.truncate(at);
+        }
+    }
+
+    /// Opens the selected column's group for the bucket of `timestamp`.
+    #[inline]
     fn enter_bucket(&mut self, timestamp: i64) {
-        self.close();
-        let Some(buckets) = &self.spec.buckets else { return };
-        let bucket = match self.cached_buckets.range(..=timestamp).next_back() {
+        if !self.open.bucket.contains(timestamp) {
+            self.open.bucket = self.bucket_of(timestamp);
+            self.open.slot = Slot::Unknown;
+        }
+    }
+
+    fn bucket_of(&mut self, timestamp: i64) -> TimestampRange {
+        let Some(buckets) = &self.spec.buckets else {
+            return TimestampRange::ALL;
+        };
+        if buckets.is_uniform() {
+            return buckets.containing(timestamp);
+        }
+        match self.cached_buckets.range(..=timestamp).next_back() {
             Some((&from, &to)) if timestamp <= to => TimestampRange { from, to },
-            _ if buckets.is_uniform() => buckets.containing(timestamp),
             _ => {
                 if self.cached_buckets.len() == CACHED_BUCKETS_MAX {
                     self.cached_buckets.clear();
@@ -249,24 +328,50 @@ impl Aggregates {
                 self.cached_buckets.insert(bucket.from, bucket.to);
                 bucket
             }
-        };
-        self.open.key.bucket = bucket.from;
-        self.open.timestamps = bucket;
+        }
     }
 
     fn enter_column(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) {
-        self.close();
         let open = &mut self.open;
-        if open.key.row != row {
-            open.key.row = Bytes::copy_from_slice(row);
-        }
-        open.key.qualifier = Bytes::copy_from_slice(qualifier);
-        open.family = Some(family);
+        row.clone_into(&mut open.row);
+        qualifier.clone_into(&mut open.qualifier);
+        (open.family, open.column, open.slot) = (Some(family), None, Slot::Unknown);
         open.decoding = Decoding::Skip;
-        if let Some((name, types)) = self.families.get(&family) {
-            open.key.family = name.clone();
-            open.decoding = Decoding::of(types.of(qualifier), self.spec.form);
+        if let Some(at) = self.families.iter().position(|known| known.id == family) {
+            open.family_at = at;
+            open.decoding = Decoding::of(self.families[at].types.of(qualifier), self.spec.form);
         }
+    }
+
+    /// The open group's place in the table, unless it is excluded. The caller must add a value to it.
+    #[inline]
+    fn slot(&mut self) -> Option<usize> {
+        if matches!(self.open.slot, Slot::Unknown) {
+            self.open.slot = self.find_slot();
+        }
+        match self.open.slot {
+            Slot::At(slot) => Some(slot),
+            Slot::Unknown | Slot::Excluded => None,
+        }
+    }
+
+    fn find_slot(&mut self) -> Slot {
+        if self.open.decoding == Decoding::Skip {
+            return Slot::Excluded;
+        }
+        if self.table.bytes() > self.bytes_max {
+            self.sort_table();
+        }
+        let open = &mut self.open;
+        let family = &*self.families[open.family_at].name;
+        let bucket = self.spec.buckets.as_ref().map_or(0, |_| open.bucket.from);
+        if !self.window.contains((&open.row, bucket, family, &open.qualifier)) {
+            return Slot::Excluded;
+        }
+        let intern = || self.table.column(&open.row, open.family_at, &open.qualifier);
+        let column = *open.column.get_or_insert_with(intern);
+        let name_bytes = open.row.len() + family.len() + open.qualifier.len();
+        Slot::At(self.table.slot(column, bucket, name_bytes))
     }
 }
 
@@ -294,7 +399,8 @@ impl Accumulator for Aggregates {
     #[inline]
     fn select(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) -> Decoding {
         let row = if self.spec.by_row { row } else { &[] };
-        if self.open.family != Some(family) || self.open.key.qualifier != qualifier || self.open.key.row != row {
+        let open = &self.open;
+        if open.family != Some(family) || !same_name(&open.qualifier, qualifier) || !same_name(&open.row, row) {
             self.enter_column(row, family, qualifier);
         }
         self.open.decoding
@@ -302,25 +408,22 @@ impl Accumulator for Aggregates {
 
     #[inline]
     fn add_stored(&mut self, timestamp: i64, value: &[u8]) {
-        if !self.open.timestamps.contains(timestamp) {
-            self.enter_bucket(timestamp);
-        }
+        self.enter_bucket(timestamp);
+        let Some(slot) = self.slot() else { return };
         match self.open.decoding {
-            Decoding::Skip => {}
-            Decoding::String => self.open.stats.add_string(timestamp, value),
-            decoding => self.open.stats.add_number(timestamp, decoding.number(value)),
+            Decoding::String => self.table.add_string(slot, timestamp, value),
+            decoding => self.table.stats(slot).add_number(timestamp, decoding.number(value)),
         }
     }
 
     fn add_decoded(&mut self, timestamps: &[i64], values: Values<'_>) {
-        let mut from = 0;
-        while let Some(&first) = timestamps.get(from) {
-            if !self.open.timestamps.contains(first) {
-                self.enter_bucket(first);
-            }
-            let last = self.open.timestamps.to;
-            let to = from + 1 + timestamps[from + 1..].partition_point(|timestamp| *timestamp <= last);
-            let (stats, run) = (&mut self.open.stats, &timestamps[from..to]);
+        let mut to = 0;
+        while let Some(&first) = timestamps.get(to) {
+            self.enter_bucket(first);
+            let (from, last) = (to, self.open.bucket.to);
+            to += 1 + timestamps[from + 1..].partition_point(|timestamp| *timestamp <= last);
+            let Some(slot) = self.slot() else { continue };
+            let (stats, run) = (self.table.stats(slot), &timestamps[from..to]);
             match values {
                 Values::Floats(floats) => stats.add_floats(run, &floats[from..to]),
                 Values::Integers(integers) => stats.add_integers(run, &integers[from..to]),
@@ -331,7 +434,17 @@ impl Accumulator for Aggregates {
                 }
                 Values::Skipped => {}
             }
-            from = to;
         }
+    }
+
+    fn add_summary(&mut self, summary: &Summary) -> bool {
+        self.enter_bucket(summary.first.0);
+        if !self.open.bucket.contains(summary.last.0) {
+            return false;
+        }
+        if let Some(slot) = self.slot() {
+            self.table.stats(slot).add_summary(summary);
+        }
+        true
     }
 }

@@ -10,16 +10,19 @@
 mod buckets;
 mod groups;
 mod number;
+mod packed;
 mod passes;
 mod stats;
+mod table;
 #[cfg(test)]
 mod tests;
 
 pub use buckets::{Buckets, Interval, time_zone};
 pub use groups::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
 pub use number::{Decoding, Number, NumberForm};
+pub use packed::{pack_groups, unpack_groups};
 pub use passes::Passes;
-pub use stats::{Sample, SampleValue, Stats, Sum};
+pub use stats::{Sample, SampleValue, Stats, Sum, Summary};
 
 use crate::ids::FamilyId;
 use crate::range::TimestampRange;
@@ -48,6 +51,8 @@ pub trait Accumulator {
     fn add_stored(&mut self, timestamp: i64, value: &[u8]);
     /// Adds decoded values, whose timestamps strictly increase.
     fn add_decoded(&mut self, timestamps: &[i64], values: Values<'_>);
+    /// Adds values by their summary. Adds nothing and returns false if the values themselves are needed.
+    fn add_summary(&mut self, summary: &Summary) -> bool;
 
     /// Adds one cell.
     fn add(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8], timestamp: i64, value: &[u8]) {
@@ -96,5 +101,10 @@ impl Accumulator for Counter {
 
     fn add_decoded(&mut self, timestamps: &[i64], _: Values<'_>) {
         self.count(timestamps.len());
+    }
+
+    fn add_summary(&mut self, summary: &Summary) -> bool {
+        self.count(summary.count as usize);
+        true
     }
 }

@@ -8,6 +8,7 @@
 //! a span was less than half full                            -> twice the span
 //! a span was empty                                          -> no time limit
 //! by row, without a span                                    -> the next tablet, or several if results are small
+//!                                                              or the last tablets were read in one pass
 //! ```
 
 use super::buckets::Buckets;
@@ -62,7 +63,13 @@ impl Passes {
             _ => self.span,
         };
         let is_small = bytes < AGGREGATE_PASS_BYTES_MAX / AGGREGATE_TABLET_CONCURRENCY;
-        let tablets = if is_small { AGGREGATE_TABLET_CONCURRENCY } else { 1 };
+        let at_tablet_start = self.tablet_starts.binary_search(&window.start.row).is_ok();
+        let tablets_fitted = !overflowed && at_tablet_start && self.span.is_none();
+        let tablets = if is_small || tablets_fitted {
+            AGGREGATE_TABLET_CONCURRENCY
+        } else {
+            1
+        };
         self.window = Some(self.window_at(end.clone(), tablets));
     }
 

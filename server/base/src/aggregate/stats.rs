@@ -35,6 +35,7 @@ pub struct Sum {
 
 impl Sum {
     /// The inverse of [`Sum::parts`].
+    #[inline]
     pub fn from_parts(value: Number, error: f64) -> Sum {
         let (integers, floats) = match value {
             Number::Integer(integer) => (integer, None),
@@ -48,9 +49,11 @@ impl Sum {
         let Some(mut floats) = self.floats else {
             return (Number::Integer(self.integers), 0.0);
         };
-        let rounded = self.integers as f64;
-        floats.add(rounded);
-        floats.add(self.integers.saturating_sub(rounded as i128) as f64);
+        if self.integers != 0 {
+            let rounded = self.integers as f64;
+            floats.add(rounded);
+            floats.add(self.integers.saturating_sub(rounded as i128) as f64);
+        }
         // An infinity makes the error NaN.
         if !floats.error.is_finite() {
             return (Number::Float(floats.sum), 0.0);
@@ -73,6 +76,7 @@ impl Sum {
         }
     }
 
+    #[inline]
     fn merge(&mut self, other: &Sum) {
         self.integers = self.integers.saturating_add(other.integers);
         if let Some(floats) = other.floats {
@@ -113,6 +117,23 @@ impl Sample {
     }
 }
 
+/// The statistics of one or more numbers of one column, none of them NaN.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Summary {
+    /// How many numbers there are.
+    pub count: u64,
+    /// Their sum.
+    pub sum: Sum,
+    /// The least.
+    pub min: Number,
+    /// The greatest.
+    pub max: Number,
+    /// The oldest, with its timestamp.
+    pub first: (i64, Number),
+    /// The newest, with its timestamp.
+    pub last: (i64, Number),
+}
+
 /// The statistics of one group. Its cells number `count + nan + non_numeric`, and all other fields describe only the
 /// cells in `count`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -149,15 +170,16 @@ impl Stats {
         if let Some(sum) = &other.sum {
             self.sum.get_or_insert_default().merge(sum);
         }
-        for extreme in [other.min, other.max].into_iter().flatten() {
-            self.update_extremes(extreme);
+        if let (Some(min), Some(max)) = (other.min, other.max) {
+            self.update_extremes(min, max);
         }
-        for end in [&other.first, &other.last].into_iter().flatten() {
-            self.update_ends(end);
+        if let (Some(first), Some(last)) = (&other.first, &other.last) {
+            self.update_ends(first, last);
         }
     }
 
     /// The size of the strings that the statistics hold.
+    #[inline]
     pub(super) fn string_bytes(&self) -> usize {
         let bytes = |sample: &Sample| match &sample.value {
             SampleValue::String(text) => text.len(),
@@ -175,8 +197,10 @@ impl Stats {
             Some(number) => {
                 self.count += 1;
                 self.sum.get_or_insert_default().add(number);
-                self.update_extremes(number);
-                self.update_numeric_ends(timestamp, number);
+                self.update_extremes(number, number);
+                let value = SampleValue::Number(number);
+                let sample = Sample { timestamp, value };
+                self.update_ends(&sample, &sample);
             }
         }
     }
@@ -184,40 +208,29 @@ impl Stats {
     pub(super) fn add_string(&mut self, timestamp: i64, text: &[u8]) {
         self.count += 1;
         let value = SampleValue::String(String::from_utf8_lossy(text).into_owned());
-        self.update_ends(&Sample { timestamp, value });
+        let sample = Sample { timestamp, value };
+        self.update_ends(&sample, &sample);
     }
 
-    /// Adds floats whose timestamps strictly increase.
+    /// Adds at least one float. The timestamps strictly increase.
     pub(super) fn add_floats(&mut self, timestamps: &[i64], floats: &[f64]) {
-        // Independent accumulators let the CPU pipeline the additions.
-        const LANES: usize = 4;
-        let mut sums = [FloatSum::default(); LANES];
-        let (mut mins, mut maxs, mut nan) = ([f64::INFINITY; LANES], [f64::NEG_INFINITY; LANES], 0);
-        let mut add = |lane: usize, float: f64| {
-            nan += u64::from(float.is_nan());
-            sums[lane].add(if float.is_nan() { 0.0 } else { float });
-            // Comparisons with NaN are false.
-            mins[lane] = if float < mins[lane] { float } else { mins[lane] };
-            maxs[lane] = if float > maxs[lane] { float } else { maxs[lane] };
-        };
-        let chunks = floats.chunks_exact(LANES);
-        chunks.remainder().iter().for_each(|float| add(0, *float));
-        for chunk in chunks {
-            chunk.iter().enumerate().for_each(|(lane, float)| add(lane, *float));
-        }
-        self.nan += nan;
-        let counts = |float: &f64| !float.is_nan();
-        let (Some(first), Some(last)) = (floats.iter().position(counts), floats.iter().rposition(counts)) else {
+        let (sum, min, max) = fold_floats(floats);
+        // NaN and infinities are rare, so they are detected in the sum instead of in the loop.
+        if !sum.sum.is_finite() {
+            for (timestamp, float) in timestamps.iter().zip(floats) {
+                self.add_number(*timestamp, Some(Number::Float(*float)));
+            }
             return;
-        };
-        self.count += floats.len() as u64 - nan;
-        let total = self.sum.get_or_insert_default().floats.get_or_insert_default();
-        sums.into_iter().for_each(|sum| total.merge(sum));
-        self.update_extremes(Number::Float(mins.into_iter().fold(f64::INFINITY, f64::min)));
-        self.update_extremes(Number::Float(maxs.into_iter().fold(f64::NEG_INFINITY, f64::max)));
-        for at in [first, last] {
-            self.update_numeric_ends(timestamps[at], Number::Float(floats[at]));
         }
+        let end = |at: usize| (timestamps[at], Number::Float(floats[at]));
+        self.add_summary(&Summary {
+            count: floats.len() as u64,
+            sum: Sum::from_parts(Number::Float(sum.sum), sum.error),
+            min: Number::Float(min),
+            max: Number::Float(max),
+            first: end(0),
+            last: end(floats.len() - 1),
+        });
     }
 
     /// Adds at least one integer. The timestamps strictly increase.
@@ -227,44 +240,79 @@ impl Stats {
             sum += i128::from(*integer);
             (min, max) = (min.min(*integer), max.max(*integer));
         }
-        self.count += integers.len() as u64;
-        self.sum.get_or_insert_default().integers += sum;
-        for extreme in [min, max] {
-            self.update_extremes(Number::Integer(extreme.into()));
-        }
-        for at in [0, integers.len() - 1] {
-            self.update_numeric_ends(timestamps[at], Number::Integer(integers[at].into()));
-        }
+        let end = |at: usize| (timestamps[at], Number::Integer(integers[at].into()));
+        self.add_summary(&Summary {
+            count: integers.len() as u64,
+            sum: Sum::from_parts(Number::Integer(sum), 0.0),
+            min: Number::Integer(min.into()),
+            max: Number::Integer(max.into()),
+            first: end(0),
+            last: end(integers.len() - 1),
+        });
     }
 
     #[inline]
-    fn update_extremes(&mut self, number: Number) {
+    pub(super) fn add_summary(&mut self, summary: &Summary) {
+        self.count += summary.count;
+        self.sum.get_or_insert_default().merge(&summary.sum);
+        self.update_extremes(summary.min, summary.max);
+        let sample = |(timestamp, number)| Sample {
+            timestamp,
+            value: SampleValue::Number(number),
+        };
+        self.update_ends(&sample(summary.first), &sample(summary.last));
+    }
+
+    #[inline]
+    fn update_extremes(&mut self, least: Number, greatest: Number) {
         // Adding zero turns -0.0 into 0.0. Otherwise the result would depend on which came first.
-        let number = match number {
+        let [least, greatest] = [least, greatest].map(|number| match number {
             Number::Float(float) => Number::Float(float + 0.0),
             integer => integer,
-        };
-        if self.min.is_none_or(|min| number.total_cmp(min).is_lt()) {
-            self.min = Some(number);
+        });
+        if self.min.is_none_or(|min| least.total_cmp(min).is_lt()) {
+            self.min = Some(least);
         }
-        if self.max.is_none_or(|max| number.total_cmp(max).is_gt()) {
-            self.max = Some(number);
+        if self.max.is_none_or(|max| greatest.total_cmp(max).is_gt()) {
+            self.max = Some(greatest);
         }
     }
 
     #[inline]
-    fn update_numeric_ends(&mut self, timestamp: i64, number: Number) {
-        let value = SampleValue::Number(number);
-        self.update_ends(&Sample { timestamp, value });
+    fn update_ends(&mut self, oldest: &Sample, newest: &Sample) {
+        if self.first.as_ref().is_none_or(|first| oldest.total_cmp(first).is_lt()) {
+            self.first = Some(oldest.clone());
+        }
+        if self.last.as_ref().is_none_or(|last| newest.total_cmp(last).is_gt()) {
+            self.last = Some(newest.clone());
+        }
     }
+}
 
-    #[inline]
-    fn update_ends(&mut self, sample: &Sample) {
-        if self.first.as_ref().is_none_or(|first| sample.total_cmp(first).is_lt()) {
-            self.first = Some(sample.clone());
+/// The sum, minimum and maximum. Any NaN makes the sum NaN.
+#[inline]
+fn fold_floats(floats: &[f64]) -> (FloatSum, f64, f64) {
+    // Independent accumulators let the CPU pipeline the additions.
+    const LANES: usize = 4;
+    type Fold = (FloatSum, f64, f64);
+    const EMPTY: Fold = (FloatSum { sum: 0.0, error: 0.0 }, f64::INFINITY, f64::NEG_INFINITY);
+    let add = |(sum, min, max): &mut Fold, float: f64| {
+        sum.add(float);
+        *min = if float < *min { float } else { *min };
+        *max = if float > *max { float } else { *max };
+    };
+    let (mut total, mut rest) = (EMPTY, floats);
+    if floats.len() >= 4 * LANES {
+        let (mut lanes, chunks) = ([EMPTY; LANES], floats.chunks_exact(LANES));
+        rest = chunks.remainder();
+        for chunk in chunks {
+            lanes.iter_mut().zip(chunk).for_each(|(lane, float)| add(lane, *float));
         }
-        if self.last.as_ref().is_none_or(|last| sample.total_cmp(last).is_gt()) {
-            self.last = Some(sample.clone());
+        for (sum, min, max) in lanes {
+            total.0.merge(sum);
+            (total.1, total.2) = (total.1.min(min), total.2.max(max));
         }
     }
+    rest.iter().for_each(|float| add(&mut total, *float));
+    total
 }

@@ -84,8 +84,14 @@ fn booleans_count_as_numbers_and_strings_do_not() {
 
 #[test]
 fn adding_columns_equals_adding_cells() {
-    let timestamps: Vec<i64> = (-7..30).collect();
-    let float = |n: &i64| if n % 5 == 0 { f64::NAN } else { *n as f64 / 2.0 };
+    let timestamps: Vec<i64> = (-7..130).collect();
+    let float = |n: &i64| {
+        if n % 5 == 0 && *n < 30 {
+            f64::NAN
+        } else {
+            *n as f64 / 2.0
+        }
+    };
     let numbers: Vec<f64> = timestamps.iter().map(float).collect();
     let float_bytes: Vec<_> = numbers.iter().map(|n| n.to_be_bytes()).collect();
     let integer_bytes: Vec<_> = timestamps.iter().map(|n| n.to_be_bytes()).collect();
@@ -95,7 +101,7 @@ fn adding_columns_equals_adding_cells() {
     ] {
         let schema = schema(value_type);
         let family = schema.families[0].id;
-        for bucket in [None, Some(1), Some(10), Some(1_000)] {
+        for bucket in [None, Some(1), Some(10), Some(35), Some(1_000)] {
             let new = || Aggregates::new(spec(bucket, false), &schema, Window::default());
             let (mut cells, mut columns) = (new(), new());
             columns.select(b"r", family, b"q");
@@ -106,6 +112,26 @@ fn adding_columns_equals_adding_cells() {
             assert_eq!(cells.finish(), columns.finish(), "{bucket:?}");
         }
     }
+}
+
+#[test]
+fn a_summary_is_accepted_only_within_one_bucket() {
+    let (schema, [two, five]) = (schema(ValueType::Int64), [2, 5].map(Number::Integer));
+    let summary = |last| Summary {
+        count: 2,
+        sum: Sum::from_parts(Number::Integer(7), 0.0),
+        min: two,
+        max: five,
+        first: (10, five),
+        last: (last, two),
+    };
+    let [mut summed, mut cells] = [(); 2].map(|()| Aggregates::new(spec(Some(10), true), &schema, Window::default()));
+    summed.select(b"r", schema.families[0].id, b"q");
+    assert!(!summed.add_summary(&summary(20)) && summed.add_summary(&summary(19)));
+    for (timestamp, value) in [(10, 5i64), (19, 2)] {
+        cells.add(b"r", schema.families[0].id, b"q", timestamp, &value.to_be_bytes());
+    }
+    assert_eq!(summed.finish(), cells.finish());
 }
 
 /// Row, qualifier, timestamp and value.
@@ -136,7 +162,7 @@ fn in_passes(cells: &[TestCell], spec: &AggregateSpec, budget: usize) -> (Vec<(G
             all.merge(part.finish());
         }
         let result = all.finish();
-        assert!(result.groups.len() <= (budget / 512).max(1));
+        assert!(result.groups.len() <= (budget / groups::GROUP_BYTES).max(1));
         passes.advance(&result);
         groups.extend(result.groups);
     }
@@ -164,7 +190,7 @@ proptest! {
 fn a_long_row_is_not_read_once_per_pass() {
     let cells: Vec<TestCell> = (0..3_000).rev().map(|timestamp| (0, 0, timestamp, 1)).collect();
     for by_row in [false, true] {
-        let (groups, read) = in_passes(&cells, &spec(Some(1), by_row), 50 * 520);
+        let (groups, read) = in_passes(&cells, &spec(Some(1), by_row), 50 * (groups::GROUP_BYTES + 8));
         assert_eq!(groups.len(), cells.len());
         assert!(read <= 5 * cells.len(), "{read}");
     }

@@ -1,6 +1,5 @@
 //! Converts aggregation requests and their groups.
 
-use bytes::Bytes;
 use tidemark_base::aggregate::{
     AggregateSpec, Buckets, GroupKey, Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum, Window, time_zone,
 };
@@ -68,30 +67,8 @@ pub fn wire_position(key: &GroupKey) -> v1::GroupPosition {
     }
 }
 
-/// Converts a group that another node computed.
-pub fn group(group: v1::AggregateGroup) -> (GroupKey, Stats) {
-    let stats = Stats {
-        count: group.count,
-        nan: group.nan,
-        non_numeric: group.non_numeric,
-        sum: group.sum.map(|sum| Sum::from_parts(number(sum), group.sum_error)),
-        min: group.min.map(number),
-        max: group.max.map(number),
-        first: group.first.and_then(sample),
-        last: group.last.and_then(sample),
-    };
-    // Copies, because a slice would keep its whole message in memory.
-    let key = GroupKey {
-        row: Bytes::copy_from_slice(&group.row),
-        bucket: group.bucket,
-        family: group.family.into(),
-        qualifier: Bytes::copy_from_slice(&group.qualifier),
-    };
-    (key, stats)
-}
-
-/// The inverse of [`group`].
-pub fn wire_group(key: GroupKey, stats: Stats) -> v1::AggregateGroup {
+/// Converts a group.
+pub fn wire_group((key, stats): (GroupKey, Stats)) -> v1::AggregateGroup {
     let sum = stats.sum.as_ref().map(Sum::parts);
     v1::AggregateGroup {
         row: key.row,
@@ -110,13 +87,6 @@ pub fn wire_group(key: GroupKey, stats: Stats) -> v1::AggregateGroup {
     }
 }
 
-fn number(number: v1::Number) -> Number {
-    number
-        .integer
-        .parse()
-        .map_or(Number::Float(number.value), Number::Integer)
-}
-
 fn wire_number(number: Number) -> v1::Number {
     v1::Number {
         value: number.to_f64(),
@@ -125,15 +95,6 @@ fn wire_number(number: Number) -> v1::Number {
             Number::Float(_) => String::new(),
         },
     }
-}
-
-fn sample(sample: v1::Sample) -> Option<Sample> {
-    let value = match sample.value? {
-        v1::sample::Value::Number(value) => SampleValue::Number(number(value)),
-        v1::sample::Value::Text(text) => SampleValue::String(text),
-    };
-    let timestamp = sample.timestamp;
-    Some(Sample { timestamp, value })
 }
 
 fn wire_sample(sample: Sample) -> v1::Sample {

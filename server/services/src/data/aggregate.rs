@@ -17,8 +17,8 @@ use crate::rpc::forward::{Forwarding, at_leader, forwarded_request};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::VecDeque;
 use tidemark_base::ReadSpec;
-use tidemark_base::aggregate::{AggregateSpec, Aggregates, PassResult, Passes, Window};
-use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
+use tidemark_base::aggregate::{AggregateSpec, Aggregates, PassResult, Passes, Window, pack_groups, unpack_groups};
+use tidemark_base::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLET_CONCURRENCY};
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
 use tonic::{Status, Streaming};
@@ -78,7 +78,13 @@ impl Aggregation {
 
     /// Merges the tablets' results for a window. Later tablets get the window as far as it has shrunk by then.
     async fn pass(&self, window: Window) -> Result<PassResult, Failure> {
-        let mut all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
+        // By row, the tablets' groups are disjoint. Dropping some would only make the next pass compute them again.
+        let tablets = match self.spec.by_row {
+            true => AGGREGATE_TABLET_CONCURRENCY,
+            false => 1,
+        };
+        let all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
+        let mut all = all.with_budget(tablets * AGGREGATE_PASS_BYTES_MAX);
         let mut parts = VecDeque::from(self.query.parts.clone());
         let mut running = FuturesUnordered::new();
         loop {
@@ -122,6 +128,7 @@ impl Aggregation {
                 single_pass: Some(v1::SinglePass {
                     end_before: window.end.as_ref().map(wire_position),
                 }),
+                packed: true,
                 ..self.request.clone()
             };
             async move {
@@ -136,23 +143,27 @@ impl Aggregation {
 
     /// Sends the result of a pass, in at least one message.
     async fn send(&self, result: PassResult, is_last: bool) -> Result<(), Failure> {
-        let mut groups = result.groups.into_iter().peekable();
+        let mut rest = &result.groups[..];
         loop {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
-            while let Some((key, stats)) =
-                groups.next_if(|(key, stats)| bytes == 0 || bytes + key.group_bytes(stats) <= MESSAGE_BYTES_MAX)
-            {
-                bytes += key.group_bytes(&stats);
-                batch.push(wire_group(key, stats));
-            }
-            let next = groups.peek().map(|(key, _)| key);
+            let mut bytes = 0;
+            let fitting = rest.iter().take_while(|(key, stats)| {
+                bytes += key.group_bytes(stats);
+                bytes <= MESSAGE_BYTES_MAX
+            });
+            let (batch, after) = rest.split_at(fitting.count().max(1).min(rest.len()));
+            rest = after;
+            let next = rest.first().map(|(key, _)| key);
             let done = next.is_none();
-            let message = v1::AggregateResponse {
-                groups: batch,
+            let mut message = v1::AggregateResponse {
                 resume_at: next.or(result.end.as_ref()).map(wire_position),
                 now_micros: self.query.now_micros,
                 complete: done && is_last,
+                ..v1::AggregateResponse::default()
             };
+            match self.request.packed {
+                true => message.packed = pack_groups(batch),
+                false => message.groups.extend(batch.iter().cloned().map(wire_group)),
+            }
             self.out.send(message).await?;
             if done {
                 return Ok(());
@@ -166,7 +177,8 @@ async fn receive(mut messages: Streaming<v1::AggregateResponse>) -> Result<PassR
     let mut groups = Vec::new();
     loop {
         let message = messages.message().await?.ok_or_else(truncated)?;
-        groups.extend(message.groups.into_iter().map(convert::group));
+        unpack_groups(&message.packed, |key, stats| groups.push((key, stats)))
+            .map_err(|e| Status::internal(format!("another node sent {e}")))?;
         if message.complete {
             // Dropping an open stream would reset it, and the server limits resets.
             let _ = messages.message().await;
