@@ -9,6 +9,7 @@
 //! rng       the only source of randomness; one seed reproduces a run
 //! tasks     named tasks with panic reporting
 //! blocking  blocking work: on a thread pool, or inline for deterministic simulation
+//! yielding  lets long blocking work give way to short requests
 //! budget    a semaphore counted in bytes, for back-pressure
 //! fs        atomic, durable file replacement
 //! metrics   the metrics registry, with a cap on label sets and collection at scrape time
@@ -30,6 +31,7 @@ pub mod metrics;
 pub mod mutants;
 pub mod rng;
 pub mod tasks;
+pub mod yielding;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
@@ -42,3 +44,4 @@ pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::RngSource;
 pub use tasks::{FatalHook, Tasks};
 pub use tokio_util::sync::CancellationToken;
+pub use yielding::Yielder;

@@ -69,7 +69,7 @@ impl Reader<'_> {
 }
 
 /// Runs a long scan on a blocking thread and cancels it when this future is dropped, to free CPU and disk for requests
-/// that still have a caller.
+/// that still have a caller. Each check for cancellation may also yield the core.
 ///
 /// `held` is dropped when the thread finishes, which can be long after cancellation if the disk hangs. A permit that
 /// limits such threads therefore belongs in `held`, not in the future.
@@ -82,7 +82,11 @@ pub async fn spawn_scan<T: Send + 'static>(
     let awaited = Arc::downgrade(&caller);
     let run = move || {
         let _held = held;
-        work(&|| awaited.strong_count() > 0)
+        let yielder = tidemark_runtime::Yielder::default();
+        work(&|| {
+            yielder.yield_if_due();
+            awaited.strong_count() > 0
+        })
     };
     let done = tidemark_runtime::spawn_blocking(run).await;
     done.map_err(|e| Error::internal(format!("tablet scan panicked: {e}")))?

@@ -411,7 +411,11 @@ impl Reader {
     fn run(mut self, out: &BlockingSender<v1::ScanResponse>) -> Result<()> {
         let engine = self.tablet.engine().map_err(tidemark_tablet::engine_error)?;
         let error = tidemark_tablet::engine_error;
-        let keep_reading = || !out.is_closed();
+        let yielder = tidemark_runtime::Yielder::default();
+        let keep_reading = || {
+            yielder.yield_if_due();
+            !out.is_closed()
+        };
         let mut cursor = engine
             .read_cancellable(&self.spec, self.tablet.now_micros(), &keep_reading)
             .map_err(error)?;
