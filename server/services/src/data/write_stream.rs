@@ -15,7 +15,7 @@ use crate::access::Authorization;
 use crate::context::ServiceContext;
 use crate::data::write::{execute, plan};
 use crate::data::write_order::StreamOrder;
-use crate::rpc::call::{Call, DATA_TIMEOUT, spawn_stream};
+use crate::rpc::call::{Call, DATA_TIMEOUT, reported_time_ms, spawn_stream};
 use crate::rpc::errors::{Failure, deadline_exceeded, from_write_status, to_wire};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
@@ -129,17 +129,17 @@ impl<'a> WriteStream<'a> {
         let bytes = request.encoded_len();
         let started_at = self.context.clock.monotonic();
         self.bytes += bytes;
+        // The stream's deadline does not apply to individual requests.
+        let requested = (request.timeout_ms > 0).then(|| Duration::from_millis(request.timeout_ms.into()));
+        let call = Call::with_timeout(&self.context.clock, &self.metadata, requested, DATA_TIMEOUT);
         let plan = match allowed {
             Ok(()) => plan(self.context, &request.write.unwrap_or_default()).await,
             Err(denial) => Err(denial.into()),
         };
         let planned = plan.map(|plan| (plan.append_to(&mut self.order), plan));
         let context = self.context;
-        // The stream's deadline does not apply to individual requests. Each gets the default timeout of a unary write.
-        let mut metadata = self.metadata.clone();
-        metadata.remove("grpc-timeout");
-        let call = Call::new(&context.clock, &metadata, DATA_TIMEOUT);
         Box::pin(async move {
+            let timeout = call.remaining();
             let work = async {
                 let ((turn, slots), plan) = planned?;
                 turn.wait_for_fence().await;
@@ -147,12 +147,12 @@ impl<'a> WriteStream<'a> {
                 let _bytes = context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?;
                 execute(context, &call, plan, Some((&turn, slots))).await
             };
-            let outcome = tokio::time::timeout(DATA_TIMEOUT, work).await;
+            let outcome = tokio::time::timeout(timeout, work).await;
             Completed {
                 id,
                 bytes,
                 started_at,
-                outcome: outcome.unwrap_or_else(|_| Err(deadline_exceeded(DATA_TIMEOUT).into())),
+                outcome: outcome.unwrap_or_else(|_| Err(deadline_exceeded(timeout).into())),
             }
         })
     }
@@ -162,6 +162,12 @@ impl<'a> WriteStream<'a> {
         let elapsed = self.context.clock.monotonic().saturating_sub(completed.started_at);
         let kind = completed.outcome.as_ref().err().map(|failure| failure.error.kind());
         self.context.calls.count_streamed_write(kind, elapsed);
+        let hint = completed
+            .outcome
+            .as_ref()
+            .err()
+            .and_then(|failure| failure.hint.as_ref());
+        let leader = hint.map(|hint| hint.redirect());
         let result = match completed.outcome {
             Ok(response) => write_stream_response::Result::Response(response),
             Err(failure) => write_stream_response::Result::Error(to_wire(&self.authorization.redact(failure.error))),
@@ -169,6 +175,8 @@ impl<'a> WriteStream<'a> {
         v1::WriteStreamResponse {
             id: completed.id,
             result: Some(result),
+            time_ms: reported_time_ms(self.context).unwrap_or(0),
+            leader,
         }
     }
 }

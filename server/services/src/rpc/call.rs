@@ -65,6 +65,16 @@ impl Call {
         let requested = metadata
             .get("grpc-timeout")
             .and_then(|text| parse_timeout(text.to_str().ok()?));
+        Call::with_timeout(clock, metadata, requested, limit)
+    }
+
+    /// Like [`Call::new`], for a request within a stream, whose timeout is not that of the header.
+    pub fn with_timeout(
+        clock: &SharedClock,
+        metadata: &MetadataMap,
+        requested: Option<Duration>,
+        limit: Duration,
+    ) -> Call {
         let limit = requested.map_or(limit, |requested| {
             (requested - MARGIN_MAX.min(requested / 10)).min(limit)
         });
@@ -156,16 +166,21 @@ where
         tracing::debug!(method, error = %failure.error, "request failed");
     }
     let mut outcome = outcome.map(Response::new).map_err(Status::from);
-    let verdict = &context.clock_verdict;
-    // Read the clock before checking it, so that a jump in between is detected.
-    let time_ms = verdict.deadline_clock_ms();
-    if verdict.distrust_reason(MAX_SKEW_MS).is_none() {
+    if let Some(time_ms) = reported_time_ms(context) {
         let headers = outcome
             .as_mut()
             .map_or_else(Status::metadata_mut, Response::metadata_mut);
         headers.insert(TIME_HEADER, time_ms.into());
     }
     outcome
+}
+
+/// The time from which clients compute commit deadlines, unless the clock is not trusted.
+pub fn reported_time_ms(context: &ServiceContext) -> Option<u64> {
+    let verdict = &context.clock_verdict;
+    // Read the clock before checking it, so that a jump in between is detected.
+    let time_ms = verdict.deadline_clock_ms();
+    verdict.distrust_reason(MAX_SKEW_MS).is_none().then_some(time_ms)
 }
 
 /// Adopts the time of a leader that rejected a forwarded write as expired. A request for several tablets has no single

@@ -113,6 +113,7 @@ async fn a_write_stream_whose_responses_are_not_read_ends_with_an_error() {
     node.tables().create_table(create("t", &[])).await.unwrap();
     let request = |id: u64| {
         Ok(v1::WriteStreamRequest {
+            timeout_ms: 0,
             id,
             write: Some(write("t", vec![put("a", "m", "q", 1, "x")])),
         })

@@ -59,6 +59,7 @@ async fn the_writes_of_a_stream_are_counted_apart_from_the_stream() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     let request = v1::WriteStreamRequest {
+        timeout_ms: 0,
         id: 1,
         write: Some(write("missing", vec![put("a", "m", "q", 1, "1")])),
     };

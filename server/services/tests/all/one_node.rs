@@ -338,6 +338,7 @@ async fn a_write_stream_preserves_order_and_responds_to_each_request() {
             builder.end_row().unwrap();
         }
         v1::WriteStreamRequest {
+            timeout_ms: 0,
             id,
             write: Some(v1::WriteRequest {
                 table: "t".into(),
@@ -347,6 +348,7 @@ async fn a_write_stream_preserves_order_and_responds_to_each_request() {
         }
     };
     let bad = v1::WriteStreamRequest {
+        timeout_ms: 0,
         id: 1_000,
         write: Some(write("nowhere", vec![put("a", "m", "q", 1, "x")])),
     };
@@ -392,6 +394,7 @@ async fn a_write_stream_for_another_cluster_has_no_effect() {
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &[])).await.unwrap();
     let mut request = tonic::Request::new(tokio_stream::iter([v1::WriteStreamRequest {
+        timeout_ms: 0,
         id: 1,
         write: Some(write("t", vec![put("a", "m", "q", 1, "x")])),
     }]));

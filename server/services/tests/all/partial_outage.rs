@@ -75,6 +75,7 @@ async fn a_stream_of_writes_searches_for_a_leader_once() {
         node.kill().await;
     }
     let request = |id: u64| v1::WriteStreamRequest {
+        timeout_ms: 0,
         id,
         write: Some(write("t", vec![put("a", "m", "q", 1, "v")])),
     };

@@ -211,7 +211,11 @@ async fn a_write_stream_keeps_its_order() {
     let request = |id: u64| {
         let rows = [format!("b{id:02}"), format!("b{:02}", id + 1)];
         let write = Some(puts(&[&rows[0], &rows[1], "y"], &id.to_string()));
-        v1::WriteStreamRequest { id, write }
+        v1::WriteStreamRequest {
+            timeout_ms: 0,
+            id,
+            write,
+        }
     };
     let (sender, receiver) = tokio::sync::mpsc::channel(REQUESTS as usize);
     let streaming = async {

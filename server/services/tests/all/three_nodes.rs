@@ -175,6 +175,7 @@ async fn a_stream_through_another_node_keeps_its_order() {
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
     let other = world.other(TABLET).await;
     let request = |id: u64| v1::WriteStreamRequest {
+        timeout_ms: 0,
         id,
         write: Some(write("t", vec![put("a", "m", "q", 1, &id.to_string())])),
     };

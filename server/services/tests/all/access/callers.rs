@@ -66,6 +66,7 @@ async fn a_caller_learns_no_name_of_another_table() {
 
     let row = || write("pay", vec![put("r", "m", "q", 1, "v")]);
     let streamed = v1::WriteStreamRequest {
+        timeout_ms: 0,
         id: 1,
         write: Some(row()),
     };

@@ -40,6 +40,7 @@ impl Open {
         let write = Some(write(table, vec![put("r", "m", "q", 1, "v")]));
         loop {
             let request = v1::WriteStreamRequest {
+                timeout_ms: 0,
                 id: 1,
                 write: write.clone(),
             };
