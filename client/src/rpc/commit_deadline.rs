@@ -95,8 +95,7 @@ impl CommitDeadline {
         }
     }
 
-    /// Runs a write RPC, which receives the deadline to send. `is_final` tells whether a response leaves no row's
-    /// outcome unknown.
+    /// Like [`CommitDeadline::run`], for a unary RPC.
     pub(crate) async fn send<T, Fut>(
         &self,
         timeout: Duration,
@@ -106,11 +105,26 @@ impl CommitDeadline {
     where
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        let rpc = |deadline_ms| async move { self.receive(rpc(deadline_ms).await) };
+        self.run(timeout, rpc, is_final).await
+    }
+
+    /// Runs a write RPC, which receives the deadline to send. `is_final` tells whether a response leaves no row's
+    /// outcome unknown.
+    pub(crate) async fn run<T, Fut>(
+        &self,
+        timeout: Duration,
+        rpc: impl FnOnce(u64) -> Fut,
+        is_final: impl FnOnce(&T) -> bool,
+    ) -> Result<T, Failure>
+    where
+        Fut: Future<Output = Result<T, Failure>>,
+    {
         let sent = Instant::now();
         let until = sent + self.node.window(timeout, sent);
         let deadline_ms = self.node.time.estimate(until).or_else(|| self.region.estimate(until));
         *self.passes_at.lock() = deadline_ms.map(|_| until + ROUNDING);
-        let outcome = self.receive(rpc(deadline_ms.unwrap_or(EXPIRED_MS)).await);
+        let outcome = rpc(deadline_ms.unwrap_or(EXPIRED_MS)).await;
         let (is_final, reached_leader) = match &outcome {
             Ok(response) => {
                 let is_final = is_final(response);
@@ -135,11 +149,16 @@ impl CommitDeadline {
     pub(crate) fn receive<T>(&self, outcome: Result<Response<T>, Status>) -> Result<T, Failure> {
         let metadata = outcome.as_ref().map_or_else(Status::metadata, Response::metadata);
         if let Some(server_ms) = server_ms(metadata) {
-            let now = Instant::now();
-            self.node.time.record(server_ms, now);
-            self.region.record(server_ms, now);
+            self.record_time(server_ms);
         }
         Ok(outcome?.into_inner())
+    }
+
+    /// Records the time that the server has just reported.
+    pub(crate) fn record_time(&self, server_ms: u64) {
+        let now = Instant::now();
+        self.node.time.record(server_ms, now);
+        self.region.record(server_ms, now);
     }
 
     /// Waits until a write whose outcome is unknown can no longer get a commit timestamp. Whatever the caller does next

@@ -7,6 +7,7 @@ pub(crate) mod connections;
 pub(crate) mod contact;
 pub(crate) mod credentials;
 pub(crate) mod expectation;
+pub(crate) mod outbox;
 pub(crate) mod region;
 pub(crate) mod retry;
 pub(crate) mod routing;

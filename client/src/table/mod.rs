@@ -13,6 +13,7 @@ use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found
 use crate::model::row::Row;
 use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
+use crate::rpc::outbox::{self, Outbox};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
@@ -158,7 +159,7 @@ impl Table {
             async move {
                 let batch = self.encode(&target, [mutation])?;
                 let tablet = target.tablet_id();
-                self.write_batch(&target, tablet, batch, token).await
+                self.write_batch(&target, None, tablet, batch, token).await
             }
         };
         self.shared
@@ -166,8 +167,8 @@ impl Table {
             .await
     }
 
-    /// Writes a batch of rows with one request per tablet. Each row mutation is atomic, and mutations of the same row
-    /// are applied in order. To batch individual writes automatically, use a [`Writer`](crate::Writer).
+    /// Writes a batch of rows with about one request per node. Each row mutation is atomic, and mutations of the same
+    /// row are applied in order. To batch individual writes automatically, use a [`Writer`](crate::Writer).
     ///
     /// Every mutation must be [idempotent](RowMutation::is_idempotent), because a retry resends all of a tablet's rows.
     /// After an error, any subset of the rows may have been written. Concurrent calls are not ordered.
@@ -184,19 +185,21 @@ impl Table {
             let tablet = view.as_ref().and_then(|view| view.tablet_of(row.row()));
             groups.entry(tablet).or_default().push(row);
         }
-        let writes = groups.values().map(|group| self.mutate_group(group, deadline));
+        let outbox = Outbox::default();
+        let writes = groups.values().map(|group| self.mutate_group(&outbox, group, deadline));
         // Finish every request even if one fails: a cancelled one could commit after this call has returned.
-        let outcomes = futures::future::join_all(writes).await;
+        let outcomes = outbox.run(futures::future::join_all(writes)).await;
         outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
 
     /// Writes rows that the cached routing assigns to one tablet. If it is stale, the server partitions the batch.
-    async fn mutate_group(&self, rows: &[&RowMutation], deadline: Instant) -> Result<Written> {
+    async fn mutate_group(&self, outbox: &Outbox, rows: &[&RowMutation], deadline: Instant) -> Result<Written> {
         let token = new_token();
         let attempt = |target: Target| async move {
             let batch = self.encode(&target, rows.iter().copied())?;
             let tablet = target.tablet_id();
-            self.write_batch(&target, tablet, batch, Some(token)).await
+            self.write_batch(&target, Some(outbox), tablet, batch, Some(token))
+                .await
         };
         let first = rows.first().map(|row| &row.row()[..]);
         let call = Call {
@@ -229,7 +232,7 @@ impl Table {
         let batch = batch.finish().expect("the batch has at least one row");
         let attempt = |target: Target| {
             let batch = batch.clone();
-            async move { self.write_batch(&target, 0, batch, None).await }
+            async move { self.write_batch(&target, None, 0, batch, None).await }
         };
         self.shared
             .call(self.call(Some(&range.start), Idempotency::None), attempt)
@@ -523,11 +526,12 @@ impl Table {
     async fn write_batch(
         &self,
         target: &Target,
+        outbox: Option<&Outbox>,
         tablet: u64,
         batch: PackedBatch,
         token: Option<[u8; limits::TOKEN_BYTES]>,
     ) -> std::result::Result<Written, Failure> {
-        let response = write(target, &self.name, tablet, &batch, token).await?;
+        let response = write(target, outbox, &self.name, tablet, &batch, token).await?;
         match response.failures.into_iter().next().and_then(|failure| failure.error) {
             Some(error) => Err(Failure {
                 error: ClientError::from_wire(error),
@@ -549,12 +553,13 @@ pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
     })
 }
 
-/// Sends a packed batch in one write RPC.
+/// Sends a packed batch. With an `outbox`, it may share an RPC with other batches.
 ///
 /// Requests with the same `token` must take their rows from one batch, and each must hold every outstanding row of that
 /// batch between its smallest and greatest key. Otherwise a tablet would acknowledge rows that it never received.
 pub(crate) async fn write(
     target: &Target,
+    outbox: Option<&Outbox>,
     table: &str,
     tablet: u64,
     batch: &PackedBatch,
@@ -573,13 +578,16 @@ pub(crate) async fn write(
             partial_retries: true,
             ..v1::WriteRequest::default()
         };
-        target.data().write(target.request(request)).await
+        match outbox {
+            Some(outbox) => outbox.write(target, request).await,
+            None => outbox::write_alone(target, request).await,
+        }
     };
     let is_final = |response: &v1::WriteResponse| {
         let mut errors = response.failures.iter().filter_map(|row| row.error.as_ref());
         !errors.any(|error| ErrorKind::from_name(&error.kind).is_some_and(leaves_outcome_unknown))
     };
-    let mut response = target.commit_deadline.send(target.timeout, rpc, is_final).await?;
+    let mut response = target.commit_deadline.run(target.timeout, rpc, is_final).await?;
     target.apply_redirect(response.redirect.take());
     Ok(response)
 }

@@ -13,11 +13,15 @@
 //! token again. So a request with a token must contain every incomplete write of that token between its smallest and
 //! greatest key, and no other writes. Retries are therefore divided only by tablet, and never merged.
 //!
+//! **Deadlines.** A write that waits for its first attempt is only queued behind others. Its deadline therefore starts
+//! again whenever its tablet completes a batch.
+//!
 //! **Cost.** Pushing a write and polling take constant time. Tablets are scanned only when a batch may be due, and
 //! rows only when a deadline may have passed.
 
 use super::WriterOptions;
 use super::flushes::Flushes;
+use super::linger::Linger;
 use super::rows::Rows;
 use crate::error::{ClientError, Failure, Result};
 use crate::options::RetryPolicy;
@@ -42,6 +46,13 @@ struct Retry {
     rows: Vec<PendingWrite>,
 }
 
+/// The batches in flight to one tablet.
+#[derive(Debug)]
+struct InFlight {
+    batches: usize,
+    last_sent_at: Instant,
+}
+
 /// The queues, retries and pending flushes of one writer.
 #[derive(Debug)]
 pub(crate) struct Batcher {
@@ -54,8 +65,9 @@ pub(crate) struct Batcher {
     retries: Vec<Retry>,
     /// Retries that are due, for each tablet of the view. They are sent before new writes.
     due_retries: Vec<VecDeque<Retry>>,
-    /// The number of in-flight batches, by region and tablet ID.
-    in_flight: BTreeMap<(usize, u64), usize>,
+    /// By region and tablet ID.
+    in_flight: BTreeMap<(usize, u64), InFlight>,
+    linger: Linger,
     flushes: Flushes,
     /// No batch is due before this time.
     send_at: Option<Instant>,
@@ -68,6 +80,7 @@ pub(crate) struct Batcher {
 impl Batcher {
     pub(crate) fn new(options: WriterOptions, retry: RetryPolicy, region: usize) -> Batcher {
         Batcher {
+            linger: Linger::new(options.linger, retry.deadline),
             options,
             retry,
             region,
@@ -86,8 +99,12 @@ impl Batcher {
     pub(crate) fn push(&mut self, mut pending: PendingWrite, now: Instant) {
         pending.flush = self.flushes.add_write();
         self.expire_at.get_or_insert(pending.deadline);
+        self.linger.record_write(now);
         if let Some(tablet) = self.rows.push(pending, now) {
-            self.send_at = earliest(self.send_at, self.due_at(tablet, now));
+            let urgent =
+                self.is_urgent(tablet) && self.usable_view().is_some_and(|view| self.has_capacity(view, tablet));
+            let at = if urgent { now } else { now + self.options.linger };
+            self.send_at = earliest(self.send_at, Some(at));
         }
     }
 
@@ -160,13 +177,19 @@ impl Batcher {
         };
         self.route_due_retries(&view, now);
         for tablet in 0..view.tablets.len() {
-            while let Some(at) = self.due_at(tablet, now) {
-                if at > now {
-                    self.send_at = earliest(self.send_at, Some(at));
-                    break;
-                }
+            while self.is_urgent(tablet) && self.has_capacity(&view, tablet) {
                 batches.extend(self.take_batch(&view, tablet, now));
             }
+        }
+        // Partial batches leave together, so that those for one node share a request.
+        match self.partial_batches(&view) {
+            Some((tablets, at)) if at <= now => {
+                for tablet in tablets {
+                    batches.extend(self.take_batch(&view, tablet, now));
+                }
+            }
+            Some((_, at)) => self.send_at = earliest(self.send_at, Some(at)),
+            None => {}
         }
         batches
     }
@@ -179,9 +202,17 @@ impl Batcher {
     /// Handles a batch's result. `jitter` (`0.0..1.0`) shortens the backoff of the rows to retry.
     pub(crate) fn complete_batch(&mut self, result: BatchResult, now: Instant, jitter: f64) {
         let slot = (result.region, result.tablet_id);
-        if let Some(count) = self.in_flight.get_mut(&slot) {
-            *count -= 1;
-            if *count == 0 {
+        let written = result.rows.iter().find(|(_, outcome)| outcome.is_ok());
+        if let Some((pending, _)) = written {
+            self.rows
+                .record_progress(pending.mutation.row(), now + self.retry.deadline);
+        }
+        if let Some(in_flight) = self.in_flight.get_mut(&slot) {
+            if written.is_some() {
+                self.linger.record_latency(now - in_flight.last_sent_at);
+            }
+            in_flight.batches -= 1;
+            if in_flight.batches == 0 {
                 self.in_flight.remove(&slot);
             }
         }
@@ -251,23 +282,31 @@ impl Batcher {
         self.rows.view().filter(|view| view.region == self.region)
     }
 
-    /// When the tablet's next batch is due. `None` if it has nothing to send, or has reached its in-flight limit.
-    fn due_at(&self, tablet: usize, now: Instant) -> Option<Instant> {
-        let view = self.usable_view()?;
-        let at = if self.due_retries[tablet].is_empty() {
-            let ready = self.rows.ready(tablet);
-            let lingered = ready.since? + self.options.linger;
-            let full = ready.bytes >= self.options.batch_bytes || ready.writes >= self.options.batch_rows;
-            if full || self.flushes.is_flushing() {
-                now
-            } else {
-                lingered
-            }
-        } else {
-            now
-        };
+    /// Whether the tablet is below its in-flight limit.
+    fn has_capacity(&self, view: &RoutingView, tablet: usize) -> bool {
         let in_flight = self.in_flight.get(&(view.region, view.tablets[tablet].id));
-        (in_flight.copied().unwrap_or(0) < self.options.in_flight_max).then_some(at)
+        in_flight.map_or(0, |in_flight| in_flight.batches) < self.options.in_flight_max
+    }
+
+    /// Whether the tablet has a batch that does not linger: a retry, a full one, or one that a flush waits for.
+    fn is_urgent(&self, tablet: usize) -> bool {
+        let ready = self.rows.ready(tablet);
+        let full = ready.bytes >= self.options.batch_bytes || ready.writes >= self.options.batch_rows;
+        full || !self.due_retries[tablet].is_empty() || (ready.writes > 0 && self.flushes.is_awaited(ready.flush))
+    }
+
+    /// The tablets that have a partial batch and may send it, and when those batches are due.
+    fn partial_batches(&self, view: &RoutingView) -> Option<(Vec<usize>, Instant)> {
+        let may_send = |tablet: &usize| self.rows.ready(*tablet).writes > 0 && self.has_capacity(view, *tablet);
+        let tablets: Vec<usize> = (0..view.tablets.len()).filter(may_send).collect();
+        let queues = tablets.iter().map(|tablet| self.rows.ready(*tablet));
+        let since = queues.clone().filter_map(|ready| ready.since).min()?;
+        // Send while the other half of the buffer can still take writes.
+        let at = match queues.map(|ready| ready.bytes).sum::<usize>() >= self.options.buffer_bytes_max / 2 {
+            true => since,
+            false => self.linger.due_at(since, tablets.len()),
+        };
+        Some((tablets, at))
     }
 
     /// Divides the retries that are due among the tablets.
@@ -306,13 +345,22 @@ impl Batcher {
         let expired: Vec<_> = rows.extract_if(.., |pending| pending.deadline <= now).collect();
         for pending in &expired {
             self.rows.release(pending, now);
+            // The row may have become ready again.
+            self.send_at = Some(now);
         }
         self.time_out(expired);
         if rows.is_empty() {
             return None;
         }
         let slot = (view.region, view.tablets[tablet].id);
-        *self.in_flight.entry(slot).or_default() += 1;
+        let batches = self.in_flight.get(&slot).map_or(0, |in_flight| in_flight.batches) + 1;
+        self.in_flight.insert(
+            slot,
+            InFlight {
+                batches,
+                last_sent_at: now,
+            },
+        );
         Some(Batch {
             view: view.clone(),
             tablet,
@@ -323,6 +371,7 @@ impl Batcher {
 
     /// Fails queued and retrying writes whose deadline has passed, and schedules the next scan.
     fn expire(&mut self, now: Instant) {
+        self.rows.extend_deadlines();
         let expired = self.remove_writes(|pending| pending.deadline <= now, now);
         self.time_out(expired);
         let retries = self.retries.iter().chain(self.due_retries.iter().flatten());

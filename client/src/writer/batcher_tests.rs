@@ -480,3 +480,49 @@ fn a_stale_view_rejection_is_retried_once_with_a_newer_view() {
         assert_eq!(harness.results(), "--");
     }
 }
+
+#[test]
+fn waiting_writes_expire_only_if_their_tablet_makes_no_progress() {
+    let mut harness = Harness::new();
+    harness.write(&"a1 ".repeat(12));
+    harness.write("z1 z2 z3 z4");
+    let mut batches = harness.poll_at(0);
+    let _stuck = batches.pop().unwrap();
+    for ms in [20_000, 40_000, 60_000, 80_000] {
+        assert!(harness.poll_at(ms).is_empty());
+        harness.complete_batch(batches.pop().unwrap(), "+++");
+        if ms == 40_000 {
+            harness.batcher.set_view(view(0, 2, &["", "b", "m"]), harness.now());
+        }
+        batches = harness.poll_at(ms);
+    }
+    assert_eq!(harness.results(), "++++++++++++...-");
+}
+
+#[test]
+fn a_steady_stream_over_many_tablets_leaves_in_few_rounds() {
+    let mut harness = Harness::new();
+    let starts: Vec<String> = ('a'..='t').map(String::from).collect();
+    let view = view(0, 2, &starts.iter().map(String::as_str).collect::<Vec<_>>());
+    harness.batcher.set_view(view, harness.now());
+    for ms in 0..40 {
+        harness.write(&format!("{}1", starts[ms as usize % 20]));
+        assert!(harness.poll_at(ms).is_empty(), "{ms}");
+    }
+    let batches = harness.poll_at(40);
+    assert_eq!(
+        batches.iter().map(|batch| batch.rows.len()).collect::<Vec<_>>(),
+        [2; 20]
+    );
+}
+
+#[test]
+fn writes_after_a_pending_flush_still_linger() {
+    let mut harness = Harness::new();
+    harness.write("a1");
+    let _flushed = harness.flush(0);
+    assert_eq!(rows(&harness.poll_at(0)), ["a"]);
+    harness.write("b1");
+    assert!(harness.poll_at(4).is_empty());
+    assert_eq!(rows(&harness.poll_at(5)), ["b"]);
+}

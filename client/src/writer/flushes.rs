@@ -44,9 +44,9 @@ impl Flushes {
         self.complete_flushes();
     }
 
-    /// Whether a flush is waiting.
-    pub(super) fn is_flushing(&self) -> bool {
-        !self.pending.is_empty()
+    /// Whether a flush is waiting, and flush `number` has been requested.
+    pub(super) fn is_awaited(&self, number: u64) -> bool {
+        !self.pending.is_empty() && number <= self.completed + self.pending.len() as u64
     }
 
     /// Whether all writes have completed.

@@ -5,12 +5,13 @@
 //!     ▲                                              │  an in-flight row holds back its later mutations
 //!     └── ticket: one result per write ◀─────────────┘  failed writes are retried, failed over or reported
 //! ```
-//! `batcher`, with `rows` and `flushes`, is a state machine without I/O. `task` owns it and sends the RPCs.
+//! `batcher`, with `rows`, `linger` and `flushes`, is a state machine without I/O. `task` owns it and sends the RPCs.
 
 mod batcher;
 #[cfg(test)]
 mod batcher_tests;
 mod flushes;
+mod linger;
 mod pending;
 #[cfg(test)]
 mod random_tests;
@@ -45,6 +46,9 @@ pub struct WriterOptions {
     /// The maximum number of rows per batch. Default: 1,000; maximum: 65,536.
     pub batch_rows: usize,
     /// How long a partial batch waits for more rows. Default: 5 ms; maximum: 10 s.
+    ///
+    /// While writes keep arriving for many tablets, or the servers are slow, it waits up to 100 times as long: each
+    /// batch costs the servers a log entry. A flush ends the wait.
     pub linger: Duration,
     /// The maximum number of in-flight batches per tablet. They never share a row. Default: 4; range: 1 to 64.
     pub in_flight_max: usize,
@@ -172,7 +176,8 @@ impl Writer {
 
     /// Queues a mutation, waiting for buffer space if necessary. Returns a ticket that resolves to the write's result.
     ///
-    /// The retry deadline starts when the mutation is queued.
+    /// The retry deadline starts when the mutation is queued. Until its first attempt, it starts again whenever the
+    /// row's tablet completes a batch, so a writer that is merely saturated fails no writes.
     ///
     /// # Errors
     ///

@@ -58,7 +58,7 @@ struct RandomLoad {
 }
 
 impl RandomLoad {
-    fn new(seed: u64) -> RandomLoad {
+    fn new(seed: u64, timeout: Duration) -> RandomLoad {
         let mut rng = SplitMix(seed);
         let options = WriterOptions {
             batch_rows: 1 + rng.below(5),
@@ -69,13 +69,20 @@ impl RandomLoad {
         };
         let start = Instant::now();
         let mut load = RandomLoad {
-            batcher: Batcher::new(options, RetryPolicy::default(), 0),
+            batcher: Batcher::new(
+                options,
+                RetryPolicy {
+                    deadline: timeout,
+                    ..RetryPolicy::default()
+                },
+                0,
+            ),
             rng,
             rows: HashMap::new(),
             in_flight: Vec::new(),
             tickets: Vec::new(),
             tokens: HashMap::new(),
-            timeout: NEVER,
+            timeout,
             generation: 0,
             start,
             now_ms: 0,
@@ -216,7 +223,7 @@ fn number(pending: &PendingWrite) -> usize {
 #[test]
 fn per_row_order_holds_under_random_limits_and_faults() {
     for seed in 0..2_000 {
-        let mut load = RandomLoad::new(seed);
+        let mut load = RandomLoad::new(seed, NEVER);
         for _ in 0..200 {
             match load.rng.below(10) {
                 0..=4 => load.push(),
@@ -247,8 +254,7 @@ fn per_row_order_holds_under_random_limits_and_faults() {
 #[test]
 fn every_write_completes_when_deadlines_pass_at_random() {
     for seed in 0..500 {
-        let mut load = RandomLoad::new(seed);
-        load.timeout = Duration::from_millis(150);
+        let mut load = RandomLoad::new(seed, Duration::from_millis(150));
         for _ in 0..300 {
             match load.rng.below(10) {
                 0..=4 => load.push(),

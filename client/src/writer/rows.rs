@@ -46,6 +46,10 @@ pub(super) struct ReadyQueue {
     pub(super) bytes: usize,
     /// When the queue last became non-empty; `None` while it is empty.
     pub(super) since: Option<Instant>,
+    /// While it is not empty, a lower bound on the flush numbers of its writes.
+    pub(super) flush: u64,
+    /// No waiting write of the tablet expires before this time, because the tablet has been completing batches.
+    deadline_min: Option<Instant>,
 }
 
 /// The rows that have incomplete writes.
@@ -81,10 +85,12 @@ impl Rows {
         let new = view.iter().flat_map(|view| &view.tablets);
         let count = new.clone().count();
         let same_ranges = old.map(|tablet| &tablet.range).eq(new.map(|tablet| &tablet.range));
-        self.view = view;
         if same_ranges {
+            self.view = view;
             return;
         }
+        self.extend_deadlines();
+        self.view = view;
         let empty = (0..count).map(|_| ReadyQueue::default()).collect();
         let tablets = std::mem::replace(&mut self.tablets, empty);
         for queue in std::iter::once(std::mem::take(&mut self.unrouted)).chain(tablets) {
@@ -123,10 +129,11 @@ impl Rows {
         while let Some(&slot) = queue.rows.front() {
             let row = &mut self.slots[slot];
             let (writes, bytes) = (row.waiting.len(), row.bytes);
-            while let Some(write) = row.pop_if(|next| {
+            while let Some(mut write) = row.pop_if(|next| {
                 let fits = batch_bytes + next.mutation.bytes_len() <= options.batch_bytes;
                 batch.is_empty() || (fits && batch.len() < options.batch_rows)
             }) {
+                write.deadline = queue.deadline_min.map_or(write.deadline, |min| write.deadline.max(min));
                 row.in_flight += 1;
                 batch_bytes += write.mutation.bytes_len();
                 batch.push(write);
@@ -150,6 +157,29 @@ impl Rows {
             (0, 0) => self.free(write.slot),
             (0, _) => self.make_ready(write.slot, now),
             _ => {}
+        }
+    }
+
+    /// Postpones the deadlines of the writes that wait for the tablet of `row` to at least `deadline`. It takes effect
+    /// when a batch takes them, or at [`Rows::extend_deadlines`].
+    pub(super) fn record_progress(&mut self, row: &[u8], deadline: Instant) {
+        if let Some(tablet) = self.view.as_ref().and_then(|view| view.tablet_of(row)) {
+            self.tablets[tablet].deadline_min = Some(deadline);
+        }
+    }
+
+    /// Applies the recorded progress to all waiting writes. This scans all rows.
+    pub(super) fn extend_deadlines(&mut self) {
+        let mins: Vec<_> = self.tablets.iter_mut().map(|queue| queue.deadline_min.take()).collect();
+        let Some(view) = self.view.as_ref().filter(|_| mins.iter().any(Option::is_some)) else {
+            return;
+        };
+        for row in self.slots.iter_mut().filter(|row| !row.waiting.is_empty()) {
+            let Some(min) = view.tablet_of(&row.key).and_then(|at| mins[at]) else {
+                continue;
+            };
+            let earlier = row.waiting.iter_mut().take_while(|write| write.deadline < min);
+            earlier.for_each(|write| write.deadline = min);
         }
     }
 
@@ -212,7 +242,13 @@ impl Rows {
         let row = &mut self.slots[slot];
         row.tablet = self.view.as_ref().and_then(|view| view.tablet_of(&row.key));
         let (writes, bytes) = (row.waiting.len(), row.bytes);
+        let flush = row.waiting.front().map_or(u64::MAX, |write| write.flush);
         let queue = self.queue_of(slot);
+        queue.flush = if queue.rows.is_empty() {
+            flush
+        } else {
+            queue.flush.min(flush)
+        };
         queue.rows.push_back(slot);
         queue.writes += writes;
         queue.bytes += bytes;

@@ -3,10 +3,13 @@
 use super::batcher::Batcher;
 use super::{Message, WriterOptions};
 use crate::error::{ClientError, Delivery, Failure};
+use crate::rpc::outbox::Outbox;
 use crate::rpc::retry::{Idempotency, jitter};
 use crate::rpc::routing::RoutingView;
 use crate::table::{Table, encode_failure, write};
 use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch};
@@ -25,7 +28,10 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
     let current_region = || table.region.unwrap_or_else(|| shared.active());
     let mut batcher = Batcher::new(options, shared.options.retry.clone(), current_region());
     let mut region = table.shared.watch_active();
-    let mut sends: JoinSet<BatchResult> = JoinSet::new();
+    let mut sends: JoinSet<()> = JoinSet::new();
+    // Bounded by the number of batches in flight.
+    let (completions, mut completed) = mpsc::unbounded_channel();
+    let mut results = Vec::new();
     let mut lookups: JoinSet<std::result::Result<Arc<RoutingView>, Failure>> = JoinSet::new();
     let mut messages = Vec::new();
     let mut open = true;
@@ -38,8 +44,9 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
             // Cancel the old region's lookup: it may hang, and its result says nothing about the new region.
             lookups = JoinSet::new();
         }
-        for batch in batcher.poll(now) {
-            sends.spawn(send(table.clone(), batch));
+        let batches = batcher.poll(now);
+        if !batches.is_empty() {
+            sends.spawn(send_all(table.clone(), batches, completions.clone()));
         }
         if let Some(stale) = batcher.needs_view().filter(|_| lookups.is_empty()) {
             lookups.spawn(lookup_routing(table.clone(), batcher.region(), stale));
@@ -59,13 +66,17 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
                     handle_message(&mut batcher, &mut inbox, message, now);
                 }
             }
-            Some(result) = sends.join_next() => {
-                let Ok(result) = result else {
+            _ = completed.recv_many(&mut results, MESSAGES_MAX) => {
+                for result in results.drain(..) {
+                    batcher.complete_batch(result, Instant::now(), jitter());
+                }
+            }
+            Some(sent) = sends.join_next() => {
+                if sent.is_err() {
                     // Per-row order cannot be preserved without the batch's outcome, so stop. Tickets report it.
                     tracing::error!(table = %table.name, "a batch task failed; stopping the writer");
                     return;
-                };
-                batcher.complete_batch(result, Instant::now(), jitter());
+                }
             }
             Some(found) = lookups.join_next() => match found {
                 Ok(Ok(view)) => batcher.set_view(view, Instant::now()),
@@ -151,8 +162,21 @@ pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
     }
 }
 
+/// Sends batches with about one request per node, and reports each one as soon as it completes.
+async fn send_all(table: Table, batches: Vec<Batch>, completions: mpsc::UnboundedSender<BatchResult>) {
+    let outbox = Outbox::default();
+    let mut sends: FuturesUnordered<_> = batches.into_iter().map(|batch| send(&table, &outbox, batch)).collect();
+    let report = async {
+        while let Some(result) = sends.next().await {
+            // The writer's task may have stopped.
+            let _ = completions.send(result);
+        }
+    };
+    outbox.run(report).await;
+}
+
 /// Encodes and sends one batch, and maps the response to per-row outcomes.
-async fn send(table: Table, batch: Batch) -> BatchResult {
+async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
     let Encoded {
         packed,
         sent,
@@ -174,7 +198,7 @@ async fn send(table: Table, batch: Batch) -> BatchResult {
         let timeout = table.shared.options.request_timeout.min(remaining);
         let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
             Ok(target) => {
-                let rpc = write(&target, &table.name, tablet_id, &packed, request_token);
+                let rpc = write(&target, Some(outbox), &table.name, tablet_id, &packed, request_token);
                 let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
                 let idempotency = if is_idempotent {
                     Idempotency::Idempotent

@@ -489,3 +489,57 @@ async fn a_load_balanced_client_follows_neither_routing_nor_redirects() {
     }
     assert_eq!(region.state.lock().writes.keys().collect::<Vec<_>>(), [&1]);
 }
+
+fn one_row_per_tablet(timestamp: i64) -> Vec<RowMutation> {
+    let put = |row: char| RowMutation::new(row.to_string()).put("m", "q", timestamp, "v");
+    ('a'..='f').map(put).collect()
+}
+
+#[tokio::test]
+async fn the_batches_for_one_node_share_a_request_and_are_retried_separately() {
+    let region = FakeRegion::start("east", 2, &["b", "c", "d", "e", "f"]);
+    region.state.lock().faults = [Fault::Reject("BUSY")].into();
+    let table = client_without_timeouts(&region).await.table("t");
+    table.mutate_rows(&one_row_per_tablet(7)).await.unwrap();
+    let state = region.state.lock();
+    assert_eq!(
+        (state.write_streams, state.batch_tokens.len(), state.log.len()),
+        (2, 7, 6)
+    );
+    assert_eq!(state.batch_tokens[6], state.batch_tokens[0]);
+}
+
+/// Writes one row to each tablet, and sends them together.
+async fn write_together(region: &FakeRegion, timestamp: i64) -> Vec<tidemark_client::WriteTicket> {
+    let writer = client_without_timeouts(region).await.table("t").writer(WriterOptions {
+        linger: NEVER,
+        ..WriterOptions::default()
+    });
+    let mut tickets = Vec::new();
+    for row in one_row_per_tablet(timestamp) {
+        tickets.push(writer.write(row).await.unwrap());
+    }
+    tokio::spawn(writer.close());
+    tickets
+}
+
+#[tokio::test]
+async fn a_stuck_tablet_does_not_hold_back_the_others_in_its_request() {
+    let region = FakeRegion::start("east", 1, &["b", "c", "d", "e", "f"]);
+    region.state.lock().stuck_row = Some(b"a".to_vec());
+    for ticket in write_together(&region, 7).await.into_iter().skip(1) {
+        without_hanging(ticket).await.unwrap();
+    }
+    let state = region.state.lock();
+    assert_eq!((state.write_streams, state.log.len()), (1, 5));
+}
+
+#[tokio::test]
+async fn a_broken_stream_leaves_its_unanswered_writes_unknown() {
+    let region = FakeRegion::start("east", 1, &["b", "c", "d", "e", "f"]);
+    region.state.lock().faults = [Fault::Lost; 6].into();
+    for ticket in write_together(&region, SERVER_TIMESTAMP).await {
+        assert!(without_hanging(ticket).await.unwrap_err().is_unknown_outcome());
+    }
+    assert_eq!(region.state.lock().write_streams, 1);
+}

@@ -79,6 +79,9 @@ pub struct State {
     pub ignored: Vec<String>,
     /// Write requests by node.
     pub writes: HashMap<usize, usize>,
+    pub write_streams: usize,
+    /// A batch that starts with this row gets no response.
+    pub stuck_row: Option<Vec<u8>>,
     pub routings: usize,
     /// The current and the peak size of in-flight batches.
     pub bytes_in_flight: usize,
@@ -338,6 +341,28 @@ impl Node {
         }
     }
 
+    /// Serves one write of a stream. A lost response breaks the stream.
+    async fn write_in_stream(self, request: v1::WriteStreamRequest) -> Result<v1::WriteStreamResponse, Status> {
+        use v1::write_stream_response::Result as Outcome;
+        let outcome = match v1::data_server::Data::write(&self, Request::new(request.write.unwrap())).await {
+            Ok(response) => Outcome::Response(response.into_inner()),
+            Err(status) => match status.get_details_error_info() {
+                Some(info) => Outcome::Error(v1::Error {
+                    kind: info.metadata["kind"].clone(),
+                    reason: info.reason,
+                    message: status.message().to_owned(),
+                    ..v1::Error::default()
+                }),
+                None => return Err(status),
+            },
+        };
+        Ok(v1::WriteStreamResponse {
+            id: request.id,
+            result: Some(outcome),
+            ..v1::WriteStreamResponse::default()
+        })
+    }
+
     /// Returns a redirect if another node leads the row's tablet.
     fn route(&self, row: &[u8]) -> Result<Option<v1::Redirect>, Status> {
         let state = self.state.lock();
@@ -425,6 +450,9 @@ impl v1::data_server::Data for Node {
         };
         self.hang_if_silent("write").await;
         let first = batch.rows().next().map(|row| row.key().to_vec()).unwrap_or_default();
+        if self.state.lock().stuck_row.as_ref() == Some(&first) {
+            std::future::pending::<()>().await;
+        }
         let mut gate = self.gate.clone();
         let open = gate.wait_for(|open| *open).await.map(|_| ());
         self.state.lock().bytes_in_flight -= batch.bytes().len();
@@ -444,13 +472,19 @@ impl v1::data_server::Data for Node {
         }))
     }
 
-    type WriteStreamStream = tokio_stream::Empty<Result<v1::WriteStreamResponse, Status>>;
+    type WriteStreamStream = futures::stream::BoxStream<'static, Result<v1::WriteStreamResponse, Status>>;
 
     async fn write_stream(
         &self,
-        _: Request<tonic::Streaming<v1::WriteStreamRequest>>,
+        requests: Request<tonic::Streaming<v1::WriteStreamRequest>>,
     ) -> Result<Response<Self::WriteStreamStream>, Status> {
-        Err(Status::unimplemented("not implemented by the fake"))
+        use futures::{StreamExt, TryStreamExt};
+        self.state.lock().write_streams += 1;
+        let node = self.clone();
+        let writes = requests
+            .into_inner()
+            .map_ok(move |request| node.clone().write_in_stream(request));
+        Ok(Response::new(writes.try_buffer_unordered(1_024).boxed()))
     }
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<v1::ReadResponse>, Status> {
