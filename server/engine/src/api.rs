@@ -394,6 +394,10 @@ pub trait Engine: Send + Sync {
     fn durable_state(&self, key: &[u8]) -> Option<Bytes>;
     /// Bytes committed but not yet flushed.
     fn unflushed_bytes(&self) -> u64;
+    /// The memory of the memtables that accept writes, and that plus the memory of those being flushed. May block.
+    fn memtable_bytes(&self) -> (u64, u64) {
+        (self.unflushed_bytes(), self.unflushed_bytes())
+    }
 
     /// Reads the files numbered `from` or higher from the disk, in ascending order, and compares each with its
     /// checksum. Fails with [`EngineError::Corruption`] at the first damaged file. Files that are written after the

@@ -106,7 +106,7 @@ impl Report {
                 listener,
                 remote,
                 "memory for connections is short; closed one whose client sent or read too slowly. Fix that client, \
-                 or raise limits.connection_memory"
+                 or raise node.memory"
             ),
             _ => tracing::debug!(listener, remote, ?reason, "closed a connection"),
         }

@@ -50,6 +50,11 @@ impl Env {
     }
 }
 
+/// The cores that this process may use, after affinity and cgroup quotas.
+pub(crate) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(2, usize::from)
+}
+
 /// Limits and intervals of the layers. Most are not exposed as user settings; only tests change them.
 #[derive(Clone, Debug)]
 pub struct LayerSettings {
@@ -70,7 +75,7 @@ pub struct LayerSettings {
 impl LayerSettings {
     /// Takes the values in `settings`, and defaults for the rest.
     pub fn of(settings: &Settings) -> LayerSettings {
-        let raw = &settings.raw;
+        let (raw, memory) = (&settings.raw, &settings.memory);
         let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         LayerSettings {
             consensus: ConsensusSettings {
@@ -79,7 +84,9 @@ impl LayerSettings {
                 election_timeout_max_ms: ms(raw.consensus.election_timeout_max),
                 quiesce_after_ms: ms(raw.consensus.quiesce_after),
                 retention_bytes_max: raw.consensus.log_retention.as_u64(),
-                retention_memory_bytes_max: raw.consensus.log_retention_memory.as_u64(),
+                retention_memory_bytes_max: memory.log_index,
+                snapshot_lag_entries: memory.log_tail_entries,
+                log_bytes_before_flush: memory.flush,
                 snapshot_rate_bytes: raw.cluster.snapshot_rate.as_u64(),
                 ..ConsensusSettings::default()
             },
@@ -87,6 +94,7 @@ impl LayerSettings {
                 closed_timestamp_interval_ms: ms(raw.replication.closed_timestamp_interval),
                 idle_closed_timestamp_interval_ms: ms(raw.replication.idle_closed_timestamp_interval),
                 gc_interval_ms: ms(raw.storage.gc_interval),
+                flush_bytes: memory.flush,
                 ..TabletSettings::default()
             },
             scrub: ScrubSettings {
@@ -107,6 +115,8 @@ impl LayerSettings {
             },
             replication: ReplicationSettings {
                 backlog_budget_percent: raw.replication.backlog_budget_percent,
+                inflight_bytes_max: memory.replication as usize / 2,
+                receive_memory_bytes_max: memory.replication as usize,
                 ..ReplicationSettings::default()
             },
         }
@@ -191,18 +201,23 @@ impl Storage for SystemStorage {
             segment_bytes: settings.raw.storage.log_segment.as_u64(),
             // Startup reads the whole log, so a mostly idle group must not pin old segments for long.
             rewrite_above_bytes: settings.raw.storage.log_segment.as_u64().saturating_mul(2),
+            cache_bytes: settings.memory.log_cache as usize,
+            queue_bytes: settings.memory.log_cache as usize,
             disk: self.log_disk(),
             ..FileLogOptions::default()
         }
     }
 
     fn engines(&self, settings: &Settings, data: &DataDir, clock: &SharedClock) -> Result<Arc<dyn EngineFactory>> {
+        let memory = &settings.memory;
         let rocks = RocksSettings {
-            block_cache_bytes: settings.raw.storage.block_cache.as_u64() as usize,
+            block_cache_bytes: memory.block_cache as usize,
             // A single tablet may use the whole memtable budget.
-            memtables_bytes: settings.raw.storage.memtables.as_u64() as usize,
-            memtable_bytes: settings.raw.storage.memtables.as_u64() as usize,
-            row_cache_bytes: settings.raw.storage.row_cache.as_u64(),
+            memtables_bytes: memory.memtables as usize,
+            memtable_bytes: memory.memtables as usize,
+            row_cache_bytes: memory.row_cache,
+            // At least two, so that one long compaction does not hold up those of all other tablets.
+            background_threads: (cores() / 2).clamp(2, 32) as i32,
             ..RocksSettings::default()
         };
         let shared = RocksShared::new(rocks).map_err(|e| anyhow!("cannot set up storage: {e}"))?;
@@ -225,6 +240,7 @@ impl Storage for SystemStorage {
 mod tests {
     use super::*;
     use crate::identity::Identity;
+    use crate::memory::AutoSize;
     use crate::settings;
     use bytesize::ByteSize;
 
@@ -232,7 +248,8 @@ mod tests {
     fn the_memtables_setting_is_the_shared_budget() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = settings::single_node(dir.path());
-        settings.raw.storage.memtables = ByteSize::mib(48);
+        settings.raw.storage.memtables = AutoSize(Some(ByteSize::mib(48)));
+        let settings = settings::check(settings.raw, settings.origins).unwrap();
         let identity = Identity::default();
         let data = DataDir::open(&settings.raw.node.data_dir, &identity, &SystemDisk).unwrap();
         let engines = SystemStorage.engines(&settings, &data, &SystemClock::shared()).unwrap();

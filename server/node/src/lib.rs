@@ -11,6 +11,7 @@
 //! | [`identity`] | the data directory's lock and identity file |
 //! | `join`, `registration` | obtaining an ID at the first start; registering in the catalog at every start |
 //! | `tablets` | routing to tablet leaders; periodic maintenance loops |
+//! | [`memory`] | dividing `node.memory`; flushes, write throttling and the block cache's size |
 //! | [`health`] | free disk space, readiness, metrics and the status page |
 //! | `certificates` | reloading the TLS files; expiry warnings |
 //! | `admin_pages` | access control and the console's data for the admin listener |
@@ -28,6 +29,7 @@ pub mod identity;
 mod join;
 mod listeners;
 pub mod logging;
+pub mod memory;
 mod open_files;
 mod registration;
 mod saved_time;

@@ -3,7 +3,6 @@
 use crate::settings::LimitsSection;
 use crate::wiring::SharedDeps;
 use anyhow::{Result, ensure};
-use bytesize::ByteSize;
 use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +25,6 @@ pub(crate) fn check(limits: &LimitsSection) -> Result<()> {
         limits.connections >= CONNECTIONS_MIN,
         "limits.connections must be at least {CONNECTIONS_MIN}"
     );
-    ensure!(
-        limits.connection_memory >= ByteSize::mib(256),
-        "limits.connection_memory must be at least 256MiB, or the largest request would never fit"
-    );
     for (name, timeout) in [("handshake", limits.handshake_timeout), ("idle", limits.idle_timeout)] {
         ensure!(
             timeout >= Duration::from_secs(1),
@@ -46,7 +41,7 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    pub(crate) fn new(settings: &LimitsSection, shared: &SharedDeps) -> Result<Listeners> {
+    pub(crate) fn new(settings: &LimitsSection, memory_bytes: usize, shared: &SharedDeps) -> Result<Listeners> {
         let listener = |name, protocol, connections_max: usize, divisor: u64, memory_bytes| -> Result<Listener> {
             let limits = Limits {
                 // Read each time, because an operator can change the limit of a running process.
@@ -61,7 +56,6 @@ impl Listeners {
             let tls = shared.tls.as_ref().map(|tls| tls.acceptor(protocol)).transpose()?;
             Ok(Listener::new(name, limits, tls, &shared.metrics))
         };
-        let memory_bytes = settings.connection_memory.as_u64() as usize;
         Ok(Listeners {
             grpc: listener(
                 "grpc",

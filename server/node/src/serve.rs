@@ -64,7 +64,7 @@ pub fn run(options: &Options) -> Result<()> {
     open_files::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .worker_threads(std::thread::available_parallelism().map_or(2, |n| n.get().max(2)))
+        .worker_threads(crate::env::cores().max(2))
         .build()
         .context("cannot start the async runtime")?;
     let until_stdin_closes = options.until_stdin_closes;
@@ -172,7 +172,7 @@ impl Node {
             tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.cancel())),
             shutdown: CancellationToken::new(),
         };
-        let listeners = Listeners::new(&settings.raw.limits, &shared)?;
+        let listeners = Listeners::new(&settings.raw.limits, settings.memory.connections as usize, &shared)?;
         // Bind first, so that an address in use is reported before any layer starts.
         let grpc = network
             .listen(settings.grpc)
@@ -341,6 +341,7 @@ fn log_start(settings: &Settings) {
         node = settings.node.0,
         grpc = %settings.grpc,
         admin = %settings.admin,
+        memory_mib = settings.memory.total >> 20,
         settings = %effective,
         "starting"
     );

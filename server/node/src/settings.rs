@@ -7,6 +7,7 @@
 //! Each setting is declared once, with its type, default and description. docs/reference/settings.md is generated from
 //! these declarations.
 
+use crate::memory::{AutoSize, MemoryBudget};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytesize::ByteSize;
 use figment::Figment;
@@ -69,6 +70,9 @@ sections! {
         zone: String = "a".into(),
         /// Directory of this node's data. Created with mode 0700 if missing, and bound to this node permanently.
         data_dir: PathBuf = "tidemark-data".into(),
+        /// Memory of the process, which sizes all memtables, caches and buffers; at least 256 MiB. `auto` is half of
+        /// the machine's memory or of the cgroup's limit.
+        memory: AutoSize = AutoSize::AUTO,
     }
     region: RegionSection {
         /// Name of the region, under which peer regions register it.
@@ -114,12 +118,10 @@ sections! {
         key: PathBuf = PathBuf::new(),
     }
     storage: StorageSection {
-        /// Size of the cache of uncompressed blocks, shared by all tablets.
-        block_cache: ByteSize = ByteSize::mib(256),
-        /// Memtable budget, shared by all tablets.
-        memtables: ByteSize = ByteSize::mib(256),
-        /// Size of the row cache, shared by all tablets; 0 disables it. A row of ten columns takes about 1 KiB.
-        row_cache: ByteSize = ByteSize::mib(64),
+        /// Overrides the memtables' share of `node.memory`, which is about 30%. The block cache makes up the difference.
+        memtables: AutoSize = AutoSize::AUTO,
+        /// The same for the row cache, whose share is about 15%; 0 disables it.
+        row_cache: AutoSize = AutoSize::AUTO,
         /// Free disk space below which client writes are rejected, so that the Raft log and flushes always have space.
         /// Writes from peer regions are accepted down to half of it.
         disk_reserve: ByteSize = ByteSize::mib(512),
@@ -154,15 +156,10 @@ sections! {
         load_split_tablets_per_node: usize = 2,
     }
     limits: LimitsSection {
-        /// Total size of admitted writes that have not completed. Further writes fail with `WRITES_BUSY`.
-        write_bytes_in_flight: ByteSize = ByteSize::mib(256),
-        /// Concurrent scans; at least 1.
+        /// Concurrent scans; at least 1. It never exceeds one per 4 MiB of `node.memory`.
         scans: usize = 256,
         /// Cap on incoming gRPC connections; at least 64. It never exceeds a quarter of the open file limit.
         connections: usize = 10_000,
-        /// Memory for the requests and responses of all gRPC clients and peers; at least 256 MiB. Further requests fail
-        /// with `REQUESTS_BUSY`.
-        connection_memory: ByteSize = ByteSize::gib(1),
         /// Time from accepting a connection, on either port, to its first request; at least 1s.
         #[serde(with = "duration")]
         handshake_timeout: Duration = Duration::from_secs(10),
@@ -186,8 +183,6 @@ sections! {
         /// Raft log that this node retains for absent or lagging replicas, so that they need no snapshot; 0 for none.
         /// It never exceeds a quarter of the free space beyond `storage.disk_reserve`.
         log_retention: ByteSize = ByteSize::gib(32),
-        /// Memory for the index of the retained log, at 128 bytes per entry; at least 16 MiB.
-        log_retention_memory: ByteSize = ByteSize::mib(512),
     }
     replication: ReplicationSection {
         /// Interval at which a replicated tablet advances its closed timestamp just after a write; 20ms to 60s.
@@ -269,6 +264,8 @@ pub struct Settings {
     pub advertise: String,
     /// The configured seeds' addresses.
     pub seeds: BTreeMap<NodeId, String>,
+    /// The division of `node.memory`.
+    pub memory: MemoryBudget,
     /// The certificates of a secure node.
     pub tls: Option<tidemark_tls::Tls>,
     /// The origin of each value by its dotted name, for `config check`.
@@ -412,10 +409,6 @@ pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Res
         "storage.log_segment must be at least 1 MiB"
     );
     ensure!(
-        raw.limits.write_bytes_in_flight.as_u64() > 0,
-        "limits.write_bytes_in_flight must not be 0"
-    );
-    ensure!(
         !raw.node.data_dir.as_os_str().is_empty(),
         "node.data_dir must not be empty"
     );
@@ -427,6 +420,7 @@ pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Res
     ensure!(raw.limits.scans >= 1, "limits.scans must be at least 1");
     let region = RegionId(raw.region.id);
     Ok(Settings {
+        memory: MemoryBudget::of(&raw)?,
         raw,
         node,
         region,
@@ -483,10 +477,6 @@ fn check_catch_up(raw: &RawSettings) -> Result<()> {
     ensure!(
         !(1..1 << 20).contains(&raw.cluster.snapshot_rate.as_u64()),
         "cluster.snapshot_rate must be 0 (no limit) or at least 1 MiB"
-    );
-    ensure!(
-        raw.consensus.log_retention_memory >= ByteSize::mib(16),
-        "consensus.log_retention_memory must be at least 16 MiB"
     );
     Ok(())
 }
@@ -648,6 +638,9 @@ mod tests {
                 "[cluster]\ndead_node_timeout = \"500ms\"\n",
                 "cluster.dead_node_timeout",
             ),
+            ("[node]\nmemory = \"64MiB\"\n", "node.memory must be"),
+            ("[node]\nmemory = \"plenty\"\n", "\"auto\" or a size"),
+            ("[storage]\nrow_cache = -1\n", "storage.row_cache"),
             ("[limits]\nconnections = 3\n", "limits.connections"),
             ("[limits]\nidle_timeout = \"0s\"\n", "limits.idle_timeout"),
             ("[cluster]\nmoves_per_node = 0\n", "cluster.moves_per_node"),

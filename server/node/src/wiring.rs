@@ -4,6 +4,7 @@ use crate::env::{LayerSettings, Listener, Storage};
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
 use crate::listeners::Listeners;
+use crate::memory::control::{Gauges, MemoryControl};
 use crate::registration;
 use crate::saved_time;
 use crate::settings::Settings;
@@ -173,8 +174,8 @@ pub(crate) fn spawn_tasks(
         clock_verdict: shared.clock_verdict.clone(),
         rng_source: shared.rng_source.fork(),
         admission: Arc::new(Admission::new(
-            settings.raw.limits.write_bytes_in_flight.as_u64() as usize,
-            settings.raw.limits.scans,
+            settings.memory.writes as usize,
+            settings.memory.scans,
             status.clone(),
         )),
         read_index_waiters: ReadIndexWaiters::default(),
@@ -190,6 +191,7 @@ pub(crate) fn spawn_tasks(
     spawn_clock_tasks(settings, shared, &context);
     crate::certificates::spawn(shared, layers, status);
     spawn_controllers(shared, layers, &context, console);
+    spawn_memory_control(settings, shared, layers, &context);
     match grpc {
         Listener::Socket(socket) => tasks.spawn(
             "grpc",
@@ -235,6 +237,17 @@ pub(crate) fn spawn_tasks(
     let (catalog, peers, leaders) = (layers.catalog.clone(), layers.peers.clone(), layers.leaders.clone());
     let removals = registration::follow_removals(layers.identity.node, catalog, peers, leaders, stop());
     tasks.spawn("removals", removals);
+}
+
+fn spawn_memory_control(settings: &Settings, shared: &SharedDeps, layers: &Layers, context: &ServiceContext) {
+    let control = MemoryControl {
+        budget: settings.memory,
+        engines: layers.engines.clone(),
+        registry: layers.registry.clone(),
+        admission: context.admission.clone(),
+        gauges: Gauges::new(&shared.metrics, &settings.memory),
+    };
+    shared.tasks.spawn("memory", control.run(shared.shutdown.child_token()));
 }
 
 /// Spawns the loops of `tidemark-control`.

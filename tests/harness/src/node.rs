@@ -97,6 +97,8 @@ impl NodeProcess {
         let s = &self.spec;
         let (zone, data_dir) = (&s.zone, self.data_dir());
         let mut out = format!("[node]\nzone = {zone:?}\ndata_dir = {data_dir:?}\nbootstrap_delay = \"0s\"\n");
+        // Many nodes share this machine.
+        out += "memory = \"1GiB\"\n";
         out += &match s.join.is_empty() {
             true => format!(
                 "id = {}\n\n[region]\nname = {:?}\nid = {}\n\n",

@@ -197,7 +197,7 @@ impl Cluster {
 
     fn spec(&self, at: NodeRef, requirements: &Requirements, timing: Timing) -> NodeSpec {
         // Fits a small disk, and makes log segments roll and memtables flush within a short run.
-        let small = "[storage]\nblock_cache = \"16MiB\"\nmemtables = \"16MiB\"\ndisk_reserve = \"24MiB\"\n\
+        let small = "[storage]\nmemtables = \"16MiB\"\ndisk_reserve = \"24MiB\"\n\
                      log_segment = \"2MiB\"\n\n";
         let addresses = &self.addresses[at.region];
         let index = at.node as usize - 1;

@@ -385,6 +385,8 @@ impl Site {
             Startup::Copy(nodes) => raw.seeds = nodes.into_iter().map(seed).collect(),
         }
         raw.node.bootstrap_delay = Duration::from_millis(200);
+        // A run must not depend on the machine.
+        raw.node.memory = tidemark_node::memory::AutoSize(Some(ByteSize::gib(4)));
         raw.node.zone = format!("zone-{}", self.zone());
         raw.node.data_dir.clone_from(&self.data_dir);
         raw.region.name = REGIONS[self.region].to_owned();

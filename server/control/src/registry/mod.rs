@@ -62,8 +62,6 @@ pub struct TabletRegistry {
     running: RwLock<BTreeMap<TabletId, Tablet>>,
     /// Each tablet's last failure: the error, and when it occurred in monotonic milliseconds.
     failures: RwLock<BTreeMap<TabletId, (String, u64)>>,
-    /// The flush being awaited: the tablet, its unflushed bytes at the request, and the remaining rounds.
-    pending_flush: Mutex<Option<(TabletId, u64, u32)>>,
     /// The tablets of which this process has left only a tombstone.
     vacated: Mutex<BTreeSet<TabletId>>,
     /// The tablets that had files at startup, until those are deleted. A clone has files before it has a log.
@@ -91,7 +89,6 @@ impl TabletRegistry {
             catalog,
             running: RwLock::default(),
             failures: RwLock::default(),
-            pending_flush: Mutex::default(),
             vacated: Mutex::default(),
             has_current_view: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),

@@ -330,6 +330,10 @@ impl Engine for RocksEngine {
         self.unflushed_bytes.load(Ordering::Relaxed)
     }
 
+    fn memtable_bytes(&self) -> (u64, u64) {
+        self.measure_memtables()
+    }
+
     fn verify_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
         self.verify_live_files(from, on_verified)
     }

@@ -42,7 +42,7 @@ pub(super) const SERIES_CF_INDEX: usize = ENTRY_CF_COUNT;
 /// The memtable arena block size. A block counts against the node's budget as soon as it holds one record. With
 /// RocksDB's default of 1 MiB, a few hundred nearly idle tablets would exhaust the budget, and every commit would then
 /// flush a file of a few kilobytes.
-const MEMTABLE_BLOCK_BYTES_MAX: usize = 64 << 10;
+pub(super) const MEMTABLE_BLOCK_BYTES_MAX: usize = 64 << 10;
 /// Higher levels cost several times the time for a few per cent.
 const ZSTD_LEVEL: i32 = 1;
 /// The column family of feed records.
@@ -55,7 +55,7 @@ pub(super) const STATE: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 pub struct RocksSettings {
     /// Cache of uncompressed blocks, indexes and filters, for all tablets together.
     pub block_cache_bytes: usize,
-    /// Total memtable budget of all tablets. Above it, a write flushes its tablet.
+    /// Total memtable budget of all tablets. The node flushes the largest before it is reached.
     pub memtables_bytes: usize,
     /// The size of one data memtable. A tablet is flushed at the latest when a memtable is full.
     pub memtable_bytes: usize,
@@ -104,7 +104,8 @@ impl RocksShared {
         env.set_background_threads(settings.background_threads.max(1));
         env.set_high_priority_background_threads((settings.background_threads / 2).max(1));
         let cache = Cache::new_lru_cache(settings.block_cache_bytes);
-        let write_buffers = WriteBufferManager::new_write_buffer_manager(settings.memtables_bytes, false);
+        // Only a backstop: at its limit RocksDB flushes the tablet that is writing, however little it holds.
+        let write_buffers = WriteBufferManager::new_write_buffer_manager(settings.memtables_bytes / 2 * 3, false);
         // The C API has no setters for these options.
         // - Closing must not flush: unflushed data is in the Raft log, and a poisoned engine must not persist a write
         //   whose outcome is unknown.
@@ -157,7 +158,7 @@ impl RocksShared {
         self.write_buffers.get_usage() as u64
     }
 
-    /// The memtable budget. Above it, a write flushes its tablet.
+    /// The memtable budget.
     pub fn memtables_bytes_max(&self) -> u64 {
         self.settings.memtables_bytes as u64
     }
@@ -174,6 +175,11 @@ impl RocksShared {
     /// Bytes held by the block cache.
     pub fn block_cache_bytes(&self) -> u64 {
         self.cache.get_usage() as u64
+    }
+
+    /// Changes the block cache's capacity, evicting blocks if necessary.
+    pub fn set_block_cache_capacity(&self, bytes: usize) {
+        self.cache.clone().set_capacity(bytes);
     }
 
     pub(super) fn database(&self) -> &Options {

@@ -3,6 +3,10 @@
 use super::db::RocksEngine;
 use super::shared::RocksShared;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// A memtable up to this size holds next to nothing beyond its inline block.
+const EMPTY_MEMTABLE_BYTES: u64 = 3 << 10;
 
 /// A measurement of a node's storage. The totals count from the start of the process and include closed tablets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +62,8 @@ impl RocksShared {
             memtable_limit_bytes: self.memtables_bytes_max(),
             ..RocksStats::default()
         };
-        for engine in engines {
+        // The debt of an engine that has stopped compacting must not throttle the others.
+        for engine in engines.filter(|engine| engine.check().is_ok() && !engine.cancelled.load(Ordering::Relaxed)) {
             let state = |name| engine.property(engine.state_cf(), name);
             let is_stalled = state(c"rocksdb.is-write-stopped") > 0 || state(c"rocksdb.actual-delayed-write-rate") > 0;
             stats.stalled_tablets += u64::from(is_stalled);
@@ -72,12 +77,49 @@ impl RocksShared {
     }
 }
 
+impl RocksEngine {
+    /// See [`crate::Engine::memtable_bytes`].
+    pub(super) fn measure_memtables(&self) -> (u64, u64) {
+        // RocksDB leaves out the unused part of the last arena block, which adds up over many tablets.
+        let allocated = |bytes: u64| match bytes > EMPTY_MEMTABLE_BYTES {
+            true => bytes.next_multiple_of(super::shared::MEMTABLE_BLOCK_BYTES_MAX as u64),
+            false => 0,
+        };
+        let (mut active, mut unflushed) = (0, 0);
+        for family in self.all_cfs() {
+            let all = allocated(self.property(family, c"rocksdb.cur-size-all-mem-tables"));
+            if all > 0 {
+                active += allocated(self.property(family, c"rocksdb.cur-size-active-mem-table"));
+                unflushed += all;
+            }
+        }
+        (active, unflushed)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::Engine;
     use crate::rocks::RocksSettings;
     use tidemark_runtime::ManualClock;
+
+    #[test]
+    fn memtables_count_until_they_are_flushed() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = RocksShared::new(RocksSettings::default()).unwrap();
+        let engine = RocksEngine::open(dir.path(), &shared, ManualClock::new(1_000).shared()).unwrap();
+        let mut batch = engine.write_batch();
+        batch.put_feed(1, &[7; 200_000]);
+        batch.commit().unwrap();
+        let (active, unflushed) = engine.memtable_bytes();
+        assert!(
+            active == unflushed && (200_000..400_000).contains(&active),
+            "{active} of {unflushed}"
+        );
+        engine.flush().unwrap();
+        assert_eq!(engine.memtable_bytes(), (0, 0));
+    }
 
     #[test]
     fn a_flush_is_counted_and_outlives_its_engine() {

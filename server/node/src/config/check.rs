@@ -31,6 +31,15 @@ pub fn check(options: &Options) -> Result<()> {
         ),
         None => eprintln!("TLS and access control are off"),
     }
+    let mib = |bytes: u64| bytes >> 20;
+    let memory = &settings.memory;
+    eprintln!(
+        "memory: {} MiB, of which memtables take {}, the block cache {} and the row cache {}",
+        mib(memory.total),
+        mib(memory.memtables),
+        mib(memory.block_cache),
+        mib(memory.row_cache)
+    );
     for warning in super::tls::warnings(&settings) {
         eprintln!("warning: {warning}");
     }

@@ -71,7 +71,7 @@ fn assert_page_is_current(name: &str, generated: &str) {
 
 fn unit(rust_type: &str) -> &'static str {
     match rust_type {
-        "ByteSize" => "size",
+        "ByteSize" | "AutoSize" => "size",
         "Duration" => "duration",
         "PathBuf" => "path",
         "String" => "text",

@@ -57,7 +57,7 @@ const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 7] = [
     ),
     (
         "tidemark_rocksdb_memtable_limit_bytes",
-        "The memtable budget, above which writes cause flushes",
+        "The memtable budget, above which writes are throttled",
         |stats| stats.memtable_limit_bytes,
     ),
     (
@@ -67,7 +67,7 @@ const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 7] = [
     ),
     (
         "tidemark_rocksdb_level0_files_max",
-        "The most level-0 files of any column family. Writes are delayed from 20 and stop at 36",
+        "The most level-0 files of any column family. Writes are throttled above 10",
         |stats| stats.level0_files_max,
     ),
     (

@@ -2,5 +2,5 @@
 
 pub mod disk;
 pub(crate) mod metrics;
-mod process;
+pub(crate) mod process;
 pub mod status;

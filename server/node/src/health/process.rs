@@ -66,7 +66,7 @@ fn stat_field(stat: &str, number: usize) -> Option<f64> {
 }
 
 /// The first number on the line that starts with `name`.
-fn named_value(text: &str, name: &str) -> Option<f64> {
+pub(crate) fn named_value(text: &str, name: &str) -> Option<f64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
 }

@@ -1,7 +1,7 @@
 //! The node's periodic maintenance loops. They are separate tasks so that a slow one cannot delay a faster one.
 //!
 //! ```text
-//! disk, memtables   every 200 ms   never blocks: write admission depends on its latest measurement
+//! disk              every 200 ms   never blocks: write admission depends on its latest measurement
 //! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
 //! feeds             every 3 s      compacts one trimmed feed at a time
 //! GC                when due       rewrites one tablet at a time, which may take hours
@@ -25,7 +25,7 @@ const TABLET_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between looks for trimmed feeds.
 const FEED_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Monitors free disk space and the shared memtable budget until shutdown.
+/// Monitors free disk space until shutdown.
 pub(crate) async fn monitor_disk(
     status: Arc<NodeStatus>,
     registry: Arc<TabletRegistry>,
@@ -52,7 +52,6 @@ pub(crate) async fn monitor_disk(
             reserve_bytes: disk.reserve_bytes(),
         });
         host.set_spare_disk_bytes(disk.free_bytes().saturating_sub(disk.resume_bytes()));
-        registry.relieve_memory();
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = next_tick(registry.clock(), DISK_INTERVAL) => {}

@@ -42,7 +42,7 @@ impl Plan {
     /// The least that the request takes from the write budget. It matters only for a batch that expands to many times
     /// its size, of which the budget would otherwise admit thousands (INV-66).
     pub fn budget_bytes_min(&self) -> usize {
-        self.expanded_bytes.min(limits::BATCH_EXPANDED_BYTES_MAX) / 8
+        (self.expanded_bytes / 8).min(crate::Admission::WRITE_BYTES_MIN)
     }
 
     /// Gives the request its place in a stream.
@@ -297,6 +297,10 @@ impl TabletWrite<'_> {
             let signal = signal.and_then(|signal| signal.lock().take());
             async move {
                 self.context.admission.check_disk()?;
+                self.context
+                    .admission
+                    .pace(&self.context.clock, batch.bytes().len())
+                    .await?;
                 let failures = submit(tablet.clone(), batch, self.options, signal).await?.into_iter();
                 Ok(failures
                     .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))

@@ -93,7 +93,9 @@ impl<'a> WriteStream<'a> {
         let mut running: FuturesUnordered<BoxFuture<'a, Completed>> = FuturesUnordered::new();
         let mut open = true;
         while open || !running.is_empty() {
-            let window_open = self.bytes < WINDOW_BYTES && running.len() < WINDOW_REQUESTS;
+            // Many streams that each filled their window would hold far more than the node's write budget.
+            let has_room = running.is_empty() || self.context.admission.has_write_room();
+            let window_open = has_room && self.bytes < WINDOW_BYTES && running.len() < WINDOW_REQUESTS;
             tokio::select! {
                 Some(completed) = running.next() => {
                     // While this send waits, the other writes are not polled and keep holding the node's write budget.

@@ -226,6 +226,10 @@ impl Internode for InternodeService {
                 let tablet = self.local_leader(message.tablet)?;
                 // The forwarding node has checked at most its own disk.
                 self.context.admission.check_disk_for_peers()?;
+                self.context
+                    .admission
+                    .pace(&self.context.clock, message.command.len())
+                    .await?;
                 let response = tablet.apply_remote(message.command).await?;
                 Ok(wire::ApplyRemoteResponse { response })
             },

@@ -118,20 +118,28 @@ impl RegionService {
         let (admission, replicator) = (&self.context.admission, &self.context.replicator);
         if header.copy_scope.is_some() {
             let mut message = convert::ship_copy(header)?;
-            if self.leads_any(&message.scope.table, &message.scope.rows()) {
+            let leads = self.leads_any(&message.scope.table, &message.scope.rows());
+            if leads {
                 // A copy stops with the clients, and leaves the reserve to the feed.
                 admission.check_disk()?;
             }
             let memory = replicator.admit_copy(&message)?;
             message.chunk = incoming.records().await?;
+            if leads {
+                admission.pace(&self.context.clock, message.chunk.len()).await?;
+            }
             return Ok((Received::Copy(message), memory));
         }
         let mut ship = convert::ship(header)?;
-        if self.leads_any(&ship.table, &ship.range) {
+        let leads = self.leads_any(&ship.table, &ship.range);
+        if leads {
             admission.check_disk_for_peers()?;
         }
         let memory = replicator.admit_ship(&ship)?;
         ship.records = incoming.records().await?;
+        if leads {
+            admission.pace(&self.context.clock, ship.records.len()).await?;
+        }
         Ok((Received::Feed(ship), memory))
     }
 

@@ -1,11 +1,12 @@
-//! Admission control: per-node limits on write bytes, concurrent reads and scans, and the low-disk check.
+//! Admission control: per-node limits on write bytes, write rate, reads and scans, and the low-disk check.
 //!
 //! A request over a limit is rejected early with a retry delay. Every wait is bounded.
 
+use crate::rpc::throttle::Throttle;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
-use tidemark_runtime::ByteBudget;
+use tidemark_runtime::{ByteBudget, SharedClock};
 use tidemark_tablet::Tablet;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
@@ -18,6 +19,8 @@ const READ_WAIT: Duration = Duration::from_millis(500);
 const SCAN_WAIT: Duration = Duration::from_secs(2);
 /// Retry delay for `BUSY`: about the time that a full write budget takes to drain at disk speed.
 const RETRY: Duration = Duration::from_millis(100);
+/// A shorter delay is added to that of the next write.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// Retry delay while the disk is full, which an operator must resolve.
 const RETRY_FULL: Duration = Duration::from_secs(5);
 /// Maximum number of reads on one node that wait for a read index. Each holds a few kilobytes.
@@ -41,6 +44,7 @@ pub trait DiskGuard: Send + Sync {
 /// The admission limits of one node.
 pub struct Admission {
     write_bytes: ByteBudget,
+    throttle: parking_lot::Mutex<Throttle>,
     scans: Arc<Semaphore>,
     scans_max: usize,
     reads: Arc<Semaphore>,
@@ -79,10 +83,14 @@ impl ScanPermit {
 }
 
 impl Admission {
-    /// Creates the limits: bytes of in-flight writes (256 MiB is a good default) and the number of concurrent scans.
+    /// The write budget that admits any valid request.
+    pub const WRITE_BYTES_MIN: usize = 32 << 20;
+
+    /// Creates the limits: bytes of in-flight writes and the number of concurrent scans.
     pub fn new(write_bytes_max: usize, scans_max: usize, guard: Arc<dyn DiskGuard>) -> Admission {
         Admission {
             write_bytes: ByteBudget::new(write_bytes_max),
+            throttle: parking_lot::Mutex::default(),
             scans: Arc::new(Semaphore::new(scans_max)),
             scans_max,
             reads: Arc::new(Semaphore::new(READS_MAX)),
@@ -110,6 +118,33 @@ impl Admission {
             }
             Err(_) => self.write(bytes),
         }
+    }
+
+    /// False while the write budget is used up, which includes whenever a write is waiting for it.
+    pub fn has_write_room(&self) -> bool {
+        self.write_bytes.used() < self.write_bytes.capacity()
+    }
+
+    /// Delays a write while storage is behind (INV-74), or fails with `BUSY` if many are waiting. Call it just before
+    /// the write enters this node's own log.
+    pub async fn pace(&self, clock: &SharedClock, bytes: usize) -> Result<()> {
+        let wait = self.throttle.lock().admit(clock.monotonic(), bytes);
+        let message = "this node throttles writes until its flushes and compactions have caught up";
+        let wait = wait.ok_or_else(|| busy(Reason::WritesBusy, message.to_owned()))?;
+        if wait >= TIMER_RESOLUTION {
+            tokio::time::sleep(wait).await;
+        }
+        Ok(())
+    }
+
+    /// Limits [`Admission::pace`] to a number of bytes per second, or lifts the limit.
+    pub fn set_write_rate(&self, bytes_per_second: Option<u64>) {
+        self.throttle.lock().set_rate(bytes_per_second);
+    }
+
+    /// The total time that [`Admission::pace`] has delayed writes.
+    pub fn throttled(&self) -> Duration {
+        self.throttle.lock().waited
     }
 
     /// Acquires a scan permit without waiting, or fails with `BUSY`.

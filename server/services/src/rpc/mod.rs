@@ -13,6 +13,7 @@ pub(crate) mod http2;
 pub(crate) mod memory;
 mod message_size;
 pub mod metrics;
+mod throttle;
 
 /// A layer of the gRPC server, with all the layers inside it.
 pub type HttpService = tower::util::BoxCloneSyncService<

@@ -167,7 +167,7 @@ impl Tablet {
         }
     }
 
-    /// Requests a background flush.
+    /// Requests a background flush, unless one is running.
     pub fn request_flush(&self) {
         self.inner.shared.flush_requested.notify_one();
     }
@@ -318,5 +318,7 @@ async fn run_flusher(shared: Arc<Shared>, shutdown: CancellationToken) {
             Ok(Err(error)) => tracing::warn!(tablet = %shared.descriptor, %error, "flush failed; will retry"),
             Err(error) => tracing::error!(tablet = %shared.descriptor, %error, "flush panicked"),
         }
+        // Requests are repeated while their reason holds. Those made during this flush would only add a tiny file.
+        let _ = futures::FutureExt::now_or_never(shared.flush_requested.notified());
     }
 }

@@ -79,6 +79,11 @@ pub trait EngineFactory: Send + Sync + 'static {
         (0, 0)
     }
 
+    /// The resources that the engines share. `None` if the factory does not use RocksDB.
+    fn rocks(&self) -> Option<Arc<tidemark_engine::RocksShared>> {
+        None
+    }
+
     /// Measures RocksDB over all tablets. `None` if the factory does not use RocksDB.
     fn stats(&self) -> Option<RocksStats> {
         None

@@ -179,6 +179,10 @@ impl EngineFactory for RocksFactory {
         (self.shared.memtables_bytes(), self.shared.memtables_bytes_max())
     }
 
+    fn rocks(&self) -> Option<Arc<RocksShared>> {
+        Some(self.shared.clone())
+    }
+
     fn stats(&self) -> Option<RocksStats> {
         let live: Vec<Weak<RocksEngine>> = self.engines.lock().live.values().map(|live| live.0.clone()).collect();
         // One at a time, so that the measurement does not keep a stopped tablet's engine open.

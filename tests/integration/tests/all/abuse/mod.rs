@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const MIB: usize = 1 << 20;
-/// Four times the budget in these tests, because the allocator keeps the memory of one attack during the next. The
-/// bomb, the unfinished bodies and the unread responses would each take over 1.5 GiB without limits.
+/// The nodes' `node.memory`, of which connections get a quarter. The bomb, the unfinished bodies and the unread
+/// responses would each take over 1.5 GiB without limits.
 const GROWTH_MIB_MAX: u64 = 1_024;
 const WRITE: &str = "/tidemark.v1.Data/Write";
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -99,7 +99,7 @@ async fn silent_connections_beyond_the_file_limit_lock_nobody_out() {
 async fn memory_stays_bounded_under_attack() {
     run_serially(async {
         for is_secure in [false, true] {
-            let (cluster, victim) = start(1, is_secure, "connection_memory = \"256MiB\"").await?;
+            let (cluster, victim) = start(1, is_secure, "").await?;
             for row in 0..10 {
                 let mutation = RowMutation::new(format!("large-{row}")).put(FAMILY, "q", now_micros(), vec![7; MIB]);
                 cluster.table(0).mutate_row(mutation).await?;

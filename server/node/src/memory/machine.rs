@@ -1,0 +1,80 @@
+//! What Linux reports about the memory of this process and its machine.
+
+use crate::health::process::named_value;
+use std::path::Path;
+
+fn read(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
+/// The machine's memory, or the lowest limit of this process's cgroup and its ancestors.
+pub(super) fn available_bytes() -> Option<u64> {
+    available_in(read)
+}
+
+fn available_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let machine = named_value(&read(Path::new("/proc/meminfo"))?, "MemTotal:")? as u64 * 1024;
+    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let mut least = machine;
+    for line in groups.lines() {
+        let (root, files, group): (_, &[&str], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], group),
+            _ => continue,
+        };
+        // The last ancestor is the root, where a container may see its own group.
+        for dir in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit = |file: &&str| read(&Path::new(root).join(dir).join(file))?.trim().parse().ok();
+            least = files.iter().filter_map(limit).fold(least, u64::min);
+        }
+    }
+    Some(least)
+}
+
+/// The resident size of this process.
+pub(super) fn resident_bytes() -> Option<u64> {
+    Some(named_value(&read(Path::new("/proc/self/status"))?, "VmRSS:")? as u64 * 1024)
+}
+
+/// Returns free pages to the kernel. RocksDB allocates through glibc, which keeps what is freed in the middle of each
+/// thread's arena, so the resident size would stay at the sum of the arenas' peaks.
+#[cfg(target_env = "gnu")]
+#[allow(unsafe_code)]
+pub(super) fn release_free_pages() {
+    // SAFETY: this is glibc's signature. The function is thread-safe and has no preconditions.
+    unsafe extern "C" {
+        safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+    }
+    malloc_trim(0);
+}
+
+#[cfg(not(target_env = "gnu"))]
+pub(super) fn release_free_pages() {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn available(groups: &str, limits: &[(&str, &str)]) -> Option<u64> {
+        available_in(|path| {
+            let fixed = [("/proc/meminfo", "MemTotal:  8 kB\n"), ("/proc/self/cgroup", groups)];
+            let found = fixed.iter().chain(limits).find(|(name, _)| Path::new(name) == path);
+            found.map(|(_, text)| (*text).to_owned())
+        })
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_machine_and_the_cgroups_applies() {
+        let unlimited = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
+        assert_eq!(available("0::/a/b\n", &[unlimited]), Some(8_192));
+        let parent = ("/sys/fs/cgroup/a/memory.max", "4000\n");
+        assert_eq!(available("0::/a/b\n", &[unlimited, parent]), Some(4_000));
+        assert_eq!(
+            available("0::/\n", &[("/sys/fs/cgroup/memory.high", "3000\n")]),
+            Some(3_000)
+        );
+        let version_1 = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "2000\n");
+        assert_eq!(available("5:cpu:/x\n4:memory:/docker/1\n", &[version_1]), Some(2_000));
+        assert_eq!(available_in(|_| None), None);
+    }
+}
