@@ -59,6 +59,8 @@ pub(crate) struct Shared {
     pub(crate) backlog_end: Mutex<Option<CommitTs>>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
     pub(crate) assigned_hlc: AtomicU64,
+    /// The factor for the interval between the closed timestamps of an active tablet.
+    pub(crate) close_stretch: AtomicU64,
     /// Counts maintenance rounds, to pace token expiry.
     pub(crate) rounds: AtomicU64,
     pub(crate) slices: crate::scrub::Slices,
@@ -143,6 +145,7 @@ impl Shared {
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),
             backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
+            close_stretch: AtomicU64::new(1),
             rounds: AtomicU64::new(0),
             slices: Default::default(),
             feed_disputes: Default::default(),

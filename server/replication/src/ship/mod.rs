@@ -7,11 +7,13 @@
 //! | [`stream_core`] | its synchronous state machine |
 //! | [`window`] | its sliding window of in-flight messages |
 //! | [`feed_reader`] | reads and encodes batches from the feed |
+//! | [`pace`] | stretches its intervals when many streams are active |
 //! | `heartbeat` | reports idle streams to the peer |
 //! | [`stream_view`] | the status that a stream publishes |
 
 pub mod feed_reader;
 pub(crate) mod heartbeat;
+pub mod pace;
 pub(crate) mod shipper;
 pub mod stream;
 pub mod stream_core;

@@ -11,6 +11,7 @@ use crate::link::home::Location;
 use crate::memory::{BatchMemory, TableMemory};
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
 use crate::settings::ReplicationSettings;
+use crate::ship::pace::ActiveStreams;
 use crate::ship::stream::{self, LinkStart, StreamDeps};
 use crate::ship::stream_view::StreamView;
 use crate::status::cause::Cause;
@@ -85,6 +86,7 @@ pub(crate) struct Shipper {
     deps: ShipperDeps,
     running: Mutex<BTreeMap<StreamKey, RunningStream>>,
     memory: Mutex<BTreeMap<String, BatchMemory>>,
+    active: ActiveStreams,
 }
 
 impl Shipper {
@@ -93,6 +95,7 @@ impl Shipper {
             deps,
             running: Mutex::default(),
             memory: Mutex::default(),
+            active: ActiveStreams::default(),
         }
     }
 
@@ -314,6 +317,7 @@ impl Shipper {
             link: deps.peers.link(&identity.peer),
             settings: deps.settings.clone(),
             memory,
+            active: self.active.clone(),
             clock: deps.clock.clone(),
             rng_source: deps.rng_source.clone(),
             metrics: deps.metrics.clone(),

@@ -9,6 +9,7 @@ use crate::protocol::{PeerLink, RegionIdentity, Ship, Shipped};
 use crate::settings::ReplicationSettings;
 use crate::settings::SHIP_BATCH_MEMORY_BYTES_MAX;
 use crate::ship::feed_reader::{self, FeedRead, Peeked};
+use crate::ship::pace::{ActiveStreams, Pace};
 use crate::ship::stream_core::{FeedEnd, Step, StreamCore, StreamStart};
 use crate::ship::stream_view::StreamView;
 use crate::ship::window::Message;
@@ -58,6 +59,8 @@ pub struct StreamDeps {
     pub settings: Arc<ReplicationSettings>,
     /// The table's memory for batches to this peer.
     pub memory: TableMemory,
+    /// How many of the node's streams carry rows.
+    pub active: ActiveStreams,
     /// Wall and monotonic clocks.
     pub clock: SharedClock,
     /// Randomness for retry jitter.
@@ -96,6 +99,7 @@ pub async fn run(deps: StreamDeps) {
         core.halt(cause.clone());
     }
     let acked_seq = core.window().acked_seq();
+    let mut pace = Pace::new(deps.active.clone(), feed.borrow().rows_applied);
     let mut running = Running {
         sends: FuturesUnordered::new(),
         read: None,
@@ -105,7 +109,7 @@ pub async fn run(deps: StreamDeps) {
     let tablet = deps.tablet.descriptor().tablet;
     tracing::debug!(table = deps.table, peer = deps.peer, %tablet, acked_seq, "stream started");
     loop {
-        refresh_inputs(&deps, &mut core, &mut feed, &mut paused);
+        refresh_inputs(&deps, &mut core, &mut pace, &mut feed, &mut paused);
         if core.is_outdated() {
             // The shipper restarts the stream from the persisted position.
             return;
@@ -214,12 +218,16 @@ async fn pending<T>(slot: &mut Option<BoxFuture<'static, T>>) -> T {
 fn refresh_inputs(
     deps: &StreamDeps,
     core: &mut StreamCore,
+    pace: &mut Pace,
     feed: &mut watch::Receiver<Arc<ReplicationState>>,
     paused: &mut watch::Receiver<bool>,
 ) {
     let now = deps.clock.monotonic();
     let state = feed.borrow_and_update().clone();
     core.set_schema_known(schema_has_link(&deps.tablet, deps.peer_region, deps.link_number));
+    let stretch = pace.stretch(state.rows_applied, now);
+    core.set_stretch(stretch);
+    deps.tablet.stretch_closed_timestamp_interval(stretch);
     core.set_paused(*paused.borrow_and_update());
     core.on_feed_end(feed_end(&state, deps.peer_region), now);
     core.on_clock(ClockAnchor::now(&deps.clock));

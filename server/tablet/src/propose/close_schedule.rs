@@ -33,6 +33,8 @@ pub(crate) struct CloseInputs {
     pub(crate) rows_applied: u64,
     /// Closed timestamps at the end of the feed that some peer has not acknowledged.
     pub(crate) unacked: u64,
+    /// The factor for the interval of an active tablet.
+    pub(crate) stretch: u32,
 }
 
 /// The schedule of one tablet. Owned by its proposer.
@@ -79,7 +81,7 @@ impl CloseSchedule {
         let assigned_at = inputs.now.saturating_sub(inputs.since_assigned);
         if inputs.is_unapplied || assigned_at < self.active_at + ACTIVE_FOR {
             let backoff = if inputs.unacked > UNACKED_MAX { 10 } else { 1 };
-            return (self.interval * backoff).saturating_sub(inputs.since_assigned);
+            return (self.interval * inputs.stretch.max(backoff)).saturating_sub(inputs.since_assigned);
         }
         let since_tick_ms = inputs.now_ms.wrapping_add(self.phase_ms) % self.idle_interval_ms;
         // Half an interval covers the rounding of the two clocks.
@@ -132,6 +134,20 @@ mod tests {
         let closes = closes(0, &[100_000]);
         assert_eq!(closes[10..12], [100_000, 100_200]);
         assert_eq!(closes[20..], [102_000, 300_000, 600_000, 900_000]);
+    }
+
+    #[test]
+    fn a_stretched_interval_still_closes_after_the_last_rows() {
+        let mut schedule = CloseSchedule::with_phase(&TabletSettings::default(), 0);
+        let at = |ms| CloseInputs {
+            now: Duration::from_millis(10_000 + ms),
+            since_assigned: Duration::from_millis(ms),
+            rows_applied: 1,
+            stretch: 16,
+            ..CloseInputs::default()
+        };
+        assert_eq!(schedule.due_in(at(0)), Duration::from_millis(3_200));
+        assert_eq!(schedule.due_in(at(3_200)), Duration::ZERO);
     }
 
     #[test]

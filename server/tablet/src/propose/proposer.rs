@@ -190,6 +190,7 @@ impl Proposer {
             is_unapplied: self.shared.assigned_hlc.load(Ordering::SeqCst) > state.closed_hlc,
             rows_applied: state.rows_applied,
             unacked,
+            stretch: self.shared.close_stretch.load(Ordering::Relaxed) as u32,
         }))
     }
 

@@ -118,6 +118,11 @@ impl Tablet {
         let _ = self.enqueue(0, Proposal::ClosedTimestamp(responder));
     }
 
+    /// Multiplies the interval between closed timestamps by `stretch`, for a node with many active tablets.
+    pub fn stretch_closed_timestamp_interval(&self, stretch: u32) {
+        self.inner.shared.close_stretch.store(stretch.into(), Ordering::Relaxed);
+    }
+
     /// The replication state as of the last apply.
     pub fn replication_state(&self) -> Arc<ReplicationState> {
         self.inner.shared.replication()

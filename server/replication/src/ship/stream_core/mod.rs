@@ -125,6 +125,8 @@ pub struct StreamCore {
     /// Current batch size limit.
     batch_bytes: usize,
     linger_until: Duration,
+    /// The factor for the linger and the acknowledgement interval; see [`crate::ship::pace`].
+    stretch: u32,
     read_retry_at: Option<Duration>,
     peek: Peek,
     paused: bool,
@@ -170,6 +172,7 @@ impl StreamCore {
             read_ms: 0,
             reading: None,
             linger_until: Duration::ZERO,
+            stretch: 1,
             read_retry_at: None,
             peek: Peek::default(),
             paused: false,
@@ -236,10 +239,14 @@ impl StreamCore {
             && self.read_retry_at.is_none_or(|at| at <= now)
     }
 
+    fn next_ack_at(&self) -> Duration {
+        self.acked_at + self.settings.ack_interval() * self.stretch
+    }
+
     fn ack_due(&self, now: Duration) -> Option<u64> {
         let acked = self.window.acked_seq();
         let advanced = acked.saturating_sub(self.persisted_seq);
-        let due = advanced >= self.settings.ack_records || now >= self.acked_at + self.settings.ack_interval();
+        let due = advanced >= self.settings.ack_records || now >= self.next_ack_at();
         (advanced > 0 && !self.acking && due).then_some(acked)
     }
 
@@ -263,7 +270,7 @@ impl StreamCore {
     fn wake_at(&self, now: Duration) -> Option<Duration> {
         let mut moments = Vec::with_capacity(4);
         if self.window.acked_seq() > self.persisted_seq && !self.acking {
-            moments.push(self.acked_at + self.settings.ack_interval());
+            moments.push(self.next_ack_at());
         }
         if self.may_ship() {
             moments.extend(self.window.earliest_retry());
@@ -311,7 +318,7 @@ impl StreamCore {
         self.linger_until = if full {
             Duration::ZERO
         } else {
-            now + self.settings.ship_linger()
+            now + self.settings.ship_linger() * self.stretch
         };
         if matches!(self.cause, Some(Cause::FeedUnreadable(_))) {
             self.cause = None;
@@ -478,6 +485,11 @@ impl StreamCore {
         self.acking = false;
         self.acked_at = now;
         self.persisted_seq = self.persisted_seq.max(written.unwrap_or(0));
+    }
+
+    /// Multiplies the linger and the acknowledgement interval by `stretch`.
+    pub fn set_stretch(&mut self, stretch: u32) {
+        self.stretch = stretch;
     }
 
     /// Pauses or resumes shipping.

@@ -746,3 +746,18 @@ fn the_unacknowledged_lag_omits_the_quarantine() {
     let ship = read(&mut core, 6, 0, secs(0));
     assert_eq!((ship.lag_ms, ship.unacked_lag_ms), (600_001, 0));
 }
+
+#[test]
+fn a_stretch_delays_partial_batches_and_acknowledgements() {
+    let ms = Duration::from_millis;
+    let mut core = started(ReplicationSettings::default(), StreamStart::default());
+    core.set_stretch(10);
+    feed(&mut core, 2, 2, ms(0));
+    assert!(matches!(core.next(ms(0)), Step::Read { .. }));
+    core.on_read_batch(message(1, 1, 1, ms(0)), false, NOW_MS, ms(0));
+    core.on_response(1, &applied(1), ms(1));
+    assert!(matches!(core.next(ms(199)), Step::Wait(Some(at)) if at == ms(200)));
+    assert!(matches!(core.next(ms(200)), Step::Read { .. }));
+    assert!(waits(&mut core, ms(4_999)));
+    assert!(matches!(core.next(ms(5_000)), Step::Ack(1, _)));
+}
