@@ -151,6 +151,24 @@ pub async fn drive<W: Worker>(
     workers: Vec<W>,
     limits: RunLimits,
 ) -> Result<Measured> {
+    run_workers(Some(name), kinds, workers, limits).await
+}
+
+/// Like [`drive`], without progress lines.
+pub async fn drive_quietly<W: Worker>(
+    kinds: &'static [&'static str],
+    workers: Vec<W>,
+    limits: RunLimits,
+) -> Result<Measured> {
+    run_workers(None, kinds, workers, limits).await
+}
+
+async fn run_workers<W: Worker>(
+    name: Option<&'static str>,
+    kinds: &'static [&'static str],
+    workers: Vec<W>,
+    limits: RunLimits,
+) -> Result<Measured> {
     let started = Instant::now();
     let ops_max = op_limit(limits)?;
     let (mut schedule, mut pacer) = (None, None);
@@ -176,12 +194,14 @@ pub async fn drive<W: Worker>(
         .into_iter()
         .map(|worker| tokio::spawn(work(run.clone(), worker, kinds.len(), permits.clone())))
         .collect();
-    let progress = tokio::spawn(print_progress(run.clone(), name));
+    let progress = name.map(|name| tokio::spawn(print_progress(run.clone(), name)));
     let mut tallies = Vec::new();
     for task in tasks {
         tallies.push(task.await??);
     }
-    progress.abort();
+    if let Some(progress) = progress {
+        progress.abort();
+    }
     let mut measured = sum(kinds, tallies);
     measured.elapsed = started.elapsed();
     if schedule.is_some() {

@@ -124,10 +124,7 @@ impl Fleet {
     /// Divides the fleet evenly into `parts` sets. Each visits its devices in an order that is spread over all tablets,
     /// like the messages of a broker.
     pub fn mixed_parts(&self, parts: u64) -> Vec<Generator> {
-        // Steps of the golden ratio spread any run of positions evenly. A coprime step reaches every device once.
-        let golden = (self.devices as f64 * 0.618_034) as u64;
-        let coprime = (golden..self.devices).find(|step| gcd(*step, self.devices) == 1);
-        let step = coprime.unwrap_or(1);
+        let step = mixing_step(self.devices);
         let parts = self.parts(parts).into_iter();
         parts.map(|part| Generator { step, ..part }).collect()
     }
@@ -139,6 +136,12 @@ impl Fleet {
         splits.dedup();
         splits
     }
+}
+
+/// A step that visits every device once, modulo their number. The golden ratio spreads any run of steps evenly.
+pub(crate) fn mixing_step(devices: u64) -> u64 {
+    let golden = (devices as f64 * 0.618_034) as u64;
+    (golden..devices).find(|step| gcd(*step, devices) == 1).unwrap_or(1)
 }
 
 fn gcd(a: u64, b: u64) -> u64 {

@@ -24,7 +24,7 @@
 //! | [`schedule`], [`drive`], [`latency`] | due times, running the workers, histograms |
 //! | [`meter`], [`report`] | CPU and memory usage, and the final report |
 //! | [`table`] | creating the benchmark table |
-//! | [`workload`] | one file per workload, with its options and workers |
+//! | [`workload`] | one module per workload, with its options and workers |
 //!
 //! To add a workload, add a file in `workload`, a variant of [`workload::Workload`] and a row in docs/PERFORMANCE.md.
 

@@ -3,6 +3,7 @@
 use crate::drive::Measured;
 use crate::latency::Summary;
 use crate::meter::Cost;
+use crate::workload::Moment;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -49,6 +50,9 @@ pub struct Report {
     pub cost: Option<Cost>,
     /// Workload-specific figures, by name.
     pub more: Vec<(&'static str, Value)>,
+    /// Measurements over time, for `fleet`. They are not among the [`fields`](Report::fields).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub timeline: Vec<Moment>,
     /// Caveats for interpreting the figures.
     pub notes: Vec<String>,
 }

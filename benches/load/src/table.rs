@@ -59,6 +59,17 @@ pub async fn create_typed(
     split_at: Vec<Vec<u8>>,
     fresh: bool,
 ) -> Result<Table> {
+    create_with(client, name, family(layout, value_type), split_at, fresh).await
+}
+
+/// Like [`create_typed`], with any family.
+pub async fn create_with(
+    client: &Client,
+    name: &str,
+    family: Family,
+    split_at: Vec<Vec<u8>>,
+    fresh: bool,
+) -> Result<Table> {
     let admin = client.admin();
     if fresh {
         match admin.drop_table(name).await {
@@ -69,7 +80,7 @@ pub async fn create_typed(
     let spec = TableSpec {
         split_at,
         if_not_exists: true,
-        ..TableSpec::new(name, [family(layout, value_type)])
+        ..TableSpec::new(name, [family])
     };
     admin.create_table(spec).await?;
     wait_for_leaders(client, name).await?;

@@ -3,13 +3,14 @@
 //! Like a consumer of a message broker, each client owns devices from all over the key range and writes their points in
 //! time order. An op is one batch, and its latency lasts until its slowest row is acknowledged.
 
-use super::{Load, Target, metered, options_of};
-use crate::drive::{Acknowledgement, OpResult, RunLimits, Worker};
+use super::{Load, Target, options_of, settled_report};
+use crate::drive::{Acknowledgement, OpResult, RunLimits, Worker, drive};
 use crate::fleet::{self, Fleet, Generator, Point};
+use crate::meter::Meter;
 use crate::report::{Report, round};
 use crate::schedule::Rate;
 use crate::table::{self, FAMILY, Layout};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::sync::Arc;
@@ -47,6 +48,9 @@ pub struct Ingest {
     /// The client API to write with
     #[arg(long, value_enum, default_value_t = Api::Writer)]
     pub api: Api,
+    /// Return without waiting for the servers' background work; its CPU is then not counted
+    #[arg(long)]
+    pub no_settle: bool,
 }
 
 /// The client API that sends the rows.
@@ -95,15 +99,9 @@ impl Ingest {
         )
         .await?;
         let generator = generation_cost(&self.fleet);
-        let (mut report, measured) = metered(
-            target,
-            "ingest",
-            &["batch"],
-            self.workers(&table, api),
-            self.limits(),
-            options_of(self),
-        )
-        .await?;
+        let meter = Meter::start(&target.servers).context("--server-pids names a process that does not exist")?;
+        let measured = drive("ingest", &["batch"], self.workers(&table, api), self.limits()).await?;
+        let mut report = settled_report("ingest", options_of(self), &measured, &meter, !self.no_settle).await?;
         report.figure("generator_cpu_us_per_sample", round(generator, 4));
         let bytes = table::disk_bytes(&target.client, &self.table).await?;
         if measured.samples > 0 {
@@ -119,10 +117,7 @@ impl Ingest {
         let clients = self.load.clients.unwrap_or(CLIENTS).min(self.fleet.devices);
         let writer = (api == Api::Writer).then(|| table.writer(WriterOptions::default()));
         let collector = |part| Collector {
-            path: match &writer {
-                Some(writer) => WritePath::Writer(writer.clone(), Vec::new()),
-                None => WritePath::Batches(table.clone(), Vec::new()),
-            },
+            path: WritePath::new(table, writer.as_ref()),
             part,
             names: self.fleet.metric_names().into(),
             batch: self.batch as usize,
@@ -149,9 +144,55 @@ pub(super) struct Collector {
 }
 
 /// A client API, with the rows or the tickets of the current op.
-enum WritePath {
+pub(super) enum WritePath {
     Batches(Table, Vec<RowMutation>),
     Writer(Writer, Vec<WriteTicket>),
+}
+
+impl WritePath {
+    /// Writes through `writer` if there is one.
+    pub(super) fn new(table: &Table, writer: Option<&Writer>) -> WritePath {
+        match writer {
+            Some(writer) => WritePath::Writer(writer.clone(), Vec::new()),
+            None => WritePath::Batches(table.clone(), Vec::new()),
+        }
+    }
+
+    /// Adds a row to the current op.
+    pub(super) async fn push(&mut self, mutation: RowMutation) -> std::result::Result<(), ClientError> {
+        match self {
+            WritePath::Batches(_, rows) => rows.push(mutation),
+            WritePath::Writer(writer, tickets) => tickets.push(writer.write(mutation).await?),
+        }
+        Ok(())
+    }
+
+    /// Writes the rows of the current op, unless a `Writer` has them.
+    pub(super) async fn send(&mut self) -> std::result::Result<(), ClientError> {
+        let WritePath::Batches(table, rows) = self else {
+            return Ok(());
+        };
+        let written = table.mutate_rows(rows).await;
+        rows.clear();
+        written
+    }
+
+    /// The acknowledgement of the current op, if a `Writer` has its rows.
+    pub(super) fn acknowledgement(&mut self) -> Option<Acknowledgement> {
+        let WritePath::Writer(_, tickets) = self else {
+            return None;
+        };
+        let next = Vec::with_capacity(tickets.len());
+        let tickets = std::mem::replace(tickets, next);
+        Some(Box::pin(async move {
+            let mut result = Ok(());
+            // Later writes tend to complete last, so this order needs the fewest wakeups.
+            for ticket in tickets.into_iter().rev() {
+                result = ticket.await.and(result);
+            }
+            result
+        }))
+    }
 }
 
 impl Collector {
@@ -180,32 +221,14 @@ impl Worker for Collector {
             let Some(mutation) = self.point() else { break };
             done.rows += 1;
             done.samples += mutation.len() as u64;
-            match &mut self.path {
-                WritePath::Batches(_, rows) => rows.push(mutation),
-                WritePath::Writer(writer, tickets) => tickets.push(writer.write(mutation).await?),
-            }
+            self.path.push(mutation).await?;
         }
-        if let WritePath::Batches(table, rows) = &mut self.path {
-            let written = table.mutate_rows(rows).await;
-            rows.clear();
-            written?;
-        }
+        self.path.send().await?;
         Ok(done)
     }
 
     fn take_acknowledgement(&mut self) -> Option<Acknowledgement> {
-        let WritePath::Writer(_, tickets) = &mut self.path else {
-            return None;
-        };
-        let tickets = std::mem::replace(tickets, Vec::with_capacity(self.batch));
-        Some(Box::pin(async move {
-            let mut result = Ok(());
-            // Later writes tend to complete last, so this order needs the fewest wakeups.
-            for ticket in tickets.into_iter().rev() {
-                result = ticket.await.and(result);
-            }
-            result
-        }))
+        self.path.acknowledgement()
     }
 }
 

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use tidemark_client::{Admin, Client, ClientError, LinkStatus, Peer, Table, now_micros};
 
 const PROBERS: u64 = 64;
-/// How long to wait for the link to start streaming.
-const STREAMING_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for the link to start streaming, or to catch up.
+const LINK_TIMEOUT: Duration = Duration::from_secs(120);
 /// A probe that is not visible within this time counts as wrong.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between a probe's reads.
@@ -63,7 +63,10 @@ impl Lag {
             target.client.options().regions().len() == 2,
             "lag needs a second region: pass its nodes with --region-addresses"
         );
-        let table = self.replicated(&target.client).await?;
+        let splits = self.fleet.splits(self.tablets);
+        let table = table::create(&target.client, &self.table, self.layout, splits, false).await?;
+        let table = table.in_region_at(0)?;
+        replicate(&target.client, &self.table).await?;
         let (admin, there) = (target.client.admin().in_region_at(0)?, table.in_region_at(1)?);
         let before = link(&admin, &self.table).await?;
         let probers = (0..PROBERS).map(|n| Prober {
@@ -116,36 +119,44 @@ impl Lag {
             tablets: self.tablets,
             batch: self.batch,
             api: Api::MutateRows,
+            no_settle: true,
         }
     }
+}
 
-    /// Creates the table in the first region, registers the regions as peers, and enables replication.
-    async fn replicated(&self, client: &Client) -> Result<Table> {
-        let splits = self.fleet.splits(self.tablets);
-        let table = table::create(client, &self.table, self.layout, splits, false)
-            .await?
-            .in_region_at(0)?;
-        let (here, there) = (client.admin().in_region_at(0)?, client.admin().in_region_at(1)?);
-        let (this, other) = (as_peer(&here).await?, as_peer(&there).await?);
-        let name = other.name.clone();
-        here.add_peer(other).await?;
-        there.add_peer(this).await?;
-        here.enable_replication(&self.table, &name).await?;
-        let deadline = Instant::now() + STREAMING_TIMEOUT;
-        loop {
-            let link = link(&here, &self.table).await?;
-            if link.state == "STREAMING" {
-                return Ok(table);
-            }
-            ensure!(
-                Instant::now() < deadline,
-                "{} is not replicated after {STREAMING_TIMEOUT:?}: {} {}",
-                self.table,
-                link.state,
-                link.cause
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
+/// Registers the client's two regions as peers, and replicates a table of the first.
+pub(super) async fn replicate(client: &Client, table: &str) -> Result<()> {
+    let (here, there) = (client.admin().in_region_at(0)?, client.admin().in_region_at(1)?);
+    let (this, other) = (as_peer(&here).await?, as_peer(&there).await?);
+    let name = other.name.clone();
+    here.add_peer(other).await?;
+    there.add_peer(this).await?;
+    here.enable_replication(table, &name).await?;
+    wait_for_link(&here, table, |link, _| link.state == "STREAMING").await
+}
+
+/// Waits until the peer has applied all earlier writes.
+pub(super) async fn wait_until_replicated(client: &Client, table: &str) -> Result<()> {
+    let admin = client.admin().in_region_at(0)?;
+    wait_for_link(&admin, table, LinkStatus::has_caught_up).await
+}
+
+/// Polls a link. `is_ready` also gets the time that had passed before the status was requested.
+async fn wait_for_link(admin: &Admin, table: &str, is_ready: impl Fn(&LinkStatus, Duration) -> bool) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let waited = started.elapsed();
+        let link = link(admin, table).await?;
+        if is_ready(&link, waited) {
+            return Ok(());
         }
+        ensure!(
+            waited < LINK_TIMEOUT,
+            "{table} is not replicated after {LINK_TIMEOUT:?}: {} {}",
+            link.state,
+            link.cause
+        );
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
@@ -159,7 +170,8 @@ async fn as_peer(admin: &Admin) -> Result<Peer> {
     })
 }
 
-async fn link(admin: &Admin, table: &str) -> Result<LinkStatus> {
+/// The status of a table's link.
+pub(super) async fn link(admin: &Admin, table: &str) -> Result<LinkStatus> {
     let links = admin.replication_status(Some(table), false).await?;
     links.into_iter().next().with_context(|| format!("{table} has no link"))
 }

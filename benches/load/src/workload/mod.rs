@@ -1,6 +1,7 @@
 //! The workloads, one per file, and the options and metering that they share.
 
 mod aggregate;
+mod fleet;
 mod idle;
 mod ingest;
 mod lag;
@@ -8,11 +9,12 @@ mod read;
 mod scan;
 mod ycsb;
 
+pub use fleet::Moment;
 pub use ingest::mutation;
 
 use crate::drive::{Measured, RunLimits, Worker, drive};
 use crate::meter::Meter;
-use crate::report::Report;
+use crate::report::{Report, round};
 use crate::schedule::Rate;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
@@ -23,7 +25,7 @@ use tidemark_client::Client;
 /// The cluster that a workload runs against.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// A connected client. Only `lag` needs a second region.
+    /// A connected client. Only `lag` and `fleet --peer` need a second region.
     pub client: Client,
     /// Process IDs of the servers, if they run on this machine.
     pub servers: Vec<u32>,
@@ -33,6 +35,8 @@ pub struct Target {
 #[derive(Clone, Debug, Subcommand, Serialize)]
 #[serde(untagged)]
 pub enum Workload {
+    /// Run ingest, reads and expiry together in accelerated time, until disk use is level
+    Fleet(fleet::FleetRun),
     /// Write the readings of a fleet of devices
     Ingest(ingest::Ingest),
     /// Read the latest reading of random devices
@@ -90,6 +94,7 @@ impl Workload {
     /// Runs the workload to completion.
     pub async fn run(&self, target: &Target) -> Result<Report> {
         match self {
+            Workload::Fleet(fleet) => fleet.run(target).await,
             Workload::Ingest(ingest) => ingest.run(target).await,
             Workload::Latest(latest) => latest.run(target).await,
             Workload::Hour(hour) => hour.run(target).await,
@@ -115,6 +120,34 @@ async fn metered<W: Worker>(
     let measured = drive(name, kinds, workers, limits).await?;
     let cost = meter.cost().context("a server exited during the run")?;
     Ok((Report::new(name, options, &measured, Some(cost)), measured))
+}
+
+/// The report of a load that has just ended. If `settle`, its CPU figures include the flushes, seals and compactions
+/// that follow, until the servers are idle.
+async fn settled_report(
+    name: &'static str,
+    options: Value,
+    load: &Measured,
+    meter: &Meter,
+    settle: bool,
+) -> Result<Report> {
+    let loaded = meter.cost().context("a server exited during the run")?;
+    if !settle {
+        let mut report = Report::new(name, options, load, Some(loaded));
+        report.note("CPU excludes background work after the load");
+        return Ok(report);
+    }
+    let meter = meter.clone();
+    let settled = tokio::task::spawn_blocking(move || meter.cost_when_idle()).await?;
+    let (mut cost, background) = settled.context("cannot measure the background work; --no-settle skips it")?;
+    cost.cores = loaded.cores;
+    let mut report = Report::new(name, options, load, Some(cost));
+    if cost.server_rss_bytes > 0 {
+        let micros = (cost.server_cpu_s - loaded.server_cpu_s) * 1e6 / load.samples.max(1) as f64;
+        report.figure("background_seconds", round(background.as_secs_f64(), 1));
+        report.figure("background_cpu_us_per_sample", round(micros, 3));
+    }
+    Ok(report)
 }
 
 fn options_of<T: Serialize>(options: &T) -> Value {

@@ -32,9 +32,13 @@ async fn ingested_data_is_read_back_completely() {
             .to_string();
         let loading = ["--batch", "100", "--clients", "3", "--fresh", "--server-pids", &pid];
         let ingest = [&["ingest"], &FLEET[..], &loading[..]].concat();
-        let batched = report(&tidemark, &[&ingest[..], &["--api", "mutate-rows"]].concat()).await?;
+        let batched = report(
+            &tidemark,
+            &[&ingest[..], &["--api", "mutate-rows", "--no-settle"]].concat(),
+        )
+        .await?;
         ensure!(batched["samples"] == 24_000, "{batched}");
-        let both = report(&tidemark, &[&ingest[..], &["--api", "both"]].concat()).await?;
+        let both = report(&tidemark, &[&ingest[..], &["--api", "both", "--no-settle"]].concat()).await?;
         ensure!(
             both["samples"] == 24_000 && both["mutate_rows_to_writer_ratio"].is_number(),
             "{both}"
@@ -45,6 +49,7 @@ async fn ingested_data_is_read_back_completely() {
             "{loaded}"
         );
         ensure!(loaded["server_rss_mb"].as_u64() > Some(0), "{loaded}");
+        ensure!(loaded["background_cpu_us_per_sample"].is_number(), "{loaded}");
         let count = cluster.clients[0].table("bench").count(ScanRequest::all()).await?;
         ensure!((count.rows, count.cells) == (20, 24_000), "{count:?}");
 
@@ -118,6 +123,30 @@ async fn lag_is_measured_between_two_regions() {
             ran["p50_ms"].as_f64() > Some(0.0) && ran["link_bytes"].as_u64() > Some(0),
             "{ran}"
         );
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fleet_with_late_points_is_verified_in_both_regions() {
+    run_serially(async {
+        let cluster = TestCluster::two(1).await?;
+        let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
+        let west = cluster.world.regions[1].addresses().join(",");
+        let admin = &cluster.world.regions[0].nodes[0].spec().admin;
+        // Blocks take 100 ms. The TTL is a quarter of an hour, so a slow machine does not write expired points.
+        let shape = "fleet --shape deep --devices 20 --tablets 2 --block-points 5 --rate 10000 --days 366";
+        let load = "--blocks 20 --batch 20 --late-percent 10 --latest-rate 20 --range-rate 20";
+        let line = format!("{shape} {load} --peer --region-addresses {west} --admin-addresses {admin}");
+        let ran = report(&tidemark, &line.split(' ').collect::<Vec<_>>()).await?;
+        ensure!(ran["ops"].as_u64() >= Some(100) && ran["lag"].is_string(), "{ran}");
+        ensure!(ran["disk"] == "run too short", "{ran}");
+        let count = cluster.clients[1]
+            .table("bench-fleet")
+            .count(ScanRequest::all())
+            .await?;
+        ensure!(count.rows == 20 && ran["samples"] == count.cells, "{count:?}: {ran}");
         Ok(())
     })
     .await;
