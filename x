@@ -75,6 +75,8 @@ Measure
            run a tidemark command, such as `bench lag`, against two regions joined by a slow link; needs root
   compare [--store NAME,...] [--samples N] [--devices N] [--runs N] [--json FILE]
            load the same rows into Tidemark and other stores, and compare throughput, CPU, size and latency
+  floors [NAME...] [--devices N] [--scale F] [--runs N] [--tidemarkd PATH] [--baseline DIR] [--json FILE]
+           measure how cost and latency change with devices, tablets, history and load; --help lists the NAMEs
 
 RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or conda-forge's build if micromamba, mamba or conda is on the PATH.
 Otherwise, or with ROCKSDB_COMPILE=1, it compiles RocksDB, which takes about 25 minutes on two cores.
@@ -407,6 +409,13 @@ run_compare() {
     exec "$TARGET/release/tidemark-compare" --packages "$TARGET/compare" "$@"
 }
 
+run_floors() {
+    setup util-linux
+    build_crates --release node cli compare
+    say "measuring; keep other load off this machine"
+    exec "$TARGET/release/tidemark-floors" "$@"
+}
+
 # The wrapper adds coverage instrumentation to the workspace crates only; dependencies are reused.
 run_fuzz() {
     local target="${1:-all}" seconds=60 targets=()
@@ -462,6 +471,7 @@ case "$command" in
     fuzz) run_fuzz "$@" ;;
     link) run_link "$@" ;;
     compare) run_compare "$@" ;;
+    floors) run_floors "$@" ;;
     help | --help | -h) help ;;
     *) help >&2; die "unknown command '$command'" ;;
 esac

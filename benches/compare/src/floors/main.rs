@@ -1,0 +1,105 @@
+//! The `tidemark-floors` binary: measures the performance floors and prints a table of ratios.
+//!
+//! Each measurement starts its own clusters and runs `tidemark bench` against them. The commands are printed, so each
+//! can be repeated against a real cluster.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `cluster` | starts regions, and runs `tidemark bench` against them |
+//! | `measurements` | one function per floor |
+//! | `table` | the rows of the result, and their verdicts |
+
+mod cluster;
+mod measurements;
+mod table;
+
+use anyhow::{Context, Result};
+use clap::{Parser, ValueEnum};
+use measurements::Floor;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use tidemark_compare::spin::{Spinners, spin};
+
+/// Measures the performance floors, each as a ratio within one run. Exits with 1 if a required floor is missed
+#[derive(Clone, Debug, Parser)]
+#[command(name = "./x floors", max_term_width = 110)]
+#[command(before_help = "\
+Examples:
+  ./x floors tablets history
+  ./x floors --devices 200000 --scale 0.5
+  ./x floors small-operations --baseline ~/old-release/bin")]
+struct Options {
+    /// The floors to measure; by default all except `regions`
+    #[arg(value_enum)]
+    floors: Vec<Floor>,
+    /// Devices of the wide fleet, for `devices`, `backfill`, `latest` and `regions`; their duration is proportional
+    #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+    devices: u64,
+    /// Multiplies the amount of work of the other measurements, except `retention`
+    #[arg(long, default_value_t = 1.0)]
+    scale: f64,
+    /// Runs of each measurement; the run with the median ratio is reported
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=99))]
+    runs: u64,
+    /// `node.memory` of each server, or `auto`; retention, history, stalls and memory use 256 MiB
+    #[arg(long, default_value = "2GiB")]
+    memory: String,
+    /// The server to measure, instead of this build's
+    #[arg(long, value_name = "PATH")]
+    tidemarkd: Option<PathBuf>,
+    /// A directory with the tidemarkd and tidemark of another release, for `small-operations`
+    #[arg(long, value_name = "DIR")]
+    baseline: Option<PathBuf>,
+    /// Directory for the servers' data; a temporary directory by default
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// Write the rows of all runs to a JSON file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// Do not run idle-priority busy loops during the measurements
+    #[arg(long)]
+    no_spinners: bool,
+}
+
+fn main() -> Result<ExitCode> {
+    // Internal flag: the program starts copies of itself as spinners.
+    if std::env::args().nth(1).as_deref() == Some("--spin") {
+        spin();
+        return Ok(ExitCode::SUCCESS);
+    }
+    let options = Options::parse();
+    anyhow::ensure!(
+        (0.01..=100.0).contains(&options.scale),
+        "--scale must be from 0.01 to 100"
+    );
+    let mut floors = options.floors.clone();
+    if floors.is_empty() {
+        floors.extend(Floor::value_variants().iter().filter(|floor| **floor != Floor::Regions));
+    }
+    let _spinners = (!options.no_spinners).then(Spinners::start).transpose()?;
+    let (mut rows, mut has_failed) = (Vec::new(), false);
+    for _ in 0..options.runs {
+        for floor in &floors {
+            match floor.measure(&options) {
+                Ok(measured) => {
+                    eprintln!("{}", table::text(&measured));
+                    rows.extend(measured);
+                }
+                Err(error) => {
+                    eprintln!("*** FAILED: {floor:?}: {error:#}");
+                    has_failed = true;
+                }
+            }
+        }
+    }
+    if let Some(path) = &options.json {
+        let text = serde_json::to_string_pretty(&rows)?;
+        std::fs::write(path, text + "\n").with_context(|| path.display().to_string())?;
+    }
+    let rows = table::medians(&rows);
+    println!("{}", table::text(&rows));
+    eprintln!("./x compare measures queries and ingest against other stores.");
+    Ok(ExitCode::from(u8::from(
+        has_failed || rows.iter().any(table::Row::is_missed),
+    )))
+}

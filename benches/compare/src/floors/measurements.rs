@@ -1,0 +1,296 @@
+//! One function per floor. Each side of a ratio has a new cluster, and ingest counts CPU until the servers are idle.
+
+use crate::Options;
+use crate::cluster::{Figures, Setup};
+use crate::table::{Row, required, target};
+use anyhow::{Result, anyhow, ensure};
+use clap::ValueEnum;
+
+const INGEST: &str = "ingest --layout series";
+const NO_READS: &str = "--latest-rate 0 --range-rate 0";
+/// The scale model has 1/64 of 2 million devices, and 1/64 of 16 GiB.
+const SCALE_MODEL_DEVICES: u64 = 31_250;
+const SCALE_MODEL_MIB: u32 = 256;
+
+/// A measurement, which gives one or more rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Floor {
+    /// CPU per sample of a live fleet, wide against 2,000 devices
+    Devices,
+    /// The same for old timestamps, at the highest rate
+    Backfill,
+    /// CPU per sample through a Writer, 256 tablets against 4
+    Tablets,
+    /// The same through mutate_rows
+    TabletsMutateRows,
+    /// CPU per sample after day 30 against the first days, and the cost of GC and expiry
+    Retention,
+    /// CPU of an uncached latest-value read, 30 days of history against one hour
+    History,
+    /// Latest-value throughput just after ingest, wide against 2,000 devices
+    Latest,
+    /// The longest batch at 70% of the sustained rate, against the median
+    Stalls,
+    /// Write p99 during four scans
+    Scans,
+    /// Peak RSS under overload, against node.memory
+    Memory,
+    /// CPU per operation of YCSB A, against --baseline
+    SmallOperations,
+    /// The origin's CPU with and without replication
+    Replication,
+    /// The wide fleet, replicated for 20 minutes; fails unless lag and compaction debt are level
+    Regions,
+}
+
+impl Floor {
+    pub(crate) fn measure(self, options: &Options) -> Result<Vec<Row>> {
+        let run = Run {
+            options,
+            setup: Setup::new(options)?,
+        };
+        match self {
+            Floor::Devices => run.devices(),
+            Floor::Backfill => run.backfill(),
+            Floor::Tablets => run.tablets("writer", 2.0, 1.3),
+            Floor::TabletsMutateRows => run.tablets("mutate-rows", 6.0, 2.0),
+            Floor::Retention => run.retention(),
+            Floor::History => run.history(),
+            Floor::Latest => run.latest(),
+            Floor::Stalls => run.stalls(),
+            Floor::Scans => run.scans(),
+            Floor::Memory => run.memory(),
+            Floor::SmallOperations => run.small_operations(),
+            Floor::Replication => run.replication(),
+            Floor::Regions => run.regions(),
+        }
+    }
+}
+
+struct Run<'a> {
+    options: &'a Options,
+    setup: Setup,
+}
+
+impl Run<'_> {
+    fn scaled(&self, amount: u32) -> u64 {
+        (f64::from(amount) * self.options.scale).ceil() as u64
+    }
+
+    fn bench(&self, line: &str) -> Result<Figures> {
+        self.setup.start()?.bench(line)
+    }
+
+    /// Nodes with so little memory that a short run flushes and compacts.
+    fn scale_model(&self) -> Setup {
+        self.setup.with_memory(&format!("{SCALE_MODEL_MIB}MiB"))
+    }
+
+    /// The wide fleet seals blocks of three points, where a real one has 60. That overstates its cost per sample.
+    fn devices(&self) -> Result<Vec<Row>> {
+        let (devices, blocks) = (self.options.devices, self.scaled(15));
+        let fleet = format!("fleet --shape wide --rate 1000000 {NO_READS}");
+        let narrow = self.bench(&format!("{fleet} --devices 2000 --block-points 60 --blocks {blocks}"))?;
+        let wide = self.bench(&format!("{fleet} --devices {devices} --block-points 3 --blocks 1"))?;
+        let name = format!("CPU µs/sample, {devices} devices against 2000");
+        Ok(vec![Row::new(name, wide.cpu()?, narrow.cpu()?, required(2.0, 1.3))])
+    }
+
+    fn backfill(&self) -> Result<Vec<Row>> {
+        let (devices, points) = (self.options.devices, self.scaled(1_000));
+        let narrow = self.bench(&format!("{INGEST} --devices 2000 --points {points}"))?;
+        let wide = self.bench(&format!("{INGEST} --devices {devices} --points 3"))?;
+        let name = format!("CPU µs/sample of a backfill, {devices} devices against 2000");
+        Ok(vec![Row::new(name, wide.cpu()?, narrow.cpu()?, required(2.0, 1.3))])
+    }
+
+    fn tablets(&self, api: &str, floor: f64, goal: f64) -> Result<Vec<Row>> {
+        let ingest = format!("{INGEST} --api {api} --devices 2000 --points {}", self.scaled(500));
+        let few = self.bench(&format!("{ingest} --tablets 4"))?;
+        let many = self.bench(&format!("{ingest} --tablets 256"))?;
+        let name = format!("CPU µs/sample, 256 tablets against 4, {api}");
+        Ok(vec![Row::new(name, many.cpu()?, few.cpu()?, required(floor, goal))])
+    }
+
+    /// The cost of GC and expiry is spread over many threads, so it is measured against a cluster that has neither. The
+    /// two run at the same time, because a machine's speed varies by more than the difference.
+    fn retention(&self) -> Result<Vec<Row>> {
+        // A block of 100 ms stands for an hour, which is also the default interval of GC. The run takes 37 days.
+        let fleet = format!("fleet --shape deep --devices 40 --rate 240000 --blocks 888 {NO_READS}");
+        let expiring = self.scale_model().with("storage.gc_interval = \"100ms\"").start()?;
+        let keeping = self.scale_model().with("storage.gc_interval = \"24h\"").start()?;
+        let (with, without) = together(
+            || expiring.bench(&fleet),
+            || keeping.bench(&format!("{fleet} --no-ttl")),
+        )?;
+        let (first, last) = ("first_period_cpu_us_per_sample", "last_period_cpu_us_per_sample");
+        let (early, late) = (with.number(first)?, with.number(last)?);
+        let gc = "CPU µs/sample on days 32 to 37, with GC and expiry against without";
+        Ok(vec![
+            Row::new(
+                "CPU µs/sample, days 32 to 37 against 1 to 6",
+                late,
+                early,
+                required(1.3, 1.1),
+            ),
+            Row::new(gc, late, without.number(last)?, required(1.1, 1.01)),
+        ])
+    }
+
+    fn history(&self) -> Result<Vec<Row>> {
+        let read = |points: u64| {
+            let cluster = self.scale_model().with("storage.row_cache = 0").start()?;
+            let fleet = format!("--devices 40 --interval-ms 60000 --points {points}");
+            cluster.bench(&format!("{INGEST} {fleet}"))?;
+            let reads = cluster.bench(&format!("latest {fleet} --clients 8 --seconds {}", self.scaled(5)))?;
+            reads.server_cpu_per_op()
+        };
+        let name = "server CPU µs/uncached latest read, 30 days against 1 hour";
+        Ok(vec![Row::new(name, read(30 * 24 * 60)?, read(60)?, required(1.5, 1.1))])
+    }
+
+    /// Both fleets take the same number of samples, which is two points per device of the wide one.
+    fn latest(&self) -> Result<Vec<Row>> {
+        let wide = self.options.devices;
+        let load = format!("--rate 1000000 --block-points 60 --seconds {}", wide as f64 / 50_000.0);
+        let read = |devices: u64| {
+            let (cluster, seconds) = (self.setup.start()?, self.scaled(10));
+            cluster.bench(&format!(
+                "fleet --shape wide --devices {devices} {load} --no-settle {NO_READS}"
+            ))?;
+            let reads = cluster.bench(&format!(
+                "latest --table bench-fleet --devices {devices} --seconds {seconds}"
+            ))?;
+            reads.number("ops_per_s")
+        };
+        let name = format!("latest reads/s just after ingest, {wide} devices against 2000");
+        Ok(vec![Row::new(name, read(wide)?, read(2_000)?, required(0.4, 0.8))])
+    }
+
+    fn stalls(&self) -> Result<Vec<Row>> {
+        let ingest = format!("{INGEST} --api mutate-rows --devices {SCALE_MODEL_DEVICES} --points 1000000");
+        let full = self
+            .scale_model()
+            .start()?
+            .bench(&format!("{ingest} --seconds {}", self.scaled(20)))?;
+        // A rate is sustained only if it leaves CPU for the background work that it causes.
+        let deferred = full.number("background_cpu_us_per_sample")? / full.cpu()?;
+        let rate = (0.7 * full.number("samples_per_s")? * (1.0 - deferred)).round();
+        let line = format!("{ingest} --rate {rate} --seconds {} --no-settle", self.scaled(40));
+        let paced = self.scale_model().start()?.bench(&line)?;
+        let (longest, median) = (paced.number("max_ms")?, paced.number("p50_ms")?);
+        let name = "longest batch in ms at 70% load, against the median";
+        Ok(vec![Row::new(name, longest, median, required(20.0, 5.0))])
+    }
+
+    fn scans(&self) -> Result<Vec<Row>> {
+        let (cluster, seconds) = (self.setup.start()?, self.scaled(15));
+        let fleet = "--devices 2000 --points 500";
+        cluster.bench(&format!("{INGEST} {fleet}"))?;
+        let write = |table: &str| {
+            let load = format!("--api mutate-rows --batch 100 --rate 100000 --seconds {seconds} --no-settle");
+            cluster
+                .bench(&format!("{INGEST} --table {table} --points 100000 {load}"))?
+                .number("p99_ms")
+        };
+        let alone = write("alone")?;
+        let scan = format!("scan {fleet} --clients 4 --rounds 10000 --seconds {}", seconds + 2);
+        let (during, _) = together(|| write("during"), || cluster.bench(&scan))?;
+        let name = "write p99 in ms during four scans, against none";
+        Ok(vec![Row::new(name, during, alone, required(3.0, 1.5))])
+    }
+
+    fn memory(&self) -> Result<Vec<Row>> {
+        let (cluster, seconds) = (self.scale_model().start()?, self.scaled(30));
+        let fleet = format!("--devices {SCALE_MODEL_DEVICES} --points 1000000");
+        cluster.bench(&format!(
+            "{INGEST} --devices {SCALE_MODEL_DEVICES} --points 10 --table read --no-settle"
+        ))?;
+        let load = format!("--api mutate-rows --clients 256 --batch 4000 --seconds {seconds} --no-settle");
+        let scan = format!("--columns 10 --clients 8 --rounds 10000 --seconds {seconds}");
+        let (written, _) = together(
+            || cluster.bench_despite_errors(&format!("{INGEST} {fleet} {load}")),
+            || cluster.bench_despite_errors(&format!("scan --table read {fleet} {scan}")),
+        )?;
+        ensure!(written.number("samples")? > 0.0, "the cluster accepted no writes");
+        let peak = cluster.rss_bytes_max()? as f64 / f64::from(1 << 20);
+        let name = "peak RSS of a node in MiB under overload, against node.memory";
+        Ok(vec![Row::new(
+            name,
+            peak,
+            f64::from(SCALE_MODEL_MIB),
+            required(1.25, 1.25),
+        )])
+    }
+
+    fn small_operations(&self) -> Result<Vec<Row>> {
+        let line = format!("ycsb --mix a --seconds {}", self.scaled(10));
+        let cpu = |setup: &Setup| setup.start()?.bench(&line)?.number("cpu_us_per_op");
+        let baseline = self.options.baseline.as_ref().map(|dir| {
+            let mut setup = self.setup.with_memory("auto");
+            (setup.tidemarkd, setup.tidemark) = (dir.join("tidemarkd"), dir.join("tidemark"));
+            cpu(&setup)
+        });
+        let name = "CPU µs/operation of YCSB A, against the baseline";
+        Ok(vec![Row::new(
+            name,
+            cpu(&self.setup)?,
+            baseline.transpose()?,
+            target(0.33),
+        )])
+    }
+
+    fn replication(&self) -> Result<Vec<Row>> {
+        let load = format!(
+            "--devices 2000 --rate 400000 --api mutate-rows --blocks {}",
+            self.scaled(6)
+        );
+        let fleet = format!("fleet --shape scale-model {load} {NO_READS}");
+        let alone = self.bench(&fleet)?.server_cpu()?;
+        let peer = self.setup.peer().start()?;
+        let replicated = self.bench(&format!("{fleet} --peer --region-addresses {}", peer.addresses()))?;
+        let name = "origin's CPU µs/sample with replication, against without";
+        Ok(vec![Row::new(name, replicated.server_cpu()?, alone, target(1.15))])
+    }
+
+    /// Each region has one node, so that two cores can carry both.
+    fn regions(&self) -> Result<Vec<Row>> {
+        let mut setup = self.setup.clone();
+        setup.nodes = 1;
+        let (origin, peer, devices) = (setup.start()?, setup.peer().start()?, self.options.devices);
+        let (addresses, admin) = (
+            peer.addresses(),
+            [&origin, &peer].map(|region| region.admin_addresses()).join(","),
+        );
+        let fleet = format!("fleet --shape wide --devices {devices} --block-points 2 --blocks 10");
+        let run = origin.bench(&format!(
+            "{fleet} --peer --region-addresses {addresses} --admin-addresses {admin}"
+        ))?;
+        for name in ["behind", "lag", "compaction_debt", "sealing_backlog"] {
+            ensure!(run.text(name) == "level", "{name}: {}", run.text(name));
+        }
+        // Each region has four replicas, and each must seal several times.
+        ensure!(run.number("seals")? >= 24.0, "the replicas sealed too rarely");
+        let interval = run.number("block_ms")? / 2e3;
+        let name = format!("{devices} devices, level lag and debt: longest lag in s, against the reporting interval");
+        Ok(vec![Row::new(
+            name,
+            run.number("lag_max_seconds")?,
+            interval,
+            target(1.0),
+        )])
+    }
+}
+
+/// Runs two commands at the same time.
+fn together<A, B: Send>(
+    first: impl FnOnce() -> Result<A>,
+    second: impl FnOnce() -> Result<B> + Send,
+) -> Result<(A, B)> {
+    std::thread::scope(|scope| {
+        let second = scope.spawn(second);
+        let first = first();
+        let second = second.join().map_err(|_| anyhow!("a measurement panicked"))?;
+        Ok((first?, second?))
+    })
+}
