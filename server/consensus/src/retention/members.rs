@@ -56,7 +56,8 @@ impl MemberNeeds {
     pub(crate) fn as_leader(&mut self, matched: &BTreeMap<NodeId, Option<u64>>, tail: u64, last: u64) -> Vec<Need> {
         self.members.retain(|member, _| matched.contains_key(member));
         let assumed = Need {
-            index: self.replicated.max(self.purged),
+            // The first entry is never retained, and purging it must not end the retention for a silent member.
+            index: self.replicated.max(self.purged).max(1),
             follows_snapshot: false,
         };
         let mut needs = Vec::new();
@@ -124,6 +125,14 @@ mod tests {
         assert_eq!(lead(&mut needs, &[(B, Some(50))]), [(50, false)]);
         assert_eq!(lead(&mut needs, &[]), []);
         assert_eq!(needs.replicated(), 1_000);
+    }
+
+    #[test]
+    fn a_member_that_never_responded_is_retained_for_after_the_first_purge() {
+        let mut needs = MemberNeeds::default();
+        assert_eq!(lead(&mut needs, &[(A, None)]), [(1, false)]);
+        needs.record_purge(1);
+        assert_eq!(lead(&mut needs, &[(A, None)]), [(1, false)]);
     }
 
     #[test]
