@@ -85,8 +85,10 @@ impl Transport for Recorder {
 
 async fn connection(transport: Arc<Recorder>) -> Connection {
     let machine = crate::testing::MachineDisk::new().machine();
+    let liveness = crate::group::liveness::NodeLiveness::new(NodeId(3), 0);
     let mut network = Network {
         acknowledged: Arc::default(),
+        urgency: crate::adapter::commit_notice::Urgency::new(Arc::new(liveness)),
         group: GroupId(7),
         node: NodeId(3),
         transport,

@@ -1,14 +1,17 @@
 //! [`Host`] runs all Raft groups of a node on one log store and one transport, and drives their periodic tasks.
 
+use crate::adapter::commit_notice::Urgency;
 use crate::adapter::log_storage::{MembersChanged, RaftLog};
 use crate::adapter::network::Network;
 use crate::adapter::state_machine::{Machine, MachineShared};
 use crate::adapter::types;
 use crate::error::{ConsensusError, HandleError};
 use crate::group::admission::Admission;
+use crate::group::batch_slots::BatchSlots;
 use crate::group::liveness::{self, NodeLiveness};
 use crate::group::quiesce::Quiescence;
-use crate::group::status::{StatusSource, build_status, publish_metrics};
+use crate::group::status::{Publisher, StatusSource, build_status, publish_metrics};
+use crate::group::timers::Timers;
 use crate::group::{Group, GroupInner};
 use crate::log::{Completion, LogError, LogState, LogStore, Vote};
 use crate::metrics::ConsensusMetrics;
@@ -33,7 +36,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_runtime::{Metrics, RngSource, SharedClock, next_tick};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot};
 
 /// Number of groups whose housekeeping runs concurrently.
 const HOUSEKEEPING_CONCURRENCY: usize = 16;
@@ -72,6 +75,7 @@ struct HostInner {
     raft_config: Arc<openraft::Config>,
     /// The node's proposal budget: one permit per KiB in flight.
     proposal_kib: Arc<Semaphore>,
+    batch_slots: Arc<BatchSlots>,
     snapshots: Arc<NodeSnapshots>,
     retention: Arc<RetentionBudget>,
     metrics: Arc<ConsensusMetrics>,
@@ -115,6 +119,7 @@ impl Host {
                 transport: options.transport,
                 raft_config,
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
+                batch_slots: Arc::default(),
                 snapshots: NodeSnapshots::new(
                     options.snapshot_dir,
                     first_id,
@@ -200,8 +205,9 @@ impl Host {
             machine: shared.clone(),
             needs: needs.clone(),
             acknowledged: Arc::default(),
+            urgency: Urgency::new(inner.liveness.clone()),
         };
-        let acknowledged = network.acknowledged.clone();
+        let (acknowledged, urgency) = (network.acknowledged.clone(), network.urgency.clone());
         let machine = Machine {
             shared: shared.clone(),
             log: log.clone(),
@@ -216,13 +222,14 @@ impl Host {
             machine: shared.clone(),
         };
         let metrics = raft.metrics();
-        let status = Arc::new(watch::Sender::new(build_status(&source, &metrics.borrow_watched())));
+        let publisher = Arc::new(Publisher::new(build_status(&source, &metrics.borrow_watched())));
         let stopped = Arc::new(AtomicBool::new(false));
         let counters = inner.metrics.clone();
         tokio::spawn(publish_metrics(
             source,
             metrics,
-            status.clone(),
+            raft.server_metrics(),
+            publisher.clone(),
             stopped.clone(),
             counters,
         ));
@@ -239,7 +246,10 @@ impl Host {
             receiver: Mutex::new(Receiver::new(id, inner.snapshots.clone())),
             read_queue: ReadIndexQueue::new(inner.settings.read_waiters_max),
             admission: Admission::new(inner.settings.proposals_in_flight_max, inner.proposal_kib.clone()),
-            status,
+            publisher,
+            batch_slots: inner.batch_slots.clone(),
+            urgency,
+            timers: Timers::default(),
             stopped,
             transport: inner.transport.clone(),
             quiescence: Quiescence::new(),
@@ -440,22 +450,28 @@ async fn housekeeping(host: Weak<HostInner>, clock: SharedClock) {
     }
 }
 
-/// Ticks quiescent groups, sends coalesced heartbeats, and fails leaders if the log is poisoned. Runs until the host is
-/// shut down or dropped.
+/// Ticks all groups, sends coalesced heartbeats, and fails leaders if the log is poisoned. Runs until the host is shut
+/// down or dropped.
 async fn tick_loop(host: Weak<HostInner>, clock: SharedClock, interval: Duration) {
     loop {
         next_tick(&clock, interval).await;
         let Some(inner) = host.upgrade() else { return };
-        if !inner.liveness.advance(&inner.settings) {
-            continue;
-        }
-        let groups: Vec<Group> = {
+        let needs_all = inner.liveness.advance(&inner.settings);
+        inner.batch_slots.tick();
+        let (groups, closed): (Vec<Group>, bool) = {
             let groups = inner.groups.lock();
-            if groups.closed {
+            // Leaders need their heartbeats until the transfers of a shutdown have ended.
+            if groups.closed && groups.running.is_empty() {
                 return;
             }
-            groups.running.values().cloned().collect()
+            let needed = |group: &&Group| needs_all || !group.is_quiescent();
+            (groups.running.values().filter(needed).cloned().collect(), groups.closed)
         };
+        let awake = groups.iter().filter(|group| !group.is_quiescent());
+        awake.for_each(Group::tick_awake);
+        if closed || !needs_all {
+            continue;
+        }
         if let Some(reason) = inner.log.poisoned() {
             let leading = groups.iter().filter(|group| group.leadership().is_leader());
             leading.for_each(|group| group.fail(&reason));

@@ -61,8 +61,9 @@ mod types;
 
 pub use error::{ConsensusError, HandleError, ProposeError, ReadError};
 pub use group::Group;
+pub use group::batch_slots::BatchSlot;
 pub use group::propose::Pending;
-pub use group::status::Leadership;
+pub use group::status::{LeaderStatus, Leadership};
 pub use host::{Host, HostOptions};
 pub use log::{
     Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, MemoryLog,

@@ -1,5 +1,6 @@
 //! Adapters that implement openraft's type, log storage, state machine and network traits for this crate's interfaces.
 
+pub(crate) mod commit_notice;
 pub(crate) mod log_storage;
 pub(crate) mod network;
 pub(crate) mod state_machine;

@@ -1,5 +1,6 @@
 //! Implements openraft's network traits on top of the node's [`Transport`].
 
+use crate::adapter::commit_notice::{NoticeFilter, Urgency};
 use crate::adapter::state_machine::MachineShared;
 use crate::adapter::types::{RaftVote, Types};
 use crate::group::log_reversion::AckedIndexes;
@@ -9,11 +10,13 @@ use crate::snapshot::{NodeSnapshots, SnapshotError, SnapshotFiles, send};
 use crate::transport::wire;
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use parking_lot::Mutex;
@@ -33,6 +36,7 @@ pub(crate) struct Network {
     pub(crate) machine: Arc<MachineShared>,
     pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     pub(crate) acknowledged: Arc<AckedIndexes>,
+    pub(crate) urgency: Arc<Urgency>,
 }
 
 /// A connection to one other replica.
@@ -161,6 +165,19 @@ impl RaftNetworkV2<Types> for Connection {
             );
         }
         Ok(response)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        let mut notices = NoticeFilter::new(self.network.urgency.clone());
+        let input = input.filter(move |request| std::future::ready(notices.admit(request)));
+        stream_append_sequential::<Types, _, _>(self, input, option)
     }
 
     async fn vote(

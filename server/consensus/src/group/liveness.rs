@@ -1,8 +1,8 @@
 //! Node liveness for quiescent groups: coalesced heartbeats, liveness epochs, and the tick clock.
 //!
 //! A node with quiescent leaders sends one coalesced heartbeat per interval to each node that hosts their followers.
-//! The heartbeat carries the sender's liveness epoch. The epoch changes when the node restarts or such a leader ends,
-//! so that followers do not wait for a leader that no longer exists.
+//! The heartbeat carries the sender's liveness epoch. The epoch changes when the node restarts or such a leader ends
+//! without a successor, so that followers do not wait for a leader that no longer exists.
 //!
 //! Timeouts count ticks (a third of the heartbeat interval), so a process pause does not expire them.
 
@@ -103,7 +103,7 @@ impl NodeLiveness {
             || self.heard.lock().values().any(|heard| heard.at + timeout == tick)
     }
 
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         self.ticks.load(Ordering::SeqCst)
     }
 }

@@ -44,7 +44,12 @@ impl Group {
                     ));
                 }
                 let was_abstaining = self.is_abstaining();
-                let ack = wire::encode_append_ack(&self.append(request).await.map_err(failed)?);
+                let arrived = self.inner.liveness.now();
+                let response = self.append(request).await.map_err(failed)?;
+                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    self.inner.timers.heard_leader(arrived);
+                }
+                let ack = wire::encode_append_ack(&response);
                 let is_behind = was_abstaining || self.apply_lag() > APPLY_LAG_BEHIND;
                 Ok(if is_behind { wire::mark_behind(&ack) } else { ack })
             }

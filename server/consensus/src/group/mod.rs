@@ -1,9 +1,10 @@
 //! [`Group`], the handle to this node's replica of one Raft group, and the replica's shutdown.
 //!
 //! Its operations are split by responsibility: `propose`, `read`, `membership`, `transfer_leader` and `status` serve
-//! callers; `messages`, `install`, `housekeeping`, `retention` and `quiesce` are driven by the host.
+//! callers; `messages`, `install`, `housekeeping`, `retention`, `timers` and `quiesce` are driven by the host.
 
 pub(crate) mod admission;
+pub(crate) mod batch_slots;
 pub(crate) mod candidacy;
 mod force;
 mod housekeeping;
@@ -19,17 +20,22 @@ mod retention;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timers;
 mod transfer_leader;
 
+use crate::adapter::commit_notice::Urgency;
 use crate::adapter::log_storage::MembersChanged;
 use crate::adapter::state_machine::{Machine, MachineShared};
 use crate::adapter::types::Types;
 use crate::error::{ConsensusError, ReadError};
 use crate::group::admission::Admission;
+use crate::group::batch_slots::BatchSlots;
 use crate::group::candidacy::Candidacy;
 use crate::group::liveness::NodeLiveness;
 use crate::group::log_reversion::AckedIndexes;
 use crate::group::quiesce::Quiescence;
+use crate::group::status::Publisher;
+use crate::group::timers::Timers;
 use crate::log::LogStore;
 use crate::read::read_index::ReadIndexQueue;
 use crate::read::vote_check::VoteChecker;
@@ -39,13 +45,11 @@ use crate::settings::ConsensusSettings;
 use crate::snapshot::NodeSnapshots;
 use crate::snapshot::receive::Receiver;
 use crate::transport::Transport;
-use crate::types::GroupStatus;
 use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tidemark_base::{GroupId, NodeId};
-use tokio::sync::watch;
 
 type Raft = openraft::Raft<Types, Machine>;
 
@@ -68,7 +72,10 @@ pub(crate) struct GroupInner {
     pub(crate) receiver: Mutex<Receiver>,
     pub(crate) read_queue: ReadIndexQueue,
     pub(crate) admission: Admission,
-    pub(crate) status: Arc<watch::Sender<GroupStatus>>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) batch_slots: Arc<BatchSlots>,
+    pub(crate) urgency: Arc<Urgency>,
+    pub(crate) timers: Timers,
     /// A stop was requested. If the Raft task ends without one, that is a fault.
     pub(crate) stopped: Arc<AtomicBool>,
     pub(crate) transport: Arc<dyn Transport>,

@@ -37,7 +37,14 @@ impl Group {
     }
 
     async fn propose_inner(&self, command: Bytes, term: Option<u64>) -> Result<Proposed, ProposeError> {
+        self.announce_commits();
         self.submit_inner(command, term).await?.outcome().await
+    }
+
+    /// Makes followers learn of the next commits at once. Otherwise, in a group that is written often, they apply a
+    /// command of [`Group::submit_in_term`] with the next append or heartbeat.
+    pub fn announce_commits(&self) {
+        self.inner.urgency.raise();
     }
 
     /// Like [`Group::propose_in_term`], but returns as soon as the command is enqueued. Commands submitted one after

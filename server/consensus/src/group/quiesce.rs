@@ -1,8 +1,8 @@
 //! Quiescence: an idle group stops its Raft timers and relies on coalesced heartbeats between nodes.
 //!
-//! A leader sends heartbeats for each of its groups six times a second, and each replica checks its timers thirty times
-//! a second. With a hundred idle groups that cost a fifth of a core. So a group that has been idle for a while
-//! quiesces: its timers stop on all replicas, and one coalesced heartbeat per pair of nodes covers all such groups.
+//! A leader sends heartbeats for each of its groups six times a second, which does not scale to thousands of groups. So
+//! a group that has been idle for a while quiesces: its timers stop on all replicas, and one coalesced heartbeat per
+//! pair of nodes covers all such groups.
 //!
 //! ```text
 //! leader                                        follower
@@ -16,7 +16,7 @@
 //! immediately, which wakes its followers. Its lease has expired, so it confirms its leadership before it proposes. A
 //! follower also wakes when:
 //! - the leader's node sent no heartbeat for an election timeout; it then campaigns after a random delay, as usual;
-//! - that node's liveness epoch changed: it restarted, or one of its leaders ended without notifying the followers;
+//! - that node's liveness epoch changed: it restarted, or one of its leaders ended without a successor;
 //! - another replica requests its vote.
 //!
 //! In the last two cases it notifies the leader, so that the whole group wakes and Raft handles the situation.
@@ -54,6 +54,8 @@ use tidemark_runtime::{CoverageMark, mark};
 const STRAY_HEARTBEAT_TICKS: u64 = 20;
 /// A quiescent group takes part in one of this many housekeeping rounds.
 const QUIESCENT_ROUND_INTERVAL: u32 = 20;
+/// Heartbeat intervals for which a former leader waits for a successor. A leader transfer takes two round trips.
+const SUCCESSOR_CHECKS: u64 = 3;
 const YES: &[u8] = &[1];
 const NO: &[u8] = &[0];
 
@@ -106,9 +108,13 @@ pub(crate) struct Quiescence {
     /// before quiescence proves nothing after it.
     quiesce_count: AtomicU64,
     confirmed: AtomicU64,
-    /// Followers may still be quiescent under this leader, even if it is awake. If it stops leading, the node
-    /// increments its liveness epoch.
+    /// Followers may still be quiescent under this leader, even if it is awake. If it stops leading and no
+    /// successor appears, the node increments its liveness epoch.
     has_quiescent_followers: AtomicBool,
+    /// Consecutive checks that found such a leadership ended, and no successor.
+    leaderless_checks: AtomicU64,
+    /// The follower has woken and is waiting for its random delay, before which its timers must not start.
+    is_delaying: AtomicBool,
     /// Counts activity on this replica.
     activity: AtomicU64,
     /// The tick at which it last woke.
@@ -130,6 +136,8 @@ impl Quiescence {
             quiesce_count: AtomicU64::new(0),
             confirmed: AtomicU64::new(0),
             has_quiescent_followers: AtomicBool::new(false),
+            leaderless_checks: AtomicU64::new(0),
+            is_delaying: AtomicBool::new(false),
             activity: AtomicU64::new(0),
             woke_at: AtomicU64::new(0),
             state: Mutex::new(State::Awake),
@@ -225,6 +233,14 @@ impl GroupInner {
         self.raft.runtime_config().tick(!quiescent);
     }
 
+    /// Turns openraft's ticks on or off, unless quiescence controls them. See `timers`.
+    pub(super) fn set_ticks_if_awake(&self, on: bool) {
+        let state = self.quiescence.state.lock();
+        if matches!(*state, State::Awake) && !self.quiescence.is_delaying.load(Ordering::SeqCst) {
+            self.raft.runtime_config().tick(on);
+        }
+    }
+
     /// True if the replica has been awake for `time`. A leader has then sent heartbeats throughout, unless its task is
     /// blocked.
     pub(crate) fn was_awake_for(&self, time: Duration) -> bool {
@@ -300,6 +316,13 @@ impl GroupInner {
         let metrics = metrics.borrow_watched();
         let runs = metrics.running_state.is_ok() && self.machine.fault().is_none() && self.log.poisoned().is_none();
         runs && metrics.state == ServerState::Leader
+    }
+
+    /// True if another replica leads. A quorum has woken to elect it, and it keeps contacting the other members. So
+    /// they need no new liveness epoch, which would wake every group that this node leads.
+    fn has_successor(&self) -> bool {
+        let leader = self.raft.metrics().borrow_watched().current_leader;
+        leader.is_some_and(|leader| leader != self.node.0)
     }
 
     fn following(&self) -> Option<Following> {
@@ -524,6 +547,7 @@ impl Group {
             let following = following.clone();
             // The replica counts as awake from here on; only its timers start later.
             *state = State::Awake;
+            self.inner.quiescence.is_delaying.store(true, Ordering::SeqCst);
             self.inner.quiescence.quiescent.store(false, Ordering::SeqCst);
             following
         };
@@ -532,10 +556,8 @@ impl Group {
         let group = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
-            let state = group.inner.quiescence.state.lock();
-            if matches!(*state, State::Awake) {
-                group.inner.raft.runtime_config().tick(true);
-            }
+            group.inner.quiescence.is_delaying.store(false, Ordering::SeqCst);
+            group.inner.set_ticks_if_awake(true);
         });
     }
 
@@ -557,8 +579,7 @@ impl Group {
         }
     }
 
-    /// Makes followers that are still quiescent stop waiting for this replica, which is stopping or transferring
-    /// leadership.
+    /// Makes followers that are still quiescent stop waiting for this replica, which is stopping or no longer leads.
     pub(crate) fn end_quiescence(&self) {
         self.inner.wake();
         if self
@@ -566,6 +587,7 @@ impl Group {
             .quiescence
             .has_quiescent_followers
             .swap(false, Ordering::SeqCst)
+            && !self.inner.has_successor()
         {
             self.inner.liveness.increment_epoch();
         }
@@ -573,7 +595,12 @@ impl Group {
 
     /// Ends quiescence if this replica has lost its leadership for any reason.
     fn check_leadership(&self) {
-        if self.inner.quiescence.has_quiescent_followers.load(Ordering::SeqCst) && !self.inner.leads() {
+        let quiescence = &self.inner.quiescence;
+        if !quiescence.has_quiescent_followers.load(Ordering::SeqCst) || self.inner.leads() {
+            return quiescence.leaderless_checks.store(0, Ordering::Relaxed);
+        }
+        let checks = quiescence.leaderless_checks.fetch_add(1, Ordering::Relaxed);
+        if checks >= SUCCESSOR_CHECKS || self.inner.has_successor() || self.fault().is_some() {
             self.end_quiescence();
         }
     }

@@ -6,8 +6,10 @@ use crate::error::ConsensusError;
 use crate::group::{Group, GroupInner};
 use crate::metrics::ConsensusMetrics;
 use crate::types::{GroupStatus, Role};
+use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::metrics::RaftServerMetrics;
 use openraft::vote::RaftLeaderId;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
 use tidemark_runtime::mutant;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// A replica's view of its group's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,53 @@ pub struct Leadership {
     ///
     /// A leader transfer ends the lease, because its target can be elected immediately.
     pub unconfirmed: Duration,
+}
+
+/// The fields of a [`GroupStatus`] that change only with the leadership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaderStatus {
+    /// See [`GroupStatus::role`].
+    pub role: Role,
+    /// See [`GroupStatus::leader`].
+    pub leader: Option<NodeId>,
+    /// See [`GroupStatus::leader_ready`].
+    pub leader_ready: bool,
+    /// See [`GroupStatus::term`].
+    pub term: u64,
+}
+
+impl LeaderStatus {
+    fn of(status: &GroupStatus) -> LeaderStatus {
+        LeaderStatus {
+            role: status.role,
+            leader: status.leader,
+            leader_ready: status.leader_ready,
+            term: status.term,
+        }
+    }
+}
+
+/// The channels on which a replica's status is published.
+pub(crate) struct Publisher {
+    /// Current only while it has subscribers.
+    status: watch::Sender<GroupStatus>,
+    subscribed: Notify,
+    leader: watch::Sender<LeaderStatus>,
+}
+
+impl Publisher {
+    pub(crate) fn new(status: GroupStatus) -> Publisher {
+        Publisher {
+            leader: watch::Sender::new(LeaderStatus::of(&status)),
+            status: watch::Sender::new(status),
+            subscribed: Notify::new(),
+        }
+    }
+
+    fn publish(&self, status: GroupStatus) {
+        publish_if_changed(&self.leader, LeaderStatus::of(&status));
+        publish_if_changed(&self.status, status);
+    }
 }
 
 /// The inputs of a status other than openraft's metrics.
@@ -91,7 +140,15 @@ impl Group {
 
     /// Subscribes to status changes. Intermediate states may be skipped.
     pub fn watch(&self) -> watch::Receiver<GroupStatus> {
-        self.inner.status.subscribe()
+        self.inner.publish();
+        let receiver = self.inner.publisher.status.subscribe();
+        self.inner.publisher.subscribed.notify_one();
+        receiver
+    }
+
+    /// Subscribes to changes of leadership. Unlike [`Group::watch`], it costs nothing per entry.
+    pub fn watch_leader(&self) -> watch::Receiver<LeaderStatus> {
+        self.inner.publisher.leader.subscribe()
     }
 
     /// Waits until this node is the leader and has applied every entry of earlier terms. Returns its term.
@@ -142,10 +199,9 @@ impl GroupInner {
 
     pub(super) fn publish(&self) {
         let metrics = self.raft.metrics();
-        publish_if_changed(
-            &self.status,
-            build_status(&self.status_source(), &metrics.borrow_watched()),
-        );
+        // Borrowed until it is published, so that it cannot overwrite a newer status.
+        let metrics = metrics.borrow_watched();
+        self.publisher.publish(build_status(&self.status_source(), &metrics));
     }
 }
 
@@ -229,14 +285,28 @@ pub(crate) fn build_status(source: &StatusSource, metrics: &RaftMetrics<Types>) 
 /// task, is recorded as the replica's fault, so that the last status shows it and callers are rejected immediately.
 pub(crate) async fn publish_metrics(
     source: StatusSource,
-    mut metrics: openraft::alias::WatchReceiverOf<Types, RaftMetrics<Types>>,
-    status: Arc<watch::Sender<GroupStatus>>,
+    mut metrics: WatchReceiverOf<Types, RaftMetrics<Types>>,
+    mut server: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
+    publisher: Arc<Publisher>,
     stopped: Arc<AtomicBool>,
     counters: Arc<ConsensusMetrics>,
 ) {
-    let (mut seen_term, mut led_term) = (status.borrow().term, 0);
+    let (mut seen_term, mut led_term) = (publisher.leader.borrow().term, 0);
     loop {
-        let current = build_status(&source, &metrics.borrow_and_update());
+        let latest = {
+            let server = server.borrow_and_update();
+            (server.vote, server.state, server.current_leader)
+        };
+        let (current, is_latest) = {
+            let metrics = metrics.borrow_and_update();
+            let status = build_status(&source, &metrics);
+            let current = LeaderStatus::of(&status);
+            publisher.publish(status);
+            // openraft updates the server metrics first, and they have a new term only once its vote is durable.
+            let is_latest = latest == (metrics.vote, metrics.state, metrics.current_leader)
+                && metrics.vote.leader_id.term == metrics.current_term;
+            (current, is_latest)
+        };
         // Updates may be skipped, so a quick election shows only as a leader in a new term.
         if current.term > seen_term && matches!(current.role, Role::Candidate | Role::Leader) {
             counters.elections.inc();
@@ -246,8 +316,17 @@ pub(crate) async fn publish_metrics(
             led_term = current.term;
         }
         seen_term = current.term;
-        publish_if_changed(&status, current);
-        if metrics.changed().await.is_err() {
+        // The full metrics change about ten times per entry, so they are followed only while that is needed.
+        let is_settled = is_latest && (current.role != Role::Leader || current.leader_ready);
+        let changed = match is_settled && publisher.status.receiver_count() == 0 {
+            true => tokio::select! {
+                biased;
+                changed = server.changed() => changed.is_ok(),
+                () = publisher.subscribed.notified() => true,
+            },
+            false => metrics.changed().await.is_ok(),
+        };
+        if !changed {
             break;
         }
     }
@@ -256,12 +335,14 @@ pub(crate) async fn publish_metrics(
         let reason = running_fault(&metrics.borrow_watched()).unwrap_or_else(|| "the Raft task ended".to_string());
         source.machine.fail(reason);
     }
-    status.send_replace(build_status(&source, &metrics.borrow_watched()));
+    let last = build_status(&source, &metrics.borrow_watched());
+    publisher.leader.send_replace(LeaderStatus::of(&last));
+    publisher.status.send_replace(last);
 }
 
 /// Publishes a status to subscribers if it has changed. Every heartbeat response updates openraft's metrics, and waking
 /// the subscribers each time was a tenth of an idle group's cost.
-fn publish_if_changed(sender: &watch::Sender<GroupStatus>, status: GroupStatus) {
+fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<T>, status: T) {
     sender.send_if_modified(|current| {
         let changed = *current != status;
         if changed {

@@ -44,7 +44,6 @@ impl Group {
                 )));
             }
             self.wake_for_proposal().await.map_err(to_consensus_error)?;
-            self.end_quiescence();
             let to = self.transfer_target(to);
             self.inner
                 .raft

@@ -121,6 +121,31 @@ async fn heartbeats_of_a_live_node_do_not_mask_a_stopped_leader() {
     cluster.stop().await;
 }
 
+/// Leader balancing moves a few leaderships at a time. If each woke all groups, none would quiesce until it had ended.
+#[tokio::test(start_paused = true)]
+async fn a_leader_transfer_wakes_no_other_group() {
+    let cluster = Cluster::start(3, quiescing()).await;
+    let node = NodeId(1);
+    for group in [G, OTHER] {
+        cluster.start_group(group).await;
+        cluster.propose_anywhere(group, numbered(1)).await;
+        eventually("the leader to move", async || {
+            let _ = cluster.leader(group).await.transfer_leader(node).await;
+            cluster.group(node, group).status().leader_ready
+        })
+        .await;
+    }
+    quiescent(&cluster, 2).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    cluster.group(node, G).transfer_leader(NodeId(2)).await.unwrap();
+    cluster.leader_except(G, node).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for replica in cluster.running(OTHER) {
+        assert!(replica.is_dormant(Duration::from_secs(4)));
+    }
+    cluster.stop().await;
+}
+
 /// A quiescent follower redirects a misrouted request without waking, because its election timeout has long expired.
 #[tokio::test(start_paused = true)]
 async fn a_quiescent_follower_redirects_without_waking() {
