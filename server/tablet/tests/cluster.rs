@@ -751,3 +751,49 @@ async fn a_write_blocked_by_a_full_disk_completes_once_space_is_free() {
     assert_eq!(rows, ["after", "before", "during"]);
     cluster.stop().await;
 }
+
+/// Starts writes one at a time, and lets all tasks run after each. Paused time does not advance meanwhile.
+async fn start_writes(leader: &tidemark_tablet::Tablet, count: i64) -> Vec<tokio::task::JoinHandle<bool>> {
+    let mut writes = Vec::new();
+    for timestamp in 0..count {
+        let (leader, batch) = (leader.clone(), put("r", timestamp, "v"));
+        writes.push(tokio::spawn(async move { leader.write(batch, 0).await.is_ok() }));
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+    }
+    writes
+}
+
+#[tokio::test]
+async fn writes_share_an_entry_while_the_node_is_busy_or_an_entry_is_in_flight() {
+    let mut cluster = Cluster::start_stable(3, schema(1, EAST, &[])).await;
+    let leader = cluster.leader().await;
+    leader.write(put("r", 0, "v"), 0).await.unwrap();
+    tokio::time::pause();
+    leader.write(put("r", 0, "v"), 0).await.unwrap();
+    let last_index = || leader.group().status().last_index.unwrap();
+    let before = last_index();
+
+    let slots = Vec::from_iter(std::iter::from_fn(|| {
+        leader.group().request_batch_slot().try_recv().ok()
+    }));
+    let writes = start_writes(&leader, 10).await;
+    assert_eq!(last_index(), before);
+    drop(slots);
+    assert!(join_all(writes).await.into_iter().all(|written| written.unwrap()));
+    assert_eq!(last_index(), before + 1);
+
+    let node = leader.group().status().node;
+    cluster.network.isolate(node, cluster.nodes.keys().copied());
+    let writes = start_writes(&leader, 10).await;
+    assert_eq!(last_index(), before + 2, "the first write does not wait");
+    until("the stuck entry stops holding the others", || {
+        last_index() == before + 3
+    })
+    .await;
+    cluster.network.heal();
+    assert!(join_all(writes).await.into_iter().all(|written| written.unwrap()));
+    assert_eq!(last_index(), before + 3);
+    cluster.stop().await;
+}

@@ -1,5 +1,6 @@
 //! The leader's side of the write path: validates requests, assigns timestamps and proposes commands to Raft.
 
+mod batcher;
 mod close_schedule;
 mod deadline;
 pub(crate) mod expiry;

@@ -12,6 +12,8 @@
 //! that has seen other commit timestamps. Commit timestamp order thus equals submission order and log order (INV-20,
 //! checked again at apply).
 //!
+//! `batcher` decides how long writes are collected.
+//!
 //! A closed timestamp is due when no commit timestamp has been assigned for an interval, whatever else is proposed. A
 //! tablet that only receives must still report to its peers that it wrote nothing, or their watermarks would stall
 //! (O14). Closed timestamps therefore bypass the queue, and only local commit timestamps postpone them.
@@ -23,6 +25,7 @@ use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
 use crate::command::operation::{check_and_mutate, closed_timestamp, read_modify_write, remote, set_schema, write};
 use crate::command::response::{self, Failures};
+use crate::propose::batcher::Batcher;
 use crate::propose::close_schedule::{CloseInputs, CloseSchedule};
 use crate::propose::deadline::commit_ts_by;
 use crate::propose::proposal::{Proposal, QueuedWrite, Request, Responder, reject, reply};
@@ -37,7 +40,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::limits::COALESCED_EXPANDED_BYTES_MAX;
 use tidemark_base::{CommitTs, Error, Reason, Result, TableSchema};
-use tidemark_consensus::{Group, GroupStatus, LogStore, Pending, ProposeError, Role};
+use tidemark_consensus::{BatchSlot, Group, LeaderStatus, LogStore, Pending, ProposeError, Role};
 use tidemark_runtime::{CancellationToken, Permit, TimeKind, hlc_ms, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -55,7 +58,8 @@ pub(crate) struct Proposer {
     log: Arc<dyn LogStore>,
     shutdown: CancellationToken,
     queue: mpsc::Receiver<Request>,
-    status: watch::Receiver<GroupStatus>,
+    status: watch::Receiver<LeaderStatus>,
+    batcher: Batcher,
     /// A request that was dequeued but could not join the previous group commit.
     deferred: Option<Request>,
     /// Submitted proposals. Each resolves to whether it carried a local commit timestamp.
@@ -77,7 +81,8 @@ impl Proposer {
         initial_schema: Option<Arc<TableSchema>>,
     ) -> Proposer {
         Proposer {
-            status: group.watch(),
+            status: group.watch_leader(),
+            batcher: Batcher::default(),
             timestamps: TimestampAllocator::new(shared.clone()),
             closes: CloseSchedule::new(&shared.settings, &shared.descriptor),
             in_flight: FuturesUnordered::new(),
@@ -95,9 +100,10 @@ impl Proposer {
     /// Runs until the tablet stops, then fails all queued requests.
     pub(crate) async fn run(mut self) {
         while !self.shutdown.is_cancelled() {
-            let status = self.status.borrow_and_update().clone();
+            let status = *self.status.borrow_and_update();
             if status.leader_ready {
                 self.lead(status.term).await;
+                self.reject_held();
                 continue;
             }
             let is_leader = status.role == Role::Leader;
@@ -121,6 +127,17 @@ impl Proposer {
         }
         // In-flight proposals complete when the Raft group stops, which happens next.
         while self.in_flight.next().await.is_some() {}
+    }
+
+    /// Fails the writes that were held when the leadership ended, and frees their slot.
+    fn reject_held(&mut self) {
+        for (_, responder, _) in std::mem::take(&mut self.batcher).take() {
+            let error = match self.shutdown.is_cancelled() {
+                true => error::stopped("the tablet is stopping on this node"),
+                false => error::not_leader(&self.shared.descriptor, self.status.borrow().leader),
+            };
+            reply(responder, Err(error));
+        }
     }
 
     /// Proposes requests for as long as this node is leader in `term`.
@@ -156,6 +173,7 @@ impl Proposer {
                         return;
                     }
                 }
+                slot = self.batcher.turn(&self.group), if has_capacity => self.propose_writes(term, slot).await,
                 request = self.queue.recv(), if has_capacity => match request {
                     Some(request) => self.propose(term, request).await,
                     None => return,
@@ -167,13 +185,19 @@ impl Proposer {
 
     fn on_completed(&mut self, has_commit_ts: bool) {
         self.local_in_flight -= usize::from(has_commit_ts);
+        if has_commit_ts {
+            self.batcher.on_completed();
+        }
     }
 
     /// Time until the next closed timestamp is due. `None` if the table has no peers, the tablet is sealed, the clock
-    /// is untrusted, or a proposal with a local commit timestamp is in flight.
+    /// is untrusted, or a proposal with a local commit timestamp is held or in flight.
     fn closed_timestamp_due_in(&mut self) -> Option<Duration> {
+        if self.local_in_flight > 0 || !self.batcher.is_empty() {
+            return None;
+        }
         let schema = self.shared.schema().filter(|_| !self.shared.is_sealed())?;
-        if schema.peers.is_empty() || self.local_in_flight > 0 || self.shared.clock_distrust().is_some() {
+        if schema.peers.is_empty() || self.shared.clock_distrust().is_some() {
             return None;
         }
         let state = self.shared.replication();
@@ -206,9 +230,18 @@ impl Proposer {
             Proposal::Remote(..) | Proposal::Encoded(..) | Proposal::ClosedTimestamp(_)
         ) {
             self.closes.on_activity(self.shared.clock.monotonic());
+            // These follow the held writes. The others may overtake them, or replication would cut every batch short.
+            if !matches!(proposal, Proposal::Write(..)) {
+                self.submit_held(term).await;
+            }
         }
         match proposal {
-            Proposal::Write(write, responder) => self.propose_writes(term, write, responder, permit).await,
+            Proposal::Write(write, responder) => {
+                self.batcher.hold((write, responder, permit));
+                if self.batcher.is_full() {
+                    self.propose_writes(term, None).await;
+                }
+            }
             // The caller has given up, so committing the write could only surprise it.
             Proposal::CheckAndMutate(.., responder) | Proposal::ReadModifyWrite(.., responder)
                 if responder.is_closed() => {}
@@ -259,32 +292,34 @@ impl Proposer {
         }
     }
 
-    /// Group commit: coalesces this write and those queued behind it into one entry, up to `proposal_bytes_max`.
-    async fn propose_writes(
-        &mut self,
-        term: u64,
-        write: QueuedWrite,
-        responder: Responder<(CommitTs, Failures)>,
-        permit: Permit,
-    ) {
-        let mut bytes = write.batch.bytes().len();
-        let mut writes = vec![(write, responder, permit)];
-        while bytes < self.shared.settings.proposal_bytes_max {
+    /// Group commit: coalesces the held writes and those queued behind them into one entry, up to `proposal_bytes_max`.
+    async fn propose_writes(&mut self, term: u64, slot: Option<BatchSlot>) {
+        if self.batcher.is_empty() {
+            return;
+        }
+        let bytes_max = self.shared.settings.proposal_bytes_max;
+        while self.batcher.bytes() < bytes_max && self.deferred.is_none() {
             match self.queue.try_recv() {
                 Ok(Request {
                     proposal: Proposal::Write(write, responder),
                     permit,
-                }) if bytes + write.batch.bytes().len() <= self.shared.settings.proposal_bytes_max => {
-                    bytes += write.batch.bytes().len();
-                    writes.push((write, responder, permit));
+                }) if self.batcher.bytes() + write.batch.bytes().len() <= bytes_max => {
+                    self.batcher.hold((write, responder, permit));
                 }
-                Ok(other) => {
-                    self.deferred = Some(other);
-                    break;
-                }
+                Ok(other) => self.deferred = Some(other),
                 Err(_) => break,
             }
         }
+        let in_flight = self.local_in_flight;
+        self.submit_held(term).await;
+        if self.local_in_flight > in_flight {
+            self.batcher.on_submitted(self.local_in_flight, slot);
+        }
+    }
+
+    /// Assigns timestamps to the held writes and submits them.
+    async fn submit_held(&mut self, term: u64) {
+        let writes = self.batcher.take();
         let mut batches = Vec::with_capacity(writes.len());
         let mut responders = Vec::with_capacity(writes.len());
         let (mut bytes, mut expanded) = (0, 0);
@@ -383,6 +418,7 @@ impl Proposer {
                 expiry_micros: self.shared.clock_verdict.now_micros(TimeKind::Expiry),
             });
         let command = set_schema::encode(schema, time);
+        self.group.announce_commits();
         self.submit_and_reply(term, command, time.is_some(), responder, permit)
             .await;
     }

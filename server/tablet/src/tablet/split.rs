@@ -21,6 +21,8 @@ impl Tablet {
     /// the seal. A follower may apply it first, while the leader still serves reads.
     pub async fn seal(&self, split: &Split) -> Result<()> {
         let command = seal::encode(split);
+        // Writes pause until a quorum has applied the seal.
+        self.group().announce_commits();
         let proposal = |responder| Proposal::Encoded(command.clone(), responder);
         match self.propose_and_wait(command.len(), proposal).await {
             Err(error) if error.reason() == Reason::TabletSplit => {

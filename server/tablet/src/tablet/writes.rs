@@ -12,7 +12,6 @@ use crate::propose::proposal::{Proposal, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
 use bytes::Bytes;
 use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Result};
-use tidemark_consensus::Role;
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
 
@@ -183,9 +182,9 @@ impl Tablet {
     fn validator(&self) -> Result<Validator<'_>> {
         let shared = &self.inner.shared;
         shared.check_not_sealed()?;
-        let status = self.inner.group.status();
-        if status.role != Role::Leader {
-            return Err(error::not_leader(&shared.descriptor, status.leader));
+        let leadership = self.inner.group.leadership();
+        if !leadership.is_leader() {
+            return Err(error::not_leader(&shared.descriptor, leadership.leader));
         }
         let schema = shared.schema().ok_or_else(error::schema_pending)?;
         // Checked first: against a time that is in doubt, a correct cell timestamp could be rejected for good.
