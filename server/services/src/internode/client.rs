@@ -61,12 +61,11 @@ pub struct NodeClients {
     /// The addresses from the settings, which are needed to reach the catalog in the first place.
     seeds: BTreeMap<NodeId, String>,
     catalog: OnceLock<Catalog>,
-    nodes: Mutex<BTreeMap<NodeId, NodeChannels>>,
+    nodes: Mutex<BTreeMap<NodeId, Arc<NodeChannels>>>,
     address_states: Mutex<BTreeMap<NodeId, AddressState>>,
     fatal_rejection: watch::Sender<Option<Error>>,
 }
 
-#[derive(Clone)]
 struct NodeChannels {
     address: String,
     /// See [`Dialer::generation`] and [`Dialer::address_generation`].
@@ -152,7 +151,7 @@ impl NodeClients {
 
     /// A client for a node's public `Data` service, used to forward requests.
     pub fn data(&self, node: NodeId) -> Result<DataClient<Channel>> {
-        let client = DataClient::new(self.channels(node)?.data);
+        let client = DataClient::new(self.channels(node)?.data.clone());
         Ok(client
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
@@ -160,7 +159,7 @@ impl NodeClients {
 
     /// A client for a node's public `Cluster` service, used to forward requests.
     pub fn cluster(&self, node: NodeId) -> Result<ClusterClient<Channel>> {
-        Ok(ClusterClient::new(self.channels(node)?.data).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        Ok(ClusterClient::new(self.channels(node)?.data.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     /// Pings a node, with a timeout of one second.
@@ -172,7 +171,7 @@ impl NodeClients {
         let alternative = self.alternative(node);
         let channel = match &alternative {
             Some(address) => channel(&self.dialer, address)?,
-            None => self.channels(node)?.ping,
+            None => self.channels(node)?.ping.clone(),
         };
         let request = wire::PingRequest {
             header: self.header(node),
@@ -316,10 +315,10 @@ impl NodeClients {
     }
 
     fn client(&self, node: NodeId, pick: impl Fn(&NodeChannels) -> Channel) -> Result<InternodeClient<Channel>> {
-        Ok(with_size_limits(InternodeClient::new(pick(&self.channels(node)?))))
+        Ok(with_size_limits(InternodeClient::new(pick(&*self.channels(node)?))))
     }
 
-    fn channels(&self, node: NodeId) -> Result<NodeChannels> {
+    fn channels(&self, node: NodeId) -> Result<Arc<NodeChannels>> {
         let address = self.address(node).ok_or_else(|| {
             let delay = Duration::from_millis(500);
             Error::unavailable(Reason::NodeNotFound, format!("the address of {node} is unknown"), delay)
@@ -329,7 +328,7 @@ impl NodeClients {
         match nodes.get(&node) {
             Some(channels) if channels.address == address && channels.generation == generation => Ok(channels.clone()),
             _ => {
-                let channels = NodeChannels::new(&self.dialer, address)?;
+                let channels = Arc::new(NodeChannels::new(&self.dialer, address)?);
                 nodes.insert(node, channels.clone());
                 Ok(channels)
             }
@@ -352,9 +351,9 @@ impl Transport for NodeClients {
     ) -> BoxFuture<'static, std::result::Result<Bytes, TransportError>> {
         let (group, kind) = (message.group.0, message.kind);
         let stream = self.channels(target).map(|channels| match message.kind {
-            kind if is_snapshot(kind) => channels.snapshots,
-            kind if is_priority(kind, message.body.len()) => channels.small,
-            _ => channels.large,
+            kind if is_snapshot(kind) => channels.snapshots.clone(),
+            kind if is_priority(kind, message.body.len()) => channels.small.clone(),
+            _ => channels.large.clone(),
         });
         let request = wire::RaftRequest {
             header: self.header(target),

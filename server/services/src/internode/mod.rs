@@ -1,6 +1,7 @@
 //! The internal `Internode` service between the nodes of one region: server, clients and the Raft message stream.
 
 pub mod client;
+mod coalesce;
 mod fencing;
 pub mod join;
 pub(crate) mod raft_stream;

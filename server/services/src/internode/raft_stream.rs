@@ -12,6 +12,7 @@
 //! Responses arrive in any order, so a follower that waits for its disk does not block other groups. If the stream
 //! breaks, all pending messages fail and the next message opens a new stream.
 
+use crate::internode::coalesce::coalesce;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ pub(crate) enum SendError {
 /// A lazily opened stream of Raft messages to one node. Cheap to clone; clones share the stream.
 #[derive(Clone)]
 pub(crate) struct RaftStream {
-    client: InternodeClient<Channel>,
+    client: Arc<InternodeClient<Channel>>,
     open: Arc<Mutex<Option<OpenStream>>>,
 }
 
@@ -77,7 +78,7 @@ impl RaftStream {
     /// Creates a stream that is opened by its first message.
     pub(crate) fn new(client: InternodeClient<Channel>) -> RaftStream {
         RaftStream {
-            client,
+            client: Arc::new(client),
             open: Arc::default(),
         }
     }
@@ -120,7 +121,7 @@ impl RaftStream {
             pending: Arc::default(),
         };
         // The task ends when the connection breaks or the last sender is dropped.
-        tokio::spawn(run(self.client.clone(), requests, open.pending.clone()));
+        tokio::spawn(run((*self.client).clone(), requests, open.pending.clone()));
         *slot = Some(open.clone());
         open
     }
@@ -128,7 +129,7 @@ impl RaftStream {
 
 /// Drives one stream until it ends, dispatching responses to their senders.
 async fn run(mut client: InternodeClient<Channel>, requests: mpsc::Receiver<wire::RaftRequest>, pending: Arc<Pending>) {
-    let end = match client.raft_stream(ReceiverStream::new(requests)).await {
+    let end = match client.raft_stream(coalesce(ReceiverStream::new(requests))).await {
         Err(status) => status,
         Ok(response) => {
             let mut responses = response.into_inner();

@@ -4,6 +4,7 @@
 
 use crate::context::ServiceContext;
 use crate::convert::{quarantine, region_id, scrub};
+use crate::internode::coalesce::coalesce;
 use crate::internode::raft_stream::{is_one_way, is_snapshot};
 use crate::internode::recovery::{order_from, wire_report};
 use crate::internode::{fencing, join};
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use prost::Message;
 use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, GroupId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
@@ -63,7 +65,7 @@ impl InternodeService {
     }
 
     /// Handles one message of a Raft stream. An error is returned in the response and does not end the stream.
-    async fn raft_response(self, request: wire::RaftRequest) -> Option<wire::RaftResponse> {
+    async fn raft_response(self: Arc<Self>, request: wire::RaftRequest) -> Option<wire::RaftResponse> {
         let id = request.id;
         let kind = message_kind(&request);
         let timeout = raft_timeout(&request);
@@ -108,7 +110,7 @@ impl Internode for InternodeService {
     type RaftStreamStream = BoxStream<'static, Result<wire::RaftResponse, Status>>;
 
     async fn raft_stream(&self, request: Request<Streaming<wire::RaftRequest>>) -> RpcResult<Self::RaftStreamStream> {
-        let service = self.clone();
+        let service = Arc::new(self.clone());
         let shutdown = self.shutdown.clone().cancelled_owned();
         // The request stream ends after a message that cannot be decoded.
         let requests = request
@@ -117,7 +119,7 @@ impl Internode for InternodeService {
             .filter_map(|message| ready(message.ok()));
         let responses = requests.map(move |request| service.clone().raft_response(request));
         let responses = responses.buffer_unordered(RAFT_CONCURRENCY).filter_map(ready);
-        Ok(Response::new(responses.map(Ok).boxed()))
+        Ok(Response::new(coalesce(responses.boxed()).map(Ok).boxed()))
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
