@@ -19,6 +19,7 @@ use crate::row_cache::read::{read_latest, read_latest_cached};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{
     CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, TombstoneRef, VersionLimit,
@@ -397,6 +398,17 @@ pub trait Engine: Send + Sync {
     /// The memory of the memtables that accept writes, and that plus the memory of those being flushed. May block.
     fn memtable_bytes(&self) -> (u64, u64) {
         (self.unflushed_bytes(), self.unflushed_bytes())
+    }
+
+    /// True if [`Engine::seal_head`] has work to do at the monotonic time `now`. Does not block.
+    fn needs_sealing(&self, _now: Duration) -> bool {
+        false
+    }
+
+    /// Encodes recent series writes into blocks, if that is due, and returns true if it was. Blocks the caller; reads
+    /// and writes continue, and no result changes. The in-memory engine has no head.
+    fn seal_head(&self, _now: Duration) -> Result<bool, EngineError> {
+        Ok(false)
     }
 
     /// Reads the files numbered `from` or higher from the disk, in ascending order, and compares each with its

@@ -223,6 +223,7 @@ pub(crate) fn spawn_tasks(
         "maintenance",
         maintenance::maintain_tablets(status.clone(), registry.clone(), stop()),
     );
+    tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));
     tasks.spawn("feeds", maintenance::compact_feeds(registry.clone(), stop()));
     tasks.spawn("gc", maintenance::collect_garbage(registry.clone(), stop()));
     let registering = registration::register(

@@ -26,6 +26,7 @@ impl Tablet {
     /// them separately.
     pub async fn maintain(&self) {
         self.maintenance_tick().await;
+        self.seal_head_if_due().await;
         self.compact_feed_if_due().await;
         self.collect_garbage_if_due().await;
     }
@@ -81,6 +82,26 @@ impl Tablet {
             .await
         {
             tracing::debug!(tablet = %shared.descriptor, %error, "drain proposal failed; retrying in the next round");
+        }
+    }
+
+    /// Encodes recent series writes into blocks once their time blocks are finished. Takes about a second for every ten
+    /// million samples.
+    pub async fn seal_head_if_due(&self) {
+        let shared = self.shared();
+        let now = shared.clock.monotonic();
+        // The children of a split seal their own halves.
+        let is_due = |engine: &Arc<dyn Engine>| engine.needs_sealing(now) && !shared.is_sealed();
+        let Some(engine) = shared.engine().ok().filter(is_due) else {
+            return;
+        };
+        let descriptor = &shared.descriptor;
+        match tidemark_runtime::spawn_blocking(move || engine.seal_head(now)).await {
+            Ok(Ok(true)) => shared.counters.head_seals.inc(),
+            Ok(Ok(false) | Err(EngineError::Cancelled)) => {}
+            Ok(Err(_)) if shared.engine().is_err() => {}
+            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot seal series blocks; will retry"),
+            Err(error) => tracing::error!(tablet = %descriptor, %error, "sealing series blocks panicked"),
         }
     }
 

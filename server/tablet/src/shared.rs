@@ -75,6 +75,7 @@ pub(crate) struct Counters {
     pub(crate) remote_rows: HeldCounter,
     pub(crate) remote_duplicates: HeldCounter,
     pub(crate) garbage_collections: HeldCounter,
+    pub(crate) head_seals: HeldCounter,
 }
 
 impl Counters {
@@ -90,6 +91,10 @@ impl Counters {
             remote_duplicates: counter(
                 "tidemark_tablet_remote_duplicates",
                 "Duplicate messages received from peer regions, by table.",
+            ),
+            head_seals: counter(
+                "tidemark_series_seals",
+                "Times that recent series writes were encoded into blocks, by table.",
             ),
             garbage_collections: counter("tidemark_tablet_garbage_collections", "Garbage collections, by table."),
         }

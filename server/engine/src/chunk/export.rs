@@ -15,7 +15,8 @@ use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT};
 use crate::range_entry::{RangeEntries, limit_key};
 use crate::read::iterator::EntryIterator;
-use crate::series::record_key::{RecordKey, time_block_key};
+use crate::series::cursor::{GroupCursor, Tier};
+use crate::series::record_key::{RecordKey, group_family, group_len, push_start};
 use crate::series::transfer::{BlockCutter, Position, Selection, Slice, Summary};
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
@@ -64,14 +65,14 @@ fn cell_load(key_bytes: usize) -> usize {
 pub(crate) struct Snapshot<'a, C, R> {
     /// The cell records and tombstones.
     pub(crate) cells: C,
-    /// The raw series records.
-    pub(crate) records: R,
+    /// The series data.
+    pub(crate) groups: R,
     pub(crate) ranges: &'a RangeEntries,
     pub(crate) schema: Option<&'a TableSchema>,
 }
 
 /// Runs one step of an export. `stored_bytes` estimates the size of a key range.
-pub(crate) fn export<C: EntryIterator, R: EntryIterator>(
+pub(crate) fn export<C: EntryIterator, R: GroupCursor>(
     mut snapshot: Snapshot<'_, C, R>,
     spec: &ExportSpec<'_>,
     cursor: &[u8],
@@ -83,9 +84,9 @@ pub(crate) fn export<C: EntryIterator, R: EntryIterator>(
     let next = match cursor {
         Cursor::Ranges(from) => match step.range_entries(snapshot.ranges, &from) {
             Some(next) => Some(next),
-            None => step.rows(&mut snapshot.cells, &mut snapshot.records, &[], None)?,
+            None => step.rows(&mut snapshot.cells, &mut snapshot.groups, &[], None)?,
         },
-        Cursor::Rows(from, inside) => step.rows(&mut snapshot.cells, &mut snapshot.records, &from, inside)?,
+        Cursor::Rows(from, inside) => step.rows(&mut snapshot.cells, &mut snapshot.groups, &from, inside)?,
     };
     let fraction = match &next {
         None => 1.0,
@@ -146,7 +147,7 @@ impl<'a> Step<'a> {
         }
     }
 
-    fn has_room(&self, bytes: usize, load: usize) -> bool {
+    fn fits(&self, bytes: usize, load: usize) -> bool {
         (self.builder.len() + bytes).max(self.load + load) <= self.spec.bytes_max
     }
 
@@ -173,7 +174,7 @@ impl<'a> Step<'a> {
             if key[..] < *from {
                 continue;
             }
-            if !self.builder.is_empty() && !self.has_room(key.len(), 0) {
+            if !self.builder.is_empty() && !self.fits(key.len(), 0) {
                 return Some(Cursor::Ranges(key));
             }
             let tombstone = tombstone.filter(|t| t.commit_ts.hlc <= self.spec.through_hlc);
@@ -191,21 +192,25 @@ impl<'a> Step<'a> {
     fn rows(
         &mut self,
         cells: &mut impl EntryIterator,
-        records: &mut impl EntryIterator,
+        groups: &mut impl GroupCursor,
         from: &[u8],
         mut inside: Option<Position>,
     ) -> Result<Option<Cursor>, EngineError> {
-        cells.seek(from.max(&self.start));
-        records.seek(from.max(&self.start));
+        let start = from.max(&self.start);
+        let first_group = group_len(start).map_or(start, |length| &start[..length]).to_vec();
+        // Within its group, a cell key precedes all time blocks.
+        let resumed = RecordKey::parse(start).ok().map(|record| record.start);
+        cells.seek(start);
         check(cells)?;
-        check(records)?;
+        groups.seek(&first_group)?;
         loop {
             if !(self.should_continue)() {
                 return Err(EngineError::Cancelled);
             }
             let cell = cells.entry().filter(|(key, _)| **key < self.end[..]);
-            let record = records.entry().map(|(key, _)| key).filter(|key| **key < self.end[..]);
-            if let Some((key, value)) = cell.filter(|(key, _)| record.is_none_or(|record| *key < record)) {
+            let group = groups.group().filter(|group| **group < self.end[..]);
+            let is_first = |key: &[u8]| group.is_none_or(|group| key < group || key.starts_with(group));
+            if let Some((key, value)) = cell.filter(|(key, _)| is_first(key)) {
                 let corrupt = |e| cells.corruption(format!("{e}: {key:02x?}"));
                 if self.ends_before(key) || !self.entry(key, value).map_err(corrupt)? {
                     return Ok(Some(Cursor::Rows(key.to_vec(), None)));
@@ -214,20 +219,65 @@ impl<'a> Step<'a> {
                 check(cells)?;
                 continue;
             }
-            let Some(record) = record else { return Ok(None) };
-            let corrupt = |e| records.corruption(format!("{e}: series record {record:02x?}"));
-            let key = time_block_key(record).map_err(corrupt)?.to_vec();
-            if self.ends_before(&key) {
-                return Ok(Some(Cursor::Rows(key, None)));
+            let Some(group) = group.map(<[u8]>::to_vec) else {
+                return Ok(None);
+            };
+            let resumed = resumed.filter(|_| group == first_group);
+            let inside = inside.take().filter(|_| resumed.is_some());
+            if let Some(next) = self.group(groups, &group, resumed.unwrap_or(i64::MAX), inside)? {
+                return Ok(Some(next));
             }
-            let inside = inside.take().filter(|_| key == from);
-            let next = self.time_block(records, &key, inside);
-            let next = next.map_err(|e| records.corruption(format!("{e}: series records at {key:02x?}")))?;
-            check(records)?;
-            if next.is_some() {
+            groups.next_group()?;
+        }
+    }
+
+    /// Adds the time blocks of the current group from the one at `last` on. Returns a cursor if any remain.
+    fn group(
+        &mut self,
+        groups: &mut impl GroupCursor,
+        group: &[u8],
+        mut last: i64,
+        mut inside: Option<Position>,
+    ) -> Result<Option<Cursor>, EngineError> {
+        let key_of = |start: i64| {
+            let mut key = group.to_vec();
+            push_start(&mut key, start);
+            key
+        };
+        let family = group_family(group);
+        let layout = self.schema.and_then(|schema| schema.family(family)).map(|f| f.layout);
+        let length = layout.and_then(|layout| layout.block_micros());
+        let first = length.map_or(i64::MIN, |length| self.spec.times.from.saturating_sub(length - 1));
+        // A step that selects nothing must still end.
+        if inside.is_none() && self.ends_before(group) {
+            return Ok(Some(Cursor::Rows(key_of(last), None)));
+        }
+        self.enter_row(group)
+            .map_err(|e| groups.corruption(format!("{e}: {group:02x?}")))?;
+        self.visited += group.len();
+        while !self.is_dropped(family) {
+            if !(self.should_continue)() {
+                return Err(EngineError::Cancelled);
+            }
+            let (starts, mut parts) = (first..=last.min(self.spec.times.to), Vec::new());
+            let Some(start) = groups.time_block(starts, Tier::All, &mut |part| parts.push(part.to_vec()))? else {
+                break;
+            };
+            let key = key_of(start);
+            let next = match inside.take().filter(|_| start == last) {
+                Some(inside) => self.slice(&parts, &key, family, Some(inside)),
+                None => self.time_block(&parts, &key, family),
+            };
+            let next = next.map_err(|e| groups.corruption(format!("{e}: series records at {key:02x?}")))?;
+            let (None, Some(before)) = (&next, start.checked_sub(1)) else {
                 return Ok(next);
+            };
+            last = before;
+            if self.ends_before(group) {
+                return Ok(Some(Cursor::Rows(key_of(last), None)));
             }
         }
+        Ok(None)
     }
 
     fn enter_row(&mut self, key: &[u8]) -> Result<(), Malformed> {
@@ -244,7 +294,7 @@ impl<'a> Step<'a> {
         Ok(())
     }
 
-    /// Adds a tombstone or a cell record if it is selected. Returns false if the chunk has no room for it.
+    /// Adds a tombstone or a cell record if it is selected. Returns false if the chunk has no space for it.
     fn entry(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Malformed> {
         self.enter_row(key)?;
         self.visited += key.len() + value.len();
@@ -258,7 +308,7 @@ impl<'a> Step<'a> {
         if is_omitted || self.is_dropped(family) {
             return Ok(true);
         }
-        if !self.builder.is_empty() && !self.has_room(key.len() + value.len(), cell_load(key.len())) {
+        if !self.builder.is_empty() && !self.fits(key.len() + value.len(), cell_load(key.len())) {
             return Ok(false);
         }
         self.load += cell_load(key.len());
@@ -289,37 +339,23 @@ impl<'a> Step<'a> {
         Ok(true)
     }
 
-    /// Adds the time block with `key`, at whose first record the iterator is. Returns a cursor if some of it remains,
-    /// and otherwise moves past it. The caller must check the iterator for an error.
-    fn time_block(
-        &mut self,
-        records: &mut impl EntryIterator,
-        key: &[u8],
-        inside: Option<Position>,
-    ) -> Result<Option<Cursor>, Malformed> {
-        self.enter_row(key)?;
-        let RecordKey { family, start } = RecordKey::parse(key)?;
-        if inside.is_some() {
-            return self.slice(records, key, family, inside);
-        }
-        let is_omitted = self.is_dropped(family) || start > self.spec.times.to;
+    /// Adds the time block with `key`. Returns a cursor if some of it remains.
+    fn time_block(&mut self, parts: &[Vec<u8>], key: &[u8], family: FamilyId) -> Result<Option<Cursor>, Malformed> {
         let mut blocks: Vec<(Vec<u8>, Summary)> = Vec::new();
         let (mut bytes, mut load) = (0, 0);
-        while let Some((_, value)) = records.entry().filter(|(found, _)| found.starts_with(key)) {
+        for value in parts {
             self.visited += key.len() + value.len();
-            if !is_omitted && let Some((block, summary)) = self.cutter.select(value, self.selection)? {
+            if let Some((block, summary)) = self.cutter.select(value, self.selection)? {
                 bytes += key.len() + block.len();
                 load += summary.cells * cell_load(key.len());
                 blocks.push((block, summary));
-                if !self.has_room(bytes, load) {
-                    if !self.builder.is_empty() {
-                        return Ok(Some(Cursor::Rows(key.to_vec(), None)));
-                    }
-                    records.seek(key);
-                    return self.slice(records, key, family, None);
+                if !self.fits(bytes, load) {
+                    return match self.builder.is_empty() {
+                        true => self.slice(parts, key, family, None),
+                        false => Ok(Some(Cursor::Rows(key.to_vec(), None))),
+                    };
                 }
             }
-            records.next();
         }
         self.load += load;
         for (block, summary) in blocks {
@@ -331,16 +367,15 @@ impl<'a> Step<'a> {
     /// Fills the empty chunk with the cells of an oversized time block from `from` on.
     fn slice(
         &mut self,
-        records: &mut impl EntryIterator,
+        parts: &[Vec<u8>],
         key: &[u8],
         family: FamilyId,
         from: Option<Position>,
     ) -> Result<Option<Cursor>, Malformed> {
         let mut slice = Slice::new(self.selection, from, self.spec.bytes_max, cell_load(key.len()));
-        while let Some((_, value)) = records.entry().filter(|(found, _)| found.starts_with(key)) {
+        for value in parts {
             self.visited += key.len() + value.len();
             self.cutter.add_to_slice(&mut slice, value)?;
-            records.next();
         }
         if let Some(block) = &slice.block {
             let summary = self.cutter.summarize(block)?;

@@ -1,9 +1,10 @@
 //! The in-memory engine's part in a copy between tablets: exporting and settling.
 
-use super::{Map, MapIterator, MemoryEngine};
+use super::{MapIterator, MemoryEngine};
 use crate::api::{CancelCheck, EngineError, GcSafePoint};
 use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
 use crate::gc::policy::Pass;
+use crate::series::cursor::NoGroups;
 use std::ops::Bound;
 use tidemark_base::CommitTs;
 
@@ -21,7 +22,7 @@ impl MemoryEngine {
         };
         let snapshot = Snapshot {
             cells: MapIterator::new(&content.entries),
-            records: MapIterator::new(&Map::default()),
+            groups: NoGroups,
             ranges: &content.ranges,
             schema: schema.as_deref(),
         };

@@ -12,7 +12,7 @@ use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
 use crate::series::builder::RecordBuilder;
 use crate::series::operands::OperandBuffer;
-use crate::series::record_key::{push_record_key, time_block};
+use crate::series::record_key::{RecordKey, push_record_key, time_block};
 use crate::series::transfer::{BlockPacker, BlockReader};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -110,14 +110,25 @@ impl<'a> RocksBatch<'a> {
         });
     }
 
-    /// Adds all series records to the batch as merge operands.
+    /// Adds all series records to the open generation. The caller holds the writer lock, so that it stays open.
     fn merge_series(&mut self) {
-        self.emit_series();
-        let series = self.engine.series_cf();
-        let (batch, cf_mask) = (&mut self.batch, &mut self.cf_mask);
+        if self.operands.is_empty() {
+            return;
+        }
+        self.cf_mask |= 1 << SERIES_CF_INDEX;
+        let (engine, batch) = (self.engine, &mut self.batch);
+        let (head, mut load) = (engine.head_cf(), engine.series.load.lock());
+        let mut head_key = engine.series.generations().end().to_be_bytes().to_vec();
+        let mut family = (FamilyId(0), 1);
         self.operands.emit(|key, operand| {
-            *cf_mask |= 1 << SERIES_CF_INDEX;
-            batch.merge_cf(series, key, operand);
+            head_key.truncate(size_of::<u64>());
+            head_key.extend_from_slice(key);
+            batch.merge_cf(head, &head_key, operand);
+            let Ok(record) = RecordKey::parse(key) else { return };
+            if family.0 != record.family {
+                family = (record.family, engine.block_micros_of(record.family).unwrap_or(1));
+            }
+            load.record(family.0, family.1, record.start, (key.len() + operand.len()) as u64);
         });
     }
 
@@ -322,7 +333,7 @@ impl WriteBatch for RocksBatch<'_> {
     }
 
     fn commit(mut self: Box<Self>) -> Result<(), EngineError> {
-        self.merge_series();
+        self.emit_series();
         match self.invalid {
             Some(invalid) => Err(EngineError::Invalid(invalid)),
             None => self.engine.commit(*self),
@@ -335,6 +346,7 @@ impl RocksEngine {
     fn commit(&self, mut batch: RocksBatch<'_>) -> Result<(), EngineError> {
         self.check()?;
         let mut writer = self.lock_writer()?;
+        batch.merge_series();
         for key in &batch.state_keys {
             if !writer.overwritten.contains_key(key) {
                 let old = self.db.get_cf(self.state_cf(), key).map_err(|e| self.error(&e))?;

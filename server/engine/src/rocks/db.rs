@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! state keyspace (column family `default`)
-//!   0x00 | "format"            -> u32 little endian, 4
+//!   0x00 | "format"            -> u32 little endian, 5
+//!   0x00 | "generations"       -> the oldest and the open generation of the series head, each u64 big endian
 //!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
 //!   0x00 | "rows"              -> the row range, as in `range_entry`; present after a split
@@ -17,7 +18,7 @@
 use super::error;
 use super::feed::FeedMeter;
 use super::filter::FilterState;
-use super::shared::{ENTRY_CFS, FEED, RocksShared, SERIES_CF_INDEX, STATE};
+use super::shared::{ENTRY_CF_COUNT, ENTRY_CFS, FEED, RocksShared, STATE};
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::gc::trigger::LastGc;
@@ -43,6 +44,7 @@ pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const ROWS_KEY: &[u8] = b"\0rows";
 pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
 pub(super) const FEED_FLOOR_KEY: &[u8] = b"\0trimmed";
+pub(super) const GENERATIONS_KEY: &[u8] = b"\0generations";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const LAST_GC_KEY: &[u8] = b"\0collected";
 
@@ -75,6 +77,7 @@ pub struct RocksEngine {
     pub(super) sweeping: Mutex<u64>,
     /// The greatest ID that was settled since opening. The lock is held only to copy it.
     pub(super) settled: Mutex<Option<u64>>,
+    pub(super) series: super::series::SeriesState,
     pub(super) extent: Mutex<super::narrow::Extent>,
     pub(super) poisoned: Mutex<Option<String>>,
     /// See [`crate::Engine::take_corruption`].
@@ -114,14 +117,6 @@ impl RocksEngine {
         self.db.cf_handle(name).expect("opened with this column family")
     }
 
-    /// The data column family at `cf_index`: one of [`ENTRY_CFS`] or the series column family.
-    pub(super) fn data_cf(&self, cf_index: usize) -> &ColumnFamily {
-        match cf_index {
-            SERIES_CF_INDEX => self.series_cf(),
-            entries => self.entries_cf(entries),
-        }
-    }
-
     /// The column family for new entries of `family`. It can change with the schema: reads find an entry in any column
     /// family, and GC moves misplaced ones.
     pub(super) fn cf_index_of(&self, family: FamilyId) -> usize {
@@ -131,14 +126,16 @@ impl RocksEngine {
         ENTRY_CFS.iter().position(|(_, kind)| *kind == compression).unwrap_or(0)
     }
 
-    /// The indexes of the data column families that may be non-empty.
-    pub(super) fn data_cfs_in_use(&self) -> impl Iterator<Item = usize> + use<> {
+    /// The indexes in [`ENTRY_CFS`] of the column families that may be non-empty.
+    pub(super) fn cell_cfs_in_use(&self) -> impl Iterator<Item = usize> + use<> {
         let used = self.cf_mask.load(Ordering::Acquire);
-        (0..=SERIES_CF_INDEX).filter(move |cf_index| used >> cf_index & 1 == 1)
+        (0..ENTRY_CF_COUNT).filter(move |cf_index| used >> cf_index & 1 == 1)
     }
 
-    pub(super) fn cell_cfs_in_use(&self) -> impl Iterator<Item = usize> + use<> {
-        self.data_cfs_in_use().filter(|cf_index| *cf_index != SERIES_CF_INDEX)
+    /// The column families of both layouts that may be non-empty.
+    pub(super) fn data_cfs_in_use(&self) -> impl Iterator<Item = &ColumnFamily> {
+        let series = self.uses_series().then(|| self.series_cfs()).into_iter().flatten();
+        self.cell_cfs_in_use().map(|at| self.entries_cf(at)).chain(series)
     }
 
     pub(super) fn feed_cf(&self) -> &ColumnFamily {
@@ -150,7 +147,8 @@ impl RocksEngine {
     }
 
     pub(super) fn all_cfs(&self) -> Vec<&ColumnFamily> {
-        let entries = (0..=SERIES_CF_INDEX).map(|cf_index| self.data_cf(cf_index));
+        let entries = (0..ENTRY_CF_COUNT).map(|cf_index| self.entries_cf(cf_index));
+        let entries = entries.chain(self.series_cfs());
         [self.state_cf(), self.feed_cf()].into_iter().chain(entries).collect()
     }
 

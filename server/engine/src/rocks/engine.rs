@@ -30,6 +30,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, VersionLimit};
@@ -271,7 +272,7 @@ impl Engine for RocksEngine {
     fn flush(&self) -> Result<(), EngineError> {
         let _one = self.flushing.lock();
         self.check()?;
-        let (bytes, mut state, schema) = {
+        let (bytes, mut state, schema, oldest_generation) = {
             let mut writer = self.writer.lock();
             debug_assert!(
                 writer.flushing.is_empty(),
@@ -285,7 +286,12 @@ impl Engine for RocksEngine {
                 purge_horizon: writer.flushing_horizon,
                 newest_tombstone: writer.newest_tombstone,
             };
-            (bytes, state, self.schema.load_full())
+            (
+                bytes,
+                state,
+                self.schema.load_full(),
+                *self.series.generations().start(),
+            )
         };
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -302,7 +308,7 @@ impl Engine for RocksEngine {
                 self.filter.set_flushed(state);
                 self.filter.set_schemas(schema, self.schema.load().as_deref());
                 drop(writer);
-                self.split_large_blocks()
+                self.delete_retired_files(oldest_generation)
             }
             Err(e) => {
                 // The values saved before the flush are older, so they take precedence.
@@ -332,6 +338,14 @@ impl Engine for RocksEngine {
 
     fn memtable_bytes(&self) -> (u64, u64) {
         self.measure_memtables()
+    }
+
+    fn needs_sealing(&self, now: Duration) -> bool {
+        self.due_seal(now).is_some()
+    }
+
+    fn seal_head(&self, now: Duration) -> Result<bool, EngineError> {
+        self.seal(|| self.due_seal(now), usize::MAX)
     }
 
     fn verify_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
-use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,8 +48,8 @@ pub(super) struct FilterState {
     pub(super) cells_dropped: AtomicU64,
     /// Number of filters created, one per compaction.
     pub(super) compactions: AtomicU64,
-    /// Keys of oversized series blocks; see `RocksEngine::split_large_blocks`.
-    pub(super) large: Mutex<BTreeSet<Vec<u8>>>,
+    /// The merge operator has met an oversized head record in the generation before this one.
+    pub(super) oversized_below: AtomicU64,
 }
 
 impl FilterState {
@@ -64,7 +63,7 @@ impl FilterState {
             clock,
             cells_dropped: AtomicU64::new(0),
             compactions: AtomicU64::new(0),
-            large: Mutex::default(),
+            oversized_below: AtomicU64::new(0),
         }
     }
 

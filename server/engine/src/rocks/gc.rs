@@ -105,9 +105,8 @@ impl RocksEngine {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        for cf_index in self.data_cfs_in_use() {
-            self.db
-                .compact_range_cf_opt(self.data_cf(cf_index), None::<&[u8]>, None::<&[u8]>, &options);
+        for cf in self.data_cfs_in_use() {
+            self.db.compact_range_cf_opt(cf, None::<&[u8]>, None::<&[u8]>, &options);
         }
     }
 

@@ -13,7 +13,7 @@
 //! aggregate  aggregation directly on series columns
 //! gc         full GC, settling and manual compaction
 //! filter     the compaction filter
-//! series     the series column family: merge operator, compaction filter, iterator, rewrites
+//! series     the head, blocks and directory of series families: sealing, cursors, rewrites
 //! feed       in-memory feed bounds and size
 //! narrow     the row range after a split, sizes and the middle row
 //! verify     checks files against their checksums

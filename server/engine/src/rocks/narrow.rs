@@ -8,11 +8,11 @@
 
 use super::batch::range_keys;
 use super::db::{ROWS_KEY, RocksEngine};
-use super::shared::{FEED, STATE};
 use crate::api::EngineError;
 use crate::key;
 use crate::range_entry::{encode_rows, read_rows};
 use crate::read::inspect;
+use crate::read::iterator::EntryIterator;
 use crate::row_cache::RowCacheBatch;
 use bytes::Bytes;
 use rocksdb::properties::TOTAL_SST_FILES_SIZE;
@@ -20,8 +20,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::{FamilyId, RowRange};
 
-/// From this size on, the middle row is estimated from SST boundaries instead of a scan.
-const MIDDLE_BY_FILES_BYTES: u64 = 256 << 20;
+/// From this size on, the middle row is estimated from the files' indexes instead of a scan.
+const MIDDLE_BY_SIZES_BYTES: u64 = 4 << 20;
+
+/// The estimate examines at most this many bytes of row keys.
+const MIDDLE_KEY_BYTES_MAX: usize = 256;
 
 /// The rows of a tablet, and what the others still cost.
 #[derive(Default)]
@@ -51,9 +54,12 @@ impl RocksEngine {
     /// Implements [`crate::Engine::narrow`].
     pub(super) fn narrow_to(&self, rows: &RowRange) -> Result<(), EngineError> {
         self.check()?;
+        // A seal must not copy foreign rows to where they have already been deleted.
+        let _sweeping = self.sweeping.lock();
         let mut batch = rocksdb::WriteBatch::default();
-        for cf in self.data_cfs_in_use().map(|cf_index| self.data_cf(cf_index)) {
+        for (cf, prefix) in self.row_ordered_ranges(&self.partitions(usize::MAX)?) {
             for (from, to) in outside(rows) {
+                let (from, to) = ([&prefix[..], &from].concat(), [&prefix[..], &to].concat());
                 // First, because this may uncover older entries, or unlink an earlier range deletion.
                 let unlinked = self.db.delete_file_in_range_cf(cf, &from, &to);
                 unlinked.map_err(|e| self.error(&e))?;
@@ -79,13 +85,6 @@ impl RocksEngine {
         };
         row_cache.finish();
         Ok(())
-    }
-
-    /// The approximate size of a key range in the files of the data column families.
-    pub(super) fn bytes_between(&self, from: &[u8], to: &[u8]) -> u64 {
-        let range = [rocksdb::Range::new(from, to)];
-        let sizes = |cf_index| self.db.get_approximate_sizes_cf(self.data_cf(cf_index), &range);
-        self.data_cfs_in_use().flat_map(sizes).sum()
     }
 
     /// Implements [`crate::Engine::row_bytes`].
@@ -119,37 +118,35 @@ impl RocksEngine {
     /// Implements [`crate::Engine::middle_row`].
     pub(super) fn find_middle(&self) -> Result<Option<Bytes>, EngineError> {
         let bytes = self.measure_rows(&RowRange::all());
-        if bytes >= MIDDLE_BY_FILES_BYTES
-            && let Some(row) = self.middle_by_files(bytes)?
+        if bytes >= MIDDLE_BY_SIZES_BYTES
+            && let Some(row) = self.middle_by_sizes(bytes)?
         {
             return Ok(Some(row));
         }
         inspect::middle_row(self.full_scan_iterator().0)
     }
 
-    /// The first row of an SST that halves the tablet's `bytes`, unless none comes near.
-    pub(super) fn middle_by_files(&self, bytes: u64) -> Result<Option<Bytes>, EngineError> {
-        let rows = self.extent.lock().rows.clone();
-        let files = self.db.live_files().map_err(|e| self.error(&e))?;
-        let mut starts: Vec<Bytes> = files
-            .into_iter()
-            .filter(|file| ![STATE, FEED].contains(&&file.column_family_name[..]))
-            .filter_map(|file| {
-                // A file that begins with a range deletion may have no row there.
-                let key = file.start_key?;
-                Some(key::unescaped(&key[..key::escaped_len(&key).ok()?]))
+    /// A row that halves the tablet's `bytes`, unless none comes near. Bisects the row key one byte at a time.
+    pub(super) fn middle_by_sizes(&self, bytes: u64) -> Result<Option<Bytes>, EngineError> {
+        let before = |row: &[u8]| {
+            self.measure_rows(&RowRange {
+                start: Bytes::new(),
+                end: Some(Bytes::copy_from_slice(row)),
             })
-            .filter(|row| rows.contains(row) && *row != rows.start)
-            .collect();
-        starts.sort_unstable();
-        let start = key::row_prefix(&rows.start);
-        let before = |row: &Bytes| self.bytes_between(&start, &key::row_prefix(row));
-        let after = starts.partition_point(|row| before(row) < bytes / 2);
-        let nearest = starts.iter().skip(after.saturating_sub(1)).take(2);
-        let best = nearest.map(|row| (before(row).abs_diff(bytes / 2), row)).min();
-        Ok(best
-            .filter(|(error, _)| *error <= bytes / 4)
-            .map(|(_, row)| row.clone()))
+        };
+        let candidates = Vec::from_iter(0..=u8::MAX);
+        let mut middle = Vec::new();
+        while middle.len() < MIDDLE_KEY_BYTES_MAX && before(&middle) < bytes / 2 - bytes / 128 {
+            let fitting = candidates.partition_point(|byte| before(&[&middle[..], &[*byte]].concat()) <= bytes / 2);
+            middle.push(candidates[fitting.saturating_sub(1)]);
+        }
+        let (mut entries, _) = self.full_scan_iterator();
+        entries.seek(&key::row_prefix(&middle));
+        entries.status()?;
+        let row = entries
+            .entry()
+            .and_then(|(key, _)| Some(key::unescaped(&key[..key::escaped_len(key).ok()?])));
+        Ok(row.filter(|row| before(row).abs_diff(bytes / 2) <= bytes / 4))
     }
 }
 

@@ -32,7 +32,7 @@ fn eight_files(dir: &Path) -> RocksEngine {
         batch.commit().unwrap();
         engine.flush().unwrap();
         let (from, to) = (format!("{file}"), format!("{file}:"));
-        engine.db.compact_range_cf(engine.data_cf(0), Some(from), Some(to));
+        engine.db.compact_range_cf(engine.entries_cf(0), Some(from), Some(to));
     }
     engine
 }
@@ -52,7 +52,8 @@ fn foreign_files_go_at_once_and_the_rest_does_not_count() {
     let dir = tempfile::tempdir().unwrap();
     let engine = eight_files(dir.path());
     assert_files("before", engine.disk_bytes(), 8.0);
-    assert_eq!(engine.middle_by_files(8 * FILE_BYTES).unwrap().unwrap(), "400");
+    let middle = engine.middle_by_sizes(8 * FILE_BYTES).unwrap().unwrap();
+    assert!((&b"385"[..]..=&b"415"[..]).contains(&&middle[..]), "{middle:?}");
     let rows = RowRange {
         start: "350".into(),
         end: Some("650".into()),

@@ -3,7 +3,7 @@
 use super::db::{FORMAT_KEY, LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, SETTLED_KEY};
 use super::error::{self, io};
 use super::filter::{FilterState, Flushed};
-use super::shared::{RocksShared, SERIES_CF_INDEX};
+use super::shared::{ENTRY_CF_COUNT, RocksShared};
 use crate::api::EngineError;
 use crate::range_entry::{RangeEntries, RangeTombstone, decode_limit};
 use crate::row_cache::RowCache;
@@ -18,7 +18,7 @@ use tidemark_base::CommitTs;
 use tidemark_runtime::SharedClock;
 
 /// The version of the on-disk format.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 
 /// Without its `CURRENT` file, RocksDB would create an empty database and delete the SST files.
 fn check_current(dir: &Path) -> Result<(), EngineError> {
@@ -49,7 +49,7 @@ impl RocksEngine {
         }
         check_current(dir)?;
         let filter = Arc::new(FilterState::new(dir.to_owned(), clock));
-        let families = shared.column_families(&filter);
+        let families = shared.column_families(&filter).map_err(|e| error::map(dir, &e))?;
         let db = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
         let engine = RocksEngine {
             db,
@@ -66,6 +66,7 @@ impl RocksEngine {
             last_gc: Mutex::default(),
             sweeping: Mutex::default(),
             settled: Mutex::default(),
+            series: Default::default(),
             extent: Mutex::default(),
             poisoned: Mutex::default(),
             corrupt: Mutex::default(),
@@ -134,14 +135,15 @@ impl RocksEngine {
             .get_cf(self.state_cf(), SETTLED_KEY)
             .map_err(|e| self.error(&e))?;
         self.filter.ignores_horizon.store(settled.is_some(), Ordering::SeqCst);
-        for cf_index in 1..=SERIES_CF_INDEX {
-            let mut entries = self.db.raw_iterator_cf(self.data_cf(cf_index));
+        for cf_index in 1..ENTRY_CF_COUNT {
+            let mut entries = self.db.raw_iterator_cf(self.entries_cf(cf_index));
             entries.seek_to_first();
             entries.status().map_err(|e| self.error(&e))?;
             if entries.valid() {
                 self.cf_mask.fetch_or(1 << cf_index, Ordering::Release);
             }
         }
+        self.load_series()?;
         self.writer.lock().feed = self.load_feed()?;
         Ok(())
     }

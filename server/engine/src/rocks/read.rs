@@ -2,8 +2,7 @@
 
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
-use super::series::{SeriesRecords, TabletIterator};
-use super::shared::SERIES_CF_INDEX;
+use super::series::{RocksGroups, TabletIterator};
 use crate::api::{CancelCheck, EngineError};
 use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
 use crate::key;
@@ -13,9 +12,10 @@ use crate::read::scanner::Scanner;
 use crate::series::group::{BufferLimits, TimeWindow};
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
+use crate::series::record_key::group_prefix;
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
-use rocksdb::{DBRawIterator, ReadOptions, ReadTier};
+use rocksdb::{ReadOptions, ReadTier};
 use std::sync::Arc;
 use tidemark_base::range::prefix_end;
 use tidemark_base::{FamilyId, FamilySettings, ReadSpec, TableSchema, TimestampRange};
@@ -32,6 +32,58 @@ pub(super) enum ReadMode {
     Normal,
     /// Reads from disk without filling the block cache.
     Bulk,
+}
+
+impl ReadMode {
+    /// The options of an iterator without bounds.
+    pub(super) fn options(self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.fill_cache(self != ReadMode::Bulk);
+        if self == ReadMode::MemoryOnly {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
+        options
+    }
+}
+
+/// How a read accesses storage, and the entry keys that it stays within. The bounds are row or group prefixes.
+#[derive(Clone, Copy)]
+pub(super) struct ReadView<'a> {
+    pub(super) mode: ReadMode,
+    pub(super) lower: Option<&'a [u8]>,
+    pub(super) upper: Option<&'a [u8]>,
+}
+
+impl ReadView<'_> {
+    /// The whole tablet.
+    pub(super) fn all(mode: ReadMode) -> ReadView<'static> {
+        ReadView {
+            mode,
+            lower: None,
+            upper: None,
+        }
+    }
+
+    /// The options of an iterator over keys that begin with the row.
+    pub(super) fn options(&self) -> ReadOptions {
+        let mut options = self.mode.options();
+        if let Some(lower) = self.lower {
+            options.set_iterate_lower_bound(lower);
+        }
+        if let Some(upper) = self.upper {
+            options.set_iterate_upper_bound(upper);
+        }
+        options
+    }
+
+    /// True if the bounds enclose a single row. Only a hint.
+    pub(super) fn is_one_row(&self) -> bool {
+        let Some((lower, upper)) = self.lower.zip(self.upper) else {
+            return false;
+        };
+        // The next row is this one with a zero byte, whose escape begins like the terminator.
+        key::escaped_len(lower).is_ok_and(|length| upper.starts_with(&lower[..length - 1]))
+    }
 }
 
 impl RocksEngine {
@@ -52,19 +104,14 @@ impl RocksEngine {
         mode: ReadMode,
         wrap: impl FnOnce(TabletIterator<'a>) -> S,
     ) -> Result<Scanner<S>, EngineError> {
-        let options = || {
-            let mut options = ReadOptions::default();
-            options.fill_cache(mode != ReadMode::Bulk);
-            if mode == ReadMode::MemoryOnly {
-                options.set_read_tier(ReadTier::BlockCache);
-            }
-            if let Some(first) = spec.ranges.first().filter(|range| !range.start.is_empty()) {
-                options.set_iterate_lower_bound(key::row_prefix(&first.start));
-            }
-            if let Some(end) = spec.ranges.last().and_then(|range| range.end.as_ref()) {
-                options.set_iterate_upper_bound(key::row_prefix(end));
-            }
-            options
+        let lower = spec.ranges.first().filter(|range| !range.start.is_empty());
+        let lower = lower.map(|range| key::row_prefix(&range.start));
+        let upper = spec.ranges.last().and_then(|range| range.end.as_deref());
+        let upper = upper.map(key::row_prefix);
+        let view = ReadView {
+            mode,
+            lower: lower.as_deref(),
+            upper: upper.as_deref(),
         };
         let schema = self.schema.load_full();
         let (iter, ranges) = {
@@ -78,7 +125,7 @@ impl RocksEngine {
                 ReadMode::MemoryOnly => BufferLimits::NON_BLOCKING,
                 ReadMode::Normal | ReadMode::Bulk => BufferLimits::DEFAULT,
             };
-            (self.entry_iterator(options, windows, limits, &ranges), ranges.clone())
+            (self.entry_iterator(view, windows, limits, &ranges), ranges.clone())
         };
         let scanner = Scanner::new(wrap(iter), spec, schema.as_deref(), ranges, now_micros)?;
         Ok(match mode {
@@ -102,13 +149,9 @@ impl RocksEngine {
     /// Returns an iterator for a full scan that bypasses the block cache, plus the range entries of its snapshot.
     pub(super) fn full_scan_iterator(&self) -> (TabletIterator<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
-        let options = || {
-            let mut options = ReadOptions::default();
-            options.fill_cache(false);
-            options
-        };
+        let view = ReadView::all(ReadMode::Bulk);
         (
-            self.entry_iterator(options, Vec::new(), BufferLimits::DEFAULT, &ranges),
+            self.entry_iterator(view, Vec::new(), BufferLimits::DEFAULT, &ranges),
             ranges.clone(),
         )
     }
@@ -116,7 +159,7 @@ impl RocksEngine {
     /// Returns an iterator that covers all tombstones and decodes no series record, plus the range entries.
     pub(super) fn tombstone_iterator(&self) -> (CellIterator<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
-        (self.cell_iterator(&ReadOptions::default), ranges.clone())
+        (self.cell_iterator(&ReadView::all(ReadMode::Normal)), ranges.clone())
     }
 
     /// Returns an iterator that covers at least the cells of one row and family within `timestamps`.
@@ -126,26 +169,19 @@ impl RocksEngine {
         family: FamilyId,
         timestamps: TimestampRange,
     ) -> TabletIterator<'_> {
-        let mut start = Vec::new();
-        key::family_start(&mut start, &key::row_prefix(row), family);
-        let options = || {
-            let mut options = ReadOptions::default();
-            if let Some(end) = prefix_end(&start) {
-                options.set_iterate_upper_bound(end);
-            }
-            options
+        let group = group_prefix(&key::row_prefix(row), family);
+        let end = prefix_end(&group);
+        let view = ReadView {
+            mode: ReadMode::Normal,
+            lower: Some(&group),
+            upper: end.as_deref(),
         };
         let window = self.block_micros_of(family).map(|length| TimeWindow {
             family,
             timestamps,
             length,
         });
-        self.entry_iterator(
-            options,
-            Vec::from_iter(window),
-            BufferLimits::DEFAULT,
-            &self.ranges.read(),
-        )
+        self.entry_iterator(view, Vec::from_iter(window), BufferLimits::DEFAULT, &self.ranges.read())
     }
 
     /// Implements [`crate::Engine::export`].
@@ -156,17 +192,14 @@ impl RocksEngine {
         should_continue: CancelCheck<'_>,
     ) -> Result<Exported, EngineError> {
         let schema = self.schema.load_full();
-        let (cells, records, ranges) = self.cell_and_series_iterators(|| {
-            let mut options = ReadOptions::default();
-            options.fill_cache(false);
-            if let Some(end) = &spec.rows.end {
-                options.set_iterate_upper_bound(key::row_prefix(end));
-            }
-            options
+        let upper = spec.rows.end.as_deref().map(key::row_prefix);
+        let (cells, groups, ranges) = self.cell_and_series_iterators(ReadView {
+            upper: upper.as_deref(),
+            ..ReadView::all(ReadMode::Bulk)
         });
         let snapshot = Snapshot {
             cells,
-            records,
+            groups,
             ranges: &ranges,
             schema: schema.as_deref(),
         };
@@ -175,45 +208,34 @@ impl RocksEngine {
         })
     }
 
-    /// Returns separate iterators over cells and series records, plus the range entries, from one snapshot.
+    /// Returns separate cursors over cell records and series data, plus the range entries, from one snapshot.
     pub(super) fn cell_and_series_iterators(
         &self,
-        options: impl Fn() -> ReadOptions,
-    ) -> (CellIterator<'_>, SeriesRecords<'_>, Arc<RangeEntries>) {
+        view: ReadView<'_>,
+    ) -> (CellIterator<'_>, RocksGroups<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
-        let records = SeriesRecords::new(self, self.raw_iterator(SERIES_CF_INDEX, &options));
-        (self.cell_iterator(&options), records, ranges.clone())
+        (self.cell_iterator(&view), self.groups(&view), ranges.clone())
     }
 
     /// Creates an iterator over all entries. `_snapshot_guard` ensures that all column families show the same commits.
     fn entry_iterator(
         &self,
-        options: impl Fn() -> ReadOptions,
+        view: ReadView<'_>,
         windows: Vec<TimeWindow>,
         limits: BufferLimits,
         _snapshot_guard: &RwLockReadGuard<'_, Arc<RangeEntries>>,
     ) -> TabletIterator<'_> {
-        let cells = self.cell_iterator(&options);
-        if self.data_cfs_in_use().all(|cf_index| cf_index != SERIES_CF_INDEX) {
+        let cells = self.cell_iterator(&view);
+        if !self.uses_series() {
             return TabletIterator::Cells(cells);
         }
-        let records = SeriesRecords::new(self, self.raw_iterator(SERIES_CF_INDEX, &options));
-        let series = SeriesIterator::within(records, limits, windows);
+        let series = SeriesIterator::within(self.groups(&view), limits, windows);
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }
 
-    fn cell_iterator(&self, options: &impl Fn() -> ReadOptions) -> CellIterator<'_> {
-        let iterators = self.cell_cfs_in_use();
-        CellIterator::new(
-            self,
-            iterators.map(|cf_index| (cf_index, self.raw_iterator(cf_index, options))),
-        )
-    }
-
-    fn raw_iterator(&self, cf_index: usize, options: &impl Fn() -> ReadOptions) -> DBRawIterator<'_> {
-        let mut options = options();
-        options.set_verify_checksums(true);
-        self.db.raw_iterator_cf_opt(self.data_cf(cf_index), options)
+    fn cell_iterator(&self, view: &ReadView<'_>) -> CellIterator<'_> {
+        let open = |at| (at, self.db.raw_iterator_cf_opt(self.entries_cf(at), view.options()));
+        CellIterator::new(self, self.cell_cfs_in_use().map(open))
     }
 
     /// Scans the state keyspace by prefix. Keys include the keyspace byte.

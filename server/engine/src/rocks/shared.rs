@@ -7,7 +7,7 @@
 //! entries         row tombstones, families with LZ4         scans; compaction filter
 //! entries.zstd    families with zstd                        the same
 //! entries.none    families without compression              the same
-//! series          points and blocks of series families      merge operator; compaction filter; zstd
+//! series.*        the head, blocks and directory            see `series`
 //! feed            feed records by sequence number           appends, and trims at the front
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
@@ -36,8 +36,7 @@ pub(super) const ENTRY_CFS: [(&str, Compression); ENTRY_CF_COUNT] = [
 ];
 /// The length of [`ENTRY_CFS`].
 pub(super) const ENTRY_CF_COUNT: usize = 3;
-/// The column family for series records. Its index follows those of [`ENTRY_CFS`].
-pub(super) const SERIES: &str = "series";
+/// Stands for the three series column families in masks of column families.
 pub(super) const SERIES_CF_INDEX: usize = ENTRY_CF_COUNT;
 /// The memtable arena block size. A block counts against the node's budget as soon as it holds one record. With
 /// RocksDB's default of 1 MiB, a few hundred nearly idle tablets would exhaust the budget, and every commit would then
@@ -186,7 +185,10 @@ impl RocksShared {
         &self.template
     }
 
-    pub(super) fn column_families(&self, filter: &Arc<FilterState>) -> Vec<ColumnFamilyDescriptor> {
+    pub(super) fn column_families(
+        &self,
+        filter: &Arc<FilterState>,
+    ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
         let mut state_blocks = self.blocks();
         state_blocks.set_bloom_filter(10.0, false);
         let lz4 = Compression::Lz4;
@@ -200,11 +202,13 @@ impl RocksShared {
             entries.set_compaction_filter_factory(FilterFactory(filter.clone()));
             ColumnFamilyDescriptor::new(name, entries)
         }));
-        // Series blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
-        let mut series = self.column_family(self.settings.memtable_bytes, self.blocks(), Compression::Zstd);
-        series::configure(&mut series, filter);
-        all.push(ColumnFamilyDescriptor::new(SERIES, series));
-        all
+        let series = |compression, block_bytes: Option<usize>| {
+            let mut blocks = self.blocks();
+            blocks.set_block_size(block_bytes.unwrap_or(self.settings.block_bytes));
+            self.column_family(self.settings.memtable_bytes, blocks, compression)
+        };
+        all.extend(series::column_families(series, filter)?);
+        Ok(all)
     }
 
     /// Indexes are partitioned and stored in the block cache, so that open tablets do not pin memory.

@@ -33,6 +33,10 @@ pub struct RocksStats {
     pub memtable_limit_bytes: u64,
     /// Estimated bytes that compactions must rewrite to bring every level under its target size.
     pub pending_compaction_bytes: u64,
+    /// Bytes of series writes that have not been sealed into blocks, before compression.
+    pub head_bytes: u64,
+    /// The part of them that is overdue for sealing.
+    pub sealing_backlog_bytes: u64,
     /// The most level-0 files of any column family.
     pub level0_files_max: u64,
     /// Tablets whose writes are delayed or stopped now.
@@ -67,6 +71,8 @@ impl RocksShared {
             let state = |name| engine.property(engine.state_cf(), name);
             let is_stalled = state(c"rocksdb.is-write-stopped") > 0 || state(c"rocksdb.actual-delayed-write-rate") > 0;
             stats.stalled_tablets += u64::from(is_stalled);
+            stats.head_bytes += engine.head_bytes();
+            stats.sealing_backlog_bytes += engine.sealing_backlog_bytes();
             for family in engine.all_cfs() {
                 stats.pending_compaction_bytes += engine.property(family, c"rocksdb.estimate-pending-compaction-bytes");
                 let files = engine.property(family, c"rocksdb.num-files-at-level0");

@@ -1,15 +1,14 @@
-//! The merge operator for series records.
+//! The merge operator of the head. It concatenates, and never decodes a block.
 //!
 //! ```text
-//! during flush or compaction    the union of the entries -> a block                          stored
-//! during a read                 joined := 0x03 | (length u32 | point or block)*              temporary
+//! joined := 0x03 | (length u32 | point or block)*
 //! ```
-//! A write batch also joins its records for one key into a single operand, which the first flush packs. A joined value
-//! needs no checksum: each part has its own, and RocksDB checksums the enclosing block.
+//! A write batch also joins its records for one key into a single operand. A joined value needs no checksum: each part
+//! has its own, and RocksDB checksums the enclosing block.
 //!
-//! Reads only concatenate, because a reader decodes the values itself and often needs just one column or the latest
-//! points. Packing hundreds of points first would cost five times as much as the read. RocksDB calls the operator on
-//! the reading thread, so a thread-local flag selects the mode.
+//! A flush or compaction packs the raw points of a record into a block once there are many, so that frequent writers do
+//! not fill the head. A read never packs, which would cost five times as much as the read itself. RocksDB calls the
+//! operator on the reading thread, so a thread-local flag selects the mode.
 
 use super::block::Merger;
 use super::point::POINT;
@@ -18,6 +17,9 @@ use tidemark_base::codec::{Malformed, Reader};
 
 /// First byte of a joined value.
 pub(super) const JOINED: u8 = 3;
+
+/// More than a device that reports once a minute writes to an hourly block, so that its points are encoded only once.
+const PACKED_POINTS_MIN: usize = 64;
 
 thread_local! {
     static READERS: Cell<u32> = const { Cell::new(0) };
@@ -49,13 +51,44 @@ impl Drop for ReadModeGuard {
 
 /// Merges stored values in any order. Returns `None` if one is corrupt; RocksDB then keeps them and reports an error.
 pub(crate) fn merge_values<'a>(values: impl Iterator<Item = &'a [u8]> + Clone) -> Option<Vec<u8>> {
-    if READERS.get() == 0 {
-        return MERGER.with_borrow_mut(|merger| merger.merge(values).ok());
-    }
+    let mut rest = values.clone();
     let bytes: usize = values.clone().map(|value| value.len() + 4).sum();
-    let mut out = Vec::with_capacity(bytes + 1);
-    join(&mut out, values);
-    Some(out)
+    let joined = match (rest.next(), rest.next()) {
+        (Some(only), None) => only.to_vec(),
+        _ => {
+            let mut out = Vec::with_capacity(bytes + 1);
+            join(&mut out, values);
+            out
+        }
+    };
+    match READERS.get() {
+        0 => pack(joined).ok(),
+        _ => Some(joined),
+    }
+}
+
+/// Replaces the points of a joined value with one block, if there are enough of them.
+fn pack(joined: Vec<u8>) -> Result<Vec<u8>, Malformed> {
+    let mut count = 0;
+    for_each_value(&joined, |value| {
+        count += usize::from(is_point(value));
+        Ok(())
+    })?;
+    if count < PACKED_POINTS_MIN {
+        return Ok(joined);
+    }
+    let (mut points, mut blocks) = (Vec::with_capacity(count), Vec::new());
+    for_each_value(&joined, |value| {
+        if is_point(value) { &mut points } else { &mut blocks }.push(value);
+        Ok(())
+    })?;
+    let packed = MERGER.with_borrow_mut(|merger| merger.merge(points))?;
+    if blocks.is_empty() {
+        return Ok(packed);
+    }
+    let mut out = Vec::new();
+    join(&mut out, blocks.into_iter().chain([&packed[..]]));
+    Ok(out)
 }
 
 /// Appends the values as one joined value. Each is below 4 GiB, like all RocksDB values.
@@ -72,7 +105,7 @@ pub(super) fn join<'a>(out: &mut Vec<u8>, values: impl Iterator<Item = &'a [u8]>
     }
 }
 
-/// True if the value was concatenated by a read or a write batch instead of packed.
+/// True if the value is a concatenation of points and blocks.
 pub(crate) fn is_joined(value: &[u8]) -> bool {
     value.first() == Some(&JOINED)
 }
@@ -114,38 +147,37 @@ mod tests {
     use crate::series::PointBuilder;
     use tidemark_base::CommitTs;
 
-    #[test]
-    fn reads_concatenate_and_flushes_pack() {
-        let point = |timestamp: i64| {
-            let mut point = PointBuilder::new(Vec::new(), timestamp, CommitTs::MIN);
-            point.push(b"q", b"v");
-            point.finish()
-        };
-        let points = [point(1), point(2), point(3)];
-        let values = || points.iter().map(|t| &t[..]);
-        let block = merge_values(values()).unwrap();
-        let joined = {
-            let _read_mode = ReadModeGuard::begin();
-            let part = merge_values(values().take(2)).unwrap();
-            merge_values([&part[..], &points[2]].into_iter()).unwrap()
-        };
-        let mut seen = Vec::new();
-        for_each_value(&joined, |value| {
-            seen.push(value.to_vec());
+    fn parts(value: &[u8]) -> Vec<Vec<u8>> {
+        let mut parts = Vec::new();
+        for_each_value(value, |value| {
+            parts.push(value.to_vec());
             Ok(())
         })
         .unwrap();
-        assert_eq!(seen, points);
-        let mut merger = Merger::new();
-        assert_eq!(
-            merger.merge([&joined[..]]).unwrap(),
-            block,
-            "joined values are read like the block"
-        );
-        assert_eq!(merge_values(values()).unwrap(), block, "read mode has ended");
-        let mut corrupt = points[0].clone();
-        corrupt[3] ^= 1;
-        assert_eq!(merge_values([&corrupt[..]].into_iter()), None);
+        parts
+    }
+
+    #[test]
+    fn only_a_flush_of_many_points_packs_them() {
+        let point = |timestamp: usize| {
+            let mut point = PointBuilder::new(Vec::new(), timestamp as i64, CommitTs::MIN);
+            point.push(b"q", b"v");
+            point.finish()
+        };
+        let mut points: Vec<_> = (0..PACKED_POINTS_MIN).map(point).collect();
+        let merge = |values: &[Vec<u8>]| merge_values(values.iter().map(Vec::as_slice));
+        let few = merge(&points[1..]).unwrap();
+        assert_eq!(parts(&few), points[1..]);
+        let read = {
+            let _read_mode = ReadModeGuard::begin();
+            merge(&[points[0].clone(), few.clone()]).unwrap()
+        };
+        assert_eq!(parts(&read), points);
+        let block = Merger::new().merge([&read[..]]).unwrap();
+        assert_eq!(merge(&[few, points[0].clone()]).unwrap(), block, "read mode has ended");
+        assert_eq!(parts(&merge(&[block.clone(), read]).unwrap()), [block.clone(), block]);
+        points[0][3] ^= 1;
+        assert_eq!(merge(&points), None);
         assert!(for_each_value(&[JOINED, 9, 0, 0, 0, 1], |_| Ok(())).is_err());
     }
 }

@@ -21,15 +21,18 @@
 //!           unpacked          regular points as numeric columns
 //! write     builder           turns a row mutation's cells into records
 //!           operands          one merge operand per key and batch
-//!           merge_operator    RocksDB's merge operator
+//!           merge_operator    RocksDB's merge operator for the head
+//!           seal_policy       decides when the head is sealed
 //!           gc                rewrites records for the GC sweep
-//! read      iterator          presents records as ordinary cell entries
+//! read      cursor            how readers find the parts of a time block
+//!           directory         the partitions and columns of a row's sealed blocks
+//!           iterator          presents records as ordinary cell entries
 //!           group             the iterator's buffers
 //!           merging_iterator  combines cell records and series records
 //! copy      transfer          selects, slices, checks and packs the blocks of a chunk
 //! ```
 //! A set of entries has exactly one encoding: [`Merger::merge`] is associative, commutative and idempotent, byte for
-//! byte. RocksDB may therefore merge any adjacent operands at any time.
+//! byte. A time block may therefore be stored in any number of overlapping parts (ADR 43).
 //!
 //! Example (the test `golden`): row mutations at 1, 2 and 3 s write `s` = `on`, `on`, `standby` and `t` = 20.5, 20.6,
 //! 20.4 as big-endian floats, with commit timestamps 0/5000.0@1 to 0/5000.2@1
@@ -49,7 +52,9 @@
 mod block;
 pub(crate) mod builder;
 mod columns;
+pub(crate) mod cursor;
 mod decoded;
+pub(crate) mod directory;
 mod encoding;
 pub(crate) mod gc;
 pub(crate) mod group;
@@ -61,6 +66,7 @@ pub(crate) mod merging_iterator;
 pub(crate) mod operands;
 mod point;
 pub(crate) mod record_key;
+pub(crate) mod seal_policy;
 mod segment;
 #[cfg(test)]
 mod tests;

@@ -38,6 +38,10 @@ impl OperandBuffer {
         });
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
     /// Drains the buffer, calling `merge` with each key and its operand in key order.
     pub(crate) fn emit(&mut self, mut merge: impl FnMut(&[u8], &[u8])) {
         let bytes = &self.bytes;

@@ -1,10 +1,13 @@
 //! Keys of series records, and their relation to the keys of the cells that they contain.
 //!
 //! ```text
-//! esc(row) | family be32 | 0x02 | !start (8) [| number be32]
+//! group       esc(row) | family be32                        also the key of a directory entry
+//! record      group | 0x02 | !start (8)                     names a time block, for example in an export cursor
+//! head        generation be64 | record
+//! block       family be32 | partition (8) | esc(row) | !start (8) | generation be64 | part be32
 //! ```
-//! `esc(row) | family` identifies a *group*. `start` is the first timestamp of the time block, encoded so that the
-//! newest sorts first. Only records split off from an oversized block have a `number`.
+//! `start` is the first timestamp of the time block, encoded so that the newest sorts first. `partition` is the first
+//! timestamp of a run of [`BLOCKS_PER_PARTITION`] time blocks, and sorts oldest first.
 
 use super::columns::Point;
 use crate::key::{self, EntryKind};
@@ -13,12 +16,16 @@ use tidemark_base::codec::Malformed;
 
 /// The kind byte after the family in a record key. It sorts after those of cells and tombstones.
 const KIND_SERIES: u8 = 2;
-/// Greater than [`KIND_SERIES`]: forms the first key after a group.
-pub(super) const KIND_AFTER_SERIES: u8 = 3;
 /// The kind byte after the family in a column key.
 pub(super) const KIND_COLUMN: u8 = 1;
 pub(super) const FAMILY_BYTES: usize = 4;
 const TIMESTAMP_BYTES: usize = 8;
+/// With the default time block of an hour, a partition is a day.
+const BLOCKS_PER_PARTITION: i64 = 24;
+pub(crate) const PARTITION_PREFIX_BYTES: usize = FAMILY_BYTES + TIMESTAMP_BYTES;
+/// The generation and part number at the end of a block key.
+pub(crate) const BLOCK_SUFFIX_BYTES: usize = 12;
+const MALFORMED: Malformed = Malformed("malformed series key");
 
 /// The parsed key of a series record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,9 +39,8 @@ impl RecordKey {
     /// Parses a record key.
     pub(crate) fn parse(key: &[u8]) -> Result<RecordKey, Malformed> {
         let (group, tail) = key.split_at(group_len(key)?);
-        let family = group.last_chunk::<FAMILY_BYTES>().copied().unwrap_or_default();
         Ok(RecordKey {
-            family: FamilyId(u32::from_be_bytes(family)),
+            family: group_family(group),
             start: record_start(tail)?,
         })
     }
@@ -54,7 +60,7 @@ pub(crate) fn time_block(timestamp: i64, length: i64) -> i64 {
 }
 
 /// The length of the `esc(row) | family` prefix of a key.
-pub(super) fn group_len(key: &[u8]) -> Result<usize, Malformed> {
+pub(crate) fn group_len(key: &[u8]) -> Result<usize, Malformed> {
     let end = key::escaped_len(key)? + FAMILY_BYTES;
     if key.len() < end {
         return Err(Malformed("truncated series key"));
@@ -80,43 +86,84 @@ pub(crate) fn group_prefix(row_prefix: &[u8], family: FamilyId) -> Vec<u8> {
     [row_prefix, &family.0.to_be_bytes()].concat()
 }
 
-/// The seek key for the first record of a group that may contain `timestamp` or older cells.
-pub(crate) fn records_from(group: &[u8], timestamp: i64, length: i64) -> Vec<u8> {
-    let mut key = group.to_vec();
-    push_start(&mut key, time_block(timestamp, length));
-    key
-}
-
-/// The key range of all series records with the same row and family as the entry `key`.
-pub(crate) fn group_range(key: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
-    let group = &key[..group_len(key)?];
-    Ok(([group, &[KIND_SERIES]].concat(), [group, &[KIND_AFTER_SERIES]].concat()))
-}
-
-/// A record's key without its number, which is the common prefix of all records of its time block.
-pub(crate) fn time_block_key(key: &[u8]) -> Result<&[u8], Malformed> {
-    key.get(..group_len(key)? + 1 + TIMESTAMP_BYTES)
-        .ok_or(Malformed("truncated series key"))
-}
-
-/// The number of a record split off from its time block; `None` for the main record, which receives new points.
-pub(crate) fn record_number(key: &[u8]) -> Option<u32> {
-    let tail = key.get(group_len(key).ok()? + 1 + TIMESTAMP_BYTES..)?;
-    tail.try_into().ok().map(u32::from_be_bytes)
-}
-
 /// Parses the time block start from the part of a record key that follows the group prefix.
 pub(crate) fn record_start(tail: &[u8]) -> Result<i64, Malformed> {
-    let wrong = Malformed("malformed series key");
-    let (kind, rest) = tail.split_first().ok_or(wrong)?;
-    let (start, number) = rest.split_first_chunk::<TIMESTAMP_BYTES>().ok_or(wrong)?;
-    if *kind != KIND_SERIES || !matches!(number.len(), 0 | 4) {
-        return Err(wrong);
+    match tail.split_first() {
+        Some((&KIND_SERIES, start)) => parse_start(start),
+        _ => Err(MALFORMED),
     }
-    Ok((!u64::from_be_bytes(*start) ^ 1 << 63) as i64)
 }
 
-pub(super) fn push_start(out: &mut Vec<u8>, start: i64) {
+fn parse_start(bytes: &[u8]) -> Result<i64, Malformed> {
+    let bytes = bytes.try_into().map_err(|_| MALFORMED)?;
+    Ok((!u64::from_be_bytes(bytes) ^ 1 << 63) as i64)
+}
+
+/// The family of a group prefix.
+pub(crate) fn group_family(group: &[u8]) -> FamilyId {
+    FamilyId(u32::from_be_bytes(group.last_chunk().copied().unwrap_or_default()))
+}
+
+/// The key of a record, or of a bound for records, in a generation of the head.
+pub(crate) fn head_key(generation: u64, record: &[u8]) -> Vec<u8> {
+    [&generation.to_be_bytes(), record].concat()
+}
+
+/// Splits a head key into its generation and record key.
+pub(crate) fn split_head_key(key: &[u8]) -> Result<(u64, &[u8]), Malformed> {
+    let (generation, record) = key.split_first_chunk().ok_or(MALFORMED)?;
+    Ok((u64::from_be_bytes(*generation), record))
+}
+
+/// The length of the partitions of a family whose time blocks have `block_micros`.
+pub(crate) fn partition_micros(block_micros: i64) -> i64 {
+    block_micros.max(1).saturating_mul(BLOCKS_PER_PARTITION)
+}
+
+/// The start of the partition of `length` that contains the time block at `start`.
+pub(crate) fn partition_start(start: i64, length: i64) -> i64 {
+    start.div_euclid(length).saturating_mul(length)
+}
+
+/// The common prefix of the block keys of a partition.
+pub(crate) fn partition_prefix(family: FamilyId, partition: i64) -> [u8; PARTITION_PREFIX_BYTES] {
+    let mut prefix = [0; PARTITION_PREFIX_BYTES];
+    prefix[..FAMILY_BYTES].copy_from_slice(&family.0.to_be_bytes());
+    prefix[FAMILY_BYTES..].copy_from_slice(&ordered(partition).to_be_bytes());
+    prefix
+}
+
+/// The family and partition start of a block key.
+pub(crate) fn parse_partition(key: &[u8]) -> Result<(FamilyId, i64), Malformed> {
+    let (family, rest) = key.split_first_chunk().ok_or(MALFORMED)?;
+    let partition = u64::from_be_bytes(*rest.first_chunk().ok_or(MALFORMED)?);
+    Ok((FamilyId(u32::from_be_bytes(*family)), (partition ^ 1 << 63) as i64))
+}
+
+/// Replaces `out` with the common prefix of the block keys of a group's time block.
+pub(crate) fn push_block_prefix(out: &mut Vec<u8>, group: &[u8], partition: i64, start: i64) {
+    out.clear();
+    out.extend_from_slice(&partition_prefix(group_family(group), partition));
+    out.extend_from_slice(&group[..group.len().saturating_sub(FAMILY_BYTES)]);
+    out.extend_from_slice(&(!ordered(start)).to_be_bytes());
+}
+
+/// Parses the time block start from the part of a block key that follows the row.
+pub(crate) fn block_start(tail: &[u8]) -> Result<i64, Malformed> {
+    parse_start(&tail[..tail.len().saturating_sub(BLOCK_SUFFIX_BYTES)])
+}
+
+/// The family and time block start of a block key.
+pub(crate) fn parse_block_key(key: &[u8]) -> Result<RecordKey, Malformed> {
+    let tail: &[u8; TIMESTAMP_BYTES + BLOCK_SUFFIX_BYTES] = key.last_chunk().ok_or(MALFORMED)?;
+    Ok(RecordKey {
+        family: parse_partition(key)?.0,
+        start: block_start(tail)?,
+    })
+}
+
+/// Turns a group prefix into the record key of the time block at `start`.
+pub(crate) fn push_start(out: &mut Vec<u8>, start: i64) {
     out.push(KIND_SERIES);
     out.extend_from_slice(&(!ordered(start)).to_be_bytes());
 }

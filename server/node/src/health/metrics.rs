@@ -41,7 +41,7 @@ const NODE_GAUGES: [Declaration<NodeMetrics, Option<u64>>; 5] = [
     ),
 ];
 
-const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 7] = [
+const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 9] = [
     (
         "tidemark_rocksdb_block_cache_bytes",
         "Bytes in the block cache",
@@ -64,6 +64,16 @@ const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 7] = [
         "tidemark_rocksdb_pending_compaction_bytes",
         "Estimated bytes that compactions have yet to rewrite",
         |stats| stats.pending_compaction_bytes,
+    ),
+    (
+        "tidemark_series_head_bytes",
+        "Bytes of series writes that have not been encoded into blocks yet, before compression",
+        |stats| stats.head_bytes,
+    ),
+    (
+        "tidemark_series_sealing_backlog_bytes",
+        "Bytes of series writes that are overdue for encoding into blocks",
+        |stats| stats.sealing_backlog_bytes,
     ),
     (
         "tidemark_rocksdb_level0_files_max",

@@ -3,6 +3,7 @@
 //! ```text
 //! disk              every 200 ms   never blocks: write admission depends on its latest measurement
 //! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
+//! seals             every second   encodes finished series blocks, one tablet per four cores
 //! feeds             every 3 s      compacts one trimmed feed at a time
 //! GC                when due       rewrites one tablet at a time, which may take hours
 //! ```
@@ -70,6 +71,27 @@ pub(crate) async fn maintain_tablets(
         let tablets = registry.all();
         // Concurrently, because a tablet without a quorum blocks on its proposal for seconds.
         join_all(tablets.iter().map(|tablet| tablet.maintenance_tick())).await;
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
+        }
+    }
+}
+
+/// Seals the series heads that are due until shutdown. All of a table's are due at the end of a time block.
+pub(crate) async fn seal_heads(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
+    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
+    loop {
+        let ids: Vec<TabletId> = registry.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
+        let seal = |id| {
+            let tablet = registry.get(id);
+            async move {
+                if let Some(tablet) = tablet {
+                    tablet.seal_head_if_due().await;
+                }
+            }
+        };
+        futures::StreamExt::for_each_concurrent(futures::stream::iter(ids), threads, seal).await;
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = next_tick(registry.clock(), TABLET_INTERVAL) => {}

@@ -1,0 +1,164 @@
+//! Writes the edits of a GC sweep. An edit of a series entry rewrites every part that holds it.
+
+use crate::api::EngineError;
+use crate::gc::sweep::Edit;
+use crate::read::iterator::Placement;
+use crate::rocks::RocksEngine;
+use crate::rocks::read::{ReadMode, ReadView};
+use crate::series::Merger;
+use crate::series::gc::{Edits, Rewrite};
+use crate::series::merge_operator::ReadModeGuard;
+use crate::series::record_key::{
+    RecordKey, group_family, group_len, head_key, partition_micros, partition_start, push_block_prefix,
+};
+use rocksdb::ColumnFamily;
+use std::collections::BTreeSet;
+use tidemark_base::FamilyId;
+use tidemark_base::codec::Malformed;
+
+/// Sweep edits buffered before records are rewritten, at about 200 bytes each.
+const EDITS_MAX: usize = 64 << 10;
+
+/// Bytes of edits to cell records that are buffered.
+const EDIT_BYTES_MAX: usize = 1 << 20;
+
+/// Time blocks rewritten per acquisition of the writer lock: a few milliseconds of work.
+const REWRITES_PER_LOCK: usize = 64;
+
+/// Consecutive edits of a sweep. They are written atomically, so only a prefix of the sweep is ever visible (INV-14).
+#[derive(Default)]
+pub(in crate::rocks) struct EditBatch {
+    /// The edits to cell records.
+    batch: rocksdb::WriteBatch,
+    series: Edits,
+    series_edits: usize,
+    /// The dropped series families that the sweep has met.
+    dropped: BTreeSet<FamilyId>,
+}
+
+impl EditBatch {
+    /// True if the batch should be written before more is added.
+    pub(in crate::rocks) fn is_full(&self) -> bool {
+        self.batch.size_in_bytes() >= EDIT_BYTES_MAX
+            || self.series_edits >= EDITS_MAX
+            || self.series.prefixes().len() >= REWRITES_PER_LOCK
+    }
+}
+
+impl RocksEngine {
+    /// Adds one edit of a sweep to `edits`. The entry may be in a series record, in cell records or in both.
+    pub(in crate::rocks) fn buffer_edit(
+        &self,
+        edits: &mut EditBatch,
+        edit: Edit,
+        family: FamilyId,
+        placement: Placement,
+    ) -> Result<(), EngineError> {
+        if let (Edit::Delete(key), true) = (&edit, placement.series) {
+            self.buffer_series_delete(edits, key, family)
+                .map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?;
+        }
+        if placement.cell || matches!(edit, Edit::Move(..)) {
+            self.push_edit(&mut edits.batch, edit, family);
+        }
+        Ok(())
+    }
+
+    fn buffer_series_delete(&self, edits: &mut EditBatch, key: &[u8], family: FamilyId) -> Result<(), Malformed> {
+        if let Some(length) = self.block_micros_of(family) {
+            edits.series_edits += 1;
+            return edits.series.push(key.to_vec(), length);
+        }
+        if !self
+            .schema
+            .load()
+            .as_ref()
+            .is_some_and(|schema| schema.is_dropped(family))
+        {
+            return Err(Malformed("a series record belongs to no series family"));
+        }
+        edits.dropped.insert(family);
+        Ok(())
+    }
+
+    /// Writes buffered edits. The caller holds [`RocksEngine::sweeping`]. Records are read again under the writer lock,
+    /// so points written since the sweep read them are preserved. Later points are merged on top of the new value.
+    pub(in crate::rocks) fn write_edit_batch(&self, mut edits: EditBatch) -> Result<(), EngineError> {
+        edits.dropped.iter().try_for_each(|family| self.purge_family(*family))?;
+        let _writer = (edits.series_edits > 0).then(|| self.lock_writer()).transpose()?;
+        let mut merger = Merger::new();
+        for record in edits.series.prefixes() {
+            self.for_each_part(record, |cf, key, value| {
+                match edits.series.rewrite(&mut merger, record, record, value)? {
+                    Rewrite::Unchanged => {}
+                    Rewrite::Replace(value) => edits.batch.put_cf(cf, key, value),
+                    Rewrite::Delete => edits.batch.delete_cf(cf, key),
+                }
+                Ok(())
+            })?;
+        }
+        self.write_edits(edits.batch)
+    }
+
+    /// Calls `each` with the column family, key and value of every part of the time block with the key `record`.
+    fn for_each_part(
+        &self,
+        record: &[u8],
+        mut each: impl FnMut(&ColumnFamily, &[u8], &[u8]) -> Result<(), Malformed>,
+    ) -> Result<(), EngineError> {
+        let malformed = |e: Malformed| self.corruption(format!("{e}: series record {record:02x?}"));
+        for key in self.series.generations().map(|generation| head_key(generation, record)) {
+            let _read_mode = ReadModeGuard::begin();
+            if let Some(value) = self
+                .db
+                .get_pinned_cf(self.head_cf(), &key)
+                .map_err(|e| self.error(&e))?
+            {
+                each(self.head_cf(), &key, &value).map_err(malformed)?;
+            }
+        }
+        let RecordKey { family, start } = RecordKey::parse(record).map_err(malformed)?;
+        // The family has been dropped since the sweep began, so all of its blocks are garbage.
+        let Some(length) = self.block_micros_of(family).map(partition_micros) else {
+            return Ok(());
+        };
+        let (mut prefix, group) = (Vec::new(), &record[..group_len(record).map_err(malformed)?]);
+        push_block_prefix(&mut prefix, group, partition_start(start, length), start);
+        let mut blocks = self.block_keys(ReadMode::Normal);
+        blocks.seek(&prefix)?;
+        while let Some((key, value)) = blocks.entry().filter(|(key, _)| key.starts_with(&prefix)) {
+            each(self.blocks_cf(), key, value).map_err(malformed)?;
+            blocks.next()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the series data of a dropped family without decoding it. The caller holds [`RocksEngine::sweeping`].
+    pub(in crate::rocks) fn purge_family(&self, family: FamilyId) -> Result<(), EngineError> {
+        // A dropped family receives no more series writes.
+        if self.series.purged.lock().contains(&family) {
+            return Ok(());
+        }
+        let mut batch = rocksdb::WriteBatch::default();
+        let from = family.0.to_be_bytes();
+        batch.delete_range_cf(self.blocks_cf(), &from[..], &[&from[..], &[u8::MAX; 9]].concat()[..]);
+        let view = ReadView::all(ReadMode::Bulk);
+        let heads = self.series.generations();
+        let heads = heads.map(|n| (self.head_cf(), n.to_be_bytes().to_vec(), self.head_keys(n, &view)));
+        for (cf, prefix, mut keys) in heads.chain([(self.directory_cf(), Vec::new(), self.directory_keys(&view))]) {
+            keys.seek(&[])?;
+            while let Some(key) = keys.key() {
+                if group_len(key).is_ok_and(|length| group_family(&key[..length]) == family) {
+                    batch.delete_cf(cf, [&prefix, key].concat());
+                }
+                if batch.size_in_bytes() >= EDIT_BYTES_MAX {
+                    self.write_edits(std::mem::take(&mut batch))?;
+                }
+                keys.next()?;
+            }
+        }
+        self.write_edits(batch)?;
+        self.series.purged.lock().insert(family);
+        Ok(())
+    }
+}

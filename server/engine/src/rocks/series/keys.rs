@@ -1,0 +1,97 @@
+//! [`Keys`]: a RocksDB iterator below a key prefix that avoids seeks when it moves forward a little.
+
+use crate::api::EngineError;
+use crate::rocks::RocksEngine;
+use crate::series::merge_operator::ReadModeGuard;
+use rocksdb::DBRawIterator;
+
+/// Iterates over the keys with a prefix, which it hides from the caller. The iterator's bounds must enforce the prefix.
+pub(super) struct Keys<'a> {
+    engine: &'a RocksEngine,
+    iterator: DBRawIterator<'a>,
+    /// The prefix, followed by the floor: the iterator is at the first key at or after the floor.
+    floor: Vec<u8>,
+    prefix_len: usize,
+    has_floor: bool,
+    /// How many steps cost less than a seek.
+    steps_max: usize,
+}
+
+impl<'a> Keys<'a> {
+    pub(super) fn new(engine: &'a RocksEngine, iterator: DBRawIterator<'a>, prefix: &[u8], steps_max: usize) -> Self {
+        Keys {
+            engine,
+            iterator,
+            floor: prefix.to_vec(),
+            prefix_len: prefix.len(),
+            has_floor: false,
+            steps_max,
+        }
+    }
+
+    /// The current key and value; `None` at the end.
+    pub(super) fn entry(&self) -> Option<(&[u8], &[u8])> {
+        let (key, value) = self.iterator.item()?;
+        Some((key.get(self.prefix_len..)?, value))
+    }
+
+    pub(super) fn key(&self) -> Option<&[u8]> {
+        self.iterator.key()?.get(self.prefix_len..)
+    }
+
+    /// Moves to the first key at or after `target`.
+    pub(super) fn seek(&mut self, target: &[u8]) -> Result<(), EngineError> {
+        let is_forward = self.has_floor && self.floor[self.prefix_len..] <= *target;
+        let has_arrived = |keys: &Keys<'_>| keys.key().is_none_or(|key| key >= target);
+        if is_forward && has_arrived(self) {
+            return Ok(());
+        }
+        let _read_mode = ReadModeGuard::begin();
+        self.floor.truncate(self.prefix_len);
+        self.floor.extend_from_slice(target);
+        for _ in 0..if is_forward { self.steps_max } else { 0 } {
+            self.iterator.next();
+            if has_arrived(self) {
+                return self.check(true);
+            }
+        }
+        self.iterator.seek(&self.floor);
+        self.check(true)
+    }
+
+    /// Moves to the last key before `target`, or to the last of all.
+    pub(super) fn seek_before(&mut self, target: Option<&[u8]>) -> Result<(), EngineError> {
+        let _read_mode = ReadModeGuard::begin();
+        match target {
+            Some(target) => self
+                .iterator
+                .seek_for_prev([&self.floor[..self.prefix_len], target].concat()),
+            None => self.iterator.seek_to_last(),
+        }
+        if target.is_some() && self.key() == target {
+            self.iterator.prev();
+        }
+        self.check(false)
+    }
+
+    /// Moves to the next key.
+    pub(super) fn next(&mut self) -> Result<(), EngineError> {
+        let Some(key) = self.iterator.key() else { return Ok(()) };
+        self.floor.clear();
+        self.floor.extend_from_slice(key);
+        self.floor.push(0);
+        let _read_mode = ReadModeGuard::begin();
+        self.iterator.next();
+        self.check(true)
+    }
+
+    /// An error must not pass for the end of the keys, also not in a later call.
+    fn check(&mut self, has_floor: bool) -> Result<(), EngineError> {
+        let status = match self.iterator.valid() {
+            true => Ok(()),
+            false => self.iterator.status().map_err(|e| self.engine.error(&e)),
+        };
+        self.has_floor = has_floor && status.is_ok();
+        status
+    }
+}

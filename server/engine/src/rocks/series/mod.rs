@@ -1,0 +1,218 @@
+//! The storage of series families: a raw head that is sealed once into partitioned blocks (ADR 43).
+//!
+//! ```text
+//! write --> head        by generation, row and time block; blind merges that concatenate
+//!            | seal
+//!            +--> blocks      by family, partition, row and time block; encoded, immutable
+//!            +--> directory   by row and family: the partitions and columns of its blocks
+//!
+//! options          merge operators and compaction filters      groups     the cursor that all reads use
+//! seal             closes, copies and deletes a generation     keys       the iterator below that cursor
+//! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
+//! ```
+//! [`crate::series::record_key`] describes the keys.
+
+mod edits;
+mod groups;
+mod keys;
+mod options;
+mod seal;
+mod tablet_iterator;
+#[cfg(test)]
+mod tests;
+
+pub(super) use edits::EditBatch;
+pub(super) use groups::RocksGroups;
+pub(super) use options::column_families;
+pub(super) use tablet_iterator::TabletIterator;
+
+use super::db::{GENERATIONS_KEY, RocksEngine};
+use super::read::{ReadMode, ReadView};
+use super::shared::SERIES_CF_INDEX;
+use crate::api::EngineError;
+use crate::series::record_key::{head_key, parse_partition, partition_prefix};
+use crate::series::seal_policy::{HeadLoad, SealPlan};
+use arc_swap::ArcSwap;
+use keys::Keys;
+use parking_lot::Mutex;
+use rocksdb::ColumnFamily;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tidemark_base::FamilyId;
+
+// The names are persisted.
+const HEAD: &str = "series.head";
+const BLOCKS: &str = "series.blocks";
+const DIRECTORY: &str = "series.directory";
+
+/// The most partitions that are remembered for size estimates.
+const PARTITIONS_CACHED_MAX: usize = 128;
+
+/// The in-memory state of a tablet's series data.
+#[derive(Default)]
+pub(super) struct SeriesState {
+    /// The oldest live generation. It changes under the snapshot guard and the sweeping lock.
+    oldest: AtomicU64,
+    /// The generation that takes writes: `oldest`, or the next during a seal. It changes under the writer lock.
+    open: AtomicU64,
+    pub(super) load: Mutex<HeadLoad>,
+    /// Serialises seals, and holds the plan of the last. Taken before all other locks.
+    sealing: Mutex<SealPlan>,
+    /// The part of the closed generation that has not been copied yet.
+    closed_bytes: AtomicU64,
+    /// The first partitions as of the last seal. Only a hint.
+    partitions: ArcSwap<Vec<(FamilyId, i64)>>,
+    purged: Mutex<BTreeSet<FamilyId>>,
+}
+
+impl SeriesState {
+    /// The live generations of the head: one, or two during a seal.
+    pub(super) fn generations(&self) -> RangeInclusive<u64> {
+        self.oldest.load(Ordering::Acquire)..=self.open.load(Ordering::Acquire)
+    }
+}
+
+impl RocksEngine {
+    /// Loads the generations, and notes whether there is any series data.
+    pub(super) fn load_series(&self) -> Result<(), EngineError> {
+        let stored = self.db.get_cf(self.state_cf(), GENERATIONS_KEY);
+        let stored = stored.map_err(|e| self.error(&e))?.unwrap_or(vec![0; 16]);
+        let (oldest, open) = match stored.as_chunks() {
+            ([oldest, open], []) => (u64::from_be_bytes(*oldest), u64::from_be_bytes(*open)),
+            _ => return Err(self.corruption(format!("invalid head generations: {stored:02x?}"))),
+        };
+        self.series.oldest.store(oldest, Ordering::Release);
+        self.series.open.store(open, Ordering::Release);
+        let mut head = self.head_keys(open, &ReadView::all(ReadMode::Bulk));
+        head.seek(&[])?;
+        if head.key().is_some() {
+            let bytes = self.bytes_in(self.head_cf(), &open.to_be_bytes(), &(open + 1).to_be_bytes());
+            self.series.load.lock().inherit(bytes.max(1));
+        }
+        if head.key().is_some() || open > 0 {
+            self.cf_mask.fetch_or(1 << SERIES_CF_INDEX, Ordering::Release);
+        }
+        self.refresh_partitions()
+    }
+
+    /// False if the tablet has never held series data.
+    pub(super) fn uses_series(&self) -> bool {
+        self.cf_mask.load(Ordering::Acquire) >> SERIES_CF_INDEX & 1 == 1
+    }
+
+    /// The family and start of the first `limit` partitions that hold blocks, in ascending order. Seeks once for each.
+    pub(super) fn partitions(&self, limit: usize) -> Result<Vec<(FamilyId, i64)>, EngineError> {
+        let (mut blocks, mut found) = (self.block_keys(ReadMode::Normal), Vec::new());
+        blocks.seek(&[])?;
+        while let Some(key) = blocks.key().filter(|_| found.len() < limit) {
+            let (family, start) = parse_partition(key).map_err(|e| self.corruption(format!("{e}: {key:02x?}")))?;
+            found.push((family, start));
+            let Some(next) = tidemark_base::range::prefix_end(&partition_prefix(family, start)) else {
+                break;
+            };
+            blocks.seek(&next)?;
+        }
+        Ok(found)
+    }
+
+    pub(super) fn refresh_partitions(&self) -> Result<(), EngineError> {
+        let partitions = self.partitions(PARTITIONS_CACHED_MAX)?;
+        self.series.partitions.store(Arc::new(partitions));
+        Ok(())
+    }
+
+    /// Every key range whose keys are a prefix and then a row key, given the `partitions` to include.
+    pub(super) fn row_ordered_ranges(&self, partitions: &[(FamilyId, i64)]) -> Vec<(&ColumnFamily, Vec<u8>)> {
+        let mut ranges = Vec::from_iter(self.cell_cfs_in_use().map(|at| (self.entries_cf(at), Vec::new())));
+        if self.uses_series() {
+            ranges.push((self.directory_cf(), Vec::new()));
+            ranges.extend(self.series.generations().map(|n| (self.head_cf(), head_key(n, &[]))));
+            let prefixes = partitions
+                .iter()
+                .map(|(family, start)| partition_prefix(*family, *start));
+            ranges.extend(prefixes.map(|prefix| (self.blocks_cf(), prefix.to_vec())));
+        }
+        ranges
+    }
+
+    /// The approximate size of the flushed data between two entry keys.
+    pub(super) fn bytes_between(&self, from: &[u8], to: &[u8]) -> u64 {
+        let partitions = self.series.partitions.load();
+        // Assumes that the partitions beyond the cached ones are divided among the rows like those.
+        let scale = match partitions.get(PARTITIONS_CACHED_MAX - 1) {
+            None => 1.0,
+            Some((family, start)) => {
+                let cached = self.bytes_in(self.blocks_cf(), &[], &partition_prefix(*family, *start));
+                self.bytes_in(self.blocks_cf(), &[], &[u8::MAX; 13]) as f64 / cached.max(1) as f64
+            }
+        };
+        let size = |(cf, prefix): (&ColumnFamily, Vec<u8>)| {
+            let bytes = self.bytes_in(cf, &[&prefix, from].concat(), &[&prefix, to].concat());
+            match std::ptr::eq(cf, self.blocks_cf()) {
+                true => (bytes as f64 * scale) as u64,
+                false => bytes,
+            }
+        };
+        self.row_ordered_ranges(&partitions).into_iter().map(size).sum()
+    }
+
+    /// The approximate size of a key range in the files of a column family.
+    pub(super) fn bytes_in(&self, cf: &ColumnFamily, from: &[u8], to: &[u8]) -> u64 {
+        let sizes = self.db.get_approximate_sizes_cf(cf, &[rocksdb::Range::new(from, to)]);
+        sizes.into_iter().sum()
+    }
+
+    fn head_keys(&self, generation: u64, view: &ReadView<'_>) -> Keys<'_> {
+        let mut options = view.mode.options();
+        options.set_iterate_lower_bound(head_key(generation, view.lower.unwrap_or_default()));
+        options.set_iterate_upper_bound(match view.upper {
+            Some(upper) => head_key(generation, upper),
+            None => head_key(generation + 1, &[]),
+        });
+        let iterator = self.db.raw_iterator_cf_opt(self.head_cf(), options);
+        // Every step merges the operands of a record.
+        Keys::new(self, iterator, &generation.to_be_bytes(), 2)
+    }
+
+    fn directory_keys(&self, view: &ReadView<'_>) -> Keys<'_> {
+        Keys::new(
+            self,
+            self.db.raw_iterator_cf_opt(self.directory_cf(), view.options()),
+            &[],
+            2,
+        )
+    }
+
+    fn block_keys(&self, mode: ReadMode) -> Keys<'_> {
+        Keys::new(
+            self,
+            self.db.raw_iterator_cf_opt(self.blocks_cf(), mode.options()),
+            &[],
+            12,
+        )
+    }
+
+    /// A family's time block length; `None` if it uses the cell layout or is unknown.
+    pub(super) fn block_micros_of(&self, family: FamilyId) -> Option<i64> {
+        let schema = self.schema.load();
+        schema.as_ref()?.family(family)?.layout.block_micros()
+    }
+
+    pub(super) fn series_cfs(&self) -> [&ColumnFamily; 3] {
+        [self.head_cf(), self.blocks_cf(), self.directory_cf()]
+    }
+
+    pub(super) fn head_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(HEAD).expect("opened with this column family")
+    }
+
+    pub(super) fn blocks_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(BLOCKS).expect("opened with this column family")
+    }
+
+    pub(super) fn directory_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(DIRECTORY).expect("opened with this column family")
+    }
+}

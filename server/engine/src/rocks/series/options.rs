@@ -1,0 +1,151 @@
+//! The options, merge operators and compaction filters of the three series column families.
+
+use super::{BLOCKS, DIRECTORY, HEAD};
+use crate::rocks::filter::FilterState;
+use crate::series::Merger;
+use crate::series::directory::merge_entries;
+use crate::series::limits::HEAD_RECORD_BYTES_TARGET;
+use crate::series::merge_operator::merge_values;
+use crate::series::record_key::{PARTITION_PREFIX_BYTES, RecordKey, group_family, parse_block_key, split_head_key};
+use rocksdb::compaction_filter::CompactionFilter;
+use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
+use rocksdb::{ColumnFamilyDescriptor, CompactionDecision, MergeOperands, Options};
+use std::ffi::CStr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tidemark_base::schema::Compression;
+use tidemark_base::{TableSchema, limits};
+
+/// A latest-value read fetches one SST block from each sorted run of the head and the directory.
+const POINT_READ_BLOCK_BYTES: usize = 4 << 10;
+
+/// Tiered compaction rewrites a point about three times in an hour of a large fleet, and leaves about six sorted runs.
+const HEAD_OPTIONS: &str = "compaction_style=kCompactionStyleUniversal;level0_file_num_compaction_trigger=4;\
+    compaction_options_universal={size_ratio=20;min_merge_width=3;max_size_amplification_percent=400;max_read_amp=8}";
+
+/// Late data makes a new file span old partitions. A small first level limits what merging that file rewrites.
+const BLOCKS_OPTIONS: &str = "max_bytes_for_level_base=33554432;target_file_size_base=33554432";
+
+const DIRECTORY_OPTIONS: &str = "level0_file_num_compaction_trigger=2";
+
+/// Describes the column families. `base` gives the common options for a compression and an optional SST block size.
+pub(in crate::rocks) fn column_families(
+    base: impl Fn(Compression, Option<usize>) -> Options,
+    filter: &Arc<FilterState>,
+) -> Result<[ColumnFamilyDescriptor; 3], rocksdb::Error> {
+    // Files end at a generation or partition, so that those can be dropped without a compaction.
+    let cut_at = |options: &str, bytes: usize| {
+        format!("{options};sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={bytes}}}")
+    };
+    let point_reads = || base(Compression::Lz4, Some(POINT_READ_BLOCK_BYTES));
+
+    let mut head = point_reads().get_options_from_string(cut_at(HEAD_OPTIONS, size_of::<u64>()))?;
+    let state = filter.clone();
+    let merge = move |key: &[u8], existing: Option<&[u8]>, operands: &MergeOperands| {
+        let values: Vec<&[u8]> = existing.into_iter().chain(operands.iter()).collect();
+        // `None` makes RocksDB keep the inputs and report corruption.
+        let merged = merge_values(values.iter().copied())?;
+        if merged.len() > HEAD_RECORD_BYTES_TARGET
+            && let Ok((generation, _)) = split_head_key(key)
+        {
+            state.oversized_below.fetch_max(generation + 1, Ordering::Relaxed);
+        }
+        Some(merged)
+    };
+    head.set_merge_operator_associative("tidemark.head", merge);
+
+    // Blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
+    let blocks = cut_at(BLOCKS_OPTIONS, PARTITION_PREFIX_BYTES);
+    let blocks = base(Compression::Zstd, None).get_options_from_string(blocks)?;
+
+    let mut directory = point_reads().get_options_from_string(DIRECTORY_OPTIONS)?;
+    directory.set_merge_operator_associative("tidemark.directory", merge_directory);
+
+    Ok(
+        [(HEAD, head), (BLOCKS, blocks), (DIRECTORY, directory)].map(|(name, mut options)| {
+            let state = filter.clone();
+            options.set_compaction_filter_factory(SeriesFilterFactory { name, state });
+            ColumnFamilyDescriptor::new(name, options)
+        }),
+    )
+}
+
+fn merge_directory(_key: &[u8], existing: Option<&[u8]>, operands: &MergeOperands) -> Option<Vec<u8>> {
+    merge_entries(existing.into_iter().chain(operands.iter())).ok()
+}
+
+/// Creates a filter for each compaction of the column family `name`.
+struct SeriesFilterFactory {
+    name: &'static str,
+    state: Arc<FilterState>,
+}
+
+impl CompactionFilterFactory for SeriesFilterFactory {
+    type Filter = SeriesFilter;
+
+    fn create(&mut self, _context: CompactionFilterContext) -> SeriesFilter {
+        self.state.compactions.fetch_add(1, Ordering::Relaxed);
+        let (now_micros, schema) = self.state.now_and_schema();
+        SeriesFilter {
+            name: self.name,
+            schema,
+            now_micros,
+            merger: Merger::new(),
+            state: self.state.clone(),
+        }
+    }
+
+    fn name(&self) -> &CStr {
+        c"tidemark.series"
+    }
+}
+
+/// Drops the records of dropped families, and time blocks that have expired entirely.
+///
+/// The filter sees only full values, never operands. A full value shadows all older data for its key, so dropping it
+/// cannot resurrect anything.
+struct SeriesFilter {
+    name: &'static str,
+    schema: Option<Arc<TableSchema>>,
+    now_micros: i64,
+    /// Used to count the dropped cells.
+    merger: Merger,
+    state: Arc<FilterState>,
+}
+
+impl SeriesFilter {
+    fn is_garbage(&self, key: &[u8]) -> Option<bool> {
+        let schema = self.schema.as_ref()?;
+        let record = match self.name {
+            HEAD => RecordKey::parse(split_head_key(key).ok()?.1).ok()?,
+            BLOCKS => parse_block_key(key).ok()?,
+            // INV-68: an expired block may still be stored, so its entry must stay.
+            _ => return Some(schema.is_dropped(group_family(key))),
+        };
+        if schema.is_dropped(record.family) {
+            return Some(true);
+        }
+        let family = schema.family(record.family)?;
+        let length = family.layout.block_micros()?;
+        // As in the GC policy, the block must have expired for every clock within the bounds of R8.
+        let now_micros = self.now_micros.saturating_sub(limits::MAX_OFFSET_MS as i64 * 1_000);
+        Some(family.expired(record.start.saturating_add(length - 1), now_micros))
+    }
+}
+
+impl CompactionFilter for SeriesFilter {
+    fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
+        if self.is_garbage(key) != Some(true) {
+            return CompactionDecision::Keep;
+        }
+        if self.name != DIRECTORY {
+            let cells = self.merger.union([value]).map_or(0, |column_set| column_set.len());
+            self.state.cells_dropped.fetch_add(cells as u64, Ordering::Relaxed);
+        }
+        CompactionDecision::Remove
+    }
+
+    fn name(&self) -> &CStr {
+        c"tidemark.series"
+    }
+}

@@ -1,0 +1,79 @@
+//! [`TabletIterator`]: the entries of both layouts in key order.
+
+use super::RocksGroups;
+use crate::api::EngineError;
+use crate::read::iterator::{EntryIterator, Placement};
+use crate::rocks::iterator::CellIterator;
+use crate::series::iterator::SeriesIterator;
+use crate::series::merging_iterator::MergingIterator;
+use tidemark_base::{CommitTs, FamilyId};
+
+/// Iterates over all entries of a tablet. A tablet without series records skips the merging iterator.
+pub(in crate::rocks) enum TabletIterator<'a> {
+    Cells(CellIterator<'a>),
+    Both(Box<MergingIterator<CellIterator<'a>, SeriesIterator<RocksGroups<'a>>>>),
+}
+
+/// Delegates a call to the active variant.
+macro_rules! on {
+    ($self:ident, $iter:ident => $call:expr) => {
+        match $self {
+            TabletIterator::Cells($iter) => $call,
+            TabletIterator::Both($iter) => $call,
+        }
+    };
+}
+
+impl EntryIterator for TabletIterator<'_> {
+    fn seek(&mut self, key: &[u8]) {
+        on!(self, iter => iter.seek(key))
+    }
+
+    fn seek_before(&mut self, key: &[u8]) {
+        on!(self, iter => iter.seek_before(key))
+    }
+
+    fn seek_last(&mut self) {
+        on!(self, iter => iter.seek_last())
+    }
+
+    fn next(&mut self) {
+        on!(self, iter => iter.next())
+    }
+
+    fn entry(&self) -> Option<(&[u8], &[u8])> {
+        on!(self, iter => iter.entry())
+    }
+
+    fn status(&self) -> Result<(), EngineError> {
+        on!(self, iter => iter.status())
+    }
+
+    fn corruption(&self, message: String) -> EngineError {
+        on!(self, iter => iter.corruption(message))
+    }
+
+    fn placement(&self) -> Placement {
+        on!(self, iter => iter.placement())
+    }
+
+    fn run(&mut self) -> usize {
+        on!(self, iter => iter.run())
+    }
+
+    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
+        on!(self, iter => iter.run_cell(n, value))
+    }
+
+    fn skip_run(&mut self, n: usize) {
+        on!(self, iter => iter.skip_run(n))
+    }
+
+    fn skip_column(&mut self) {
+        on!(self, iter => iter.skip_column())
+    }
+
+    fn misplaced(&self, family: FamilyId) -> bool {
+        on!(self, iter => iter.misplaced(family))
+    }
+}

@@ -1,0 +1,168 @@
+//! [`GroupCursor`]: how reads, aggregates, exports and sweeps find series data.
+//!
+//! A *group* is the data of one row and family. A time block of a group is stored as *parts*: head values, which may be
+//! joined, and sealed blocks. Its content is the union of the parts, which may overlap or repeat each other.
+
+use super::directory::DirectoryEntry;
+use crate::api::EngineError;
+use std::ops::RangeInclusive;
+
+/// Selects parts by where they are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tier {
+    /// Recent writes. The directory does not describe them.
+    Head,
+    Sealed,
+    All,
+}
+
+/// Visits the groups of one snapshot in key order. After an error its position is unspecified.
+pub(crate) trait GroupCursor: Send {
+    /// Moves to the first group whose prefix is at or after `key`.
+    fn seek(&mut self, key: &[u8]) -> Result<(), EngineError>;
+    /// Moves to the last group whose prefix is before `key`, which is a row or group prefix. `None` means the last one.
+    fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError>;
+    /// Moves to the next group.
+    fn next_group(&mut self) -> Result<(), EngineError>;
+    /// The prefix `esc(row) | family` of the current group; `None` at the end. A group may turn out to be empty.
+    fn group(&self) -> Option<&[u8]>;
+    /// The directory entry of the current group; empty if nothing of it is sealed.
+    fn directory(&mut self) -> Result<&DirectoryEntry, EngineError>;
+    /// Calls `each` with every part of the newest time block whose start is in `starts`, and returns that start.
+    /// Calls may come in any order, but descending starts need the fewest seeks.
+    fn time_block(
+        &mut self,
+        starts: RangeInclusive<i64>,
+        tier: Tier,
+        each: &mut dyn FnMut(&[u8]),
+    ) -> Result<Option<i64>, EngineError>;
+    /// Builds an error for malformed data that names the underlying storage.
+    fn corruption(&self, message: String) -> EngineError;
+}
+
+/// The cursor of an engine without series data.
+pub(crate) struct NoGroups;
+
+impl GroupCursor for NoGroups {
+    fn seek(&mut self, _key: &[u8]) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn seek_before(&mut self, _key: Option<&[u8]>) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn next_group(&mut self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn group(&self) -> Option<&[u8]> {
+        None
+    }
+
+    fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
+        static EMPTY: DirectoryEntry = DirectoryEntry::new();
+        Ok(&EMPTY)
+    }
+
+    fn time_block(
+        &mut self,
+        _starts: RangeInclusive<i64>,
+        _tier: Tier,
+        _each: &mut dyn FnMut(&[u8]),
+    ) -> Result<Option<i64>, EngineError> {
+        Ok(None)
+    }
+
+    fn corruption(&self, message: String) -> EngineError {
+        EngineError::Inconsistent(message)
+    }
+}
+
+#[cfg(test)]
+pub(crate) use map::MapGroups;
+
+#[cfg(test)]
+mod map {
+    use super::*;
+    use crate::series::record_key::{RecordKey, group_len};
+    use std::collections::BTreeMap;
+    use std::ops::Bound;
+
+    #[derive(Clone, Default)]
+    struct Group {
+        parts: Vec<(i64, Tier, Vec<u8>)>,
+        directory: DirectoryEntry,
+    }
+
+    /// A cursor over parts in memory.
+    #[derive(Clone, Default)]
+    pub(crate) struct MapGroups {
+        groups: BTreeMap<Vec<u8>, Group>,
+        at: Option<Vec<u8>>,
+    }
+
+    impl MapGroups {
+        /// Adds a part to the time block with `record_key`. A malformed value is not listed in the directory.
+        pub(crate) fn insert(&mut self, tier: Tier, record_key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) {
+            let (key, value) = (record_key.as_ref(), value.into());
+            let start = RecordKey::parse(key).unwrap().start;
+            let group = self.groups.entry(key[..group_len(key).unwrap()].to_vec()).or_default();
+            if tier == Tier::Sealed {
+                let _ = group.directory.add_part(start, 1, &value);
+                group.directory.normalize();
+            }
+            group.parts.push((start, tier, value));
+        }
+
+        fn first_from(&self, from: Bound<&[u8]>) -> Option<Vec<u8>> {
+            let mut rest = self.groups.range::<[u8], _>((from, Bound::Unbounded));
+            rest.next().map(|(prefix, _)| prefix.clone())
+        }
+    }
+
+    impl GroupCursor for MapGroups {
+        fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
+            self.at = self.first_from(Bound::Included(key));
+            Ok(())
+        }
+
+        fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError> {
+            let is_before = |prefix: &&Vec<u8>| key.is_none_or(|key| prefix[..] < *key);
+            self.at = self.groups.keys().rfind(is_before).cloned();
+            Ok(())
+        }
+
+        fn next_group(&mut self) -> Result<(), EngineError> {
+            self.at = self.at.as_deref().and_then(|at| self.first_from(Bound::Excluded(at)));
+            Ok(())
+        }
+
+        fn group(&self) -> Option<&[u8]> {
+            self.at.as_deref()
+        }
+
+        fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
+            Ok(&self.groups[self.at.as_ref().unwrap()].directory)
+        }
+
+        fn time_block(
+            &mut self,
+            starts: RangeInclusive<i64>,
+            tier: Tier,
+            each: &mut dyn FnMut(&[u8]),
+        ) -> Result<Option<i64>, EngineError> {
+            let parts = self.groups[self.at.as_ref().unwrap()].parts.iter();
+            let parts = parts.filter(|part| starts.contains(&part.0) && [part.1, Tier::All].contains(&tier));
+            let newest = parts.clone().map(|part| part.0).max();
+            parts
+                .filter(|part| Some(part.0) == newest)
+                .for_each(|part| each(&part.2));
+            Ok(newest)
+        }
+
+        fn corruption(&self, message: String) -> EngineError {
+            EngineError::Inconsistent(message)
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The directory entry of a group: which partitions hold its sealed blocks, and where each column was last seen.
+//!
+//! ```text
+//! entry  := partition length varint | newest start i64 | run count varint | run* | (0x00 | 0x01 column*)
+//! run    := first partition index, as a difference from the end of the previous run, varint | extra indexes varint
+//! column := qualifier slice | newest start of the entry, less that of the column, varint
+//! ```
+//! Entries merge by union. An entry may list data that has since been deleted, but never omits a stored block (INV-68).
+//! Readers therefore use it only to skip work. `0x00` stands for more columns than an entry lists.
+
+use super::block::{for_each_segment, is_block};
+use super::limits::QUALIFIER_BYTES_MAX;
+use super::merge_operator::for_each_value;
+use super::point::PointRef;
+use std::ops::Range;
+use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
+
+/// The most columns that an entry lists. Reads of a wider group find its columns in the blocks.
+const COLUMNS_MAX: usize = 1_024;
+
+/// A decoded directory entry. Call [`DirectoryEntry::normalize`] between adding to it and reading it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DirectoryEntry {
+    partition_micros: i64,
+    newest_start: Option<i64>,
+    /// Inclusive ranges of partition indexes, ascending.
+    runs: Vec<(i64, i64)>,
+    names: Vec<u8>,
+    /// A range of `names`, and the column's newest start.
+    columns: Vec<(Range<usize>, i64)>,
+    is_too_wide: bool,
+}
+
+impl DirectoryEntry {
+    /// An entry that lists nothing.
+    pub(crate) const fn new() -> DirectoryEntry {
+        DirectoryEntry {
+            partition_micros: 0,
+            newest_start: None,
+            runs: Vec::new(),
+            names: Vec::new(),
+            columns: Vec::new(),
+            is_too_wide: false,
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.newest_start = None;
+        self.runs.clear();
+        self.names.clear();
+        self.columns.clear();
+        self.is_too_wide = false;
+    }
+
+    /// The qualifiers in order, each with the start of the newest sealed block that may hold it. `None` if the group
+    /// has too many columns.
+    pub(crate) fn columns(&self) -> Option<impl Iterator<Item = (&[u8], i64)>> {
+        let columns = self.columns.iter();
+        (!self.is_too_wide).then(|| columns.map(|(name, newest)| (&self.names[name.clone()], *newest)))
+    }
+
+    /// The start of the newest sealed block.
+    pub(crate) fn newest_start(&self) -> Option<i64> {
+        self.newest_start
+    }
+
+    /// The start of the newest listed partition that begins at or before `timestamp`.
+    pub(crate) fn partition_at_or_before(&self, timestamp: i64) -> Option<i64> {
+        self.newest_start?;
+        let index = timestamp.div_euclid(self.partition_micros);
+        let run = self.runs.partition_point(|run| run.0 <= index).checked_sub(1)?;
+        Some(self.runs[run].1.min(index).saturating_mul(self.partition_micros))
+    }
+
+    /// The last timestamp of the partition at `start`.
+    pub(crate) fn partition_end(&self, start: i64) -> i64 {
+        start.saturating_add(self.partition_micros - 1)
+    }
+
+    /// Lists a part of the time block at `start`.
+    pub(crate) fn add_part(&mut self, start: i64, partition_micros: i64, part: &[u8]) -> Result<(), Malformed> {
+        let index = start.div_euclid(partition_micros);
+        self.partition_micros = partition_micros;
+        self.newest_start = self.newest_start.max(Some(start));
+        if self.runs.last() != Some(&(index, index)) {
+            self.runs.push((index, index));
+        }
+        for_each_value(part, |value| match is_block(value) {
+            true => for_each_segment(value, |segment| {
+                for column in segment.columns() {
+                    self.add_column(column.qualifier(), start);
+                }
+                Ok(())
+            }),
+            false => PointRef::parse(value)?.for_each(|qualifier, _| self.add_column(qualifier, start)),
+        })
+    }
+
+    fn add_column(&mut self, qualifier: &[u8], start: i64) {
+        if self.columns.len() >= 4 * COLUMNS_MAX {
+            self.normalize_columns();
+        }
+        if !self.is_too_wide {
+            let from = self.names.len();
+            self.names.extend_from_slice(qualifier);
+            self.columns.push((from..self.names.len(), start));
+        }
+    }
+
+    /// Adds an encoded entry.
+    pub(crate) fn add_encoded(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        let mut r = Reader::new(bytes);
+        let length = r.varint()? as i64;
+        if length <= 0 || self.newest_start.is_some() && length != self.partition_micros {
+            return Err(Malformed("a directory entry has the wrong partition length"));
+        }
+        let newest = r.i64()?;
+        self.partition_micros = length;
+        self.newest_start = self.newest_start.max(Some(newest));
+        let mut last = 0i64;
+        for _ in 0..r.length(bytes.len(), "too many partition runs")? {
+            let first = last.wrapping_add(r.varint()? as i64);
+            last = first.wrapping_add(r.varint()? as i64);
+            self.runs.push((first, last));
+        }
+        self.is_too_wide |= r.u8()? == 0;
+        while !r.is_empty() {
+            let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
+            self.add_column(qualifier, newest.wrapping_sub(r.varint()? as i64));
+        }
+        Ok(())
+    }
+
+    /// Sorts the partitions and columns, and removes duplicates.
+    pub(crate) fn normalize(&mut self) {
+        self.runs.sort_unstable();
+        self.runs.dedup_by(|next, kept| {
+            let touches = next.0 <= kept.1.saturating_add(1);
+            if touches {
+                kept.1 = kept.1.max(next.1);
+            }
+            touches
+        });
+        self.normalize_columns();
+    }
+
+    fn normalize_columns(&mut self) {
+        let name = |column: &(Range<usize>, i64)| &self.names[column.0.clone()];
+        self.columns.sort_by(|a, b| name(a).cmp(name(b)).then(b.1.cmp(&a.1)));
+        self.columns.dedup_by(|next, kept| name(next) == name(kept));
+        self.is_too_wide |= self.columns.len() > COLUMNS_MAX;
+        if self.is_too_wide {
+            self.columns.clear();
+        }
+    }
+
+    /// Normalizes and appends the entry. Appends nothing if it lists nothing.
+    pub(crate) fn encode(&mut self, out: &mut Vec<u8>) {
+        let Some(newest) = self.newest_start else { return };
+        self.normalize();
+        put_varint(out, self.partition_micros as u64);
+        out.extend_from_slice(&newest.to_le_bytes());
+        put_varint(out, self.runs.len() as u64);
+        let mut previous = 0;
+        for (first, last) in &self.runs {
+            put_varint(out, first.wrapping_sub(previous) as u64);
+            put_varint(out, last.wrapping_sub(*first) as u64);
+            previous = *last;
+        }
+        out.push(u8::from(!self.is_too_wide));
+        for (qualifier, start) in self.columns().into_iter().flatten() {
+            put_slice(out, qualifier);
+            put_varint(out, newest.wrapping_sub(start) as u64);
+        }
+    }
+}
+
+/// The union of encoded entries.
+pub(crate) fn merge_entries<'a>(entries: impl Iterator<Item = &'a [u8]>) -> Result<Vec<u8>, Malformed> {
+    let (mut union, mut bytes) = (DirectoryEntry::new(), 0);
+    for entry in entries {
+        union.add_encoded(entry)?;
+        bytes = bytes.max(entry.len());
+    }
+    let mut out = Vec::with_capacity(bytes + 16);
+    union.encode(&mut out);
+    Ok(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::series::PointBuilder;
+    use tidemark_base::CommitTs;
+
+    fn encoded(start: i64, qualifiers: impl IntoIterator<Item = String>) -> Vec<u8> {
+        let mut point = PointBuilder::new(Vec::new(), start, CommitTs::MIN);
+        qualifiers
+            .into_iter()
+            .for_each(|name| point.push(name.as_bytes(), b"v"));
+        let (mut entry, mut out) = (DirectoryEntry::new(), Vec::new());
+        entry.add_part(start, 100, &point.finish()).unwrap();
+        entry.encode(&mut out);
+        out
+    }
+
+    fn union(entries: &[Vec<u8>]) -> DirectoryEntry {
+        let mut entry = DirectoryEntry::new();
+        let merged = merge_entries(entries.iter().map(Vec::as_slice)).unwrap();
+        entry.add_encoded(&merged).unwrap();
+        entry
+    }
+
+    #[test]
+    fn golden() {
+        let expected = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 1, b't', 0];
+        assert_eq!(encoded(250, ["t".to_owned()]), expected);
+        for length in 0..13 {
+            assert!(DirectoryEntry::new().add_encoded(&expected[..length]).is_err());
+        }
+    }
+
+    #[test]
+    fn a_union_lists_every_partition_and_the_newest_block_of_every_column() {
+        let parts = [(750, "b"), (110, "a"), (290, "b"), (120, "a")];
+        let entry = union(&parts.map(|(start, name)| encoded(start, [name.to_owned()])));
+        assert_eq!(entry.newest_start(), Some(750));
+        let columns: Vec<_> = entry.columns().unwrap().collect();
+        assert_eq!(columns, [(&b"a"[..], 120), (b"b", 750)]);
+        let found = [i64::MAX, 700, 699, 199, 99].map(|timestamp| entry.partition_at_or_before(timestamp));
+        assert_eq!(found, [Some(700), Some(700), Some(200), Some(100), None]);
+    }
+
+    #[test]
+    fn a_wide_group_lists_no_columns() {
+        let full = encoded(0, (0..COLUMNS_MAX).map(|n| n.to_string()));
+        assert!(union(&[full.clone(), full.clone()]).columns().is_some());
+        let other = encoded(0, ["x".to_owned()]);
+        let wide = merge_entries([&full[..], &other].into_iter()).unwrap();
+        assert!(union(&[other, wide]).columns().is_none());
+    }
+}

@@ -1,0 +1,178 @@
+//! Decides when the open generation of the head is sealed.
+//!
+//! Sealing a time block that is still being written would split it into parts, which compress worse and read slower.
+//! The decision follows the data instead of the clock, so that it also suits a backfill or a lagging consumer: a
+//! family's *current* time block is the one that has received most of its recent writes, and older ones are finished.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tidemark_base::FamilyId;
+
+/// Fewer finished bytes than this wait for more, or for the age limit.
+const FINISHED_BYTES_MIN: u64 = 4 << 20;
+
+/// A generation is sealed at this size, even in the middle of a time block.
+const GENERATION_BYTES_MAX: u64 = 16 << 30;
+
+/// A generation is sealed after two time blocks, within these bounds, so that expiry reaches a quiet tablet.
+const AGE_MIN: Duration = Duration::from_secs(10 * 60);
+const AGE_MAX: Duration = Duration::from_secs(48 * 3_600);
+
+/// The weight of earlier writes halves whenever a family has received this much.
+const HALF_LIFE_BYTES: u64 = 256 << 10;
+
+/// The most time blocks that are tracked per family. The oldest beyond that count as finished.
+const BLOCKS_MAX: usize = 64;
+
+#[derive(Default)]
+struct BlockLoad {
+    bytes: u64,
+    recent_bytes: u64,
+}
+
+#[derive(Default)]
+struct FamilyLoad {
+    block_micros: i64,
+    blocks: BTreeMap<i64, BlockLoad>,
+    untracked_bytes: u64,
+    since_halving: u64,
+}
+
+impl FamilyLoad {
+    /// The current time block and the next, which devices with fast clocks write to.
+    fn unfinished(&self) -> Option<RangeInclusive<i64>> {
+        let (start, _) = self.blocks.iter().max_by_key(|(_, load)| load.recent_bytes)?;
+        Some(*start..=start.saturating_add(self.block_micros))
+    }
+}
+
+/// What a seal leaves in the head.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SealPlan {
+    /// The time blocks whose records move to the next generation instead of being sealed.
+    pub(crate) carried: BTreeMap<FamilyId, RangeInclusive<i64>>,
+}
+
+/// The writes that the open generation has received.
+#[derive(Default)]
+pub(crate) struct HeadLoad {
+    families: BTreeMap<FamilyId, FamilyLoad>,
+    /// Including bytes that were carried over or found on opening.
+    bytes: u64,
+    /// When [`HeadLoad::due`] first saw it non-empty.
+    since: Option<Duration>,
+}
+
+impl HeadLoad {
+    /// Counts a write to the time block at `start`.
+    pub(crate) fn record(&mut self, family: FamilyId, block_micros: i64, start: i64, bytes: u64) {
+        self.bytes += bytes;
+        let load = self.families.entry(family).or_default();
+        load.block_micros = block_micros;
+        let block = load.blocks.entry(start).or_default();
+        block.bytes += bytes;
+        block.recent_bytes += bytes;
+        load.since_halving += bytes;
+        if load.since_halving >= HALF_LIFE_BYTES {
+            load.since_halving = 0;
+            load.blocks.values_mut().for_each(|block| block.recent_bytes /= 2);
+        }
+        if load.blocks.len() > BLOCKS_MAX {
+            load.untracked_bytes += load.blocks.pop_first().map_or(0, |(_, block)| block.bytes);
+        }
+    }
+
+    /// Counts bytes that are no new writes. They do not make a time block current, so they are carried only once.
+    pub(crate) fn inherit(&mut self, bytes: u64) {
+        self.bytes += bytes;
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(GENERATION_BYTES_MAX)
+    }
+
+    /// The plan for a seal, if one is due at the monotonic time `now`.
+    pub(crate) fn due(&mut self, now: Duration) -> Option<SealPlan> {
+        if self.bytes == 0 {
+            return None;
+        }
+        if self.bytes >= GENERATION_BYTES_MAX {
+            return Some(SealPlan::default());
+        }
+        let mut plan = SealPlan::default();
+        let (mut finished, mut carried, mut block_micros) = (0, 0, 0);
+        for (family, load) in &self.families {
+            let Some(unfinished) = load.unfinished() else { continue };
+            let older = load.blocks.range(..*unfinished.start());
+            finished += load.untracked_bytes + older.map(|(_, block)| block.bytes).sum::<u64>();
+            let current = load.blocks.range(unfinished.clone());
+            carried += current.map(|(_, block)| block.bytes).sum::<u64>();
+            block_micros = block_micros.max(load.block_micros.unsigned_abs());
+            plan.carried.insert(*family, unfinished);
+        }
+        let age_max = Duration::from_micros(block_micros.saturating_mul(2)).clamp(AGE_MIN, AGE_MAX);
+        let age = now.saturating_sub(*self.since.get_or_insert(now));
+        // Carrying rewrites the records, so it must not cost more than the seal itself.
+        (finished >= FINISHED_BYTES_MIN.max(carried) || age >= age_max).then_some(plan)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FAMILY: FamilyId = FamilyId(1);
+    const HOUR: i64 = 3_600_000_000;
+
+    /// Writes 1,000 records of 10,000 bytes. `hour_of` gives the time block of each.
+    fn write(load: &mut HeadLoad, hour_of: impl Fn(i64) -> i64) {
+        (0..1_000).for_each(|n| load.record(FAMILY, HOUR, hour_of(n) * HOUR, 10_000));
+    }
+
+    fn carried(load: &mut HeadLoad, seconds: u64) -> Option<Option<RangeInclusive<i64>>> {
+        let plan = load.due(Duration::from_secs(seconds))?;
+        Some(plan.carried.get(&FAMILY).cloned())
+    }
+
+    #[test]
+    fn a_block_is_sealed_once_most_writes_have_moved_on() {
+        let mut load = HeadLoad::default();
+        for _ in 0..60 {
+            write(&mut load, |n| match n % 100 {
+                0 => n / 100,
+                1..=5 => 101,
+                6 => 9_999,
+                _ => 100,
+            });
+            assert_eq!(carried(&mut load, 0), None, "late data and fast clocks end no block");
+        }
+        write(&mut load, |_| 50);
+        assert_eq!(carried(&mut load, 0), None, "nor does a backfill");
+        write(&mut load, |_| 101);
+        assert_eq!(carried(&mut load, 0), Some(Some(101 * HOUR..=102 * HOUR)));
+    }
+
+    #[test]
+    fn a_quiet_head_is_sealed_by_age() {
+        let mut load = HeadLoad::default();
+        assert_eq!(carried(&mut load, 0), None);
+        load.record(FAMILY, HOUR, 0, 100);
+        assert_eq!((carried(&mut load, 10), carried(&mut load, 7_209)), (None, None));
+        assert_eq!(carried(&mut load, 7_210), Some(Some(0..=HOUR)));
+        let mut next = HeadLoad::default();
+        next.inherit(100);
+        assert_eq!((carried(&mut next, 0), carried(&mut next, 600)), (None, Some(None)));
+    }
+
+    #[test]
+    fn a_full_generation_is_sealed_whole() {
+        let mut load = HeadLoad::default();
+        load.record(FAMILY, HOUR, 0, GENERATION_BYTES_MAX);
+        assert_eq!(carried(&mut load, 0), Some(None));
+    }
+}
