@@ -3,15 +3,18 @@
 //! It is implemented over RocksDB, over an in-memory map and over series records.
 
 use crate::api::{CancelCheck, EngineError};
+use crate::read::selection::Selection;
 use tidemark_base::{CommitTs, FamilyId};
 
 /// Iterates over a snapshot of the row entries in key order.
 pub(crate) trait EntryIterator: Send {
+    /// Allows the iterator to omit cells outside the selection, but no tombstones. Call this before the first seek.
+    fn restrict(&mut self, _selection: &dyn Fn() -> Selection) {}
     /// Moves to the first entry at or after `key`.
     fn seek(&mut self, key: &[u8]);
-    /// Moves to the last entry before `key`, which is a row prefix and never a complete key.
+    /// Moves to some entry of the last row before `key`, which is a row prefix and never a complete key.
     fn seek_before(&mut self, key: &[u8]);
-    /// Moves to the last entry.
+    /// Moves to some entry of the last row.
     fn seek_last(&mut self);
     /// Moves to the next entry.
     fn next(&mut self);
@@ -95,6 +98,10 @@ impl<'a, S> Cancellable<'a, S> {
 }
 
 impl<S: EntryIterator> EntryIterator for Cancellable<'_, S> {
+    fn restrict(&mut self, selection: &dyn Fn() -> Selection) {
+        self.iter.restrict(selection);
+    }
+
     fn seek(&mut self, key: &[u8]) {
         if let Some(iter) = self.unless_cancelled() {
             iter.seek(key);
@@ -186,7 +193,13 @@ pub(crate) fn skip_to<S: EntryIterator>(
     visited: &mut u64,
     seek_heuristic: &mut SeekHeuristic,
 ) {
-    for _ in 0..seek_heuristic.steps {
+    // In series data a seek within the row and family is cheap, whereas a step may load an older time block.
+    let steps = if iter.placement().series {
+        0
+    } else {
+        seek_heuristic.steps
+    };
+    for _ in 0..steps {
         match iter.entry() {
             Some((key, value)) if key < target => *visited += (key.len() + value.len()) as u64,
             _ => {
@@ -198,6 +211,8 @@ pub(crate) fn skip_to<S: EntryIterator>(
     }
     if iter.entry().is_some_and(|(key, _)| key < target) {
         iter.seek(target);
-        seek_heuristic.steps = (seek_heuristic.steps / 2).max(1);
+        if steps > 0 {
+            seek_heuristic.steps = (steps / 2).max(1);
+        }
     }
 }

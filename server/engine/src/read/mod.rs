@@ -3,6 +3,7 @@
 //! ```text
 //! iterator       the EntryIterator trait over stored entries
 //! plan           compiled read filters
+//! selection      the part of a plan that lets an iterator skip data
 //! scanner        turns stored entries into visible cells
 //! visibility     the tombstones and limits that apply to the current column
 //! replay         version limits in one column
@@ -19,6 +20,7 @@ mod occupancy;
 pub mod plan;
 pub(crate) mod replay;
 pub(crate) mod scanner;
+pub(crate) mod selection;
 mod tombstone_set;
 pub(crate) mod values;
 pub(crate) mod visibility;

@@ -27,6 +27,7 @@ pub(crate) struct Plan {
 }
 
 /// The qualifier filter.
+#[derive(Clone)]
 pub(crate) enum Qualifiers {
     Any,
     /// Sorted and deduplicated.
@@ -117,6 +118,15 @@ impl Qualifiers {
                 Qualifiers::Columns(families)
             }
         })
+    }
+
+    /// The only qualifiers of a family that can match, if the filter names them.
+    pub(crate) fn named(&self, family: FamilyId) -> Option<&[Bytes]> {
+        match self {
+            Qualifiers::Exact(list) => Some(&list[..]),
+            Qualifiers::Columns(families) => families.get(&family).map(|list| &list[..]),
+            Qualifiers::Any | Qualifiers::Range { .. } | Qualifiers::Regex(_) => None,
+        }
     }
 
     /// Decides what to do with a column.

@@ -3,6 +3,7 @@
 use crate::api::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, Placement};
+use crate::read::selection::Selection;
 use std::cmp::Ordering;
 use tidemark_base::{CommitTs, FamilyId};
 
@@ -79,10 +80,23 @@ fn shares_column(cell: Option<(&[u8], &[u8])>, other: Option<(&[u8], &[u8])>) ->
 }
 
 impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B> {
+    fn restrict(&mut self, selection: &dyn Fn() -> Selection) {
+        self.a.restrict(selection);
+        self.b.restrict(selection);
+    }
+
     fn seek(&mut self, key: &[u8]) {
-        self.ended = [false; 2];
-        self.a.seek(key);
-        self.b.seek(key);
+        let is_behind = |entry: Option<(&[u8], &[u8])>| entry.is_some_and(|(at, _)| at < key);
+        // On a seek forwards, an input that is exhausted or already past `key` is in the right place.
+        let forward = !self.needs_reseek && is_behind(self.entry());
+        if !forward || is_behind(self.a.entry()) {
+            self.a.seek(key);
+            self.ended[0] = false;
+        }
+        if !forward || is_behind(self.b.entry()) {
+            self.b.seek(key);
+            self.ended[1] = false;
+        }
         self.select(true);
     }
 

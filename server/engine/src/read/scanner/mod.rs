@@ -21,6 +21,7 @@ use crate::key::{self, EntryKind, Level, QUALIFIER_AT, Tail};
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};
 use crate::read::plan::{Column, Plan};
+use crate::read::selection::Selection;
 use crate::read::visibility::Visibility;
 use position::{FamilyWalk, Resume};
 use std::sync::Arc;
@@ -113,7 +114,7 @@ enum Step {
 impl<S: EntryIterator> Scanner<S> {
     /// Creates a cursor positioned before the first cell. `spec` must be normalised.
     pub(crate) fn new(
-        iter: S,
+        mut iter: S,
         spec: &ReadSpec,
         schema: Option<&TableSchema>,
         range_entries: Arc<RangeEntries>,
@@ -124,6 +125,7 @@ impl<S: EntryIterator> Scanner<S> {
         if ranges.is_empty() {
             ranges.push(RowRange::all());
         }
+        iter.restrict(&|| Selection::new(&plan, &ranges, now_micros));
         if spec.reverse {
             ranges.reverse();
         }
