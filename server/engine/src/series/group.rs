@@ -486,3 +486,7 @@ impl OpenColumn {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "group_tests.rs"]
+mod tests;

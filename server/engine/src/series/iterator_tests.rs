@@ -8,10 +8,11 @@ use crate::key::EntryKind;
 use crate::range_entry::RangeEntries;
 use crate::read::scanner::Scanner;
 use crate::series::builder::RecordBuilder;
+use crate::series::cursor::{MapGroups, Tier};
 use crate::series::gc::{Edits, Rewrite};
 use crate::series::merge_operator::merge_values;
 use crate::series::merging_iterator::MergingIterator;
-use crate::series::record_key::{push_record_key, time_block};
+use crate::series::record_key::{group_len, push_record_key, time_block};
 use crate::series::{Merger, PointBuilder};
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec};
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, FamilySettings, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef,
+    CellRef, CommitTs, FamilyId, FamilySettings, RegionId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef,
 };
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -79,7 +80,7 @@ struct Write {
     timestamp: i64,
     commit_ts: CommitTs,
     cells: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// 0: as a point; 1: as a block; 2: in its own numbered record. An existing record is merged with it.
+    /// 0: as a point; 1: as a block; 2: as a part of its own, under a numbered key. An existing record is merged with it.
     form: u8,
 }
 
@@ -140,6 +141,19 @@ fn both(writes: &[Write]) -> (Map, Map) {
         records.insert(key, value);
     }
     (cells, records)
+}
+
+/// Spreads records over the head and the sealed blocks. Some are in both, as during a seal.
+fn groups(records: &Map) -> MapGroups {
+    let mut groups = MapGroups::default();
+    for (key, value) in records {
+        let key = &key[..group_len(key).unwrap() + 1 + size_of::<i64>()];
+        let tiers = [Tier::Head, Tier::Sealed];
+        for tier in [&tiers[..1], &tiers[1..], &tiers[..]][usize::from(digest(value)) % 3] {
+            groups.insert(*tier, key, value.clone());
+        }
+    }
+    groups
 }
 
 /// Limits that buffer everything, only encoded records, very little, or nothing.
@@ -268,6 +282,10 @@ fn apply(step: &Step, keys: &[Vec<u8>], iter: &mut impl EntryIterator) {
         Step::SeekLast => iter.seek_last(),
         Step::SkipRun(_) | Step::SkipColumn => {}
     }
+    // A move backwards determines only the row.
+    if let (Step::SeekBefore(_) | Step::SeekLast, Some((key, _))) = (step, current(&*iter)) {
+        iter.seek(&row(&key));
+    }
 }
 
 fn any_spec() -> impl Strategy<Value = ReadSpec> {
@@ -277,20 +295,28 @@ fn any_spec() -> impl Strategy<Value = ReadSpec> {
         proptest::option::of(proptest::collection::vec(0u8..3, 0..3)),
         proptest::option::of(1u32..3),
     );
-    (filter, any::<bool>()).prop_map(|((latest, (a, b), qualifier, cells_per_row), reverse)| ReadSpec {
-        filter: ReadFilter {
-            latest,
-            timestamps: TimestampRange {
-                from: a.min(b),
-                to: a.max(b),
+    let rows = proptest::collection::btree_set(proptest::collection::vec(0u8..3, 1..3), 0..5);
+    let ranges = rows.prop_map(|rows| rows.iter().map(|row| RowRange::row(&row[..])).collect::<Vec<_>>());
+    let families = proptest::option::of(proptest::collection::vec((0u8..3).prop_map(family), 1..3));
+    let rest = (prop_oneof![Just(Vec::new()), ranges], families, any::<bool>());
+    (filter, rest).prop_map(
+        |((latest, (a, b), qualifier, cells_per_row), (ranges, families, reverse))| ReadSpec {
+            ranges,
+            filter: ReadFilter {
+                families,
+                latest,
+                timestamps: TimestampRange {
+                    from: a.min(b),
+                    to: a.max(b),
+                },
+                qualifier: qualifier.map_or(QualifierFilter::Any, |q| QualifierFilter::Exact(vec![q.into()])),
+                cells_per_row,
+                ..ReadFilter::default()
             },
-            qualifier: qualifier.map_or(QualifierFilter::Any, |q| QualifierFilter::Exact(vec![q.into()])),
-            cells_per_row,
-            ..ReadFilter::default()
+            reverse,
+            ..ReadSpec::default()
         },
-        reverse,
-        ..ReadSpec::default()
-    })
+    )
 }
 
 type Seen = (Vec<u8>, FamilyId, Vec<u8>, i64, CommitTs, Vec<u8>);
@@ -316,7 +342,7 @@ fn read(iter: impl EntryIterator, spec: &ReadSpec, schema: &TableSchema) -> Resu
 fn ranges() -> Arc<RangeEntries> {
     let mut ranges = RangeEntries::default();
     ranges.insert_limit(tidemark_base::VersionLimit {
-        rows: tidemark_base::RowRange::all(),
+        rows: RowRange::all(),
         family: FamilyId::derive("b", 0),
         max_versions: Some(2),
         commit_ts: CommitTs::MIN,
@@ -345,7 +371,7 @@ proptest! {
     ) {
         let (cells, records) = both(&writes);
         let mut plain = MapIterator::new(&cells);
-        let mut series = SeriesIterator::new(MapIterator::new(&records), limits);
+        let mut series = SeriesIterator::new(groups(&records), limits);
         plain.seek(&[]);
         series.seek(&[]);
         prop_assert_eq!(walk(&mut series), walk(&mut plain));
@@ -392,7 +418,14 @@ proptest! {
             all.insert(tombstone.clone(), vec![key::VALUE_TOMBSTONE]);
             cells.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
         }
-        let series = SeriesIterator::new(MapIterator::new(&records), limits);
+        // Family `b` has a version limit, so its newer cells count too.
+        let wanted = spec.filter.timestamps;
+        let windows = (0..3).map(|n| TimeWindow {
+            family: family(n),
+            timestamps: TimestampRange { to: if n == 1 { i64::MAX } else { wanted.to }, ..wanted },
+            length: LENGTH,
+        });
+        let series = SeriesIterator::within(groups(&records), limits, windows.collect());
         let merged = MergingIterator::new(MapIterator::new(&cells), series);
         let schema = schema();
         prop_assert_eq!(read(merged, &spec, &schema).ok(), read(MapIterator::new(&all), &spec, &schema).ok());
@@ -433,7 +466,7 @@ fn context(schema: &TableSchema, now_micros: i64, purge_horizon: CommitTs) -> Gc
 fn sweep_series(tombstones: &mut Map, records: &mut Map, limits: BufferLimits, context: GcContext) {
     let iter = MergingIterator::new(
         MapIterator::new(tombstones),
-        SeriesIterator::new(MapIterator::new(records), limits),
+        SeriesIterator::new(groups(records), limits),
     );
     let mut policy = GcPolicy::new(context);
     let (mut edits, mut others) = (Edits::default(), Vec::new());
@@ -491,7 +524,7 @@ proptest! {
             }
         }
         builder.emit(LENGTH, |key, value| merge(&mut records, key, value));
-        let mut series = SeriesIterator::new(MapIterator::new(&records), BufferLimits::DEFAULT);
+        let mut series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
         let mut plain = MapIterator::new(&cells);
         plain.seek(&[]);
         series.seek(&[]);
@@ -527,7 +560,7 @@ proptest! {
             Ok(())
         }).unwrap();
         edits.into_iter().for_each(|edit| apply_edit(&mut all, edit));
-        let series = SeriesIterator::new(MapIterator::new(&records), limits);
+        let series = SeriesIterator::new(groups(&records), limits);
         let mut merged = MergingIterator::new(MapIterator::new(&tombstones), series);
         let mut plain = MapIterator::new(&all);
         merged.seek(&[]);
@@ -550,7 +583,7 @@ fn a_column_of_a_time_block_is_a_run() {
     };
     let runs = |writes: &[Write], cells: &Map| {
         let records = both(writes).1;
-        let series = SeriesIterator::new(MapIterator::new(&records), BufferLimits::DEFAULT);
+        let series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
         let mut iter = MergingIterator::new(MapIterator::new(cells), series);
         iter.seek(&[]);
         let mut lengths = Vec::new();
@@ -587,7 +620,7 @@ fn corruption_is_reported() {
     }]);
     let value = records.values_mut().next().unwrap();
     value[4] ^= 1;
-    let mut series = SeriesIterator::new(MapIterator::new(&records), BufferLimits::DEFAULT);
+    let mut series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
     series.seek(&[]);
     assert!(series.entry().is_none());
     assert!(matches!(series.status(), Err(EngineError::Corruption(_))));
@@ -597,102 +630,4 @@ fn corruption_is_reported() {
 fn time_blocks() {
     assert_eq!((time_block(25, 10), time_block(20, 10), time_block(0, 10)), (20, 20, 0));
     assert_eq!(time_block(-1, 10), -10);
-}
-
-/// An iterator with one record that is not in memory.
-struct Cold {
-    inner: MapIterator,
-    cold: usize,
-}
-
-impl Cold {
-    fn at_cold_record(&self) -> bool {
-        self.inner.at == Some(self.cold)
-    }
-}
-
-impl EntryIterator for Cold {
-    fn seek(&mut self, key: &[u8]) {
-        self.inner.seek(key);
-    }
-
-    fn seek_before(&mut self, key: &[u8]) {
-        self.inner.seek_before(key);
-    }
-
-    fn seek_last(&mut self) {
-        self.inner.seek_last();
-    }
-
-    fn next(&mut self) {
-        self.inner.next();
-    }
-
-    fn entry(&self) -> Option<(&[u8], &[u8])> {
-        if self.at_cold_record() {
-            None
-        } else {
-            self.inner.entry()
-        }
-    }
-
-    fn status(&self) -> Result<(), EngineError> {
-        match self.at_cold_record() {
-            true => Err(EngineError::NotInMemory("cold".to_owned())),
-            false => Ok(()),
-        }
-    }
-
-    fn corruption(&self, message: String) -> EngineError {
-        self.inner.corruption(message)
-    }
-}
-
-/// An error while loading a group must survive later seeks.
-#[test]
-fn a_partly_loaded_group_is_an_error() {
-    let write = |timestamp, hlc, qualifier: &[u8]| Write {
-        row: b"r".to_vec(),
-        family: 0,
-        timestamp,
-        commit_ts: CommitTs { hlc, ..CommitTs::MIN },
-        cells: [(qualifier.to_vec(), b"v".to_vec())].into(),
-        form: 1,
-    };
-    // The requested column is only in the older time block. The newer one is large enough to force a seek.
-    let mut writes = vec![write(5, 1, b"p")];
-    for timestamp in 10..20 {
-        writes.extend([write(timestamp, 1, b"q"), write(timestamp, 2, b"q")]);
-    }
-    let records = both(&writes).1;
-    assert_eq!(records.len(), 2);
-    let spec = ReadSpec {
-        filter: ReadFilter {
-            qualifier: QualifierFilter::Exact(vec!["p".into()]),
-            ..ReadFilter::default()
-        },
-        ..ReadSpec::default()
-    };
-    let seen = |cold, reverse| {
-        let inner = MapIterator::new(&records);
-        let spec = ReadSpec {
-            reverse,
-            ..spec.clone()
-        };
-        read(
-            SeriesIterator::new(Cold { inner, cold }, BufferLimits::DEFAULT),
-            &spec,
-            &schema(),
-        )
-    };
-    for reverse in [false, true] {
-        assert_eq!(seen(usize::MAX, reverse).unwrap().len(), 1, "everything is in memory");
-        for cold in 0..2 {
-            let short = seen(cold, reverse);
-            assert!(
-                matches!(short, Err(EngineError::NotInMemory(_))),
-                "{cold} {reverse}: {short:?}"
-            );
-        }
-    }
 }
