@@ -67,61 +67,6 @@ const EXPECTED_MAX: usize = 512;
 /// The most column allocations to reuse.
 const SPARE_MAX: usize = 64;
 
-/// Collects the distinct qualifiers of stored values.
-#[derive(Debug, Default)]
-pub(crate) struct Qualifiers {
-    list: Vec<Vec<u8>>,
-    index: HashMap<Vec<u8>, usize>,
-}
-
-impl Qualifiers {
-    /// Adds the qualifiers of a stored value.
-    pub(crate) fn add(&mut self, value: &[u8]) -> Result<(), Malformed> {
-        for_each_value(value, |value| match value.first() {
-            Some(&POINT) => {
-                let mut next = 0;
-                PointRef::parse(value)?.for_each(|qualifier, _| next = self.insert(qualifier, next))
-            }
-            Some(&BLOCK) => block::for_each_segment(value, |segment| {
-                let mut next = 0;
-                for column in segment.columns() {
-                    next = self.insert(column.qualifier(), next);
-                }
-                Ok(())
-            }),
-            _ => Err(Malformed("value is neither a point nor a block")),
-        })
-    }
-
-    /// Adds the qualifiers of a decoded set.
-    pub(crate) fn add_columns(&mut self, column_set: &ColumnSet) {
-        let mut next = 0;
-        for column in &column_set.columns {
-            next = self.insert(&column.qualifier, next);
-        }
-    }
-
-    /// Adds a qualifier and returns the hint for the next one. Points and blocks nearly always list the same columns in
-    /// the same order, so index `hint` is tried first.
-    fn insert(&mut self, qualifier: &[u8], hint: usize) -> usize {
-        if self.list.get(hint).is_some_and(|known| same_name(known, qualifier)) {
-            return hint + 1;
-        }
-        if let Some(at) = self.index.get(qualifier) {
-            return at + 1;
-        }
-        self.index.insert(qualifier.to_vec(), self.list.len());
-        self.list.push(qualifier.to_vec());
-        self.list.len()
-    }
-
-    /// Returns the qualifiers, sorted.
-    pub(crate) fn finish(mut self) -> Vec<Vec<u8>> {
-        self.list.sort_unstable();
-        self.list
-    }
-}
-
 /// The digest of a value, as in a cell key.
 pub fn digest(value: &[u8]) -> u16 {
     xxh3_64(value) as u16
@@ -235,6 +180,20 @@ impl ColumnSet {
         only: Option<&[u8]>,
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {
+        self.add_selected(
+            value,
+            &|qualifier| only.is_none_or(|only| same_name(only, qualifier)),
+            scratch,
+        )
+    }
+
+    /// Like [`ColumnSet::add`], but restricted to the qualifiers that `only` accepts.
+    pub(super) fn add_selected(
+        &mut self,
+        value: &[u8],
+        only: &impl Fn(&[u8]) -> bool,
+        scratch: &mut DecodeScratch,
+    ) -> Result<(), Malformed> {
         self.expected = values_estimate(value).min(EXPECTED_MAX);
         self.points.reserve(self.expected);
         for_each_value(value, |value| match value.first() {
@@ -251,7 +210,7 @@ impl ColumnSet {
             .ok()
     }
 
-    fn add_point(&mut self, point: PointRef<'_>, only: Option<&[u8]>) -> Result<(), Malformed> {
+    fn add_point(&mut self, point: PointRef<'_>, only: &impl Fn(&[u8]) -> bool) -> Result<(), Malformed> {
         // Never share the row of an equal previous point: it may come from another input with the same entries.
         self.points.push(Point {
             timestamp: point.timestamp,
@@ -260,7 +219,7 @@ impl ColumnSet {
         let at = self.points.len() as u32 - 1;
         let mut next = 0;
         point.for_each(|qualifier, value| {
-            if only.is_some_and(|only| only != qualifier) {
+            if !only(qualifier) {
                 return;
             }
             let inline = self.arena.store(value);
@@ -274,10 +233,10 @@ impl ColumnSet {
     fn add_segment(
         &mut self,
         segment: &Segment<'_>,
-        only: Option<&[u8]>,
+        only: &impl Fn(&[u8]) -> bool,
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {
-        let selected = |column: &&ColumnRef<'_>| only.is_none_or(|only| only == column.qualifier());
+        let selected = |column: &&ColumnRef<'_>| only(column.qualifier());
         if !segment.columns().iter().any(|column| selected(&column)) {
             return Ok(());
         }

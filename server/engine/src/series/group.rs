@@ -13,6 +13,7 @@ use super::column_list::{ColumnList, ListedColumn};
 use super::columns::{Column, ColumnSet, digest};
 use super::cursor::{GroupCursor, Tier};
 use super::encoding::values::DecodeScratch;
+use super::record_key::group_family;
 use crate::api::EngineError;
 use crate::read::plan;
 use crate::read::selection::Selection;
@@ -178,8 +179,7 @@ impl<G: GroupCursor> GroupReader<G> {
         self.prefix.clear();
         self.prefix.extend_from_slice(prefix);
         self.clear();
-        let family = self.prefix.last_chunk().ok_or(Malformed("truncated series key"))?;
-        self.family = FamilyId(u32::from_be_bytes(*family));
+        self.family = group_family(&self.prefix);
         let Some(starts) = self.needed_starts().filter(|starts| !starts.is_empty()) else {
             return Ok(());
         };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::CellCursor;
-use crate::range_entry::RangeEntries;
+use crate::range_entry::{RangeEntries, RangeTombstone};
 use crate::read::scanner::Scanner;
 use crate::series::cursor::MapGroups;
 use crate::series::directory::DirectoryEntry;
@@ -11,7 +11,7 @@ use crate::series::record_key::{push_record_key, time_block};
 use crate::series::{Merger, PointBuilder};
 use std::sync::Arc;
 use tidemark_base::read::{QualifierFilter, ReadSpec};
-use tidemark_base::{CommitTs, FamilySettings, RangeTombstone, RegionId, RowRange, TableSchema};
+use tidemark_base::{CommitTs, FamilySettings, RegionId, RowRange, TableSchema};
 
 const LENGTH: i64 = 10;
 
@@ -161,7 +161,7 @@ fn a_column_that_only_the_oldest_block_has_costs_one_more_block() {
 #[test]
 fn a_read_walks_back_over_deleted_cells_as_far_as_the_ttl() {
     let mut store = Store::with_history();
-    store.ranges.insert_tombstone(RangeTombstone {
+    store.ranges.tombstones.insert(RangeTombstone {
         rows: RowRange::all(),
         family: None,
         timestamps: TimestampRange { from: 965, to: 2_000 },

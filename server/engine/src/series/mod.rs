@@ -27,7 +27,8 @@
 //! read      cursor            how readers find the parts of a time block
 //!           directory         the partitions and columns of a row's sealed blocks
 //!           iterator          presents records as ordinary cell entries
-//!           group             the iterator's buffers
+//!           group             loads the time blocks of one row and family on demand
+//!           column_list       the qualifiers of one row and family
 //!           merging_iterator  combines cell records and series records
 //! copy      transfer          selects, slices, checks and packs the blocks of a chunk
 //! ```
@@ -51,6 +52,7 @@
 
 mod block;
 pub(crate) mod builder;
+mod column_list;
 mod columns;
 pub(crate) mod cursor;
 mod decoded;

@@ -3,6 +3,7 @@
 use super::RocksGroups;
 use crate::api::EngineError;
 use crate::read::iterator::{EntryIterator, Placement};
+use crate::read::selection::Selection;
 use crate::rocks::iterator::CellIterator;
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
@@ -25,6 +26,10 @@ macro_rules! on {
 }
 
 impl EntryIterator for TabletIterator<'_> {
+    fn restrict(&mut self, selection: &dyn Fn() -> Selection) {
+        on!(self, iter => iter.restrict(selection))
+    }
+
     fn seek(&mut self, key: &[u8]) {
         on!(self, iter => iter.seek(key))
     }
