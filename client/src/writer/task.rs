@@ -29,8 +29,7 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
     let mut batcher = Batcher::new(options, shared.options.retry.clone(), current_region());
     let mut region = table.shared.watch_active();
     let mut sends: JoinSet<()> = JoinSet::new();
-    // Bounded by the number of batches in flight.
-    let (completions, mut completed) = mpsc::unbounded_channel();
+    let (completions, mut completed) = mpsc::channel(MESSAGES_MAX);
     let mut results = Vec::new();
     let mut lookups: JoinSet<std::result::Result<Arc<RoutingView>, Failure>> = JoinSet::new();
     let mut messages = Vec::new();
@@ -163,13 +162,13 @@ pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
 }
 
 /// Sends batches with about one request per node, and reports each one as soon as it completes.
-async fn send_all(table: Table, batches: Vec<Batch>, completions: mpsc::UnboundedSender<BatchResult>) {
+async fn send_all(table: Table, batches: Vec<Batch>, completions: mpsc::Sender<BatchResult>) {
     let outbox = Outbox::default();
     let mut sends: FuturesUnordered<_> = batches.into_iter().map(|batch| send(&table, &outbox, batch)).collect();
     let report = async {
         while let Some(result) = sends.next().await {
             // The writer's task may have stopped.
-            let _ = completions.send(result);
+            let _ = completions.send(result).await;
         }
     };
     outbox.run(report).await;
