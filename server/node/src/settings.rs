@@ -185,7 +185,8 @@ sections! {
         log_retention: ByteSize = ByteSize::gib(32),
     }
     replication: ReplicationSection {
-        /// Interval at which a replicated tablet advances its closed timestamp just after a write; 20ms to 60s.
+        /// Interval at which a replicated tablet advances its closed timestamp just after a write; 20ms to 60s. A node
+        /// with many active tablets stretches it up to 16 times.
         #[serde(with = "duration")]
         closed_timestamp_interval: Duration = Duration::from_millis(200),
         /// The same for an idle tablet; at most 1h. Lag and RPO do not depend on it, but garbage collection does.
