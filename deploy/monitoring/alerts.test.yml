@@ -376,11 +376,13 @@ tests:
       - {series: 'tidemark_rocksdb_stall_seconds_total{region="east",instance="2"}', values: '0x4 60+60x35'}
       - {series: 'tidemark_rocksdb_stalled_replicas{region="west",instance="1"}', values: '0x2 1 0x36'}
       - {series: 'tidemark_rocksdb_stall_seconds_total{region="west",instance="1"}', values: '0+3x40'}
+      - {series: 'tidemark_write_pressure{region="east",instance="3"}', values: '0x4 0.8x35'}
+      - {series: 'tidemark_write_pressure{region="west",instance="1"}', values: '0.2x40'}
     promql_expr_test:
       - {eval_time: 9m, expr: 'ALERTS{alertname="TidemarkWritesStalled",alertstate="firing"}'}
       - eval_time: 13m
         expr: count by (region) (ALERTS{alertname="TidemarkWritesStalled",alertstate="firing"})
-        exp_samples: [{labels: '{region="east"}', value: 2}]
+        exp_samples: [{labels: '{region="east"}', value: 3}]
 
   - name: TidemarkClockUntrusted
     interval: 1m

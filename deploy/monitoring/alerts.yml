@@ -269,7 +269,9 @@ groups:
           runbook_url: docs/operations/monitoring.md#syncs-are-slow
 
       - alert: TidemarkWritesStalled
-        expr: tidemark_rocksdb_stalled_replicas > 0 or rate(tidemark_rocksdb_stall_seconds_total[5m]) > 0.1
+        expr: >-
+          tidemark_rocksdb_stalled_replicas > 0 or rate(tidemark_rocksdb_stall_seconds_total[5m]) > 0.1
+          or tidemark_write_pressure > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:

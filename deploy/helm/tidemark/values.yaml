@@ -41,6 +41,7 @@ storage:
   # The class must have volumeBindingMode: WaitForFirstConsumer. Default: the cluster's default class.
   className: ""
 
+# Unless settings.node.memory is set, a node uses half of the memory limit and leaves the rest to the page cache.
 resources:
   requests:
     cpu: "2"
@@ -54,7 +55,7 @@ termination:
   # How long a pod postpones its restart while other replicas are missing or still catching up.
   restartWaitSeconds: 300
 
-# More settings of tidemarkd by section, such as {storage: {block_cache: 1GiB}}. See docs/reference/settings.md.
+# More settings of tidemarkd by section, such as {node: {memory: 3GiB}}. See docs/reference/settings.md.
 settings: {}
 
 peerService:

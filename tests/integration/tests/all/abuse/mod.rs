@@ -96,6 +96,39 @@ async fn silent_connections_beyond_the_file_limit_lock_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overloaded_node_stays_within_its_memory_setting() {
+    const MEMORY_MIB: u64 = 256;
+    const WRITERS: usize = 192;
+    const ROWS: usize = 8;
+    run_serially(async {
+        let (mut cluster, _) = start(1, false, "").await?;
+        let node = cluster.world.regions[0].node(1)?;
+        node.kill()?;
+        node.add_environment([("TIDEMARK_NODE__MEMORY".into(), format!("{MEMORY_MIB}MiB"))]);
+        node.start()?;
+        let (victim, table) = (Victim::of(&cluster)?, &cluster.table(0));
+        // The writers offer more than the write budget at once, and in total more than the node's memory.
+        let writers = (0..WRITERS).map(|writer| async move {
+            for row in 0..ROWS {
+                wait_for("a write to be admitted", TIMEOUT, || async move {
+                    let mutation = RowMutation::new(format!("{writer}-{row}")).put(FAMILY, "q", 1, vec![7; MIB / 4]);
+                    table.mutate_row(mutation).await?;
+                    Ok(Some(()))
+                })
+                .await?;
+            }
+            anyhow::Ok(())
+        });
+        futures::future::try_join_all(writers).await?;
+        let peak = victim.peak_memory_mib()?;
+        println!("peak: {peak} MiB");
+        ensure!(peak <= MEMORY_MIB / 4 * 5, "the node took {peak} MiB");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_stays_bounded_under_attack() {
     run_serially(async {
         for is_secure in [false, true] {
