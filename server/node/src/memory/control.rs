@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! every 200 ms   flush the largest memtables; turn storage's backlog into a write rate (INV-74)
-//! every second   measure compaction debt; give the block cache what the process has left of `node.memory`
+//! every second   measure compaction and sealing debt; give the block cache what the process has left of `node.memory`
 //! ```
 //! Each backlog maps to a *pressure* from 0 to 1, and the highest sets the rate. A backlog grows until the rate has
 //! fallen to what storage sustains and then stays level, below the point at which RocksDB would stop all writes.
@@ -23,6 +23,8 @@ const ROUNDS_PER_SECOND: u64 = 5;
 const LEVEL0_FILES: Range<u64> = 10..22;
 /// Bytes that the node's compactions have yet to rewrite.
 const PENDING_COMPACTION_BYTES: Range<u64> = 16 << 30..64 << 30;
+/// Bytes of series writes that are overdue for sealing.
+const SEALING_BACKLOG_BYTES: Range<u64> = 1 << 30..16 << 30;
 /// A smaller memtable budget fills within a round even if flushes keep up.
 const MEMTABLE_BYTES_MIN: u64 = 64 << 20;
 /// The write rate at the least pressure, which is more than a core applies.
@@ -158,7 +160,9 @@ fn flush_pressure(unflushed_bytes: u64, budget_bytes: u64) -> f64 {
 }
 
 fn debt_pressure(stats: &RocksStats) -> f64 {
-    ramp(stats.level0_files_max, LEVEL0_FILES).max(ramp(stats.pending_compaction_bytes, PENDING_COMPACTION_BYTES))
+    ramp(stats.level0_files_max, LEVEL0_FILES)
+        .max(ramp(stats.pending_compaction_bytes, PENDING_COMPACTION_BYTES))
+        .max(ramp(stats.sealing_backlog_bytes, SEALING_BACKLOG_BYTES))
 }
 
 /// Bytes per second. Equal steps of pressure divide it by equal factors, so the response is the same on any disk.
@@ -185,6 +189,17 @@ mod tests {
         let rates: Vec<u64> = (LEVEL0_FILES.start + 1..=LEVEL0_FILES.end).filter_map(rate).collect();
         assert!(rates.is_sorted_by(|a, b| (a / 2..*a).contains(b)), "{rates:?}");
         assert_eq!(rate(1_000), Some(512 << 10));
+    }
+
+    #[test]
+    fn every_kind_of_debt_adds_pressure() {
+        let (mut compaction, mut sealing) = (RocksStats::default(), RocksStats::default());
+        compaction.pending_compaction_bytes = PENDING_COMPACTION_BYTES.end;
+        sealing.sealing_backlog_bytes = SEALING_BACKLOG_BYTES.end;
+        assert_eq!(
+            [RocksStats::default(), compaction, sealing].map(|stats| debt_pressure(&stats)),
+            [0.0, 1.0, 1.0]
+        );
     }
 
     /// INV-74.

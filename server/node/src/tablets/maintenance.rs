@@ -80,7 +80,7 @@ pub(crate) async fn maintain_tablets(
 
 /// Seals the series heads that are due until shutdown. All of a table's are due at the end of a time block.
 pub(crate) async fn seal_heads(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
-    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
+    let threads = crate::env::cores().div_ceil(4);
     loop {
         let ids: Vec<TabletId> = registry.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
         let seal = |id| {
