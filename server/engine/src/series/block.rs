@@ -9,13 +9,18 @@
 use super::columns::ColumnSet;
 use super::encoding::values::DecodeScratch;
 use super::limits::{CELLS_MAX, POINTS_MAX, SEGMENT_VALUES_BYTES};
-use super::point::{append_checksum, verify_checksum};
+use super::merge_operator::for_each_value;
+use super::point::{POINT, append_checksum, verify_checksum};
+use super::regular::{RawPoint, RegularPoints};
 use super::segment::{self, Scratch, Segment};
 use std::ops::Range;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 
 /// First byte of a block.
 pub(super) const BLOCK: u8 = 2;
+
+/// An upper bound on a segment's length prefix plus the checksum.
+const FRAMING_BYTES_MAX: usize = 16;
 
 /// Encodes blocks. Reuse it to avoid reallocating its buffers.
 #[derive(Default)]
@@ -45,6 +50,7 @@ impl Encoder {
                 column_set.arena(),
                 &mut self.scratch,
             );
+            out.reserve(self.segment.len() + FRAMING_BYTES_MAX);
             put_slice(&mut out, &self.segment);
         }
         append_checksum(&mut out, 0);
@@ -61,6 +67,16 @@ struct Part {
 fn parts(column_set: &ColumnSet) -> Vec<Part> {
     let n = column_set.points().len() as u32;
     let all = 0..column_set.columns().len();
+    let values = column_set.columns().iter().flat_map(|column| &column.values);
+    if (1..=POINTS_MAX).contains(&(n as usize))
+        && column_set.len() <= CELLS_MAX
+        && values.map(|value| value.len()).sum::<usize>() < SEGMENT_VALUES_BYTES
+    {
+        return vec![Part {
+            points: 0..n,
+            columns: all,
+        }];
+    }
     let (cells, bytes) = point_sizes(column_set);
     let mut parts = Vec::new();
     let (mut from, mut cells_sum, mut bytes_sum) = (0u32, 0usize, 0usize);
@@ -157,6 +173,42 @@ pub fn single_segment(value: &[u8]) -> Result<Option<Segment<'_>>, Malformed> {
     }
 }
 
+/// Fills an empty set with the union of stored values, and normalises it.
+fn unite<'a>(
+    column_set: &mut ColumnSet,
+    values: impl IntoIterator<Item = &'a [u8]>,
+    scratch: &mut DecodeScratch,
+) -> Result<(), Malformed> {
+    let mut flat = Vec::with_capacity(64);
+    for value in values {
+        for_each_value(value, |value| {
+            flat.push(value);
+            Ok(())
+        })?;
+    }
+    if flat
+        .iter()
+        .all(|value| value.first() == Some(&POINT) && value.len() == flat[0].len())
+    {
+        let mut points = Vec::with_capacity(flat.len());
+        for value in &flat {
+            points.push(RawPoint::parse(value)?);
+        }
+        points.sort_by_key(|raw| raw.point);
+        if points.is_sorted_by(|a, b| a.point < b.point)
+            && let Some(regular) = RegularPoints::new(&points)?
+        {
+            column_set.fill(&regular);
+            return Ok(());
+        }
+    }
+    for value in flat {
+        column_set.add(value, scratch)?;
+    }
+    column_set.normalize();
+    Ok(())
+}
+
 /// Merges points and blocks of one row, family and time block into a block with the union of their entries. Merging is
 /// associative, commutative and idempotent, byte for byte.
 pub struct Merger {
@@ -185,20 +237,14 @@ impl Merger {
     /// Merges stored values into one block. Fails if any of them is corrupt.
     pub fn merge<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, Malformed> {
         self.column_set.clear();
-        for value in values {
-            self.column_set.add(value, &mut self.scratch)?;
-        }
-        self.column_set.normalize();
+        unite(&mut self.column_set, values, &mut self.scratch)?;
         Ok(self.encoder.encode(&self.column_set))
     }
 
     /// Decodes the union of stored values into a normalised set.
     pub fn union<'a>(&mut self, values: impl IntoIterator<Item = &'a [u8]>) -> Result<ColumnSet, Malformed> {
         let mut column_set = ColumnSet::new();
-        for value in values {
-            column_set.add(value, &mut self.scratch)?;
-        }
-        column_set.normalize();
+        unite(&mut column_set, values, &mut self.scratch)?;
         Ok(column_set)
     }
 

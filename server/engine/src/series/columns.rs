@@ -17,6 +17,7 @@ use super::encoding::values::DecodeScratch;
 use super::inline_value::{Arena, InlineValue};
 use super::merge_operator::{for_each_value, values_estimate};
 use super::point::{POINT, PointRef};
+use super::regular::RegularPoints;
 use super::segment::{ColumnRef, Segment};
 use hashbrown::HashMap;
 use std::cmp::Ordering;
@@ -201,6 +202,20 @@ impl ColumnSet {
             Some(&BLOCK) => block::for_each_segment(value, |segment| self.add_segment(&segment, only, scratch)),
             _ => Err(Malformed("value is neither a point nor a block")),
         })
+    }
+
+    /// Fills an empty set with regular points, which must strictly increase. The result is normalised.
+    pub(super) fn fill(&mut self, regular: &RegularPoints<'_, '_>) {
+        self.points.extend(regular.points.iter().map(|raw| raw.point));
+        for (qualifier, offsets) in &regular.columns {
+            let mut column = self.spare.pop().unwrap_or_default();
+            column.qualifier.extend_from_slice(qualifier);
+            column.points.extend(0..self.points.len() as u32);
+            let values = regular.values(offsets);
+            column.values.extend(values.map(|value| self.arena.store(value)));
+            self.columns.push(column);
+        }
+        self.plain = self.points.is_sorted_by(|a, b| a.timestamp < b.timestamp);
     }
 
     /// Finds a column in a normalised set.

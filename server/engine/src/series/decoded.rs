@@ -4,18 +4,21 @@ use super::{ByteOrder, ColumnRef, DecodeScratch};
 use std::ops::Range;
 use tidemark_base::aggregate::{Decoding, Number, Values};
 use tidemark_base::codec::Malformed;
+use tidemark_base::value;
 
 /// Buffers for the values of one column.
 #[derive(Default)]
-pub(crate) struct Decoded {
+pub(super) struct Decoded {
     floats: Vec<f64>,
     integers: Vec<i64>,
     decimals: Vec<Option<Number>>,
+    /// The timestamps that have passed a filter.
+    kept: Vec<i64>,
 }
 
 impl Decoded {
     /// Decodes a column of a block. Returns false if it must be read cell by cell instead.
-    pub(crate) fn read(
+    pub(super) fn read(
         &mut self,
         column: &ColumnRef<'_>,
         decoding: Decoding,
@@ -30,26 +33,54 @@ impl Decoded {
         }
     }
 
-    /// Like [`Decoded::read`], for the 8-byte values of unpacked points.
-    pub(crate) fn read_words(&mut self, words: &[u64], decoding: Decoding) -> bool {
+    /// Like [`Decoded::read`], for stored values that all have `width` bytes.
+    pub(super) fn read_stored<'a>(
+        &mut self,
+        stored: impl Iterator<Item = &'a [u8]>,
+        width: usize,
+        decoding: Decoding,
+    ) -> bool {
         self.floats.clear();
         self.integers.clear();
-        match decoding {
-            Decoding::Float => self.floats.extend(words.iter().map(|word| f64::from_bits(*word))),
-            Decoding::Integer => self.integers.extend(words.iter().map(|word| *word as i64)),
-            Decoding::Skip => {}
-            Decoding::Decimal | Decoding::Bool | Decoding::String => return false,
+        let words = stored.map(|value| value.first_chunk::<8>().copied().unwrap_or_default());
+        match (decoding, width) {
+            (Decoding::Float, 8) => self.floats.extend(words.map(f64::from_be_bytes)),
+            (Decoding::Integer, 8) => self.integers.extend(words.map(i64::from_be_bytes)),
+            (Decoding::Skip, _) => {}
+            _ => return false,
         }
         true
     }
 
     /// Part of the values that were last read with this decoding.
-    pub(crate) fn values(&self, decoding: Decoding, range: Range<usize>) -> Values<'_> {
+    pub(super) fn values(&self, decoding: Decoding, range: Range<usize>) -> Values<'_> {
         match decoding {
             Decoding::Float => Values::Floats(&self.floats[range]),
             Decoding::Integer => Values::Integers(&self.integers[range]),
             Decoding::Decimal => Values::Decimals(&self.decimals[range]),
             Decoding::Skip | Decoding::Bool | Decoding::String => Values::Skipped,
         }
+    }
+
+    /// The floats or integers in `range` that pass `keep`, with their timestamps. Overwrites the values.
+    pub(super) fn filter(
+        &mut self,
+        decoding: Decoding,
+        (timestamps, range): (&[i64], Range<usize>),
+        keep: impl Fn(value::Number) -> bool,
+    ) -> (&[i64], Values<'_>) {
+        self.kept.clear();
+        for at in range {
+            let to = self.kept.len();
+            match decoding {
+                Decoding::Float if keep(value::Number::Float64(self.floats[at])) => self.floats[to] = self.floats[at],
+                Decoding::Integer if keep(value::Number::Int64(self.integers[at])) => {
+                    self.integers[to] = self.integers[at];
+                }
+                _ => continue,
+            }
+            self.kept.push(timestamps[at]);
+        }
+        (&self.kept, self.values(decoding, 0..self.kept.len()))
     }
 }

@@ -84,6 +84,7 @@ impl InlineValue {
     }
 
     /// Orders values by their bytes.
+    #[inline]
     pub fn compare(self, other: InlineValue, arena: &Arena) -> Ordering {
         // Zero-padded words compare like their bytes; the length breaks ties between trailing zeros.
         if self.len <= 8 && other.len <= 8 {

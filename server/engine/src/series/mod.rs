@@ -13,12 +13,13 @@
 //!
 //! format    point             the cells that one row mutation writes
 //!           block, segment    packed columns with a checksum; Merger
+//!           summary           the statistics of a long numeric column
 //!           encoding/         codecs for integers, floats and text
 //!           record_key        record keys and time blocks
 //!           limits            segment size limits
 //! decoded   columns           ColumnSet, the canonical set of entries
 //!           inline_value      a value in 16 bytes
-//!           unpacked          regular points as numeric columns
+//!           regular           raw points with the same columns, read by column
 //! write     builder           turns a row mutation's cells into records
 //!           operands          one merge operand per key and batch
 //!           merge_operator    RocksDB's merge operator for the head
@@ -30,6 +31,7 @@
 //!           group             loads the time blocks of one row and family on demand
 //!           column_list       the qualifiers of one row and family
 //!           merging_iterator  combines cell records and series records
+//!           aggregate         aggregates a time block by column; decoded holds the numbers
 //! copy      transfer          selects, slices, checks and packs the blocks of a chunk
 //! ```
 //! A set of entries has exactly one encoding: [`Merger::merge`] is associative, commutative and idempotent, byte for
@@ -50,6 +52,9 @@
 //! A changed encoding needs a new number, because old blocks must stay readable. The choice among encodings may change
 //! between releases: blocks of the same entries then differ in bytes, but merging remains correct.
 
+pub(crate) mod aggregate;
+#[cfg(test)]
+mod aggregate_tests;
 mod block;
 pub(crate) mod builder;
 mod column_list;
@@ -69,19 +74,18 @@ pub(crate) mod operands;
 mod point;
 pub(crate) mod record_key;
 pub(crate) mod seal_policy;
+mod regular;
 mod segment;
+mod summary;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfer;
-mod unpacked;
 
 pub(crate) use block::segments_as_blocks;
 pub use block::{Encoder, Merger, for_each_segment, single_segment};
 pub use columns::{Column, ColumnSet, Point, digest};
-pub(crate) use decoded::Decoded;
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;
 pub use inline_value::{Arena, InlineValue};
 pub use point::{PointBuilder, PointRef};
 pub use segment::{ColumnRef, Segment};
-pub(crate) use unpacked::UnpackedColumns;

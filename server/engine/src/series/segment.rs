@@ -4,9 +4,9 @@
 //! segment := points varint | columns varint | table length varint | table | entry{columns} | data{columns}
 //! table   := timestamps ints | ms form u8 | ms ints | counters ints | epochs runs | regions runs     of all points
 //! runs    := n varint | (value varint | [repeat count varint, except for the last])*
-//! entry   := qualifier slice | shape u8 | [cells varint, unless presence 0] | data length varint
+//! entry   := qualifier slice | shape u8 | [cells varint, unless presence 0 or 3] | data length varint
 //! shape   := presence (3 bits) | coding << 3
-//! data    := [presence 1: point indexes as ints | presence 2: one bit per point] | values
+//! data    := [presence 1: point indexes as ints | 2: one bit per point | 3: summary] | values
 //! ```
 //! The HLC of a commit timestamp is split into milliseconds and a logical counter. Milliseconds are stored directly
 //! (form 0) or relative to the point's timestamp (form 1), because live readings have the same jitter in both.
@@ -20,14 +20,17 @@ use super::encoding::values::{self, Coding, DecodeScratch};
 use super::encoding::{fixed::ByteOrder, ints};
 use super::inline_value::{Arena, InlineValue};
 use super::limits::{CELLS_MAX, POINTS_MAX, QUALIFIER_BYTES_MAX};
+use super::summary::{self, StoredSummary};
 use std::ops::Range;
-use tidemark_base::aggregate::Number;
+use tidemark_base::aggregate::{Decoding, Number, Summary};
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, RegionId};
 
 const PRESENT_ALL: u8 = 0;
 const PRESENT_LIST: u8 = 1;
 const PRESENT_BITS: u8 = 2;
+/// Like [`PRESENT_ALL`], with a summary before the values.
+const PRESENT_ALL_SUMMARIZED: u8 = 3;
 const CODING_SHIFT: u32 = 3;
 
 /// Reusable buffers for encoding.
@@ -72,22 +75,22 @@ pub(super) fn encode<'a>(
 }
 
 fn encode_table(out: &mut Vec<u8>, points: &[Point], numbers: &mut Vec<i64>) {
-    let fill = |numbers: &mut Vec<i64>, number: &dyn Fn(&Point) -> i64| {
+    fn fill(numbers: &mut Vec<i64>, points: &[Point], number: impl Fn(&Point) -> i64) {
         numbers.clear();
         numbers.extend(points.iter().map(number));
-    };
-    fill(numbers, &|point| point.timestamp);
+    }
+    fill(numbers, points, |point| point.timestamp);
     ints::encode(out, numbers);
-    fill(numbers, &distance_ms);
+    fill(numbers, points, distance_ms);
     let distance = ints::bits_estimate(numbers);
-    fill(numbers, &|point| point.commit_ts.ms() as i64);
+    fill(numbers, points, |point| point.commit_ts.ms() as i64);
     let from_timestamp = distance < ints::bits_estimate(numbers);
     out.push(u8::from(from_timestamp));
     if from_timestamp {
-        fill(numbers, &distance_ms);
+        fill(numbers, points, distance_ms);
     }
     ints::encode(out, numbers);
-    fill(numbers, &|point| (point.commit_ts.hlc & mask(16)) as i64);
+    fill(numbers, points, |point| (point.commit_ts.hlc & mask(16)) as i64);
     ints::encode(out, numbers);
     encode_runs(out, points.iter().map(|point| point.commit_ts.epoch));
     encode_runs(out, points.iter().map(|point| u32::from(point.commit_ts.region.0)));
@@ -129,11 +132,15 @@ fn encode_column(
         values: value_scratch,
     } = scratch;
     let from = data.len();
-    let presence = encode_presence(data, points, within, numbers, candidate);
+    let mut presence = encode_presence(data, points, within, numbers, candidate);
     let coding = values::encode(data, values, arena, value_scratch);
+    if presence == PRESENT_ALL && summary::encode(candidate, values, (coding, &data[from..]), numbers) {
+        data.splice(from..from, candidate.iter().copied());
+        presence = PRESENT_ALL_SUMMARIZED;
+    }
     put_slice(entries, qualifier);
     entries.push(presence | coding.number() << CODING_SHIFT);
-    if presence != PRESENT_ALL {
+    if matches!(presence, PRESENT_LIST | PRESENT_BITS) {
         put_varint(entries, points.len() as u64);
     }
     put_varint(entries, (data.len() - from) as u64);
@@ -195,26 +202,20 @@ impl<'a> Segment<'a> {
         let mut columns = Vec::with_capacity(count);
         let mut total_cells = 0;
         for _ in 0..count {
-            let (column, length) = read_entry(&mut r, points)?;
+            let column = read_entry(&mut r, points)?;
             total_cells += column.cells;
             if total_cells > CELLS_MAX {
                 return Err(Malformed("too many cells"));
             }
-            columns.push((column, length));
+            columns.push(column);
         }
-        let mut read = Vec::with_capacity(count);
-        for (column, length) in columns {
-            let data = r.take(length)?;
-            read.push(ColumnRef { data, ..column });
+        for column in &mut columns {
+            column.data = r.take(column.data.len())?;
         }
         if !r.is_empty() {
             return Err(Malformed("trailing bytes after segment"));
         }
-        Ok(Segment {
-            points,
-            table,
-            columns: read,
-        })
+        Ok(Segment { points, table, columns })
     }
 
     /// Number of points.
@@ -298,25 +299,27 @@ fn decode_runs(
     }
 }
 
-fn read_entry<'a>(r: &mut Reader<'a>, points: usize) -> Result<(ColumnRef<'a>, usize), Malformed> {
+/// Reads a directory entry. The column's `data` has the right length, but is not yet at the right offset.
+#[inline]
+fn read_entry<'a>(r: &mut Reader<'a>, points: usize) -> Result<ColumnRef<'a>, Malformed> {
     let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
     let shape = r.u8()?;
     let presence = shape & 7;
     let cells = match presence {
-        PRESENT_ALL => points,
+        PRESENT_ALL | PRESENT_ALL_SUMMARIZED => points,
         PRESENT_LIST | PRESENT_BITS => r.length(points, "more cells than points")?,
         _ => return Err(Malformed("unknown presence encoding")),
     };
-    let column = ColumnRef {
+    let length = r.length(usize::MAX, "column length out of range")?;
+    let mut ahead = *r;
+    Ok(ColumnRef {
         qualifier,
         points,
         cells,
         presence,
         coding: Coding::from_number(shape >> CODING_SHIFT)?,
-        data: &[],
-    };
-    let length = r.length(usize::MAX, "column length out of range")?;
-    Ok((column, length))
+        data: ahead.take(length)?,
+    })
 }
 
 impl<'a> ColumnRef<'a> {
@@ -332,7 +335,15 @@ impl<'a> ColumnRef<'a> {
 
     /// True if the column has a cell at every point.
     pub fn is_full(&self) -> bool {
-        self.presence == PRESENT_ALL
+        matches!(self.presence, PRESENT_ALL | PRESENT_ALL_SUMMARIZED)
+    }
+
+    /// The statistics of the column, if they are stored and apply to `decoding`. `timestamps` are the segment's.
+    pub fn summary(&self, decoding: Decoding, timestamps: &[i64]) -> Result<Option<Summary>, Malformed> {
+        if self.presence != PRESENT_ALL_SUMMARIZED {
+            return Ok(None);
+        }
+        Ok(StoredSummary::read(&mut Reader::new(self.data))?.decode(self.coding, decoding, timestamps))
     }
 
     /// Decodes each cell's point index into `out`, ascending.
@@ -350,7 +361,10 @@ impl<'a> ColumnRef<'a> {
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {
         match self.presence {
-            PRESENT_ALL => out.extend((0..self.points as u32).map(|point| base + point)),
+            PRESENT_ALL | PRESENT_ALL_SUMMARIZED => {
+                self.skip_presence(r, scratch)?;
+                out.extend((0..self.points as u32).map(|point| base + point));
+            }
             PRESENT_LIST => {
                 ints::decode(r, self.cells, &mut scratch.numbers)?;
                 let ascending = scratch.numbers.is_sorted_by(|a, b| a < b);
@@ -377,10 +391,11 @@ impl<'a> ColumnRef<'a> {
         Ok(())
     }
 
-    /// Skips the presence list or bitmap.
+    /// Skips the presence list, bitmap or summary.
     fn skip_presence(&self, r: &mut Reader<'a>, scratch: &mut DecodeScratch) -> Result<(), Malformed> {
         match self.presence {
             PRESENT_ALL => Ok(()),
+            PRESENT_ALL_SUMMARIZED => StoredSummary::read(r).map(drop),
             PRESENT_LIST => ints::decode(r, self.cells, &mut scratch.numbers),
             _ => r.take(self.points.div_ceil(8)).map(|_| ()),
         }

@@ -117,6 +117,20 @@ proptest! {
         prop_assert_eq!(merge(&left), whole);
     }
 
+    /// Regular points are read by offset, and a block with the same entries is not.
+    #[test]
+    fn regular_points_give_the_same_block_as_any_other_input(
+        points in proptest::collection::vec((0i64..400, any_commit_ts(), 0i32..500), 1..200),
+    ) {
+        let all: Vec<_> = points.into_iter().map(|(timestamp, commit_ts, m)| {
+            let (t, s) = ((f64::from(m) / 10.0).to_be_bytes().to_vec(), vec![m as u8; 9]);
+            point(timestamp, commit_ts, &[(b"t".to_vec(), t), (b"s".to_vec(), s), (vec![], vec![])])
+        }).collect();
+        let block = merge(&all.iter().map(|(bytes, _)| bytes.clone()).collect::<Vec<_>>());
+        prop_assert_eq!(decode(&block), union(&all));
+        prop_assert_eq!(merge(std::slice::from_ref(&block)), block);
+    }
+
     #[test]
     fn retain_keeps_exactly_the_chosen_entries(
         all in proptest::collection::vec(any_stored(), 1..12), pattern in any::<u64>(),

@@ -81,6 +81,25 @@ pub(super) fn plausibility(words: &[u64], order: ByteOrder) -> Plausibility {
     }
 }
 
+/// 10 to the power of `digits`, if decimals can have that many.
+pub(crate) fn power(digits: u8) -> Option<f64> {
+    POWERS.get(usize::from(digits)).copied()
+}
+
+/// The digits of encoded decimals and their [`power`], if they have neither offsets nor exceptions.
+pub(crate) fn exact_digits(encoded: &[u8]) -> Option<(u8, f64)> {
+    match encoded {
+        [digits, 0, 0, ..] => Some((*digits, power(*digits)?)),
+        _ => None,
+    }
+}
+
+/// The mantissa of a float that is a decimal.
+#[inline]
+pub(crate) fn mantissa(float: f64, power: f64) -> i64 {
+    ((float * power + ROUND) - ROUND) as i64
+}
+
 /// Converts a float to a decimal mantissa and ULP offset, if possible.
 #[inline]
 fn decimal(float: f64, power: f64) -> Option<(i64, i64)> {
@@ -93,6 +112,7 @@ fn decimal(float: f64, power: f64) -> Option<(i64, i64)> {
 /// Chooses the number of decimal places; `None` if the decimal encoding does not help.
 fn digits(words: &[u64], order: ByteOrder) -> Option<u8> {
     let mut best: Option<(u32, u8)> = None;
+    let exceptions_max = sample(words).count() as u32 / 2;
     for (digits, power) in POWERS.iter().enumerate() {
         let (mut cost, mut exceptions, mut offsets, mut last, mut n) = (0, 0u32, 0, None, 0u32);
         for word in sample(words) {
@@ -106,9 +126,12 @@ fn digits(words: &[u64], order: ByteOrder) -> Option<u8> {
                 }
                 None => exceptions += 1,
             }
+            if exceptions > exceptions_max {
+                break;
+            }
         }
         cost += exceptions * EXCEPTION_BITS + if offsets > 0 { n + 2 * offsets } else { 0 };
-        if exceptions * 2 <= n && best.is_none_or(|(least, _)| cost < least) {
+        if exceptions <= exceptions_max && best.is_none_or(|(least, _)| cost < least) {
             best = Some((cost, digits as u8));
         }
         if exceptions + offsets == 0 {

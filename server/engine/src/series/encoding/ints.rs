@@ -31,11 +31,15 @@ const RICE: u8 = 65;
 const RICE_BITS_MAX: u32 = 32;
 /// This many ones are the escape for a raw 64-bit residual.
 const RICE_ONES_MAX: u32 = 24;
+/// The bits that [`window`] guarantees: enough for any Rice code but the escape.
+const WINDOW_BITS: u32 = 57;
 /// The bits per value that a more complex predictor must save. Simpler ones decode faster, and the sample is no more
 /// precise than this.
 const GAIN_BITS: f32 = 0.06;
 /// The sample size for choosing a predictor. Longer sequences are sampled in three equal stretches.
 const SAMPLE: usize = 60;
+/// Shorter sequences are too short to repay the search for a line or for second differences.
+const TREND_VALUES_MIN: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -59,22 +63,24 @@ struct Plan {
 
 /// Chooses the predictor from a sample, deterministically.
 fn plan(xs: &[i64]) -> Plan {
-    let stretches = sample(xs.len());
     let share = |number: i64| (bits_of(zigzag(number)).div_ceil(7).max(1) * 8) as f32 / xs.len() as f32;
     let first = xs.first().copied().unwrap_or(0);
-    let center = median(&stretches, 0, |i| xs[i]);
+    let mut sample = Sample::new();
+    let (center, bits) = sample.take(xs.len(), 0, |i| xs[i]).fit();
     let mut best = Plan {
         kind: Kind::Level,
         first,
         parameter: center,
-        bits: cost(&stretches, 0, |i| xs[i].wrapping_sub(center)) + share(center),
+        bits: bits + share(center),
     };
-    if xs.len() < 2 {
+    // No other predictor can make up for its second parameter.
+    if xs.len() < 2 || best.bits <= share(first) + share(0) {
         return best;
     }
     let mut consider = |kind, first, parameter, bits| {
         let bits = bits + share(parameter) + share(first);
-        if bits + GAIN_BITS < best.bits {
+        let is_better = bits + GAIN_BITS < best.bits;
+        if is_better {
             best = Plan {
                 kind,
                 first,
@@ -82,27 +88,33 @@ fn plan(xs: &[i64]) -> Plan {
                 bits,
             };
         }
+        is_better
     };
     let delta = |i: usize| xs[i].wrapping_sub(xs[i - 1]);
-    let step = median(&stretches, 1, delta);
-    let bits = cost(&stretches, 1, |i| delta(i).wrapping_sub(step));
-    consider(Kind::Delta, first, step, bits);
-    if xs.len() > 2 {
-        let bits = cost(&stretches, 2, |i| delta(i).wrapping_sub(delta(i - 1)));
+    let (step, bits) = sample.take(xs.len(), 1, delta).fit();
+    let follows_previous = consider(Kind::Delta, first, step, bits);
+    if xs.len() < TREND_VALUES_MIN {
+        return best;
+    }
+    if follows_previous {
+        let bits = sample
+            .take(xs.len(), 2, |i| delta(i).wrapping_sub(delta(i - 1)))
+            .cost(0);
         consider(Kind::Delta2, first, delta(1), bits);
-        if let Some(slope) = slope(xs) {
-            let start = median(&stretches, 0, |i| xs[i].wrapping_sub(on_line(0, slope, i)));
-            let bits = cost(&stretches, 0, |i| xs[i].wrapping_sub(on_line(start, slope, i)));
-            consider(Kind::Line, start, slope, bits);
-        }
+    }
+    if let Some(slope) = slope(xs, &mut sample) {
+        let (start, bits) = sample
+            .take(xs.len(), 0, |i| xs[i].wrapping_sub(on_line(0, slope, i)))
+            .fit();
+        consider(Kind::Line, start, slope, bits);
     }
     best
 }
 
 /// The slope times 2^16, estimated from the medians of both ends; `None` if it is too steep.
-fn slope(xs: &[i64]) -> Option<i64> {
+fn slope(xs: &[i64], sample: &mut Sample) -> Option<i64> {
     let end = (xs.len() / 3).clamp(1, SAMPLE / 3);
-    let center = |from: usize| median(&[from..from + end, 0..0, 0..0], 0, |i| xs[i]);
+    let mut center = |from: usize| sample.take(end, 0, |i| xs[from + i]).median();
     let last_start = xs.len() - end;
     let span = center(last_start)
         .checked_sub(center(0))
@@ -141,35 +153,69 @@ fn on_line(start: i64, slope: i64, i: usize) -> i64 {
     start.wrapping_add(slope.wrapping_mul(i as i64) >> 16)
 }
 
-fn sample(n: usize) -> [std::ops::Range<usize>; 3] {
-    if n <= SAMPLE {
-        return [0..n, 0..0, 0..0];
-    }
-    let third = SAMPLE / 3;
-    [0..third, n / 2..n / 2 + third, n - third..n]
+/// Some terms of a sequence.
+struct Sample {
+    terms: [i64; SAMPLE],
+    len: usize,
 }
 
-fn median(stretches: &[std::ops::Range<usize>], from: usize, x: impl Fn(usize) -> i64) -> i64 {
-    let mut sampled = [0; SAMPLE];
-    let mut n = 0;
-    for i in stretches.iter().cloned().flatten().filter(|i| *i >= from) {
-        sampled[n] = x(i);
-        n += 1;
+impl Sample {
+    fn new() -> Sample {
+        Sample {
+            terms: [0; SAMPLE],
+            len: 0,
+        }
     }
-    match n {
-        0 => 0,
-        _ => *sampled[..n].select_nth_unstable(n / 2).1,
-    }
-}
 
-/// The average bits per residual, approximating a Rice code.
-fn cost(stretches: &[std::ops::Range<usize>], from: usize, residual: impl Fn(usize) -> i64) -> f32 {
-    let (mut bits, mut n) = (0, 0);
-    for i in stretches.iter().cloned().flatten().filter(|i| *i >= from) {
-        bits += log2(zigzag(residual(i)));
-        n += 1;
+    /// Samples the terms with the indexes `from..n`.
+    #[inline]
+    fn take(&mut self, n: usize, from: usize, term: impl Fn(usize) -> i64) -> &Sample {
+        let third = SAMPLE / 3;
+        let stretches = match n <= SAMPLE {
+            true => [from..n, 0..0, 0..0],
+            false => [from..third, n / 2..n / 2 + third, n - third..n],
+        };
+        self.len = 0;
+        for stretch in stretches {
+            let slots = &mut self.terms[self.len..self.len + stretch.len()];
+            self.len += slots.len();
+            slots.iter_mut().zip(stretch).for_each(|(slot, i)| *slot = term(i));
+        }
+        self
     }
-    bits as f32 / (n.max(1) << LOG2_SHIFT) as f32
+
+    /// Approximates the median by repeated medians of three (the remedian). Exact selection mispredicts so many
+    /// branches that it took half of the time to encode a short column.
+    fn median(&self) -> i64 {
+        let (mut terms, mut n) = (self.terms, self.len);
+        while n > 5 {
+            n /= 3;
+            for at in 0..n {
+                let (a, b, c) = (terms[at], terms[at + n], terms[at + 2 * n]);
+                terms[at] = a.min(b).max(a.max(b).min(c));
+            }
+        }
+        for last in 1..n {
+            for at in (0..last).rev() {
+                let (a, b) = (terms[at], terms[at + 1]);
+                (terms[at], terms[at + 1]) = (a.min(b), a.max(b));
+            }
+        }
+        if n == 0 { 0 } else { terms[n / 2] }
+    }
+
+    /// The average bits per distance from `center`, approximating a Rice code.
+    fn cost(&self, center: i64) -> f32 {
+        let terms = self.terms[..self.len].iter();
+        let bits: u32 = terms.map(|term| log2(zigzag(term.wrapping_sub(center)))).sum();
+        bits as f32 / (self.len.max(1) << LOG2_SHIFT) as f32
+    }
+
+    /// The median and its cost.
+    fn fit(&self) -> (i64, f32) {
+        let median = self.median();
+        (median, self.cost(median))
+    }
 }
 
 /// The number of fractional bits in the result of [`log2`].
@@ -177,7 +223,8 @@ const LOG2_SHIFT: u32 = 8;
 
 /// Approximates log2(x + 1) in units of 1/256, linearly between powers of two, from a float's exponent and mantissa.
 fn log2(x: u64) -> u32 {
-    let float = (x >> 1) as i64 as f32 * 2.0 + (x & 1) as i64 as f32 + 1.0;
+    // Signed integers convert in one instruction.
+    let float = x.min(i64::MAX as u64) as i64 as f32 + 1.0;
     (float.to_bits() - 1f32.to_bits()) >> (23 - LOG2_SHIFT)
 }
 
@@ -186,6 +233,19 @@ pub(crate) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
     let Some(&base) = xs.first() else {
         return;
     };
+    if let Some(step) = constant_step(xs) {
+        match step {
+            0 => out.push(Kind::Level as u8),
+            _ => out.push(Kind::Delta as u8),
+        }
+        put_varint(out, zigzag(base));
+        if step != 0 {
+            put_varint(out, zigzag(step));
+        }
+        let residuals = xs.len() - usize::from(step != 0);
+        out.resize(out.len() + residuals.div_ceil(CHUNK), 0);
+        return;
+    }
     match unit(xs) {
         1 => encode_as(out, xs, 0, &[]),
         unit => {
@@ -196,6 +256,14 @@ pub(crate) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
             encode_as(out, &scaled, UNIT, &head);
         }
     }
+}
+
+/// The difference between all neighbours, as in a clock without jitter. Three values may be smaller in another form.
+fn constant_step(xs: &[i64]) -> Option<i64> {
+    let [first, second, _, _, ..] = xs else { return None };
+    let step = second.wrapping_sub(*first);
+    let mut pairs = xs.windows(2);
+    pairs.all(|pair| pair[1].wrapping_sub(pair[0]) == step).then_some(step)
 }
 
 fn encode_as(out: &mut Vec<u8>, xs: &[i64], flags: u8, head: &[u8]) {
@@ -308,6 +376,13 @@ pub(crate) fn decode(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result
         return Err(Malformed("truncated integer sequence"));
     }
     out.reserve(n);
+    let mut ahead = *r;
+    let forms = ahead.take((n - out.len()).div_ceil(CHUNK))?;
+    if kind == Kind::Delta as u8 && unit.is_none() && forms.iter().all(|form| *form == 0) {
+        out.extend((1..n as i64).map(|i| first.wrapping_add(p.wrapping_mul(i))));
+        *r = ahead;
+        return Ok(());
+    }
     while out.len() < n {
         let residuals = CHUNK.min(n - out.len());
         decode_chunk(r, residuals, out)?;
@@ -367,17 +442,24 @@ fn decode_chunk(r: &mut Reader<'_>, n: usize, out: &mut Vec<i64>) -> Result<(), 
     let mut ahead = *r;
     let bytes = ahead.take(ahead.remaining())?;
     let (low, mut at) = (mask(k), 0usize);
-    out.extend((0..n).map(|_| {
-        let word = window(bytes, at);
-        let ones = word.trailing_ones();
-        if ones < RICE_ONES_MAX {
-            at += (ones + 1 + k) as usize;
-            unzigzag(u64::from(ones) << k | (word >> (ones + 1) & low))
-        } else {
-            at += RICE_ONES_MAX as usize + 64;
-            unzigzag(field(bytes, at - 64, 64))
+    // One load serves several codes, which keeps it out of the chain of dependent instructions.
+    let (mut word, mut loaded) = (0u64, 0);
+    let from = out.len();
+    out.resize(from + n, 0);
+    for slot in &mut out[from..] {
+        if loaded <= RICE_ONES_MAX + k {
+            (word, loaded) = (window(bytes, at), WINDOW_BITS);
         }
-    }));
+        let ones = (!word | 1 << RICE_ONES_MAX).trailing_zeros();
+        *slot = unzigzag(if ones < RICE_ONES_MAX {
+            let (residual, bits) = (u64::from(ones) << k | (word >> (ones + 1) & low), ones + 1 + k);
+            (word, loaded, at) = (word >> bits, loaded - bits, at + bits as usize);
+            residual
+        } else {
+            (loaded, at) = (0, at + RICE_ONES_MAX as usize + 64);
+            field(bytes, at - 64, 64)
+        });
+    }
     // Reads past the end returned zeros. This detects the truncation.
     r.take(at.div_ceil(8)).map(|_| ())
 }

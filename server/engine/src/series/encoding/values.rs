@@ -51,6 +51,10 @@ const CODINGS: [Coding; 10] = [
 const DICTIONARY_MAX: usize = 256;
 /// A numeric coding with at most this many bits per value is accepted without trying others.
 const GOOD_BITS: usize = 16;
+/// The allowance for a coding's parameters, without which no coding of a few values would be accepted.
+const PARAMETER_BITS: usize = 64;
+/// Up to this many values, searching the dictionary is faster than hashing.
+const LINEAR_SEARCH_MAX: usize = 64;
 /// The fraction of a sample that must be plausible numbers for a numeric coding to be tried.
 const PLAUSIBILITY_MIN: f32 = 0.75;
 
@@ -93,7 +97,7 @@ impl Best<'_> {
     }
 
     fn is_good(&self, n: usize) -> bool {
-        self.coding.is_some() && self.best.len() * 8 <= n * GOOD_BITS
+        self.coding.is_some() && self.best.len() * 8 <= n * GOOD_BITS + PARAMETER_BITS
     }
 }
 
@@ -217,14 +221,22 @@ fn encode_plain(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena, number
 }
 
 fn encode_dictionary(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena, numbers: &mut Vec<i64>) -> bool {
+    let hashed = values.len() > LINEAR_SEARCH_MAX;
     let mut entries: Vec<InlineValue> = Vec::new();
     let mut known: HashMap<Vec<u8>, i64> = HashMap::new();
     numbers.clear();
     for value in values {
-        let index = value.with_bytes(arena, |bytes| known.get(bytes).copied());
+        let index = match hashed {
+            true => value.with_bytes(arena, |bytes| known.get(bytes).copied()),
+            false => (0..)
+                .zip(&entries)
+                .find_map(|(at, entry)| entry.compare(*value, arena).is_eq().then_some(at)),
+        };
         let index = index.unwrap_or_else(|| {
             let next = entries.len() as i64;
-            known.insert(value.with_bytes(arena, <[u8]>::to_vec), next);
+            if hashed {
+                known.insert(value.with_bytes(arena, <[u8]>::to_vec), next);
+            }
             entries.push(*value);
             next
         });
