@@ -329,6 +329,11 @@ pub trait Engine: Send + Sync {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError>;
+    /// Like [`Engine::aggregate`], for a thread that must not block. Fails with [`EngineError::NotInMemory`] unless the
+    /// aggregation is small and needs no disk; `out` must then be discarded.
+    fn aggregate_in_memory(&self, _spec: &ReadSpec, _now: i64, _out: &mut dyn Accumulator) -> Result<(), EngineError> {
+        Err(EngineError::NotInMemory("this engine has no columnar path".to_owned()))
+    }
     /// A bulk read that ignores all entries committed after `cut` and bypasses the caches. The result is the tablet's
     /// state at `cut` only if no purge horizon has exceeded it.
     fn read_as_of<'a>(

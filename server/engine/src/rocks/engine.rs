@@ -198,7 +198,11 @@ impl Engine for RocksEngine {
         out: &mut dyn Accumulator,
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
-        self.aggregate_read(spec, now_micros, out, should_continue)
+        self.aggregate_read(spec, now_micros, false, out, should_continue)
+    }
+
+    fn aggregate_in_memory(&self, spec: &ReadSpec, now: i64, out: &mut dyn Accumulator) -> Result<(), EngineError> {
+        self.aggregate_read(spec, now, true, out, &|| true)
     }
 
     fn read_as_of<'a>(

@@ -150,6 +150,11 @@ pub(crate) struct BlockAggregator {
 }
 
 impl BlockAggregator {
+    /// How many cells of blocks have been decoded so far.
+    pub(crate) fn decoded_cells(&self) -> usize {
+        self.columns.decoded_cells
+    }
+
     /// Adds the union of a time block's stored values.
     pub(crate) fn add<'v>(
         &mut self,
@@ -230,6 +235,7 @@ impl BlockAggregator {
             set.add_selected(value, &|qualifier| target.selects(qualifier), &mut self.columns.scratch)?;
         }
         set.normalize();
+        self.columns.decoded_cells += set.len();
         for column in set.columns() {
             if target.enter(&column.qualifier).is_none() {
                 continue;
@@ -272,6 +278,7 @@ struct ColumnReader {
     present: Vec<i64>,
     values: Vec<InlineValue>,
     arena: Arena,
+    decoded_cells: usize,
 }
 
 impl ColumnReader {
@@ -284,6 +291,7 @@ impl ColumnReader {
             if summary.is_some_and(|summary| target.add_summary(&summary, comparison)) {
                 return Ok(());
             }
+            self.decoded_cells += column.cells();
             if self.decoded.read(column, decoding, &mut self.scratch)? {
                 let mut timestamps = timestamps;
                 if !column.is_full() {
@@ -298,6 +306,7 @@ impl ColumnReader {
         }
         self.positions.clear();
         self.values.clear();
+        self.decoded_cells += column.cells();
         self.arena.clear();
         column.decode(
             0,

@@ -212,6 +212,7 @@ proptest! {
                         families: spec.filter.families,
                         qualifier: spec.filter.qualifier,
                         timestamps: spec.filter.timestamps,
+                        value: spec.filter.value,
                         ..ReadFilter::default()
                     };
                 }
@@ -225,8 +226,13 @@ proptest! {
                 world.engine().aggregate(&spec, NOW, &mut counter, &|| true).unwrap();
                 let rows = cells.chunk_by(|a, b| a.row == b.row).count();
                 prop_assert_eq!((counter.rows, counter.cells), (rows as u64, cells.len() as u64), "{:?}", spec);
+                let mut counter = Counter::default();
+                match world.engine().aggregate_in_memory(&spec, NOW, &mut counter) {
+                    Err(EngineError::NotInMemory(_)) => {}
+                    done => prop_assert_eq!(done.ok().map(|()| counter.cells), Some(cells.len() as u64)),
+                }
                 // Room for about six groups, so that most results take several passes. Those need ascending rows.
-                let budget = if spec.reverse { usize::MAX } else { 3_200 };
+                let budget = if spec.reverse { usize::MAX } else { 2_400 };
                 let mut found = Vec::new();
                 loop {
                     let mut pass = new(&window).with_budget(budget);

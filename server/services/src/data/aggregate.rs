@@ -43,15 +43,17 @@ pub async fn aggregate(
         now_micros: request.now_micros,
     };
     let query = Query::plan(context, call, selection).await?;
-    Ok(query.respond(METHOD, |query, out| async move {
-        let aggregation = Aggregation {
-            query,
-            request,
-            spec,
-            out,
-        };
-        aggregation.run(window).await
-    }))
+    Ok(query
+        .respond(METHOD, |query, out| async move {
+            let aggregation = Aggregation {
+                query,
+                request,
+                spec,
+                out,
+            };
+            aggregation.run(window).await
+        })
+        .await)
 }
 
 struct Aggregation {
@@ -111,14 +113,15 @@ impl Aggregation {
         let query = &self.query;
         let local = |replica: Tablet| {
             let schema = replica.schema().unwrap_or_else(|| query.table.schema.clone());
-            let groups = Aggregates::new(self.spec.clone(), &schema, window.clone());
+            let window = &window;
+            let new = move || Aggregates::new(self.spec.clone(), &schema, window.clone());
             let mut spec = ReadSpec {
                 ranges: part.ranges.clone(),
                 filter: query.filter.clone(),
                 ..ReadSpec::default()
             };
-            groups.narrow(&mut spec.filter);
-            async move { Ok(query.reduce(replica, spec, groups).await?.finish()) }
+            new().narrow(&mut spec.filter);
+            async move { Ok(query.reduce(replica, spec, new).await?.finish()) }
         };
         let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
             let request = v1::AggregateRequest {

@@ -29,11 +29,13 @@ pub async fn count(
         now_micros: request.now_micros,
     };
     let query = Query::plan(context, call, selection).await?;
-    Ok(query.respond(METHOD, |query, out| async move {
-        let (rows, cells) = total(&query, &request).await?;
-        let complete = true;
-        Ok(out.send(v1::CountResponse { rows, cells, complete }).await?)
-    }))
+    Ok(query
+        .respond(METHOD, |query, out| async move {
+            let (rows, cells) = total(&query, &request).await?;
+            let complete = true;
+            Ok(out.send(v1::CountResponse { rows, cells, complete }).await?)
+        })
+        .await)
 }
 
 /// The number of rows and cells.
@@ -92,7 +94,7 @@ async fn count_part(
         // It does not change the counts, but would disable the engine's fast path.
         spec.filter.strip_values = false;
         async move {
-            let counter = query.reduce(replica, spec, Counter::default()).await?;
+            let counter = query.reduce(replica, spec, Counter::default).await?;
             Ok((counter.rows, counter.cells))
         }
     };

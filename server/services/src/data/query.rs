@@ -7,7 +7,7 @@ use crate::context::{ServiceContext, TableView};
 use crate::convert::{filter, row_ranges};
 use crate::data::read::replica_choice;
 use crate::rpc::admission::ScanPermit;
-use crate::rpc::call::{Call, STALL_TIMEOUT, spawn_stream};
+use crate::rpc::call::{Call, STALL_TIMEOUT, start_stream};
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::ReplicaChoice;
 use std::time::Duration;
@@ -120,8 +120,8 @@ impl Query {
         Ok(part.divide(&table))
     }
 
-    /// Adds the cells of a local replica to `out`.
-    pub(super) async fn reduce<A>(&self, replica: Tablet, spec: ReadSpec, out: A) -> Result<A>
+    /// Adds the cells of a local replica to an accumulator from `new`.
+    pub(super) async fn reduce<A>(&self, replica: Tablet, spec: ReadSpec, new: impl Fn() -> A) -> Result<A>
     where
         A: Accumulator + Send + 'static,
     {
@@ -129,11 +129,15 @@ impl Query {
             self.context.read_index_waiters.confirm(&replica).await?;
         }
         let permit = self.permit.take(&self.context.admission).await?;
-        replica.aggregate(spec, self.now_micros, out, permit).await
+        replica.aggregate(spec, self.now_micros, new, permit).await
     }
 
-    /// Runs `work` in a task and returns its messages. `T::default()` is the keepalive.
-    pub(super) fn respond<T, F>(self, method: &'static str, work: impl FnOnce(Query, Sink<T>) -> F) -> Responses<T>
+    /// Starts `work` and returns its messages. `T::default()` is the keepalive.
+    pub(super) async fn respond<T, F>(
+        self,
+        method: &'static str,
+        work: impl FnOnce(Query, Sink<T>) -> F,
+    ) -> Responses<T>
     where
         T: Default + Send + 'static,
         F: Future<Output = std::result::Result<(), Failure>> + Send + 'static,
@@ -142,7 +146,7 @@ impl Query {
         let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
         let remaining = self.call.remaining();
         let work = work(self, Sink(sender.clone()));
-        spawn_stream(method, sender.clone(), async move {
+        start_stream(method, sender.clone(), &receiver, async move {
             tokio::select! {
                 biased;
                 outcome = work => outcome,
@@ -150,7 +154,8 @@ impl Query {
                 () = tokio::time::sleep(remaining) => Err(timed_out(remaining).into()),
                 () = send_keepalives(&sender) => Ok(()),
             }
-        });
+        })
+        .await;
         ReceiverStream::new(receiver)
     }
 }

@@ -419,8 +419,12 @@ impl Reader {
         let mut cursor = engine
             .read_cancellable(&self.spec, self.tablet.now_micros(), &keep_reading)
             .map_err(error)?;
+        let mut now = self.clock.monotonic();
         while cursor.advance().map_err(error)? {
-            let now = self.clock.monotonic();
+            // Only the start of a row can close a message by age, and reading the clock costs as much as a cell.
+            if cursor.is_row_start() {
+                now = self.clock.monotonic();
+            }
             if let Some(message) = self.assembler.push(&cursor.cell(), cursor.column_versions(), now)
                 && out.send(message).is_err()
             {

@@ -5,6 +5,7 @@ use crate::context::ServiceContext;
 use crate::rpc::errors::{Failure, deadline_exceeded, from_status};
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
+use std::task::Poll;
 use std::time::Duration;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{Error, ErrorKind, Reason};
@@ -194,6 +195,9 @@ pub fn record_leader_time(context: &ServiceContext, status: &Status) {
     }
 }
 
+/// How long [`start_stream`] delays the response headers.
+const INLINE_MAX: Duration = Duration::from_millis(20);
+
 /// Spawns the task that produces a response stream. `out` must still be empty and have one spare slot, which is
 /// reserved for the error status in case `work` fails.
 pub fn spawn_stream<T, F>(name: &'static str, out: mpsc::Sender<Result<T, Status>>, work: F)
@@ -202,6 +206,28 @@ where
     F: Future<Output = Result<(), Failure>> + Send + 'static,
 {
     tokio::spawn(run_stream(name, out, work));
+}
+
+/// Like [`spawn_stream`], but runs `work` here until it has a message for `receiver`, for at most [`INLINE_MAX`]. The
+/// headers, message and trailers of a quick response then leave in one write, and wake the client once.
+pub async fn start_stream<T, F>(
+    name: &'static str,
+    out: mpsc::Sender<Result<T, Status>>,
+    receiver: &mpsc::Receiver<Result<T, Status>>,
+    work: F,
+) where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Failure>> + Send + 'static,
+{
+    let mut stream = Box::pin(run_stream(name, out, work));
+    let has_ended = std::future::poll_fn(|cx| match stream.as_mut().poll(cx) {
+        Poll::Ready(()) => Poll::Ready(true),
+        Poll::Pending if receiver.is_empty() => Poll::Pending,
+        Poll::Pending => Poll::Ready(false),
+    });
+    if tokio::time::timeout(INLINE_MAX, has_ended).await != Ok(true) {
+        tokio::spawn(stream);
+    }
 }
 
 fn run_stream<T, F>(

@@ -83,13 +83,14 @@ impl Tablet {
         digest.await
     }
 
-    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to `out` and returns it. `spec` must be
-    /// normalised. Cancellation and `guard` work as in [`Tablet::digest`].
+    /// Adds the cells that `spec` selects in this tablet, as of `now_micros`, to an accumulator from `new`, and
+    /// returns that. `spec` must be normalised. A small aggregation of data in memory runs on the calling thread.
+    /// Otherwise cancellation and `guard` work as in [`Tablet::digest`].
     pub async fn aggregate<A: Accumulator + Send + 'static>(
         &self,
         mut spec: ReadSpec,
         now_micros: i64,
-        mut out: A,
+        new: impl Fn() -> A,
         guard: impl Send + 'static,
     ) -> Result<A> {
         let shared = self.inner.shared.clone();
@@ -99,7 +100,12 @@ impl Tablet {
             .map(|range| range.intersect(&shared.descriptor.range));
         spec.ranges = ranges.filter(|range| !range.is_empty()).collect();
         if spec.ranges.is_empty() || spec.filter.timestamps.from > spec.filter.timestamps.to {
-            return Ok(out);
+            return Ok(new());
+        }
+        let mut out = new();
+        match (shared.engine()).and_then(|engine| engine.aggregate_in_memory(&spec, now_micros, &mut out)) {
+            Err(EngineError::NotInMemory(_)) => out = new(),
+            done => return done.map(|()| out).map_err(|e| error::engine(&shared.descriptor, e)),
         }
         let scan = read::spawn_scan(guard, move |should_continue| {
             let done = shared
