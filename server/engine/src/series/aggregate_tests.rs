@@ -181,10 +181,13 @@ fn only_long_columns_have_a_summary() {
     ] {
         let summary = |points: usize, decoding| {
             let block = block(&regular(1)[..points], value_type);
-            let segment = single_segment(&block).unwrap().unwrap();
-            let mut timestamps = Vec::new();
-            segment.timestamps(&mut timestamps).unwrap();
-            segment.columns()[0].summary(decoding, &timestamps).unwrap()
+            let (mut timestamps, mut summary) = (Vec::new(), None);
+            let read = for_each_segment(&block, |segment| {
+                segment.timestamps(&mut timestamps)?;
+                summary = segment.columns()[0].summary(decoding, &timestamps)?;
+                Ok(())
+            });
+            read.map(|()| summary).unwrap()
         };
         let long = summary(300, decoding).unwrap();
         assert_eq!(

@@ -159,20 +159,6 @@ pub(crate) fn segments_as_blocks(block: &[u8]) -> Result<Vec<Vec<u8>>, Malformed
     Ok(blocks)
 }
 
-/// The segment of a block that has exactly one; `None` for any other stored value.
-pub fn single_segment(value: &[u8]) -> Result<Option<Segment<'_>>, Malformed> {
-    if value.first() != Some(&BLOCK) {
-        return Ok(None);
-    }
-    let mut r = Reader::new(verify_checksum(value)?);
-    r.u8()?;
-    let bytes = r.slice(value.len(), "segment too long")?;
-    match r.is_empty() {
-        true => Segment::parse(bytes).map(Some),
-        false => Ok(None),
-    }
-}
-
 /// Fills an empty set with the union of stored values, and normalises it.
 fn unite<'a>(
     column_set: &mut ColumnSet,

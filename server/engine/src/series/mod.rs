@@ -73,8 +73,8 @@ pub(crate) mod merging_iterator;
 pub(crate) mod operands;
 mod point;
 pub(crate) mod record_key;
-pub(crate) mod seal_policy;
 mod regular;
+pub(crate) mod seal_policy;
 mod segment;
 mod summary;
 #[cfg(test)]
@@ -82,7 +82,7 @@ mod tests;
 pub(crate) mod transfer;
 
 pub(crate) use block::segments_as_blocks;
-pub use block::{Encoder, Merger, for_each_segment, single_segment};
+pub use block::{Encoder, Merger, for_each_segment};
 pub use columns::{Column, ColumnSet, Point, digest};
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;
