@@ -73,8 +73,8 @@ Test for longer
 Measure
   link [--rtt-ms MS] [--jitter-ms MS] [--loss-per-million N] -- COMMAND
            run a tidemark command, such as `bench lag`, against two regions joined by a slow link; needs root
-  compare [--store NAME,...] [--samples N] [--devices N] [--runs N] [--json FILE]
-           load the same rows into Tidemark and other stores, and compare throughput, CPU, size and latency
+  compare [--shape cpu-only|narrow|wide] [--store NAME,...] [--binary NAME=PATH] [--runs N] [--json FILE]
+           load the same rows into Tidemark and other stores, and compare ingest, size and query times
   floors [NAME...] [--devices N] [--scale F] [--runs N] [--tidemarkd PATH] [--baseline DIR] [--json FILE]
            measure how cost and latency change with devices, tablets, history and load; --help lists the NAMEs
 

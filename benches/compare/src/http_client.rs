@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,6 +56,15 @@ impl Connection {
             String::from_utf8_lossy(&body[..body.len().min(300)]).trim()
         );
         Ok(body)
+    }
+
+    /// Sends a GET request, and returns the body and the time until its last byte.
+    pub fn timed_get(&mut self, path: &str, parameters: &[(&str, String)]) -> Result<(Vec<u8>, Duration)> {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        let path = format!("{path}?{}", query.extend_pairs(parameters).finish());
+        let started = Instant::now();
+        let body = self.request("GET", &path, b"")?;
+        Ok((body, started.elapsed()))
     }
 
     fn read_line(&mut self) -> Result<String> {

@@ -8,25 +8,33 @@
 //!
 //! ```text
 //!  for each run, for each store:         (interleaved as A B C A B C, so background noise affects all alike)
-//!     start ─▶ load (fleet ─▶ batches ─▶ one sender per client) ─▶ settle ─▶ measure disk ─▶ stop, remove
+//!     start ─▶ load ─▶ wait until idle ─▶ queries, each checked ─▶ force a flush ─▶ measure disk ─▶ stop, remove
 //!  then: the median of the runs, one row per store
 //! ```
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`stores`] | the `Store` trait, and one file per store |
+//! | [`stores`] | the `Store` trait, and its implementation for each store |
+//! | [`dataset`] | the shapes of the data, and their generators |
+//! | [`query`], [`oracle`] | the twelve queries, and their correct answers |
 //! | [`load`] | clients that send batches and record latencies |
 //! | [`java_loader`] | Java client processes, for stores that only have a Java library |
 //! | [`package`] | downloading and unpacking packages |
 //! | [`process`], [`spin`] | child processes, and busy loops that keep virtual CPUs awake |
 //! | [`http_client`] | a minimal HTTP client |
-//! | [`run`], [`report`] | the main loop, and the result table |
+//! | [`options`], [`run`] | the command line, and the main loop |
+//! | [`report`], [`chart`] | the results as tables, JSON and SVG |
 
+pub mod chart;
+pub mod dataset;
 pub mod http_client;
 pub mod java_loader;
 pub mod load;
+pub mod options;
+pub mod oracle;
 pub mod package;
 pub mod process;
+pub mod query;
 pub mod report;
 pub mod run;
 pub mod spin;

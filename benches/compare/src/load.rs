@@ -1,8 +1,11 @@
 //! Closed-loop load: each client sends batches of points one at a time and records their latencies.
+//!
+//! The clients take their batches from one source, like the consumers of a broker, so every batch mixes devices.
 
+use crate::dataset::{Dataset, Source};
 use anyhow::{Context, Result, anyhow};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use tidemark_bench::fleet::{Fleet, Generator};
 use tidemark_bench::latency::{Latencies, Summary};
 
 /// A batch of points in generation order.
@@ -15,16 +18,6 @@ pub struct Batch {
 }
 
 impl Batch {
-    fn fill(&mut self, part: &mut Generator, points: usize) {
-        self.points.clear();
-        self.values.clear();
-        while self.points.len() < points {
-            let Some(point) = part.point() else { break };
-            self.points.push((point.device, point.timestamp));
-            self.values.extend_from_slice(point.values);
-        }
-    }
-
     /// Device, timestamp and values of each point.
     pub fn iter(&self) -> impl Iterator<Item = (u64, i64, &[f64])> {
         let metrics = self.values.len() / self.points.len().max(1);
@@ -53,15 +46,14 @@ pub struct Loaded {
     pub latency: Summary,
 }
 
-/// Sends the whole fleet, with one thread per sender. Fails on the first error.
-pub fn run(fleet: &Fleet, points_per_batch: usize, senders: Vec<Box<dyn Sender>>) -> Result<Loaded> {
-    let parts = fleet.parts(senders.len() as u64);
+/// Sends the whole dataset, with one thread per sender. Fails on the first error.
+pub fn run(dataset: &Dataset, points_per_batch: usize, senders: Vec<Box<dyn Sender>>) -> Result<Loaded> {
+    let source = &Mutex::new(dataset.source());
     let started = Instant::now();
     let latencies = std::thread::scope(|scope| {
         let clients: Vec<_> = senders
             .into_iter()
-            .zip(parts)
-            .map(|(sender, part)| scope.spawn(move || send_all(sender, part, points_per_batch)))
+            .map(|sender| scope.spawn(move || send_all(sender, source, points_per_batch)))
             .collect();
         let mut all = Latencies::default();
         for client in clients {
@@ -70,17 +62,19 @@ pub fn run(fleet: &Fleet, points_per_batch: usize, senders: Vec<Box<dyn Sender>>
         anyhow::Ok(all)
     })?;
     Ok(Loaded {
-        samples: fleet.samples(),
+        samples: dataset.samples(),
         elapsed: started.elapsed(),
         latency: latencies.summary(),
     })
 }
 
-fn send_all(mut sender: Box<dyn Sender>, mut part: Generator, points_per_batch: usize) -> Result<Latencies> {
+fn send_all(mut sender: Box<dyn Sender>, source: &Mutex<Source>, points_per_batch: usize) -> Result<Latencies> {
     let (mut batch, mut latencies) = (Batch::default(), Latencies::default());
     let mut sent = 0;
     loop {
-        batch.fill(&mut part, points_per_batch);
+        let mut source = source.lock().map_err(|_| anyhow!("the generator panicked"))?;
+        source.fill(&mut batch, points_per_batch);
+        drop(source);
         if batch.points.is_empty() {
             return Ok(latencies);
         }
@@ -110,9 +104,9 @@ mod tests {
 
     #[test]
     fn every_sample_is_sent_once() {
-        let fleet = Fleet::of(7, 11);
+        let dataset = Dataset::new(crate::dataset::Shape::Narrow, Some(7), Some(11));
         let senders: Vec<Box<dyn Sender>> = vec![Box::new(Counts), Box::new(Counts), Box::new(Counts)];
-        let loaded = run(&fleet, 10, senders).unwrap();
+        let loaded = run(&dataset, 10, senders).unwrap();
         assert_eq!((loaded.samples, SENT.load(Ordering::Relaxed)), (770, 770));
     }
 }

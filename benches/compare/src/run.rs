@@ -1,72 +1,25 @@
-//! Command-line options and the main loop, which measures every store once per run.
+//! The main loop, which measures every store once per run.
 
-use crate::load::{self, Loaded, Sender};
+use crate::dataset::Shape;
+use crate::load::{self, Sender};
+use crate::options::Options;
 use crate::package::{PackageCache, log_progress};
-use crate::report::{Figures, Report, Row};
+use crate::query::{self, Outcome, Trial};
+use crate::report::{Figures, Report, Run};
 use crate::spin::Spinners;
-use crate::stores::{self, Store, StoreEnv, StoreInfo};
+use crate::stores::{self, Store, StoreEnv};
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
-use std::path::PathBuf;
-use tidemark_bench::fleet::Fleet;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use tidemark_bench::meter::{Cost, Meter, usage};
 
-/// Loads the same rows into Tidemark and other stores and prints one table
-#[derive(Clone, Debug, Parser)]
-#[command(name = "tidemark-compare", max_term_width = 110)]
-pub struct Options {
-    /// Stores to compare; all by default
-    #[arg(long, value_delimiter = ',')]
-    pub store: Vec<String>,
-    /// Approximate number of values to load; rounded to whole points per device
-    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
-    pub samples: u64,
-    /// Number of devices; each is one row, or ten series
-    #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
-    pub devices: u64,
-    /// Points per batch
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    pub batch: u64,
-    /// Number of concurrent clients
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
-    pub clients: u64,
-    /// Number of runs; the median is reported
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=99))]
-    pub runs: u64,
-    /// Write the results of all runs to a JSON file
-    #[arg(long)]
-    pub json: Option<PathBuf>,
-    /// Cache directory for downloaded packages
-    #[arg(long, default_value = "target/compare")]
-    pub packages: PathBuf,
-    /// Directory for the stores' data; a temporary directory by default
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
-    /// Do not run idle-priority busy loops during the load
-    #[arg(long)]
-    pub no_spinners: bool,
-}
-
-impl Options {
-    fn fleet(&self) -> Fleet {
-        let metrics = Fleet::of(1, 1).metrics;
-        Fleet::of(self.devices, (self.samples / self.devices / metrics).max(1))
-    }
-
-    fn names(&self) -> Result<Vec<String>> {
-        for name in &self.store {
-            ensure!(
-                stores::NAMES.contains(&name.as_str()),
-                "unknown store {name:?}; choose from {}",
-                stores::NAMES.join(", ")
-            );
-        }
-        if self.store.is_empty() {
-            return Ok(stores::NAMES.iter().map(|name| (*name).to_owned()).collect());
-        }
-        Ok(self.store.clone())
-    }
-}
+/// A store is idle once it has used less than this share of a core in each of `IDLE_SECONDS` consecutive seconds.
+/// An idle QuestDB uses up to 0.07.
+const IDLE_CORES: f64 = 0.15;
+/// Longer than the five seconds for which VictoriaMetrics keeps new data in memory.
+const IDLE_SECONDS: u32 = 6;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Runs the comparison.
 pub fn run(options: &Options) -> Result<Report> {
@@ -79,82 +32,107 @@ pub fn run(options: &Options) -> Result<Report> {
         None => tempfile::Builder::new().prefix("compare-").tempdir()?,
     };
     std::fs::create_dir_all(&options.packages)?;
-    let fleet = options.fleet();
-    let spinners = if options.no_spinners {
-        None
-    } else {
-        Some(Spinners::start()?)
+    let env = StoreEnv {
+        packages: PackageCache::new(options.packages.canonicalize()?),
+        binaries: binaries(options)?,
+        binary_versions: options.binary_version.iter().cloned().collect(),
+        dir: place.path().join("store"),
+        dataset: options.dataset(),
+        batch: options.batch,
+        node_memory: options.node_memory.clone(),
+        runtime: runtime.handle().clone(),
     };
-    let mut report = Report::new(&fleet, options, spinners.as_ref().map_or(0, Spinners::count));
-    let mut names = options.names()?;
+    let trials = match options.shape {
+        Shape::CpuOnly => query::trials(&env.dataset),
+        Shape::Narrow | Shape::Wide => Vec::new(),
+    };
+    let spinners = (!options.no_spinners).then(Spinners::start).transpose()?;
+    let queries = trials.iter().map(|trial| trial.name.to_owned()).collect();
+    let mut report = Report::new(options, queries, spinners.as_ref().map_or(0, Spinners::count));
     for run in 1..=options.runs {
-        for name in names.clone() {
-            let dir = place.path().join(format!("{name}-{run}"));
-            std::fs::create_dir_all(&dir)?;
-            let env = StoreEnv {
-                packages: PackageCache::new(options.packages.canonicalize()?),
-                dir: dir.clone(),
-                fleet: fleet.clone(),
-                batch: options.batch,
-                runtime: runtime.handle().clone(),
-            };
-            match run_store(&name, &env, options) {
-                Ok((info, figures)) => {
-                    log_progress(&format!("run {run}, {name}: {}", figures.line()));
-                    report.add(&name, info, figures);
-                }
-                Err(error) => {
-                    let reason = format!("{error:#}");
-                    log_progress(&format!("*** SKIPPED: {name}: {reason}"));
-                    report.skip(&name, reason);
-                    names.retain(|other| *other != name);
-                }
+        for row in &mut report.stores {
+            if row.skipped.is_some() || row.failed.is_some() {
+                continue;
             }
-            std::fs::remove_dir_all(&dir)?;
+            std::fs::create_dir_all(&env.dir)?;
+            match stores::start(&row.store, &env) {
+                Ok(mut store) => {
+                    row.about = Some(store.info());
+                    let measured = measure(store.as_mut(), &env, options, &trials);
+                    let stopped = store.stop().context("stopping");
+                    match measured.and_then(|measured| stopped.map(|()| measured)) {
+                        Ok(measured) => row.runs.push(measured),
+                        Err(error) => row.failed = Some(format!("{error:#}")),
+                    }
+                }
+                Err(error) => row.skipped = Some(format!("{error:#}")),
+            }
+            log_progress(&format!("run {run}, {}: {}", row.store, row.progress()));
+            std::fs::remove_dir_all(&env.dir)?;
         }
     }
-    drop(spinners);
     Ok(report)
 }
 
-/// Starts, measures and stops one store.
-fn run_store(name: &str, env: &StoreEnv, options: &Options) -> Result<(StoreInfo, Figures)> {
-    let mut store = stores::start(name, env)?;
-    let result = measure(store.as_mut(), env, options);
-    let info = store.info();
-    let stopped = store.stop();
-    let figures = result?;
-    stopped.with_context(|| format!("cannot stop {name}"))?;
-    Ok((info, figures))
+fn binaries(options: &Options) -> Result<BTreeMap<String, PathBuf>> {
+    let mut binaries = BTreeMap::new();
+    for (store, path) in &options.binary {
+        let path = Path::new(path).canonicalize();
+        binaries.insert(store.clone(), path.with_context(|| format!("--binary of {store}"))?);
+    }
+    Ok(binaries)
 }
 
-fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options) -> Result<Figures> {
+fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options, trials: &[Trial]) -> Result<Run> {
     let senders: Vec<Box<dyn Sender>> = (0..options.clients).map(|_| store.sender()).collect::<Result<_>>()?;
     let pids = store.pids();
     let meters = Meters {
         store: Meter::start(&pids)?,
         clients: Meter::start(&store.client_pids())?,
     };
-    let loaded = load::run(&env.fleet, env.batch as usize, senders)?;
-    let cost = meters.cost()?;
+    let loaded = load::run(&env.dataset, env.batch as usize, senders)?;
+    let acknowledged = meters.cost()?;
+    store.make_visible().context("waiting for the data to be visible")?;
+    let idle = meters.cost_when_idle()?;
+    let rss = match pids.is_empty() {
+        true => usage(std::process::id())?.rss_bytes_max,
+        false => idle.server_rss_bytes_max,
+    };
+    // Queries see the store as the load left it, before any forced compaction.
+    let queries = run_queries(store, trials)?;
     store.settle().context("flushing and compacting")?;
-    // A store that was restarted to settle has new processes, so its settling cost is unknown.
-    let settled = meters.cost().ok();
-    let found = store.samples().context("counting its samples")?;
-    if let Some(found) = found {
+    if let Some(found) = store.samples().context("counting its samples")? {
         ensure!(
             found == loaded.samples,
             "the store reports {found} samples, but {} were sent",
             loaded.samples
         );
     }
-    let copies = u64::from(store.info().copies);
-    let log = store.log_bytes()?;
-    let bytes = (store.disk_bytes()? - log) / copies;
-    let mut figures = figures(loaded, cost, settled, pids.is_empty())?;
-    figures.bytes_per_sample = bytes as f64 / loaded.samples as f64;
-    figures.log_mb = (log / copies) as f64 / 1e6;
-    Ok(figures)
+    let (copies, samples) = (f64::from(store.info().copies), loaded.samples as f64);
+    let log = store.log_bytes()? as f64;
+    let ingest = Figures {
+        samples_per_s: samples / loaded.elapsed.as_secs_f64(),
+        cpu_us_per_sample: cpu_seconds(&idle) * 1e6 / samples,
+        client_cpu_us_per_sample: idle.client_cpu_s * 1e6 / samples,
+        background_cpu_us_per_sample: (cpu_seconds(&idle) - cpu_seconds(&acknowledged)) * 1e6 / samples,
+        bytes_per_sample: (store.disk_bytes()? as f64 - log) / copies / samples,
+        log_mb: log / copies / 1e6,
+        batch_p50_ms: loaded.latency.p50,
+        batch_p99_ms: loaded.latency.p99,
+        rss_mb: rss as f64 / 1e6,
+    };
+    Ok(Run { ingest, queries })
+}
+
+fn run_queries(store: &dyn Store, trials: &[Trial]) -> Result<Vec<Outcome>> {
+    // A connection per query, so that a failed response cannot affect the next query.
+    let outcome = |trial: &Trial| -> Result<Outcome> {
+        Ok(match store.reader()? {
+            Some(mut reader) => trial.run(reader.as_mut()),
+            None => Outcome::Unsupported,
+        })
+    };
+    trials.iter().map(outcome).collect()
 }
 
 /// Meters for the store plus this process, and for the client's child processes.
@@ -170,73 +148,23 @@ impl Meters {
         cost.client_cpu_s += self.clients.cost()?.server_cpu_s;
         Ok(cost)
     }
-}
 
-fn figures(loaded: Loaded, cost: Cost, settled: Option<Cost>, in_process: bool) -> Result<Figures> {
-    let samples = loaded.samples as f64;
-    let cpu = |cost: &Cost| (cost.server_cpu_s + cost.client_cpu_s) * 1e6 / samples;
-    let rss = if in_process {
-        usage(std::process::id())?.rss_bytes_max
-    } else {
-        cost.server_rss_bytes_max
-    };
-    Ok(Figures {
-        samples_per_s: samples / loaded.elapsed.as_secs_f64(),
-        cpu_us_per_sample: cpu(&cost),
-        client_cpu_us_per_sample: cost.client_cpu_s * 1e6 / samples,
-        settle_cpu_us_per_sample: settled.map(|settled| (cpu(&settled) - cpu(&cost)).max(0.0)),
-        bytes_per_sample: 0.0,
-        log_mb: 0.0,
-        batch_p50_ms: loaded.latency.p50,
-        batch_p99_ms: loaded.latency.p99,
-        rss_mb: rss as f64 / 1e6,
-    })
-}
-
-/// The median of each figure over a store's runs.
-pub fn median(row: &Row) -> Option<Figures> {
-    let of = |figure: fn(&Figures) -> f64| middle(row.runs.iter().map(figure).collect());
-    let settle: Vec<f64> = row.runs.iter().filter_map(|f| f.settle_cpu_us_per_sample).collect();
-    Some(Figures {
-        samples_per_s: of(|f| f.samples_per_s)?,
-        cpu_us_per_sample: of(|f| f.cpu_us_per_sample)?,
-        client_cpu_us_per_sample: of(|f| f.client_cpu_us_per_sample)?,
-        settle_cpu_us_per_sample: middle(settle),
-        bytes_per_sample: of(|f| f.bytes_per_sample)?,
-        log_mb: of(|f| f.log_mb)?,
-        batch_p50_ms: of(|f| f.batch_p50_ms)?,
-        batch_p99_ms: of(|f| f.batch_p99_ms)?,
-        rss_mb: of(|f| f.rss_mb)?,
-    })
-}
-
-fn middle(mut numbers: Vec<f64>) -> Option<f64> {
-    numbers.sort_by(f64::total_cmp);
-    let half = numbers.len() / 2;
-    match numbers.len() {
-        0 => None,
-        n if n % 2 == 1 => Some(numbers[half]),
-        _ => Some((numbers[half - 1] + numbers[half]) / 2.0),
+    /// Waits for background work to end. Unlike [`Meter::cost_when_idle`], it watches this process too, which may embed
+    /// the store, and tolerates the idle load of a JVM.
+    fn cost_when_idle(&self) -> Result<Cost> {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
+        let (mut cost, mut idle_seconds) = (self.cost()?, 0);
+        while idle_seconds < IDLE_SECONDS {
+            ensure!(Instant::now() < deadline, "still busy {IDLE_TIMEOUT:?} after the load");
+            std::thread::sleep(Duration::from_secs(1));
+            let before = std::mem::replace(&mut cost, self.cost()?);
+            let is_idle = cpu_seconds(&cost) - cpu_seconds(&before) < IDLE_CORES;
+            idle_seconds = if is_idle { idle_seconds + 1 } else { 0 };
+        }
+        Ok(cost)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_median_is_the_middle_one() {
-        assert_eq!(middle(vec![]), None);
-        assert_eq!(middle(vec![3.0, 1.0, 2.0]), Some(2.0));
-        assert_eq!(middle(vec![4.0, 1.0]), Some(2.5));
-    }
-
-    #[test]
-    fn samples_round_to_whole_points_and_store_names_are_checked() {
-        let options = Options::parse_from(["compare", "--samples", "1000000", "--devices", "100"]);
-        assert_eq!(options.fleet().samples(), 1_000_000);
-        assert_eq!(options.names().unwrap().len(), stores::NAMES.len());
-        let wrong = Options::parse_from(["compare", "--store", "mongodb"]);
-        assert!(wrong.names().unwrap_err().to_string().contains("victoria-metrics"));
-    }
+fn cpu_seconds(cost: &Cost) -> f64 {
+    cost.server_cpu_s + cost.client_cpu_s
 }

@@ -87,7 +87,7 @@ pub(super) fn start(env: &StoreEnv, sync: Sync) -> Result<Cassandra> {
         options: &[],
         arguments: &[ports.cql.to_string(), ports.jmx.to_string()],
     };
-    let loader = Loader::start(&program, &env.fleet.metric_names(), &env.dir)?;
+    let loader = Loader::start(&program, &env.dataset.metric_names(), &env.dir)?;
     Ok(Cassandra {
         process,
         loader,
@@ -149,6 +149,7 @@ impl Store for Cassandra {
         StoreInfo {
             version: self.version.clone(),
             copies: 1,
+            is_synced: matches!(self.sync, Sync::Batch),
             durability: match self.sync {
                 Sync::Periodic => "none: in memory; its log is fsynced every 10 s (its default)",
                 Sync::Batch => "fsync before responding (commitlog_sync: batch)",

@@ -4,6 +4,7 @@
 //! records than a key per metric would. The few gRPC messages are declared by hand to avoid code generation.
 
 use super::{Store, StoreEnv, StoreInfo};
+use crate::dataset::Dataset;
 use crate::http_client::responds_ok;
 use crate::load::{Batch, Sender};
 use crate::process::{Process, disk_bytes, free_port};
@@ -11,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use http::uri::PathAndQuery;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidemark_bench::fleet::{self, Fleet};
+use tidemark_bench::fleet;
 use tokio::runtime::Handle;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
@@ -73,12 +74,12 @@ pub(super) struct Etcd {
     host: String,
     data: PathBuf,
     version: String,
-    fleet: Fleet,
+    dataset: Dataset,
     runtime: Handle,
 }
 
 pub(super) fn start(env: &StoreEnv) -> Result<Etcd> {
-    let package = env.packages.debian("etcd-server")?;
+    let program = env.program("etcd", "etcd-server", "usr/bin/etcd", "--version")?;
     let data = env.dir.join("data");
     let host = format!("127.0.0.1:{}", free_port()?);
     let peers = format!("http://127.0.0.1:{}", free_port()?);
@@ -92,15 +93,14 @@ pub(super) fn start(env: &StoreEnv) -> Result<Etcd> {
         "--quota-backend-bytes=8589934592".to_owned(),
         format!("--max-txn-ops={}", env.batch.max(128)),
     ];
-    let binary = package.dir.join("usr/bin/etcd");
-    let mut process = Process::start(&binary, &arguments, &[], &env.dir.join("log"))?;
+    let mut process = Process::start(&program.path, &arguments, &[], &env.dir.join("log"))?;
     process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/health"))?;
     Ok(Etcd {
         process,
         host,
         data,
-        version: package.version,
-        fleet: env.fleet.clone(),
+        version: program.version,
+        dataset: env.dataset.clone(),
         runtime: env.runtime.clone(),
     })
 }
@@ -132,6 +132,7 @@ impl Store for Etcd {
         StoreInfo {
             version: self.version.clone(),
             copies: 1,
+            is_synced: true,
             durability: "fsync before responding",
             how: "gRPC; a key per point with its values packed, a transaction per batch; --max-txn-ops for that, \
                   --quota-backend-bytes=8 GiB; one member",
@@ -172,7 +173,7 @@ impl Store for Etcd {
         };
         let count = call::<Range, RangeResponse>(self.channel()?, "/etcdserverpb.KV/Range", everything);
         let count = self.runtime.block_on(count)?.count;
-        Ok(Some(count as u64 * self.fleet.metrics))
+        Ok(Some(count as u64 * self.dataset.metrics))
     }
 
     fn stop(self: Box<Self>) -> Result<()> {

@@ -69,7 +69,7 @@ pub(super) fn start(env: &StoreEnv, sync: Sync) -> Result<HBase> {
         options: &options,
         arguments: &[],
     };
-    let loader = Loader::start(&program, &env.fleet.metric_names(), &env.dir)?;
+    let loader = Loader::start(&program, &env.dataset.metric_names(), &env.dir)?;
     Ok(HBase {
         process,
         loader,
@@ -113,6 +113,7 @@ impl Store for HBase {
         StoreInfo {
             version: self.version.clone(),
             copies: 1,
+            is_synced: matches!(self.sync, Sync::Fsync),
             durability: match self.sync {
                 Sync::Flush => "none: written to its log without fsync (its default)",
                 Sync::Fsync => "fsync before responding (hbase.wal.hsync)",

@@ -2,13 +2,13 @@
 
 use super::lines::LineSender;
 use super::{Store, StoreEnv, StoreInfo};
+use crate::dataset::Dataset;
 use crate::http_client::{Connection, responds_ok};
 use crate::load::Sender;
 use crate::process::{Process, disk_bytes, free_port};
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tidemark_bench::fleet::Fleet;
 
 /// How long to wait for the full compaction.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -19,18 +19,18 @@ pub(super) struct InfluxDb {
     dir: PathBuf,
     host: String,
     version: String,
-    fleet: Fleet,
+    dataset: Dataset,
 }
 
 pub(super) fn start(env: &StoreEnv) -> Result<InfluxDb> {
-    let package = env.packages.debian("influxdb")?;
+    let program = env.program("influxdb", "influxdb", "usr/bin/influxd", "version")?;
     let mut influx = InfluxDb {
         process: None,
-        binary: package.dir.join("usr/bin/influxd"),
+        binary: program.path,
         dir: env.dir.clone(),
         host: String::new(),
-        version: package.version,
-        fleet: env.fleet.clone(),
+        version: program.version,
+        dataset: env.dataset.clone(),
     };
     influx.launch("")?;
     let mut connection = Connection::open(&influx.host)?;
@@ -84,6 +84,7 @@ impl Store for InfluxDb {
         StoreInfo {
             version: self.version.clone(),
             copies: 1,
+            is_synced: true,
             durability: "one fsync per request (its default)",
             how: "line protocol over HTTP; a series per device, a field per metric; request log and \
                   self-monitoring off",
@@ -96,7 +97,11 @@ impl Store for InfluxDb {
 
     fn sender(&self) -> Result<Box<dyn Sender>> {
         let path = "/write?db=bench&precision=ms";
-        Ok(Box::new(LineSender::open(&self.host, path, self.fleet.metric_names())?))
+        Ok(Box::new(LineSender::open(
+            &self.host,
+            path,
+            self.dataset.metric_names(),
+        )?))
     }
 
     /// InfluxDB fully compacts only shards that have been cold for hours. To measure disk usage, this restarts it with
@@ -134,7 +139,7 @@ impl Store for InfluxDb {
         let response = Connection::open(&self.host)?.request("GET", path, b"")?;
         let response: serde_json::Value = serde_json::from_slice(&response)?;
         let points = response["results"][0]["series"][0]["values"][0][1].as_u64();
-        Ok(Some(points.context("no count in the response")? * self.fleet.metrics))
+        Ok(Some(points.context("no count in the response")? * self.dataset.metrics))
     }
 
     fn stop(mut self: Box<Self>) -> Result<()> {

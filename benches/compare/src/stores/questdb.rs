@@ -1,31 +1,35 @@
 //! Runs QuestDB from Maven Central and writes with the line protocol over HTTP.
 
 use super::lines::LineSender;
+use super::questdb_queries::SqlReader;
 use super::{Store, StoreEnv, StoreInfo};
+use crate::dataset::Dataset;
 use crate::http_client::{Connection, responds_ok};
 use crate::load::Sender;
 use crate::package::find_file;
 use crate::process::{Process, disk_bytes, free_port};
-use anyhow::{Context, Result};
+use crate::query::Reader;
+use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tidemark_bench::fleet::Fleet;
 
-const VERSION: &str = "9.2.2";
+const VERSION: &str = "9.3.4";
 /// QuestDB applies its log to the tables asynchronously. This is how long to wait for that.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(900);
 
 pub(super) struct QuestDb {
     process: Process,
     host: String,
     root: PathBuf,
     version: String,
-    fleet: Fleet,
+    dataset: Dataset,
 }
 
 pub(super) fn start(env: &StoreEnv) -> Result<QuestDb> {
-    let package = env.packages.maven("org.questdb", "questdb", VERSION)?;
-    let jar = find_file(&package.dir, ".jar")?;
+    let jar = match env.binaries.get("questdb") {
+        Some(jar) => jar.clone(),
+        None => find_file(&env.packages.maven("org.questdb", "questdb", VERSION)?.dir, ".jar")?,
+    };
     let root = env.dir.join("root");
     std::fs::create_dir_all(root.join("conf"))?;
     let host = format!("127.0.0.1:{}", free_port()?);
@@ -47,13 +51,21 @@ pub(super) fn start(env: &StoreEnv) -> Result<QuestDb> {
     ];
     let mut process = Process::start(Path::new("java"), &arguments, &environment, &env.dir.join("log"))?;
     process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/exec?query=select%201"))?;
+    let build = first_value(&host, "select build()")?;
+    let version = env.version("questdb", build.as_str().unwrap_or_default())?;
     Ok(QuestDb {
         process,
         host,
         root,
-        version: package.version,
-        fleet: env.fleet.clone(),
+        version,
+        dataset: env.dataset.clone(),
     })
+}
+
+/// The first column of the first row of a statement's result.
+fn first_value(host: &str, sql: &str) -> Result<serde_json::Value> {
+    let (body, _) = Connection::open(host)?.timed_get("/exec", &[("query", sql.to_owned())])?;
+    Ok(serde_json::from_slice::<serde_json::Value>(&body)?["dataset"][0][0].clone())
 }
 
 impl Store for QuestDb {
@@ -61,6 +73,7 @@ impl Store for QuestDb {
         StoreInfo {
             version: self.version.clone(),
             copies: 1,
+            is_synced: false,
             durability: "none: written to its log without fsync (its default)",
             how: "line protocol over HTTP; one table, a symbol column for the device, a column per metric; \
                   other listeners off",
@@ -72,15 +85,27 @@ impl Store for QuestDb {
     }
 
     fn sender(&self) -> Result<Box<dyn Sender>> {
-        let sender = LineSender::open(&self.host, "/write?precision=ms", self.fleet.metric_names())?;
+        let sender = LineSender::open(&self.host, "/write?precision=ms", self.dataset.metric_names())?;
         Ok(Box::new(sender))
     }
 
-    fn settle(&mut self) -> Result<()> {
+    fn make_visible(&mut self) -> Result<()> {
         let deadline = Instant::now() + APPLY_TIMEOUT;
-        while self.samples()? < Some(self.fleet.samples()) && Instant::now() < deadline {
+        while self.samples()? < Some(self.dataset.samples()) {
+            ensure!(
+                Instant::now() < deadline,
+                "its log is not applied after {APPLY_TIMEOUT:?}"
+            );
             std::thread::sleep(Duration::from_millis(500));
         }
+        Ok(())
+    }
+
+    fn reader(&self) -> Result<Option<Box<dyn Reader>>> {
+        Ok(Some(Box::new(SqlReader(Connection::open(&self.host)?))))
+    }
+
+    fn settle(&mut self) -> Result<()> {
         // Applied log segments are deleted shortly afterwards.
         std::thread::sleep(Duration::from_secs(5));
         Ok(())
@@ -91,11 +116,9 @@ impl Store for QuestDb {
     }
 
     fn samples(&mut self) -> Result<Option<u64>> {
-        let path = "/exec?query=select%20count()%20from%20m";
-        let response = Connection::open(&self.host)?.request("GET", path, b"")?;
-        let response: serde_json::Value = serde_json::from_slice(&response)?;
-        let points = response["dataset"][0][0].as_u64().context("no count in the response")?;
-        Ok(Some(points * self.fleet.metrics))
+        let count = first_value(&self.host, "select count() from m")?;
+        let points = count.as_u64().context("no count in the response")?;
+        Ok(Some(points * self.dataset.metrics))
     }
 
     fn stop(self: Box<Self>) -> Result<()> {

@@ -1,13 +1,14 @@
 //! Embedded RocksDB, as a baseline for the storage engine without network, replication, schema or series layout.
 
 use super::{Store, StoreEnv, StoreInfo};
+use crate::dataset::Dataset;
 use crate::load::{Batch, Sender};
 use crate::process::disk_bytes;
 use anyhow::Result;
 use rocksdb::{CompactOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
 use std::path::PathBuf;
 use std::sync::Arc;
-use tidemark_bench::fleet::{self, Fleet};
+use tidemark_bench::fleet;
 
 /// What a record holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub(super) struct Rocks {
     store: Arc<DB>,
     dir: PathBuf,
     record: Record,
-    fleet: Fleet,
+    dataset: Dataset,
 }
 
 pub(super) fn start(env: &StoreEnv, record: Record) -> Result<Rocks> {
@@ -36,7 +37,7 @@ pub(super) fn start(env: &StoreEnv, record: Record) -> Result<Rocks> {
         store: Arc::new(DB::open(&options, &dir)?),
         dir,
         record,
-        fleet: env.fleet.clone(),
+        dataset: env.dataset.clone(),
     })
 }
 
@@ -45,6 +46,7 @@ impl Store for Rocks {
         StoreInfo {
             version: "11.8, as in Tidemark".to_owned(),
             copies: 1,
+            is_synced: true,
             durability: "one fsync of its log per batch",
             how: match self.record {
                 Record::Cell => "embedded; a record per cell, synced write batches; LZ4, a thread per core",
@@ -61,7 +63,7 @@ impl Store for Rocks {
         Ok(Box::new(BatchSender {
             store: self.store.clone(),
             record: self.record,
-            names: self.fleet.metric_names(),
+            names: self.dataset.metric_names(),
         }))
     }
 
@@ -85,7 +87,7 @@ impl Store for Rocks {
         }
         Ok(Some(match self.record {
             Record::Cell => records,
-            Record::Point => records * self.fleet.metrics,
+            Record::Point => records * self.dataset.metrics,
         }))
     }
 

@@ -1,19 +1,22 @@
-//! Runs Tidemark: one region of three servers on loopback, with default settings.
+//! Runs Tidemark: one region on loopback.
 
+use super::tidemark_queries::TableReader;
 use super::{Store, StoreEnv, StoreInfo};
+use crate::dataset::Dataset;
 use crate::http_client::responds_ok;
 use crate::load::{Batch, Sender};
-use crate::process::{Process, disk_bytes};
+use crate::process::{Process, disk_bytes, output};
+use crate::query::Reader;
 use anyhow::{Context, Result};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tidemark_bench::fleet::{Fleet, Point};
+use tidemark_bench::fleet::Point;
 use tidemark_bench::table::{self, Layout};
 use tidemark_bench::workload::mutation;
 use tidemark_client::{Client, ClientOptions, RowMutation, ScanRequest, Table};
-use tidemark_harness::{World, WorldOptions};
+use tidemark_harness::{NodeProcess, World, WorldOptions};
 use tokio::runtime::Handle;
 
-const NODES: u64 = 3;
 const TABLETS: u64 = 4;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Disk usage has settled when it is unchanged for this long.
@@ -27,33 +30,47 @@ const FORCE_FLUSH_SETTINGS: [(&str, &str); 2] = [
 
 pub(super) struct Tidemark {
     world: World,
+    binary: PathBuf,
+    version: String,
     /// The restarted servers.
     restarted: Vec<Process>,
     table: Table,
-    fleet: Fleet,
+    dataset: Dataset,
     runtime: Handle,
 }
 
-pub(super) fn start(env: &StoreEnv, layout: Layout) -> Result<Tidemark> {
+pub(super) fn start(env: &StoreEnv, layout: Layout, nodes: u64) -> Result<Tidemark> {
+    let binary = match env.binaries.get("tidemark") {
+        Some(path) => path.clone(),
+        None => tidemark_harness::world::binary("tidemarkd")?,
+    };
+    let version = env.version("tidemark", &output(&binary, "--version")?)?;
     env.runtime.block_on(async {
         let options = WorldOptions {
             dir: Some(env.dir.clone()),
             // Runs of any length must have the same tablets.
             extra_config: "[cluster]\nsplit_load = 0\n".to_owned(),
-            ..WorldOptions::one(NODES)
+            ..WorldOptions::one(nodes)
         };
-        let world = World::start(options).await?;
+        let mut world = World::prepare(options)?;
+        for node in &mut world.regions[0].nodes {
+            *node = NodeProcess::new(&binary, node.dir(), node.spec().clone())?;
+            node.add_environment([("TIDEMARK_NODE__MEMORY".to_owned(), env.node_memory.clone())]);
+        }
+        world.start_all().await?;
         let region = &world.regions[0];
         let options = ClientOptions::builder()
             .region(&region.name, region.addresses())
             .build()?;
         let client = Client::connect(options).await?;
-        let table = table::create(&client, "bench", layout, env.fleet.splits(TABLETS), false).await?;
+        let table = table::create(&client, "bench", layout, env.dataset.splits(TABLETS), false).await?;
         Ok(Tidemark {
             world,
+            binary,
+            version,
             restarted: Vec::new(),
             table,
-            fleet: env.fleet.clone(),
+            dataset: env.dataset.clone(),
             runtime: env.runtime.clone(),
         })
     })
@@ -62,11 +79,12 @@ pub(super) fn start(env: &StoreEnv, layout: Layout) -> Result<Tidemark> {
 impl Store for Tidemark {
     fn info(&self) -> StoreInfo {
         StoreInfo {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            copies: NODES as u32,
+            version: self.version.clone(),
+            copies: self.world.regions[0].nodes.len() as u32,
+            is_synced: true,
             durability: "fsync on a majority before responding",
             how: "Rust client, one call per batch; a row per device, a column per metric; \
-                  3 servers, 4 fixed tablets, defaults",
+                  4 fixed tablets",
         }
     }
 
@@ -81,9 +99,16 @@ impl Store for Tidemark {
     fn sender(&self) -> Result<Box<dyn Sender>> {
         Ok(Box::new(RowSender {
             table: self.table.clone(),
-            names: self.fleet.metric_names(),
+            names: self.dataset.metric_names(),
             runtime: self.runtime.clone(),
         }))
+    }
+
+    fn reader(&self) -> Result<Option<Box<dyn Reader>>> {
+        Ok(Some(Box::new(TableReader {
+            table: self.table.clone(),
+            runtime: self.runtime.clone(),
+        })))
     }
 
     /// Recent writes stay in memtables and the log, and there is no flush RPC. To measure disk usage, this restarts the
@@ -91,11 +116,10 @@ impl Store for Tidemark {
     fn settle(&mut self) -> Result<()> {
         let region = &mut self.world.regions[0];
         region.stop_all(Duration::from_secs(30))?;
-        let binary = tidemark_harness::world::binary("tidemarkd")?;
         let environment = FORCE_FLUSH_SETTINGS.map(|(name, value)| (name, value.to_owned()));
         for node in &region.nodes {
             let arguments = ["--config".to_owned(), node.config_path().display().to_string()];
-            let process = Process::start(&binary, &arguments, &environment, &node.log_path())?;
+            let process = Process::start(&self.binary, &arguments, &environment, &node.log_path())?;
             self.restarted.push(process);
         }
         for (process, node) in self.restarted.iter_mut().zip(&region.nodes) {

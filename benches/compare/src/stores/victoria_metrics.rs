@@ -1,16 +1,18 @@
 //! Runs single-node VictoriaMetrics and writes with the line protocol, as its own benchmarks do.
 
 use super::lines::LineSender;
+use super::victoria_metrics_queries::MetricsQlReader;
 use super::{Store, StoreEnv, StoreInfo};
+use crate::dataset::Dataset;
 use crate::http_client::{Connection, responds_ok};
 use crate::load::Sender;
 use crate::process::{Process, disk_bytes, free_port};
+use crate::query::Reader;
 use anyhow::{Context, Result};
 use std::path::PathBuf;
 use std::time::Duration;
-use tidemark_bench::fleet::Fleet;
 
-/// How long to wait for obsolete files to be deleted after the forced flush and merge.
+/// How long to wait for obsolete files to be deleted after the forced merge.
 const CLEANUP_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct VictoriaMetrics {
@@ -18,11 +20,12 @@ pub(super) struct VictoriaMetrics {
     host: String,
     data: PathBuf,
     version: String,
-    fleet: Fleet,
+    dataset: Dataset,
 }
 
 pub(super) fn start(env: &StoreEnv) -> Result<VictoriaMetrics> {
-    let package = env.packages.debian("victoria-metrics")?;
+    let name = "victoria-metrics";
+    let program = env.program(name, name, "usr/bin/victoria-metrics", "--version")?;
     let data = env.dir.join("data");
     let host = format!("127.0.0.1:{}", free_port()?);
     let arguments = [
@@ -31,15 +34,14 @@ pub(super) fn start(env: &StoreEnv) -> Result<VictoriaMetrics> {
         // The readings have fixed timestamps in the past, beyond the default retention.
         "-retentionPeriod=100y".to_owned(),
     ];
-    let binary = package.dir.join("usr/bin/victoria-metrics");
-    let mut process = Process::start(&binary, &arguments, &[], &env.dir.join("log"))?;
+    let mut process = Process::start(&program.path, &arguments, &[], &env.dir.join("log"))?;
     process.wait_ready(Duration::from_secs(60), || responds_ok(&host, "/health"))?;
     Ok(VictoriaMetrics {
         process,
         host,
         data,
-        version: package.version,
-        fleet: env.fleet.clone(),
+        version: program.version,
+        dataset: env.dataset.clone(),
     })
 }
 
@@ -48,8 +50,10 @@ impl Store for VictoriaMetrics {
         StoreInfo {
             version: self.version.clone(),
             copies: 1,
+            is_synced: false,
             durability: "none: acknowledged from memory, on disk within seconds",
-            how: "line protocol over HTTP; a series per device and metric; -retentionPeriod=100y",
+            how: "line protocol over HTTP; a series per device and metric; -retentionPeriod=100y; \
+                  its latest-value queries look back five minutes",
         }
     }
 
@@ -58,14 +62,21 @@ impl Store for VictoriaMetrics {
     }
 
     fn sender(&self) -> Result<Box<dyn Sender>> {
-        let sender = LineSender::open(&self.host, "/write?precision=ms", self.fleet.metric_names())?;
+        let sender = LineSender::open(&self.host, "/write?precision=ms", self.dataset.metric_names())?;
         Ok(Box::new(sender))
     }
 
+    fn make_visible(&mut self) -> Result<()> {
+        Connection::open(&self.host)?.request("GET", "/internal/force_flush", b"")?;
+        Ok(())
+    }
+
+    fn reader(&self) -> Result<Option<Box<dyn Reader>>> {
+        Ok(Some(Box::new(MetricsQlReader(Connection::open(&self.host)?))))
+    }
+
     fn settle(&mut self) -> Result<()> {
-        let mut connection = Connection::open(&self.host)?;
-        connection.request("GET", "/internal/force_flush", b"")?;
-        connection.request("GET", "/internal/force_merge", b"")?;
+        Connection::open(&self.host)?.request("GET", "/internal/force_merge", b"")?;
         std::thread::sleep(CLEANUP_DELAY);
         Ok(())
     }

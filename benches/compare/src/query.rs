@@ -1,0 +1,231 @@
+//! The twelve queries on `cpu-only` data, independent of any store, and the loop that times and checks them.
+//!
+//! Each query is asked several times, with hosts and windows drawn from a fixed seed. Every store's answers are
+//! compared with those of the [`Oracle`], so they also agree with each other.
+
+use crate::dataset::{CPU_INTERVAL, CPU_START, Dataset};
+use crate::oracle::{Digest, Oracle};
+use crate::report::median;
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+use tidemark_bench::fleet::{HOUR, SECOND};
+use tidemark_bench::rng::SplitMix64;
+
+const MINUTE: i64 = 60 * SECOND;
+
+/// What a query computes. Bucket widths are in microseconds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Kind {
+    /// The maximum over all selected hosts, per metric and bucket.
+    Max(i64),
+    /// The mean per host, metric and bucket.
+    Mean(i64),
+    /// The readings above a threshold.
+    Above(f64),
+    /// The newest value per host and metric. The window is the end of the data, for a store that needs one.
+    Latest,
+    /// All readings.
+    Raw,
+}
+
+/// One query with its parameters.
+#[derive(Clone, Debug)]
+pub struct Query {
+    /// What it computes.
+    pub kind: Kind,
+    /// It reads this many of the first [metrics](crate::dataset::CPU_METRICS).
+    pub metrics: usize,
+    /// The hosts in ascending order; `None` for all.
+    pub hosts: Option<Vec<u64>>,
+    /// The timestamps in microseconds, aligned to the buckets.
+    pub window: Range<i64>,
+}
+
+/// One value of an answer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Reading {
+    /// The host; `None` for [`Kind::Max`].
+    pub host: Option<u64>,
+    /// The index of the metric.
+    pub metric: usize,
+    /// The timestamp, or the start of the bucket; `None` for [`Kind::Latest`], because not every store returns it.
+    pub time: Option<i64>,
+    /// The value.
+    pub value: f64,
+}
+
+/// A store's answer.
+#[derive(Debug)]
+pub struct Answer {
+    /// The values, in any order.
+    pub readings: Vec<Reading>,
+    /// From sending the request to the end of the response. Parsing a text response is not included.
+    pub elapsed: Duration,
+}
+
+/// A connection for queries.
+pub trait Reader {
+    /// Runs a query; `None` if the store's query language cannot express it.
+    fn ask(&mut self, query: &Query) -> Result<Option<Answer>>;
+}
+
+/// The result of one of the twelve queries on one store.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The median time of correct answers.
+    MedianMs(f64),
+    /// The store cannot express the query.
+    Unsupported,
+    /// An error or a wrong answer.
+    Failed(String),
+}
+
+/// Name, kind, metrics, hosts (`None` for all) and window length.
+type Template = (&'static str, Kind, usize, Option<u64>, i64);
+
+#[rustfmt::skip]
+const TEMPLATES: [Template; 12] = [
+    ("max by minute: 1 metric, 1 host, 1 h",        Kind::Max(MINUTE), 1,  Some(1), HOUR),
+    ("max by minute: 1 metric, 1 host, 12 h",       Kind::Max(MINUTE), 1,  Some(1), 12 * HOUR),
+    ("max by minute: 5 metrics, 8 hosts, 1 h",      Kind::Max(MINUTE), 5,  Some(8), HOUR),
+    ("max by hour: 10 metrics, 8 hosts, 8 h",       Kind::Max(HOUR),   10, Some(8), 8 * HOUR),
+    ("mean by host and hour: 1 metric, 12 h",       Kind::Mean(HOUR),  1,  None,    12 * HOUR),
+    ("mean by host and hour: 5 metrics, 12 h",      Kind::Mean(HOUR),  5,  None,    12 * HOUR),
+    ("mean by host and hour: 10 metrics, 12 h",     Kind::Mean(HOUR),  10, None,    12 * HOUR),
+    ("max by minute: 1 metric, all hosts, 5 min",   Kind::Max(MINUTE), 1,  None,    5 * MINUTE),
+    ("readings above 90: 1 metric, all hosts, 12 h", Kind::Above(90.0), 1, None,    12 * HOUR),
+    ("latest values of all hosts",                  Kind::Latest,      10, None,    5 * MINUTE),
+    ("latest values of one host",                   Kind::Latest,      10, Some(1), 5 * MINUTE),
+    ("raw readings: 10 metrics, 1 host, 12 h",      Kind::Raw,         10, Some(1), 12 * HOUR),
+];
+
+/// The variants of one of the twelve queries, with their correct answers.
+#[derive(Debug)]
+pub struct Trial {
+    /// The query's name in the report.
+    pub name: &'static str,
+    /// How many of the first variants are not timed.
+    warm_up: usize,
+    variants: Vec<(Query, Digest)>,
+}
+
+/// Draws the variants of all queries, and computes their answers.
+pub fn trials(dataset: &Dataset) -> Vec<Trial> {
+    let oracle = Oracle::new(dataset);
+    let mut rng = SplitMix64::at(&[2]);
+    let trial = |template: &Template| {
+        let (name, _, _, hosts, length) = *template;
+        let (warm_up, timed) = match hosts {
+            Some(_) => (20, 101),
+            None if length < HOUR => (4, 15),
+            None => (2, 5),
+        };
+        let queries = (0..warm_up + timed).map(|_| draw(template, dataset, &mut rng));
+        let variants = queries.map(|query| {
+            let digest = Digest::of(&oracle.answer(&query));
+            (query, digest)
+        });
+        Trial {
+            name,
+            warm_up,
+            variants: variants.collect(),
+        }
+    };
+    TEMPLATES.iter().map(trial).collect()
+}
+
+fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &mut SplitMix64) -> Query {
+    let span = dataset.points as i64 * CPU_INTERVAL;
+    let length = length.min(span);
+    let step = match kind {
+        Kind::Max(bucket) | Kind::Mean(bucket) => bucket,
+        Kind::Above(_) | Kind::Latest | Kind::Raw => MINUTE,
+    };
+    let offset = match kind {
+        Kind::Latest => span - length,
+        _ => rng.below(((span - length) / step + 1) as u64) as i64 * step,
+    };
+    let hosts = hosts.map(|count| {
+        let mut hosts = BTreeSet::new();
+        while (hosts.len() as u64) < count.min(dataset.devices) {
+            hosts.insert(rng.below(dataset.devices));
+        }
+        hosts.into_iter().collect()
+    });
+    Query {
+        kind,
+        metrics,
+        hosts,
+        window: CPU_START + offset..CPU_START + offset + length,
+    }
+}
+
+impl Trial {
+    /// Asks every variant, one at a time, and checks every answer.
+    pub fn run(&self, reader: &mut dyn Reader) -> Outcome {
+        match self.median_ms(reader) {
+            Ok(Some(ms)) => Outcome::MedianMs(ms),
+            Ok(None) => Outcome::Unsupported,
+            Err(error) => Outcome::Failed(format!("{error:#}")),
+        }
+    }
+
+    fn median_ms(&self, reader: &mut dyn Reader) -> Result<Option<f64>> {
+        let mut times = Vec::new();
+        for (query, expected) in &self.variants {
+            let Some(answer) = reader.ask(query).with_context(|| format!("{query:?}"))? else {
+                return Ok(None);
+            };
+            let found = Digest::of(&answer.readings);
+            ensure!(
+                found == *expected,
+                "wrong answer to {query:?}: {found:?}, expected {expected:?}"
+            );
+            times.push(answer.elapsed.as_secs_f64() * 1e3);
+        }
+        Ok(median(times.split_off(self.warm_up)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dataset::Shape;
+
+    /// Answers correctly, and then applies a change.
+    struct Altered(Oracle, fn(&mut Vec<Reading>));
+
+    impl Reader for Altered {
+        fn ask(&mut self, query: &Query) -> Result<Option<Answer>> {
+            let mut readings = self.0.answer(query);
+            self.1(&mut readings);
+            let elapsed = Duration::from_secs(1);
+            Ok(Some(Answer { readings, elapsed }))
+        }
+    }
+
+    #[test]
+    fn only_the_order_of_an_answer_may_differ() {
+        let dataset = Dataset::new(Shape::CpuOnly, Some(40), Some(720));
+        let trials = trials(&dataset);
+        let outcomes = |change: fn(&mut Vec<Reading>)| {
+            let mut reader = Altered(Oracle::new(&dataset), change);
+            trials.iter().map(|trial| trial.run(&mut reader)).collect::<Vec<_>>()
+        };
+        assert_eq!(outcomes(|all| all.reverse()), vec![Outcome::MedianMs(1_000.0); 12]);
+        let wrong: [fn(&mut Vec<Reading>); 5] = [
+            |all| all.truncate(all.len() - 1),
+            |all| all[0].value += 0.01,
+            |all| all[0].host = Some(99),
+            |all| all[0].metric += 1,
+            |all| all[0].time = Some(1),
+        ];
+        for change in wrong {
+            assert!(outcomes(change).iter().all(|one| matches!(one, Outcome::Failed(_))));
+        }
+    }
+}
