@@ -115,6 +115,14 @@ pub struct GcReport {
     pub skipped: bool,
 }
 
+impl GcReport {
+    pub(crate) const SKIPPED: GcReport = GcReport {
+        cells_dropped: 0,
+        tombstones_dropped: 0,
+        skipped: true,
+    };
+}
+
 /// An order-independent digest of the visible cells in a range (R25). Digests of disjoint ranges add up to the digest
 /// of their union.
 ///
@@ -425,12 +433,31 @@ pub trait Engine: Send + Sync {
     /// Writes a self-contained, fsynced copy into `dir`, which must not exist; hard links where possible. Writes may
     /// continue meanwhile: the copy ends at a batch boundary, at or after the last commit before the call.
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError>;
-    /// Flushes, compacts the whole tablet and drops data that is invisible and that no later write can make visible.
+    /// Flushes and drops data that is invisible and that no later write can make visible.
     /// Blocks the caller; reads and writes continue. Does not change the result of any read or later merge (R6).
     ///
-    /// Reports `skipped` if too little can have become garbage since the last run: nothing at all, or less than 1/16 of
-    /// a large tablet.
+    /// A small tablet is compacted and swept as a whole. A large one is collected only where enough garbage may have
+    /// accumulated, and leaves expired series cells to [`Engine::drop_expired`]. Reports `skipped` if nothing was due.
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError>;
+
+    /// False if [`Engine::collect_garbage`] would skip. The safe point need not be durable. May read from disk.
+    fn is_gc_due(&self, _safe_point: GcSafePoint) -> Result<bool, EngineError> {
+        Ok(true)
+    }
+
+    /// Tells the next GC that garbage has piled up, because the purge horizon was held for long.
+    fn expect_garbage(&self) {}
+
+    /// Drops the partitions of series families that were dropped or have expired entirely at `now_micros`, which must
+    /// be durable like a [`GcSafePoint`]. Only flushed settings count (INV-70). Returns the number of families cut.
+    fn drop_expired(&self, _now_micros: i64) -> Result<usize, EngineError> {
+        Ok(0)
+    }
+
+    /// The time from which [`Engine::drop_expired`] has work; `None` if only calling it can tell. Never blocks.
+    fn next_expiry_micros(&self) -> Option<i64> {
+        Some(i64::MAX)
+    }
     /// Flushes, then durably drops exactly what a sweep up to `horizon` drops, apart from expired cells. Replicas with
     /// any GC history then hold the same entries, and entries below `horizon` may be written again (INV-48). Lower the
     /// purge horizon first.

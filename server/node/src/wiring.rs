@@ -225,6 +225,7 @@ pub(crate) fn spawn_tasks(
     );
     tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));
     tasks.spawn("feeds", maintenance::compact_feeds(registry.clone(), stop()));
+    tasks.spawn("expiry", maintenance::drop_expired(registry.clone(), stop()));
     tasks.spawn("gc", maintenance::collect_garbage(registry.clone(), stop()));
     let registering = registration::register(
         status.clone(),

@@ -21,6 +21,7 @@
 //! | `sync` | copies between regions: the freeze, the summary of purged deletes, salvage (R18) |
 //! | `read` | the read path and cancellable scans |
 //! | `maintenance` | periodic flushing, draining and garbage collection |
+//! | `expiry` | dropping expired partitions of series families |
 //! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
 //! | `write_sampler` | the keys of recent writes, for splits by load |
@@ -54,6 +55,7 @@ mod command;
 pub mod decoders;
 mod descriptor;
 mod error;
+mod expiry;
 mod maintenance;
 mod mutants;
 pub mod peer;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, TabletId, limits};
 use tidemark_engine::{Engine, EngineError, GcSafePoint};
-use tidemark_runtime::TimeKind;
 
 /// The size charged to the queue budget for a command without a payload.
 const SMALL_COMMAND_BYTES: usize = 64;
@@ -27,12 +26,13 @@ impl Tablet {
     pub async fn maintain(&self) {
         self.maintenance_tick().await;
         self.seal_head_if_due().await;
+        self.drop_expired().await;
         self.compact_feed_if_due().await;
         self.collect_garbage_if_due().await;
     }
 
-    /// Runs one round of everything except the long tasks. Calls must not overlap. It waits for at most one
-    /// proposal. Errors are logged here, and the next round retries.
+    /// Runs one round of everything except the long tasks. Calls must not overlap. It waits for one round of
+    /// proposals. Errors are logged here, and the next round retries.
     pub async fn maintenance_tick(&self) {
         self.flush_if_due();
         self.shared().slices.expire(self.shared().clock.monotonic());
@@ -42,7 +42,7 @@ impl Tablet {
         if let Ok(engine) = self.engine() {
             engine.evict_row_cache();
         }
-        self.drain().await;
+        tokio::join!(self.drain(), self.prepare_expiry());
     }
 
     fn flush_if_due(&self) {
@@ -136,7 +136,7 @@ impl Tablet {
         }
     }
 
-    /// Collects garbage if the GC interval has elapsed. That may rewrite the whole tablet and take minutes to hours, so
+    /// Collects garbage if the GC interval has elapsed. After large deletes that takes minutes to hours, so
     /// nothing urgent may wait for it.
     pub async fn collect_garbage_if_due(&self) {
         let shared = self.shared();
@@ -147,26 +147,49 @@ impl Tablet {
         let interval = self.gc_interval_micros();
         let since = self.since_gc_micros(interval);
         let urgent = shared.range_tombstones() > limits::RANGE_TOMBSTONES_GC_THRESHOLD;
-        if !self.take_released_backlog() && since < if urgent { interval / GC_SPEEDUP } else { interval } {
+        let is_released = self.take_released_backlog();
+        if is_released && let Ok(engine) = self.engine() {
+            engine.expect_garbage();
+        }
+        if !is_released && since < if urgent { interval / GC_SPEEDUP } else { interval } {
             return;
         }
         shared.gc_at_micros.store(self.monotonic_micros(), Ordering::Relaxed);
         // Expiry follows the log clock, so an idle tablet needs a closed timestamp to advance it.
-        if self.is_leader() {
-            let closed = self
-                .propose_and_wait(SMALL_COMMAND_BYTES, Proposal::ClosedTimestamp)
-                .await;
-            if let Err(error) = closed {
-                tracing::debug!(tablet = %shared.descriptor, %error, "cannot advance the log clock before GC");
-            }
+        self.advance_log_time().await;
+        if self.is_gc_due().await {
+            self.collect_garbage().await;
         }
-        self.collect_garbage().await;
+    }
+
+    /// On the leader, proposes an entry with the current time.
+    pub(crate) async fn advance_log_time(&self) {
+        if !self.is_leader() {
+            return;
+        }
+        let closed = self.propose_and_wait(SMALL_COMMAND_BYTES, Proposal::ClosedTimestamp);
+        if let Err(error) = closed.await {
+            tracing::debug!(tablet = %self.shared().descriptor, %error, "cannot advance the log clock for expiry");
+        }
+    }
+
+    /// Asks the engine about the applied state, to save the flush of a GC that would be skipped. An error counts as
+    /// due, so that the GC reports it.
+    async fn is_gc_due(&self) -> bool {
+        let Ok(engine) = self.engine() else { return false };
+        let state = self.replication_state();
+        let safe_point = GcSafePoint {
+            purge_horizon: state.purge_horizon,
+            now_micros: log_micros(state.hlc_max).min(self.expiry_micros()),
+        };
+        let is_due = tidemark_runtime::spawn_blocking(move || engine.is_gc_due(safe_point)).await;
+        !matches!(is_due, Ok(Ok(false)))
     }
 
     /// Collects garbage up to the purge horizon now, on a blocking thread.
     pub async fn collect_garbage(&self) {
         let shared = self.shared().clone();
-        let expiry_micros = shared.clock_verdict.now_micros(TimeKind::Expiry);
+        let expiry_micros = self.expiry_micros();
         let collect = move || -> Result<_, EngineError> {
             shared.flush()?;
             let engine = shared.engine()?;

@@ -49,6 +49,8 @@ pub(crate) struct Shared {
     pub(crate) no_space: AtomicBool,
     /// Monotonic time of the last garbage collection, microseconds; `i64::MIN` = none yet.
     pub(crate) gc_at_micros: AtomicI64,
+    /// The expiry time of the last partition for which a flush was requested.
+    pub(crate) expiry_flush_micros: AtomicI64,
     /// Monotonic time at which unflushed data was first seen, in microseconds; `i64::MIN` if there is none.
     pub(crate) unflushed_at_micros: AtomicI64,
     /// Unflushed bytes in the previous maintenance round.
@@ -145,6 +147,7 @@ impl Shared {
             corrupt_checkpoint: Mutex::new(None),
             no_space: AtomicBool::new(false),
             gc_at_micros: AtomicI64::new(i64::MIN),
+            expiry_flush_micros: AtomicI64::new(i64::MIN),
             unflushed_at_micros: AtomicI64::new(i64::MIN),
             unflushed_seen_bytes: AtomicU64::new(0),
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),

@@ -1,6 +1,6 @@
 //! The GC policy: decides for each stored entry whether to keep or drop it.
 //!
-//! Both engines use it for background compaction, which sees only some files, and for the sweep, which sees everything.
+//! Both engines use it for background compaction, which sees only some files, and for sweeps, which see whole columns.
 //!
 //! ```text
 //! any entry of a dropped family                                   drop
@@ -45,8 +45,12 @@ pub(crate) enum GcDecision {
 /// The kind of a pass over stored entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pass {
-    /// Sees exactly the stored entries.
+    /// Sees exactly the stored entries of some rows, or at least all that [`Pass::PartialSweep`] does and all cells that
+    /// their tombstones cover.
     Sweep,
+    /// Sees the stored tombstones of some rows, their whole families with a limit and any other stored cells. It keeps
+    /// the tombstones.
+    PartialSweep,
     /// Sees any subset of the entries that were ever stored.
     Compaction {
         /// No tombstone at or below the purge horizon, stored or purged, was committed after this.
@@ -88,14 +92,14 @@ pub(crate) struct GcPolicy {
 }
 
 /// The maximum clock offset between readers (R8).
-pub(super) const OFFSET_MICROS: i64 = (limits::MAX_OFFSET_MS * 1_000) as i64;
+pub(crate) const OFFSET_MICROS: i64 = (limits::MAX_OFFSET_MS * 1_000) as i64;
 
 /// The most R5 violations that one pass reports.
 const VIOLATIONS_MAX: usize = 16;
 
 impl GcPolicy {
     pub(crate) fn new(mut context: GcContext) -> GcPolicy {
-        mutant!(HorizonIgnored => if context.pass != Pass::Sweep { context.purge_horizon = CommitTs::MAX });
+        mutant!(HorizonIgnored => if matches!(context.pass, Pass::Compaction { .. }) { context.purge_horizon = CommitTs::MAX });
         // Without a schema, the layouts are unknown.
         if context.schema.is_none() {
             context.purge_horizon = CommitTs::MIN;
@@ -105,7 +109,7 @@ impl GcPolicy {
             .ranges
             .commit_timestamps()
             .filter(|commit_ts| *commit_ts > context.purge_horizon);
-        recent.for_each(|commit_ts| stats.record_tombstone(commit_ts));
+        recent.for_each(|commit_ts| stats.record_recent(commit_ts));
         GcPolicy {
             visibility: Visibility::new(context.ranges.clone(), context.purge_horizon),
             context,
@@ -207,7 +211,9 @@ impl GcPolicy {
         if is_sweep && (commit_ts <= self.context.purge_horizon || mutant!(TombstoneDroppedEarly)) {
             return GcDecision::DropAfterRow;
         }
-        self.stats.record_tombstone(commit_ts);
+        if commit_ts > self.context.purge_horizon {
+            self.stats.record_recent(commit_ts);
+        }
         GcDecision::Keep
     }
 
@@ -225,7 +231,7 @@ impl GcPolicy {
         let decision = if self.is_expired(timestamp) {
             GcDecision::Drop
         } else if commit_ts > self.context.purge_horizon {
-            self.stats.record_recent_cell(commit_ts);
+            self.stats.record_recent(commit_ts);
             GcDecision::Keep
         } else {
             self.replay(timestamp, commit_ts)

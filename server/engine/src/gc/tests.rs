@@ -164,7 +164,7 @@ impl Model {
 
     fn sweep(&mut self, edits_max: usize) {
         let (mut policy, mut deleted) = (self.policy(Pass::Sweep), Vec::new());
-        sweep(MapIterator::new(&self.store.entries), &mut policy, |edit, _, _| {
+        sweep(MapIterator::new(&self.store.entries), &[], &mut policy, |edit, _, _| {
             if let Edit::Delete(key) = edit {
                 deleted.push(key);
             }

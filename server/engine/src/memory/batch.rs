@@ -3,7 +3,6 @@
 use super::MemoryEngine;
 use crate::api::{EngineError, WriteBatch, WriteSize};
 use crate::chunk::Chunk;
-use crate::gc::trigger;
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
 use crate::range_entry::{RangeTombstone, limit_key};
@@ -19,8 +18,6 @@ pub(super) struct MemoryBatch<'a> {
     row_cache: RowCacheBatch<'a>,
     ops: Vec<Op>,
     size: WriteSize,
-    /// How many of the entries are tombstones or limit entries.
-    tombstones: u64,
     newest_tombstone: CommitTs,
     invalid: Option<String>,
 }
@@ -43,7 +40,6 @@ impl<'a> MemoryBatch<'a> {
             row_cache: RowCacheBatch::begin(&engine.row_cache),
             ops: Vec::new(),
             size: WriteSize::default(),
-            tombstones: 0,
             newest_tombstone: CommitTs::MIN,
             invalid: None,
         }
@@ -73,7 +69,6 @@ impl WriteBatch for MemoryBatch<'_> {
     }
 
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
-        self.tombstones += 1;
         self.newest_tombstone = self.newest_tombstone.max(tombstone.commit_ts);
         match key::tombstone_key(tombstone) {
             Some(key) => {
@@ -92,7 +87,6 @@ impl WriteBatch for MemoryBatch<'_> {
 
     fn put_limit(&mut self, limit: &VersionLimit) {
         self.row_cache.delete_range();
-        self.tombstones += 1;
         self.size.entries += 1;
         self.size.bytes += limit_key(limit).len();
         self.ops.push(Op::Limit(limit.clone()));
@@ -148,7 +142,7 @@ impl WriteBatch for MemoryBatch<'_> {
             (after, _) => inner.no_space.0 = after - 1,
         }
         inner.unflushed_bytes += self.size.bytes as u64;
-        inner.entries_written += trigger::weight(self.size.entries, self.tombstones);
+        inner.entries_written += self.size.entries as u64;
         let now = &mut inner.now;
         now.newest_tombstone = now.newest_tombstone.max(self.newest_tombstone);
         for op in self.ops {

@@ -123,7 +123,7 @@ impl MemoryEngine {
         inner.schema = None;
         (inner.purge_horizon, inner.flushed_horizon, inner.settled) = (None, CommitTs::MIN, None);
         self.row_cache.set_schema(None);
-        inner.last_gc.mark_failed();
+        inner.last_gc = LastGc::Unknown;
         inner.unflushed_bytes = 0;
         inner.poisoned = None;
     }
@@ -209,7 +209,7 @@ impl Inner {
             pass,
         });
         let mut edits = Vec::new();
-        let count = sweep(MapIterator::new(&self.now.entries), &mut policy, |edit, _, _| {
+        let count = sweep(MapIterator::new(&self.now.entries), &[], &mut policy, |edit, _, _| {
             edits.push(edit);
             Ok(())
         })?;
@@ -217,7 +217,6 @@ impl Inner {
             tracing::error!("corruption in memory: {violation}");
         }
         let stats = policy.stats();
-        let changed = count.tombstones_dropped > 0 || stats.is_significant(edits.len() as u64);
         let entries = Arc::make_mut(&mut self.now.entries);
         for edit in edits {
             match edit {
@@ -235,7 +234,7 @@ impl Inner {
             report.tombstones_dropped += obsolete.tombstones.len() as u64;
             Arc::make_mut(&mut self.now.ranges).remove_all(&obsolete);
         }
-        Ok((report, stats, changed))
+        Ok((report, stats, count.edits > 0))
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
@@ -469,33 +468,20 @@ impl Engine for MemoryEngine {
 
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
         self.flush()?;
-        let (entries_written, schema) = {
-            let inner = self.inner.lock();
-            let input = TriggerInput {
-                safe_point,
-                schema: inner.schema.as_ref(),
-                entries_written: inner.entries_written,
-                // An in-memory tablet always counts as small.
-                disk_bytes: 0,
-                range_tombstones: inner.now.ranges.tombstones.len(),
-                persisted: None,
-            };
-            if !inner.last_gc.is_due(input) {
-                return Ok(GcReport {
-                    skipped: true,
-                    ..GcReport::default()
-                });
-            }
-            (inner.entries_written, inner.schema.clone())
+        let mut inner = self.inner.lock();
+        let input = TriggerInput {
+            safe_point: safe_point.clamped(inner.purge_horizon),
+            schema: inner.schema.clone(),
+            entries_written: inner.entries_written,
         };
-        let (report, stats, changed) = {
-            let mut inner = self.inner.lock();
-            let safe_point = safe_point.clamped(inner.purge_horizon);
-            inner.sweep(safe_point, Pass::Sweep)?
-        };
+        // An in-memory tablet always counts as small.
+        if !inner.last_gc.is_due(&input) {
+            return Ok(GcReport::SKIPPED);
+        }
+        let (report, stats, edited) = inner.sweep(input.safe_point, Pass::Sweep)?;
+        drop(inner);
         self.flush()?;
-        let last = &mut self.inner.lock().last_gc;
-        last.record(safe_point, schema, entries_written, stats, changed);
+        self.inner.lock().last_gc = LastGc::done(input, stats, edited);
         Ok(report)
     }
 

@@ -5,7 +5,6 @@ use super::feed::FeedChange;
 use super::shared::SERIES_CF_INDEX;
 use crate::api::{Engine, EngineError, WriteBatch, WriteSize, is_durable_key};
 use crate::chunk::{Chunk, Record};
-use crate::gc::trigger;
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
 use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
@@ -40,8 +39,6 @@ pub(super) struct RocksBatch<'a> {
     state_keys: Vec<Vec<u8>>,
     feed: Vec<FeedChange>,
     size: WriteSize,
-    /// How many of the entries are tombstones or limit entries.
-    tombstones: u64,
     newest_tombstone: CommitTs,
     row_cache: RowCacheBatch<'a>,
     invalid: Option<String>,
@@ -62,7 +59,6 @@ impl<'a> RocksBatch<'a> {
             state_keys: Vec::new(),
             feed: Vec::new(),
             size: WriteSize::default(),
-            tombstones: 0,
             newest_tombstone: CommitTs::MIN,
             row_cache: RowCacheBatch::begin(&engine.row_cache),
             invalid: None,
@@ -243,7 +239,6 @@ impl WriteBatch for RocksBatch<'_> {
     }
 
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
-        self.tombstones += 1;
         self.newest_tombstone = self.newest_tombstone.max(tombstone.commit_ts);
         match key::tombstone_key(tombstone) {
             Some(key) => {
@@ -263,7 +258,6 @@ impl WriteBatch for RocksBatch<'_> {
 
     fn put_limit(&mut self, limit: &VersionLimit) {
         self.row_cache.delete_range();
-        self.tombstones += 1;
         self.count(1, limit_key(limit).len() + 1);
         self.ranges.insert_limit(limit.clone());
     }
@@ -378,7 +372,7 @@ impl RocksEngine {
         writer.feed = feed;
         self.unflushed_bytes
             .fetch_add(batch.size.bytes as u64, Ordering::Relaxed);
-        let written = trigger::weight(batch.size.entries, batch.tombstones);
+        let written = batch.size.entries as u64;
         self.entries_written.fetch_add(written, Ordering::Release);
         batch.row_cache.finish();
         Ok(())

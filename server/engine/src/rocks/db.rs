@@ -4,7 +4,7 @@
 //! state keyspace (column family `default`)
 //!   0x00 | "format"            -> u32 little endian, 5
 //!   0x00 | "generations"       -> the oldest and the open generation of the series head, each u64 big endian
-//!   0x00 | "collected"         -> the last GC; see `trigger::PersistedGc`
+//!   0x00 | "collected"         -> what the GCs of a large tablet have done; see `gc::plan`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
 //!   0x00 | "rows"              -> the row range, as in `range_entry`; present after a split
 //!   0x00 | "settled"           -> empty; present from a settle until the next full compaction
@@ -46,7 +46,7 @@ pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
 pub(super) const FEED_FLOOR_KEY: &[u8] = b"\0trimmed";
 pub(super) const GENERATIONS_KEY: &[u8] = b"\0generations";
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
-pub(super) const LAST_GC_KEY: &[u8] = b"\0collected";
+pub(super) const GC_LEDGER_KEY: &[u8] = b"\0collected";
 
 /// One tablet stored in its own RocksDB instance.
 pub struct RocksEngine {
@@ -68,11 +68,13 @@ pub struct RocksEngine {
     /// Serialises flushes, so that `Writer::flushing` belongs to exactly one.
     pub(super) flushing: Mutex<()>,
     pub(super) unflushed_bytes: AtomicU64,
-    /// The total `trigger::weight` of the entries committed since opening. It is incremented after the write, so a
+    /// The number of entries committed since opening. It is incremented after the write, so a
     /// thread that loads it before scanning sees at least the entries that it counts.
     pub(super) entries_written: AtomicU64,
-    /// Serialises GC runs and holds the outcome of the last.
+    /// Serialises GC runs and holds the outcome of the last full one.
     pub(super) last_gc: Mutex<LastGc>,
+    /// See [`crate::Engine::expect_garbage`].
+    pub(super) expects_garbage: AtomicBool,
     /// Serialises sweeps, and counts the attempts to settle. Taken after `last_gc`.
     pub(super) sweeping: Mutex<u64>,
     /// The greatest ID that was settled since opening. The lock is held only to copy it.
@@ -98,6 +100,8 @@ pub(super) struct Writer {
     pub(super) purge_horizon: Option<CommitTs>,
     /// The least horizon since the last flush began.
     pub(super) flushing_horizon: CommitTs,
+    /// The least horizon since the sweeps of the last GC began.
+    pub(super) sweep_horizon: CommitTs,
     /// The value at [`NEWEST_TOMBSTONE_KEY`].
     pub(super) newest_tombstone: CommitTs,
 }

@@ -74,6 +74,7 @@ impl Engine for RocksEngine {
             };
             self.filter.set_schemas(flushed, Some(&schema));
         }
+        self.forget_next_expiry();
         self.row_cache.set_schema(Some(&schema));
     }
 
@@ -81,6 +82,7 @@ impl Engine for RocksEngine {
         let mut writer = self.writer.lock();
         writer.purge_horizon = Some(horizon);
         writer.flushing_horizon = writer.flushing_horizon.min(horizon);
+        writer.sweep_horizon = writer.sweep_horizon.min(horizon);
         if self.unflushed_bytes() == 0 || horizon < self.filter.purge_horizon() {
             self.filter.set_purge_horizon(horizon);
         }
@@ -365,6 +367,22 @@ impl Engine for RocksEngine {
 
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
         self.run_gc(safe_point)
+    }
+
+    fn is_gc_due(&self, safe_point: GcSafePoint) -> Result<bool, EngineError> {
+        self.has_gc_work(safe_point)
+    }
+
+    fn expect_garbage(&self) {
+        self.expects_garbage.store(true, Ordering::SeqCst);
+    }
+
+    fn drop_expired(&self, now_micros: i64) -> Result<usize, EngineError> {
+        self.drop_expired_partitions(now_micros)
+    }
+
+    fn next_expiry_micros(&self) -> Option<i64> {
+        self.known_expiry_micros()
     }
 
     fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {

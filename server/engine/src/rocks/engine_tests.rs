@@ -191,11 +191,12 @@ fn sweeps_and_flushes_stop_when_cancelled_or_poisoned() {
         purge_horizon: CommitTs::MIN,
     };
     engine.cancel_background_work();
-    assert!(matches!(engine.sweep(safe_point), Err(EngineError::Cancelled)));
+    let sweep = || crate::rocks::sweeper::Sweeper::collecting(&engine, safe_point).sweep_all();
+    assert!(matches!(sweep(), Err(EngineError::Cancelled)));
     assert_eq!(engine.flush(), Err(EngineError::Cancelled));
     assert_eq!(engine.poisoned(), None, "cancellation does not poison");
     engine.poison("injected by a test".to_owned());
-    assert!(matches!(engine.sweep(safe_point), Err(EngineError::Poisoned(_))));
+    assert!(matches!(sweep(), Err(EngineError::Poisoned(_))));
 }
 
 /// Each read after a range deletion re-sorts all range deletions in the memtable. With one per trim, 4,000 commits took

@@ -1,68 +1,256 @@
-//! Full GC on RocksDB: flushes, compacts, then sweeps to drop what compaction cannot, such as tombstones.
+//! GC on RocksDB (ADR 44). A small tablet is compacted and swept as a whole. A large one follows a [`Plan`].
 
-use super::batch::range_keys;
-use super::db::{LAST_GC_KEY, RocksEngine, SETTLED_KEY};
-use super::series::EditBatch;
+use super::db::{GC_LEDGER_KEY, RocksEngine, SETTLED_KEY};
+use super::sweeper::Sweeper;
 use crate::api::{Engine, EngineError, GcReport, GcSafePoint};
-use crate::gc::policy::{GcContext, GcPolicy, Pass};
+use crate::gc::plan::{Ledger, Plan, PlanInput, Unit};
 use crate::gc::stats::GcStats;
-use crate::gc::sweep::sweep;
-use crate::gc::trigger::{self, PersistedGc, TriggerInput};
-use crate::read::iterator::Cancellable;
-use rocksdb::{BottommostLevelCompaction, CompactOptions};
-use std::sync::Arc;
+use crate::gc::target::Target;
+use crate::gc::trigger::{LastGc, TriggerInput};
+use crate::range_entry::RangeEntries;
+use rocksdb::properties::TOTAL_SST_FILES_SIZE;
+use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use tidemark_base::CommitTs;
+use tidemark_base::{CommitTs, FamilyId, RowRange, TableSchema};
 
-/// The result of a sweep.
-pub(super) struct SweepResult {
-    report: GcReport,
-    stats: GcStats,
-    /// The edits justify another GC, because the old entries occupy space until their files are rewritten.
-    changed: bool,
-}
+/// Files are rewritten once a sweep has deleted this fraction of their size, counted before compression. Less is left
+/// to background compaction, which rewrites every file within 30 days.
+const REWRITE_DIVISOR: u64 = 8;
 
 impl RocksEngine {
     /// Implements [`Engine::collect_garbage`].
     pub(super) fn run_gc(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
         let mut last = self.last_gc.lock();
-        let (entries_written, schema) = (self.entries_written.load(Ordering::Acquire), self.schema.load_full());
-        let input = TriggerInput {
-            safe_point,
-            schema: schema.as_ref(),
-            entries_written,
-            disk_bytes: self.disk_bytes(),
-            range_tombstones: self.range_tombstones(),
-            persisted: self.persisted_gc()?,
-        };
-        if !last.is_due(input) {
-            return Ok(GcReport {
-                skipped: true,
-                ..GcReport::default()
-            });
+        if !self.is_small(&last) {
+            return self.collect_parts(safe_point, Ledger::plan);
         }
-        last.mark_failed();
+        let input = self.trigger_input(safe_point);
+        if !last.is_due(&input) {
+            return Ok(GcReport::SKIPPED);
+        }
+        *last = LastGc::Unknown;
         let settles = *self.sweeping.lock();
         self.flush()?;
         // Compact first. Compaction drops most garbage while rewriting, which leaves few edits for the sweep.
         let before = self.filter.cells_dropped.load(Ordering::Relaxed);
         self.compact();
         let compacted = self.filter.cells_dropped.load(Ordering::Relaxed) - before;
-        let SweepResult {
-            mut report,
-            stats,
-            changed,
-        } = self.sweep(safe_point)?;
+        let mut sweeper = Sweeper::collecting(self, safe_point);
+        let stats = sweeper.sweep_all()?;
+        let (mut report, edits) = (sweeper.report(), sweeper.totals.edits);
+        drop(sweeper);
         report.cells_dropped += compacted;
+        self.prune_directory(&RowRange::all())?;
+        // The ledger may predate a settle, which only the flag that is cleared next would reveal.
+        self.write(|batch| batch.delete_cf(self.state_cf(), GC_LEDGER_KEY))?;
         self.resume_compaction_drops(settles)?;
-        let persisted = PersistedGc {
-            now_micros: safe_point.now_micros,
-            revision: schema.as_ref().map_or(0, |schema| schema.revision),
-        };
-        self.write(|batch| batch.put_cf(self.state_cf(), LAST_GC_KEY, persisted.encode()))?;
         self.flush()?;
-        last.record(safe_point, schema, entries_written, stats, changed);
+        *last = LastGc::done(input, stats, edits > 0);
         Ok(report)
+    }
+
+    /// Implements [`Engine::is_gc_due`].
+    pub(super) fn has_gc_work(&self, safe_point: GcSafePoint) -> Result<bool, EngineError> {
+        let last = self.last_gc.lock();
+        if self.is_small(&last) {
+            return Ok(last.is_due(&self.trigger_input(safe_point)));
+        }
+        let (Some(schema), ranges) = (self.schema.load_full(), self.ranges.read().clone()) else {
+            return Ok(false);
+        };
+        let input = self.plan_input(safe_point, &schema, &ranges)?;
+        Ok(!self.ledger(safe_point)?.plan(&input).is_empty())
+    }
+
+    /// Runs every task of a large tablet's GC, whatever the size of the tablet and whether or not they are due; for
+    /// tests.
+    pub fn collect_as_large(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
+        let _last = self.last_gc.lock();
+        self.collect_parts(safe_point, |_, input| Plan::exhaustive(input))
+    }
+
+    fn is_small(&self, last: &LastGc) -> bool {
+        let flushed = self.disk_bytes().saturating_sub(self.feed_disk_bytes());
+        last.is_small(flushed + self.unflushed_bytes())
+    }
+
+    fn trigger_input(&self, safe_point: GcSafePoint) -> TriggerInput {
+        TriggerInput {
+            safe_point,
+            entries_written: self.entries_written.load(Ordering::Acquire),
+            schema: self.schema.load_full(),
+        }
+    }
+
+    fn ledger(&self, safe_point: GcSafePoint) -> Result<Ledger, EngineError> {
+        let found = self.db.get_cf(self.state_cf(), GC_LEDGER_KEY);
+        match found.map_err(|e| self.error(&e))? {
+            Some(bytes) => Ledger::decode(&bytes).map_err(|e| self.corruption(format!("GC ledger: {e}"))),
+            None => Ok(Ledger::new(safe_point.now_micros)),
+        }
+    }
+
+    fn plan_input<'a>(
+        &self,
+        safe_point: GcSafePoint,
+        schema: &'a TableSchema,
+        ranges: &'a RangeEntries,
+    ) -> Result<PlanInput<'a>, EngineError> {
+        let (purge_horizon, newest_tombstone) = {
+            let writer = self.writer.lock();
+            (writer.purge_horizon, writer.newest_tombstone)
+        };
+        Ok(PlanInput {
+            safe_point: safe_point.clamped(purge_horizon),
+            schema,
+            ranges,
+            newest_tombstone,
+            expects_garbage: self.expects_garbage.load(Ordering::SeqCst)
+                || self.filter.ignores_horizon.load(Ordering::SeqCst),
+            units: self.measure_units(ranges)?,
+        })
+    }
+
+    fn measure_units(&self, ranges: &RangeEntries) -> Result<BTreeMap<Unit, u64>, EngineError> {
+        let mut units = BTreeMap::new();
+        for (family, start) in self.partitions(usize::MAX)? {
+            let bytes = self.partition_bytes(family, start).max(1);
+            let start = (!ranges.is_limited(family)).then_some(start);
+            *units.entry(Unit { family, start }).or_default() += bytes;
+        }
+        Ok(units)
+    }
+
+    /// The GC of a large tablet.
+    fn collect_parts(
+        &self,
+        safe_point: GcSafePoint,
+        plan: impl FnOnce(&Ledger, &PlanInput<'_>) -> Plan,
+    ) -> Result<GcReport, EngineError> {
+        let settles = *self.sweeping.lock();
+        let (Some(schema), ranges) = (self.schema.load_full(), self.ranges.read().clone()) else {
+            return Ok(GcReport::SKIPPED);
+        };
+        let (input, mut ledger) = (self.plan_input(safe_point, &schema, &ranges)?, self.ledger(safe_point)?);
+        let plan = plan(&ledger, &input);
+        if plan.is_empty() {
+            return Ok(GcReport::SKIPPED);
+        }
+        let before = self.filter.cells_dropped.load(Ordering::Relaxed);
+        if plan.compact_cells {
+            self.flush()?;
+            self.compact_cells();
+        }
+        let mut sweeper = Sweeper::collecting(self, input.safe_point);
+        self.run_sweeps(&plan, &input, &mut sweeper, &mut ledger)?;
+        ledger.record_plan(&plan, &input, sweeper.horizon());
+        let (mut report, totals, edited) = (sweeper.report(), sweeper.totals, std::mem::take(&mut sweeper.edited));
+        drop(sweeper);
+        if plan.prune_directory {
+            self.prune_directory(&RowRange::all())?;
+        }
+        // This also takes the obsolete range entries away from the compaction filter.
+        if totals.edits > 0 || plan.sweep_tombstones {
+            self.flush()?;
+        }
+        let cell_sizes = self.cell_cfs_in_use().map(|cf_index| self.entries_cf(cf_index));
+        let cell_bytes: u64 = cell_sizes
+            .map(|cf| self.property(cf, TOTAL_SST_FILES_SIZE.as_c_str()))
+            .sum();
+        if totals.cell_bytes > cell_bytes / REWRITE_DIVISOR {
+            self.compact_cells();
+        }
+        self.rewrite_partitions(&edited, totals.series_bytes, &ranges, &mut ledger)?;
+        // Compactions fail silently when they are cancelled.
+        self.check_running()?;
+        self.write(|batch| batch.put_cf(self.state_cf(), GC_LEDGER_KEY, ledger.encode()))?;
+        if input.expects_garbage {
+            self.expects_garbage.store(false, Ordering::SeqCst);
+            self.resume_compaction_drops(settles)?;
+        }
+        self.request_flush();
+        report.cells_dropped += self.filter.cells_dropped.load(Ordering::Relaxed) - before;
+        Ok(report)
+    }
+
+    fn run_sweeps(
+        &self,
+        plan: &Plan,
+        input: &PlanInput<'_>,
+        sweeper: &mut Sweeper<'_>,
+        ledger: &mut Ledger,
+    ) -> Result<(), EngineError> {
+        let now_micros = input.safe_point.now_micros;
+        if plan.sweep_tombstones {
+            sweeper.sweep_tombstones(input.schema)?;
+        }
+        if plan.sweep_cells_and_limited {
+            let stats = sweeper.sweep_cells(&Target::new(RowRange::all()))?;
+            for (unit, bytes) in input.units.iter().filter(|(unit, _)| unit.start.is_none()) {
+                ledger.record_unit(*unit, *bytes, stats, now_micros);
+            }
+        }
+        for &(family, start) in &plan.partitions {
+            let stats = self.sweep_overwritten(family, start, sweeper)?;
+            let start = Some(start);
+            let unit = Unit { family, start };
+            ledger.record_unit(unit, input.units.get(&unit).copied().unwrap_or(0), stats, now_micros);
+        }
+        Ok(())
+    }
+
+    /// Sweeps the time blocks of a partition that have several cells at one coordinate. The statistics count points.
+    fn sweep_overwritten(
+        &self,
+        family: FamilyId,
+        start: i64,
+        sweeper: &mut Sweeper<'_>,
+    ) -> Result<GcStats, EngineError> {
+        let mut stats = GcStats::default();
+        stats.entries = self.find_overwrites(family, start, |row, timestamps, points| {
+            let mut target = Target::new(RowRange::row(row));
+            target.add(Some(family), timestamps);
+            if let Some(first) = sweeper.sweep_cells(&target)?.first_recent {
+                stats.record_recent(first);
+                stats.recent += points.saturating_sub(1);
+            }
+            Ok(())
+        })?;
+        Ok(stats)
+    }
+
+    /// Compacts the edited partitions if the deleted values are a large part of them.
+    fn rewrite_partitions(
+        &self,
+        edited: &BTreeSet<(FamilyId, i64)>,
+        deleted_bytes: u64,
+        ranges: &RangeEntries,
+        ledger: &mut Ledger,
+    ) -> Result<(), EngineError> {
+        let sizes = edited
+            .iter()
+            .map(|(family, start)| self.partition_bytes(*family, *start));
+        if deleted_bytes <= sizes.sum::<u64>() / REWRITE_DIVISOR {
+            return Ok(());
+        }
+        for (family, start) in edited {
+            self.compact_partition(*family, *start);
+        }
+        let is_edited = |unit: &Unit| unit.start.is_none_or(|start| edited.contains(&(unit.family, start)));
+        for (unit, bytes) in self
+            .measure_units(ranges)?
+            .into_iter()
+            .filter(|(unit, _)| is_edited(unit))
+        {
+            ledger.record_shrunk(unit, bytes);
+        }
+        Ok(())
+    }
+
+    /// Makes the tablet's next periodic flush happen, for changes that are cheap to repeat after a crash.
+    pub(super) fn request_flush(&self) {
+        self.unflushed_bytes.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Lets compactions use the horizon again after a full one, unless a settle has run since the count was `settles`.
@@ -90,11 +278,11 @@ impl RocksEngine {
         self.filter.ignores_horizon.store(true, Ordering::SeqCst);
         self.write(|batch| batch.put_cf(self.state_cf(), SETTLED_KEY, []))?;
         self.flush()?;
-        let swept = self.sweep_snapshot(|| GcSafePoint::without_expiry(horizon))?;
+        let mut sweeper = Sweeper::settling(self, horizon, sweeping);
+        sweeper.sweep_all()?;
         // This also takes the obsolete range entries away from the compaction filter.
         self.flush()?;
-        let written = trigger::weight(0, u64::from(swept.changed));
-        self.entries_written.fetch_add(written, Ordering::Release);
+        self.entries_written.fetch_add(sweeper.totals.edits, Ordering::Release);
         *self.settled.lock() = Some(id);
         Ok(())
     }
@@ -102,79 +290,28 @@ impl RocksEngine {
     /// Runs a full manual compaction with the background compaction rules, which keep tombstones. RocksDB flushes
     /// first, which makes more durable than the engine reports.
     pub fn compact(&self) {
+        for cf in self.data_cfs_in_use() {
+            self.compact_keys(cf, None, None);
+        }
+    }
+
+    fn compact_cells(&self) {
+        for cf_index in self.cell_cfs_in_use() {
+            self.compact_keys(self.entries_cf(cf_index), None, None);
+        }
+    }
+
+    /// Rewrites all files of a column family that overlap a key range.
+    pub(super) fn compact_keys(&self, cf: &ColumnFamily, from: Option<&[u8]>, to: Option<&[u8]>) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        for cf in self.data_cfs_in_use() {
-            self.db.compact_range_cf_opt(cf, None::<&[u8]>, None::<&[u8]>, &options);
-        }
+        self.db.compact_range_cf_opt(cf, from, to, &options);
     }
 
     /// Compactions of data column families since opening, including background ones; for tests and metrics.
     pub fn compactions(&self) -> u64 {
         self.filter.compactions.load(Ordering::Relaxed)
-    }
-
-    fn persisted_gc(&self) -> Result<Option<PersistedGc>, EngineError> {
-        let found = self.db.get_cf(self.state_cf(), LAST_GC_KEY);
-        let found = found.map_err(|e| self.error(&e))?;
-        Ok(found.and_then(|bytes| PersistedGc::decode(&bytes)))
-    }
-
-    /// The sweep of a GC. Entries below the requested horizon arrive only after the engine's own has moved back, so
-    /// reading that after the snapshot covers all that the snapshot holds.
-    pub(super) fn sweep(&self, safe_point: GcSafePoint) -> Result<SweepResult, EngineError> {
-        let _sweeping = self.sweeping.lock();
-        self.sweep_snapshot(|| safe_point.clamped(self.writer.lock().purge_horizon))
-    }
-
-    /// Applies the GC policy to all entries and writes the edits. Then drops the range entries that they made obsolete.
-    fn sweep_snapshot(&self, safe_point: impl FnOnce() -> GcSafePoint) -> Result<SweepResult, EngineError> {
-        let (iter, ranges) = self.full_scan_iterator();
-        let safe_point = safe_point();
-        // Stop early on shutdown or poisoning, because reopening the directory waits for this scan.
-        let should_continue = || !self.cancelled.load(Ordering::Relaxed) && self.check().is_ok();
-        let iter = Cancellable::new(iter, &should_continue);
-        let mut policy = GcPolicy::new(GcContext {
-            schema: self.schema.load_full(),
-            now_micros: safe_point.now_micros,
-            ranges,
-            purge_horizon: safe_point.purge_horizon,
-            pass: Pass::Sweep,
-        });
-        let mut edits = EditBatch::default();
-        let count = sweep(iter, &mut policy, |edit, family, placement| {
-            self.buffer_edit(&mut edits, edit, family, placement)?;
-            if edits.is_full() {
-                self.write_edit_batch(std::mem::take(&mut edits))?;
-            }
-            Ok(())
-        });
-        for violation in policy.take_violations() {
-            tracing::error!(dir = %self.dir.display(), "corruption: {violation}");
-        }
-        self.check()?;
-        let count = count?;
-        self.write_edit_batch(edits)?;
-        let stats = policy.stats();
-        let changed = count.tombstones_dropped > 0 || stats.is_significant(count.edits);
-        let obsolete = policy.obsolete_ranges();
-        if !obsolete.is_empty() {
-            self.wait_for_write_stall()?;
-            let mut current = self.ranges.write();
-            self.write(|batch| range_keys(&obsolete).for_each(|key| batch.delete_cf(self.state_cf(), key)))?;
-            Arc::make_mut(&mut current).remove_all(&obsolete);
-            self.range_count.store(current.tombstones.len(), Ordering::Relaxed);
-        }
-        Ok(SweepResult {
-            report: GcReport {
-                cells_dropped: count.cells_dropped,
-                tombstones_dropped: count.tombstones_dropped + obsolete.tombstones.len() as u64,
-                skipped: false,
-            },
-            stats,
-            changed,
-        })
     }
 }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::rocks::{RocksSettings, RocksShared};
 use std::path::Path;
+use std::sync::Arc;
 use tidemark_base::{RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
 use tidemark_runtime::ManualClock;
 

@@ -11,9 +11,10 @@
 //! read       iterator snapshots, scanners and exports
 //! iterator   merges the entry column families in key order
 //! aggregate  aggregation directly on series columns
-//! gc         full GC, settling and manual compaction
+//! gc         GC, settling and manual compaction
+//! sweeper    runs sweeps over a tablet or parts of it
 //! filter     the compaction filter
-//! series     the head, blocks and directory of series families: sealing, cursors, rewrites
+//! series     the head, blocks and directory of series families: sealing, cursors, rewrites, expiry
 //! feed       in-memory feed bounds and size
 //! narrow     the row range after a split, sizes and the middle row
 //! verify     checks files against their checksums
@@ -38,6 +39,7 @@ mod read;
 mod series;
 mod shared;
 mod stats;
+mod sweeper;
 mod verify;
 
 pub use db::RocksEngine;

@@ -55,7 +55,7 @@ impl RocksEngine {
     pub(super) fn narrow_to(&self, rows: &RowRange) -> Result<(), EngineError> {
         self.check()?;
         // A seal must not copy foreign rows to where they have already been deleted.
-        let _sweeping = self.sweeping.lock();
+        let _editing = self.series.editing.lock();
         let mut batch = rocksdb::WriteBatch::default();
         for (cf, prefix) in self.row_ordered_ranges(&self.partitions(usize::MAX)?) {
             for (from, to) in outside(rows) {

@@ -64,6 +64,7 @@ impl RocksEngine {
             unflushed_bytes: AtomicU64::new(0),
             entries_written: AtomicU64::new(0),
             last_gc: Mutex::default(),
+            expects_garbage: AtomicBool::new(false),
             sweeping: Mutex::default(),
             settled: Mutex::default(),
             series: Default::default(),

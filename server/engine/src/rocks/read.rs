@@ -5,6 +5,7 @@ use super::iterator::CellIterator;
 use super::series::{RocksGroups, TabletIterator};
 use crate::api::{CancelCheck, EngineError};
 use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
+use crate::gc::target::Target;
 use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator};
@@ -18,7 +19,7 @@ use parking_lot::RwLockReadGuard;
 use rocksdb::{ReadOptions, ReadTier};
 use std::sync::Arc;
 use tidemark_base::range::prefix_end;
-use tidemark_base::{FamilyId, FamilySettings, ReadSpec, TableSchema, TimestampRange};
+use tidemark_base::{FamilyId, FamilySettings, ReadSpec, RowRange, TableSchema, TimestampRange};
 
 /// The most bytes that an in-memory read may visit, counting some twice: about 3 ms with short cells.
 const MEMORY_VISIT_MAX: u64 = 1 << 20;
@@ -154,6 +155,27 @@ impl RocksEngine {
             self.entry_iterator(view, Vec::new(), BufferLimits::DEFAULT, &ranges),
             ranges.clone(),
         )
+    }
+
+    /// Like [`RocksEngine::full_scan_iterator`], for the cell records of `rows` and the series cells of a target.
+    pub(super) fn sweep_iterator(
+        &self,
+        rows: &RowRange,
+        target: Option<&Target>,
+    ) -> (TabletIterator<'_>, Arc<RangeEntries>) {
+        let (lower, upper) = (key::row_prefix(&rows.start), rows.end.as_deref().map(key::row_prefix));
+        let view = ReadView {
+            mode: ReadMode::Bulk,
+            lower: Some(&lower),
+            upper: upper.as_deref(),
+        };
+        let ranges = self.ranges.read();
+        let windows = target.zip(self.schema.load_full());
+        let iter = match windows.and_then(|(target, schema)| target.windows(&schema, &ranges)) {
+            Some(windows) => self.entry_iterator(view, windows, BufferLimits::DEFAULT, &ranges),
+            None => TabletIterator::Cells(self.cell_iterator(&view)),
+        };
+        (iter, ranges.clone())
     }
 
     /// Returns an iterator that covers all tombstones and decodes no series record, plus the range entries.

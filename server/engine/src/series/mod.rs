@@ -25,6 +25,7 @@
 //!           merge_operator    RocksDB's merge operator for the head
 //!           seal_policy       decides when the head is sealed
 //!           gc                rewrites records for the GC sweep
+//!           overwrites        detects overwritten cells in a time block
 //! read      cursor            how readers find the parts of a time block
 //!           directory         the partitions and columns of a row's sealed blocks
 //!           iterator          presents records as ordinary cell entries
@@ -71,6 +72,7 @@ pub mod limits;
 pub(crate) mod merge_operator;
 pub(crate) mod merging_iterator;
 pub(crate) mod operands;
+pub(crate) mod overwrites;
 mod point;
 pub(crate) mod record_key;
 mod regular;

@@ -738,6 +738,7 @@ fn expired_cells_are_dropped_only_after_the_maximum_clock_offset() {
             purge_horizon: CommitTs::MIN,
             now_micros: NOW,
         };
+        world.seal();
         world.engine().flush().unwrap();
         let report = world.engine().collect_garbage(early).unwrap();
         // RocksDB's compaction filter uses the engine's own clock, which is at `LATEST_NOW`.

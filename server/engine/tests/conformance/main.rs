@@ -5,12 +5,12 @@
 //! world        the fixture: an engine of any kind that can be compacted, crashed and reopened
 //! contract     each guarantee of the trait
 //! reads        every filter, order and limit against the oracle, on generated entries
-//! neutral      O1, O2, O15: schedules of writes, flushes, compactions, GCs, restarts and schema changes
+//! neutral      O1, O2, O15: schedules of writes, flushes, seals, compactions, expiry, GCs, crashes, schema changes
 //! replay       version limits: histories that simpler rules get wrong; the cost of many tombstones
 //! trims        frequent and large feed trims
 //! ties         commit timestamps that differ only in their region
 //! copy         export and import between all layouts
-//! settle       settling, lowering the purge horizon, reads as of a commit timestamp
+//! settle       settling, lowering the purge horizon, the GC of large tablets, reads as of a commit timestamp
 //! narrow       removing the other rows after a split
 //! disk         crash consistency, corruption, checkpoints, compression
 //! metamorphic  one list of operations gives identical results under many options and schedules

@@ -41,6 +41,10 @@ enum Maintenance {
     Copy,
     /// Garbage collection up to the last safe point.
     Collect,
+    /// One more record of a seal.
+    SealPartly,
+    /// A seal, expiry, and the GC of a large tablet.
+    CollectAsLarge,
 }
 
 /// One way to run the list. Step `n` is followed by item `n` of `maintenance`, cyclically.
@@ -70,6 +74,15 @@ const COPIED: &[Maintenance] = &[
     Maintenance::Collect,
     Maintenance::Nothing,
     Maintenance::Nothing,
+];
+const SEALED: &[Maintenance] = &[
+    Maintenance::SealPartly,
+    Maintenance::SealPartly,
+    Maintenance::Copy,
+    Maintenance::SealPartly,
+    Maintenance::Collect,
+    Maintenance::Nothing,
+    Maintenance::CollectAsLarge,
 ];
 const COMPACTED: &[Maintenance] = &[Maintenance::Nothing, Maintenance::Compact];
 const COLLECTED: &[Maintenance] = &[Maintenance::Nothing, Maintenance::Nothing, Maintenance::Collect];
@@ -121,6 +134,7 @@ const ROCKS: &[Options] = &[
     series("series, no maintenance", 16 << 10, 4 << 20, PLAIN),
     series("series in tiny blocks, all maintenance", 64, 64 << 10, BUSY),
     series("series in large blocks, copied", 1 << 20, 4 << 20, COPIED),
+    series("series in tiny blocks, sealed", 64, 64 << 10, SEALED),
     series("series, compacted", 256, 4 << 20, COMPACTED),
     series("series, collected", 16 << 10, 64 << 10, COLLECTED),
 ];
@@ -224,6 +238,10 @@ impl Run {
     }
 
     fn maintenance(&mut self, action: Maintenance) {
+        let safe_point = GcSafePoint {
+            purge_horizon: self.safe_point,
+            now_micros: LATEST_NOW,
+        };
         match action {
             Maintenance::Nothing => {}
             Maintenance::Flush => self.engine().flush().unwrap(),
@@ -246,12 +264,18 @@ impl Run {
                 }
             }
             Maintenance::Copy => self.copy(),
-            Maintenance::Collect => {
-                let safe_point = GcSafePoint {
-                    purge_horizon: self.safe_point,
-                    now_micros: LATEST_NOW,
-                };
-                self.engine().collect_garbage(safe_point).unwrap();
+            Maintenance::Collect => _ = self.engine().collect_garbage(safe_point).unwrap(),
+            Maintenance::SealPartly => {
+                if let OpenEngine::Rocks(engine) = &self.engine {
+                    engine.seal_partly().unwrap();
+                }
+            }
+            Maintenance::CollectAsLarge => {
+                if let OpenEngine::Rocks(engine) = &self.engine {
+                    engine.seal_all().unwrap();
+                    engine.drop_expired(LATEST_NOW).unwrap();
+                    engine.collect_as_large(safe_point).unwrap();
+                }
             }
         }
     }

@@ -1,5 +1,5 @@
 //! O1, O2, O15 and INV-10: every engine matches the oracle, which never drops anything, under any write order and any
-//! schedule of flushes, compactions, GCs, restarts and schema changes.
+//! schedule of flushes, seals, compactions, expiry, GCs, crashes and schema changes.
 
 use crate::world::{
     self, LATEST_NOW, NOW, World, any_entry, any_entry_of_one_column, commit_ts, read_engine, write_engine,
@@ -19,7 +19,12 @@ enum Step {
     Compact(bool),
     Horizon(u64),
     Collect(u64),
-    Restart,
+    CollectAsLarge(u64),
+    /// True: the whole head. False: one more record of an unfinished seal.
+    Seal(bool),
+    Expire,
+    /// Flushes, runs the steps and loses whatever they have not flushed.
+    Crash(Vec<Step>),
     Ttl(usize, Option<i64>),
     AddFamily,
     DropFamily(usize),
@@ -37,19 +42,36 @@ fn any_steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
 fn any_step(entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) -> impl Strategy<Value = Step> {
     let ttl = prop_oneof![Just(None), (0i64..5).prop_map(Some)];
     let compression = prop_oneof![Just(Compression::None), Just(Compression::Lz4), Just(Compression::Zstd)];
+    let entry = entry.prop_map(span_partitions);
+    let background = || prop_oneof![1 => Just(Step::Seal(true)), 2 => Just(Step::Seal(false)), 1 => Just(Step::Expire)];
     prop_oneof![
+        8 => background(),
+        3 => (0u64..40).prop_map(Step::CollectAsLarge),
         10 => proptest::collection::vec(entry, 1..8).prop_map(Step::Write),
         2 => Just(Step::Flush),
         4 => any::<bool>().prop_map(Step::Compact),
         1 => (0u64..40).prop_map(Step::Horizon),
         2 => (0u64..40).prop_map(Step::Collect),
-        1 => Just(Step::Restart),
+        2 => proptest::collection::vec(background(), 0..3).prop_map(Step::Crash),
         3 => world::any_limit(families.clone()).prop_map(|limit| Step::Write(vec![limit])),
-        1 => (families.clone(), ttl).prop_map(|(f, ttl)| Step::Ttl(f, ttl)),
+        3 => (families.clone(), ttl).prop_map(|(f, ttl)| Step::Ttl(f, ttl)),
         1 => Just(Step::AddFamily),
         1 => families.clone().prop_map(Step::DropFamily),
         1 => (families, compression).prop_map(|(f, kind)| Step::Compression(f, kind)),
     ]
+}
+
+/// Moves the oldest generated timestamp to an earlier partition, which expires entirely under any TTL.
+fn span_partitions(mut entry: RowEntry) -> RowEntry {
+    let moved = match &mut entry {
+        RowEntry::Cell { timestamp, .. } => vec![timestamp],
+        RowEntry::Tombstone { timestamps, .. } => vec![&mut timestamps.from, &mut timestamps.to],
+        RowEntry::Limit(_) => Vec::new(),
+    };
+    for timestamp in moved.into_iter().filter(|timestamp| **timestamp == NOW - 5) {
+        *timestamp = NOW - 100;
+    }
+    entry
 }
 
 /// The engine under test, its schema and the oracle.
@@ -91,22 +113,29 @@ impl Run {
                 if *flushed {
                     self.world.engine().flush().unwrap();
                 }
-                self.world.compact();
+                self.world.compact_unsealed();
             }
             Step::Horizon(n) => {
                 self.purge_horizon = self.purge_horizon.max(commit_ts(*n));
                 self.world.engine().set_purge_horizon(self.purge_horizon);
             }
-            Step::Collect(n) => {
+            Step::Collect(n) | Step::CollectAsLarge(n) => {
                 self.step(&Step::Horizon(*n));
                 let safe_point = GcSafePoint {
                     purge_horizon: self.purge_horizon,
                     now_micros: LATEST_NOW,
                 };
-                self.world.engine().collect_garbage(safe_point).unwrap();
+                match step {
+                    Step::Collect(_) => _ = self.world.engine().collect_garbage(safe_point).unwrap(),
+                    _ => self.world.collect_as_large(safe_point),
+                }
             }
-            Step::Restart => {
+            Step::Seal(true) => self.world.seal(),
+            Step::Seal(false) => _ = self.world.rocks_engine().map(|engine| engine.seal_partly().unwrap()),
+            Step::Expire => _ = self.world.engine().drop_expired(LATEST_NOW).unwrap(),
+            Step::Crash(steps) => {
                 self.world.engine().flush().unwrap();
+                steps.iter().for_each(|step| self.step(step));
                 self.world.crash();
                 self.world.engine().set_purge_horizon(self.purge_horizon);
             }
@@ -222,7 +251,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn schedules_are_neutral_in_memory(steps in any_steps(30)) {
+    fn schedules_are_neutral_in_memory(steps in any_steps(40)) {
         let mut run = Run::new(World::memory());
         run.run(&steps)?;
         check_copy_is_equivalent(run.world.engine(), &run.schema)?;
@@ -233,14 +262,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn schedules_are_neutral_on_disk(steps in any_steps(24)) {
+    fn schedules_are_neutral_on_disk(steps in any_steps(32)) {
         let mut run = Run::new(World::rocks());
         run.run(&steps)?;
         check_copy_is_equivalent(run.world.engine(), &run.schema)?;
     }
 
     #[test]
-    fn schedules_are_neutral_in_series(steps in any_steps(24)) {
+    fn schedules_are_neutral_in_series(steps in any_steps(48)) {
         let mut run = Run::new(World::series());
         run.run(&steps)?;
         check_copy_is_equivalent(run.world.engine(), &run.schema)?;

@@ -71,6 +71,23 @@ proptest! {
         }
     }
 
+    /// Otherwise garbage would stay for ever, or a purged tombstone would leave a cell that it covered.
+    #[test]
+    fn the_gc_of_a_large_tablet_drops_exactly_what_a_full_sweep_drops(
+        batches in proptest::collection::vec(any_history(), 1..3),
+        horizon in 0u64..40,
+    ) {
+        let replicas = World::all();
+        for replica in &replicas {
+            for entries in &batches {
+                write_engine(replica.engine(), entries).unwrap();
+                replica.seal();
+            }
+            replica.collect_as_large(GcSafePoint { purge_horizon: commit_ts(horizon), now_micros: NOW });
+            prop_assert_eq!(stored(replica), stored(&replicas[0]));
+        }
+    }
+
     #[test]
     fn reads_as_of_a_cut_ignore_later_entries(
         entries in any_history(),

@@ -10,7 +10,9 @@ use tidemark_base::{
     CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
     TombstoneRef, VersionLimit,
 };
-use tidemark_engine::{CellCursor, Engine, EngineError, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
+use tidemark_engine::{
+    CellCursor, Engine, EngineError, GcSafePoint, MemoryEngine, RocksEngine, RocksSettings, RocksShared,
+};
 use tidemark_oracle::VisibleCell;
 use tidemark_runtime::ManualClock;
 
@@ -193,8 +195,37 @@ impl World {
         }
     }
 
-    /// Background compaction of everything that is flushed.
+    /// The RocksDB engine, unless this is the in-memory one.
+    pub fn rocks_engine(&self) -> Option<&RocksEngine> {
+        match self {
+            World::Memory(..) => None,
+            World::Rocks { engine, .. } => engine.as_deref(),
+        }
+    }
+
+    /// Moves all series cells from the head to blocks.
+    pub fn seal(&self) {
+        if let Some(engine) = self.rocks_engine() {
+            engine.seal_all().unwrap();
+        }
+    }
+
+    /// Runs the GC of a large tablet. The in-memory engine has only the other kind.
+    pub fn collect_as_large(&self, safe_point: GcSafePoint) {
+        match self.rocks_engine() {
+            Some(engine) => engine.collect_as_large(safe_point).unwrap(),
+            None => self.engine().collect_garbage(safe_point).unwrap(),
+        };
+    }
+
+    /// All background work: a seal, then a compaction.
     pub fn compact(&self) {
+        self.seal();
+        self.compact_unsealed();
+    }
+
+    /// Background compaction of everything that is flushed.
+    pub fn compact_unsealed(&self) {
         match self {
             World::Memory(engine, _) => engine.compact(LATEST_NOW).unwrap(),
             World::Rocks { engine, .. } => engine.as_ref().expect("open between calls").compact(),

@@ -5,7 +5,8 @@
 //! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
 //! seals             every second   encodes finished series blocks, one tablet per four cores
 //! feeds             every 3 s      compacts one trimmed feed at a time
-//! GC                when due       rewrites one tablet at a time, which may take hours
+//! expiry            every second   deletes the files of expired partitions
+//! GC                when due       collects one tablet at a time, which may take hours
 //! ```
 
 use crate::health::status::NodeStatus;
@@ -108,6 +109,19 @@ pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: Cance
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = next_tick(registry.clock(), FEED_INTERVAL) => {}
+        }
+    }
+}
+
+/// Drops expired partitions until shutdown.
+pub(crate) async fn drop_expired(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
+    loop {
+        for tablet in registry.all() {
+            tablet.drop_expired().await;
+        }
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
         }
     }
 }

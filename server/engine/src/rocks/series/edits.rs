@@ -81,9 +81,10 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Writes buffered edits. The caller holds [`RocksEngine::sweeping`]. Records are read again under the writer lock,
+    /// Writes buffered edits. Records are read again while seals and commits are excluded,
     /// so points written since the sweep read them are preserved. Later points are merged on top of the new value.
     pub(in crate::rocks) fn write_edit_batch(&self, mut edits: EditBatch) -> Result<(), EngineError> {
+        let _editing = self.series.editing.lock();
         edits.dropped.iter().try_for_each(|family| self.purge_family(*family))?;
         let _writer = (edits.series_edits > 0).then(|| self.lock_writer()).transpose()?;
         let mut merger = Merger::new();
@@ -133,7 +134,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Deletes the series data of a dropped family without decoding it. The caller holds [`RocksEngine::sweeping`].
+    /// Deletes the series data of a dropped family without decoding it. The caller holds the editing lock.
     pub(in crate::rocks) fn purge_family(&self, family: FamilyId) -> Result<(), EngineError> {
         // A dropped family receives no more series writes.
         if self.series.purged.lock().contains(&family) {

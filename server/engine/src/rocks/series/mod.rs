@@ -9,10 +9,12 @@
 //! options          merge operators and compaction filters      groups     the cursor that all reads use
 //! seal             closes, copies and deletes a generation     keys       the iterator below that cursor
 //! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
+//! expiry           drops and examines whole partitions
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
 mod edits;
+mod expiry;
 mod groups;
 mod keys;
 mod options;
@@ -39,7 +41,7 @@ use rocksdb::ColumnFamily;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use tidemark_base::FamilyId;
 
 // The names are persisted.
@@ -53,13 +55,18 @@ const PARTITIONS_CACHED_MAX: usize = 128;
 /// The in-memory state of a tablet's series data.
 #[derive(Default)]
 pub(super) struct SeriesState {
-    /// The oldest live generation. It changes under the snapshot guard and the sweeping lock.
+    /// The oldest live generation. It changes under the snapshot guard and `editing`.
     oldest: AtomicU64,
     /// The generation that takes writes: `oldest`, or the next during a seal. It changes under the writer lock.
     open: AtomicU64,
     pub(super) load: Mutex<HeadLoad>,
     /// Serialises seals, and holds the plan of the last. Taken before all other locks.
     sealing: Mutex<SealPlan>,
+    /// Held from reading stored parts to writing what follows from them: by a slice of a seal, a batch of GC edits or
+    /// expiry. Taken after `sealing` and `sweeping`, and before the writer lock.
+    pub(super) editing: Mutex<()>,
+    /// See [`crate::Engine::next_expiry_micros`].
+    next_expiry_micros: AtomicI64,
     /// The part of the closed generation that has not been copied yet.
     closed_bytes: AtomicU64,
     /// The first partitions as of the last seal. Only a hint.
@@ -117,7 +124,13 @@ impl RocksEngine {
         Ok(found)
     }
 
+    /// Call this after adding or removing partitions.
     pub(super) fn refresh_partitions(&self) -> Result<(), EngineError> {
+        self.forget_next_expiry();
+        self.cache_partitions()
+    }
+
+    fn cache_partitions(&self) -> Result<(), EngineError> {
         let partitions = self.partitions(PARTITIONS_CACHED_MAX)?;
         self.series.partitions.store(Arc::new(partitions));
         Ok(())

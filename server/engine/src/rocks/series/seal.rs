@@ -116,7 +116,7 @@ impl RocksEngine {
         batch.delete_range_cf(self.head_cf(), 0u64.to_be_bytes(), next.to_be_bytes());
         batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(next, next));
         let bytes = batch.size_in_bytes() as u64;
-        let _sweeping = self.sweeping.lock();
+        let _editing = self.series.editing.lock();
         let _writer = self.lock_writer()?;
         let _snapshot_guard = self.ranges.write();
         self.write_raw(batch)?;
@@ -200,7 +200,7 @@ impl<'a> Sealer<'a> {
     /// Copies records from the key `from` on, in one atomic write. Returns the next key, unless it reached the end.
     fn slice(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let engine = self.engine;
-        let _sweeping = engine.sweeping.lock();
+        let _editing = engine.series.editing.lock();
         let mut head = engine.head_keys(self.generation, &ReadView::all(ReadMode::Bulk));
         let mut blocks = engine.block_keys(ReadMode::Bulk);
         let mut read = 0;
