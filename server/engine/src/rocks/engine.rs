@@ -16,6 +16,7 @@ use super::db::RocksEngine;
 use super::error::io;
 use super::filter::Flushed;
 use super::read::ReadMode;
+use super::series::TabletIterator;
 use crate::api::{
     CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, OnVerified,
     RowRequest, WriteBatch, is_durable_key,
@@ -161,7 +162,7 @@ impl Engine for RocksEngine {
         now_micros: i64,
         should_continue: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
-        let cancellable = |iter| Cancellable::new(iter, should_continue);
+        let cancellable = |iter: TabletIterator<'a>| iter.cancellable(should_continue);
         Ok(Box::new(self.scanner_with(
             spec,
             now_micros,

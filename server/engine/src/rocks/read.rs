@@ -143,7 +143,7 @@ impl RocksEngine {
         should_continue: CancelCheck<'a>,
     ) -> Result<Scanner<Cancellable<'a, TabletIterator<'a>>>, EngineError> {
         self.scanner_with(spec, now_micros, ReadMode::Bulk, |iter| {
-            Cancellable::new(iter, should_continue)
+            iter.cancellable(should_continue)
         })
     }
 

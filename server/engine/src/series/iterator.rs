@@ -58,6 +58,11 @@ impl<G: GroupCursor> SeriesIterator<G> {
         }
     }
 
+    /// The cursor, which the caller must not move.
+    pub(crate) fn groups_mut(&mut self) -> &mut G {
+        &mut self.group.cursor
+    }
+
     /// Enters the cursor's group, or the nearest one in a selected row. Returns false at the end.
     fn enter_group(&mut self, forward: bool) -> Result<bool, Failure> {
         let GroupReader { cursor, selection, .. } = &mut self.group;

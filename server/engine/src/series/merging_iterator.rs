@@ -39,6 +39,11 @@ impl<A: EntryIterator, B: EntryIterator> MergingIterator<A, B> {
         }
     }
 
+    /// The second input, which the caller must not move.
+    pub(crate) fn second_mut(&mut self) -> &mut B {
+        &mut self.b
+    }
+
     /// True if either input has ended with an error.
     fn has_failed(&mut self) -> bool {
         let ends = [self.a.entry().is_none(), self.b.entry().is_none()];

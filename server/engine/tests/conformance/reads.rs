@@ -333,6 +333,26 @@ fn long_scans_can_be_cancelled() {
     }
 }
 
+/// The series iterator passes such rows without returning to the scanner.
+#[test]
+fn a_read_that_selects_no_column_can_be_cancelled() {
+    let mut world = World::series();
+    world.set_schema(world::schema());
+    let rows = (0..200).map(|n| world::cell(&format!("r{n:03}"), 0, "q", 1, 1, "v"));
+    write_engine(world.engine(), &rows.collect::<Vec<RowEntry>>()).unwrap();
+    for reverse in [false, true] {
+        let mut spec = ReadSpec {
+            reverse,
+            ..ReadSpec::default()
+        };
+        spec.filter.qualifier = QualifierFilter::Exact(vec!["absent".into()]);
+        let calls = AtomicUsize::new(0);
+        let should_continue = || calls.fetch_add(1, Ordering::Relaxed) < 20;
+        let mut cursor = world.engine().read_cancellable(&spec, NOW, &should_continue).unwrap();
+        assert_eq!(cursor.advance(), Err(EngineError::Cancelled));
+    }
+}
+
 #[test]
 fn an_in_memory_read_fails_when_it_needs_the_disk() {
     for mut world in World::all() {

@@ -5,7 +5,7 @@
 //! was created later could miss files that have expired in between.
 
 use super::keys::Keys;
-use crate::api::EngineError;
+use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
 use crate::rocks::read::ReadView;
 use crate::series::cursor::{GroupCursor, Tier};
@@ -24,6 +24,7 @@ const BLOCK_ITERATORS_MAX: usize = 64;
 /// The series data of one snapshot.
 pub(in crate::rocks) struct RocksGroups<'a> {
     engine: &'a RocksEngine,
+    pub(super) should_continue: CancelCheck<'a>,
     /// One per live generation.
     heads: Vec<Keys<'a>>,
     directory: Keys<'a>,
@@ -49,6 +50,7 @@ impl RocksEngine {
         let heads = self.series.generations();
         RocksGroups {
             engine: self,
+            should_continue: &|| true,
             heads: heads.map(|generation| self.head_keys(generation, view)).collect(),
             directory: self.directory_keys(view),
             blocks: (0..iterators).map(|_| self.block_keys(view.mode)).collect(),
@@ -78,6 +80,10 @@ impl<'a> RocksGroups<'a> {
             self.group.extend_from_slice(&key[..length]);
         }
         Ok(())
+    }
+
+    fn check_cancelled(&self) -> Result<(), EngineError> {
+        (self.should_continue)().then_some(()).ok_or(EngineError::Cancelled)
     }
 
     fn malformed(&self, error: Malformed) -> EngineError {
@@ -185,6 +191,7 @@ impl GroupCursor for RocksGroups<'_> {
     }
 
     fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError> {
+        self.check_cancelled()?;
         self.lists().try_for_each(|keys| keys.seek_before(key))?;
         self.enter(true)
     }
@@ -193,6 +200,7 @@ impl GroupCursor for RocksGroups<'_> {
         if self.group.is_empty() {
             return Ok(());
         }
+        self.check_cancelled()?;
         let mut after = std::mem::take(&mut self.group);
         after.push(u8::MAX);
         self.lists().try_for_each(|keys| keys.seek(&after))?;
@@ -226,6 +234,7 @@ impl GroupCursor for RocksGroups<'_> {
         if self.group.is_empty() || starts.is_empty() {
             return Ok(None);
         }
+        self.check_cancelled()?;
         let (first, last) = starts.into_inner();
         let in_head = match tier {
             Tier::Sealed => None,

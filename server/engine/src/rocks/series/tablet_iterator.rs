@@ -1,8 +1,8 @@
 //! [`TabletIterator`]: the entries of both layouts in key order.
 
 use super::RocksGroups;
-use crate::api::EngineError;
-use crate::read::iterator::{EntryIterator, Placement};
+use crate::api::{CancelCheck, EngineError};
+use crate::read::iterator::{Cancellable, EntryIterator, Placement};
 use crate::read::selection::Selection;
 use crate::rocks::iterator::CellIterator;
 use crate::series::iterator::SeriesIterator;
@@ -13,6 +13,16 @@ use tidemark_base::{CommitTs, FamilyId};
 pub(in crate::rocks) enum TabletIterator<'a> {
     Cells(CellIterator<'a>),
     Both(Box<MergingIterator<CellIterator<'a>, SeriesIterator<RocksGroups<'a>>>>),
+}
+
+impl<'a> TabletIterator<'a> {
+    /// Also checks per group and time block, because one move may pass many that a read does not select.
+    pub(in crate::rocks) fn cancellable(mut self, should_continue: CancelCheck<'a>) -> Cancellable<'a, Self> {
+        if let TabletIterator::Both(both) = &mut self {
+            both.second_mut().groups_mut().should_continue = should_continue;
+        }
+        Cancellable::new(self, should_continue)
+    }
 }
 
 /// Delegates a call to the active variant.
