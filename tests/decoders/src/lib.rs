@@ -28,6 +28,9 @@ pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 const PUBLIC_DECODERS: &[Decoder] = &[
     ("packed-batch", "batch", packed_batch),
     ("packed-cells", "cells", packed_cells),
+    ("packed-groups", "groups", |b| {
+        tidemark_base::aggregate::unpack_groups(b, |_, _| {}).is_ok()
+    }),
     ("schema", "schema", schema),
     ("filter", "filter", filter),
     ("resume-token", "token", resume_token),

@@ -4,6 +4,7 @@
 
 use crate::api::{CancelCheck, EngineError};
 use crate::read::selection::Selection;
+use crate::read::values::Comparison;
 use tidemark_base::{CommitTs, FamilyId};
 
 /// Iterates over a snapshot of the row entries in key order.
@@ -42,6 +43,10 @@ pub(crate) trait EntryIterator: Send {
     /// Skips the first `n` entries of the run.
     fn skip_run(&mut self, n: usize) {
         (0..n).for_each(|_| self.next());
+    }
+    /// Skips all `n` entries of the run, and perhaps further cells of its column that do not pass the comparison.
+    fn finish_run(&mut self, n: usize, _comparison: Comparison) {
+        self.skip_run(n);
     }
     /// Skips the rest of the run's column, which may extend beyond the run.
     fn skip_column(&mut self) {}
@@ -156,6 +161,12 @@ impl<S: EntryIterator> EntryIterator for Cancellable<'_, S> {
     fn skip_run(&mut self, n: usize) {
         if let Some(iter) = self.unless_cancelled() {
             iter.skip_run(n);
+        }
+    }
+
+    fn finish_run(&mut self, n: usize, comparison: Comparison) {
+        if let Some(iter) = self.unless_cancelled() {
+            iter.finish_run(n, comparison);
         }
     }
 

@@ -3,9 +3,34 @@
 use crate::api::EngineError;
 use crate::read::plan::whole_regex;
 use regex::bytes::Regex;
-use tidemark_base::read::ValueFilter;
+use tidemark_base::aggregate::{self, Decoding};
+use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::value::{Number, column_name, excerpt};
 use tidemark_base::{FamilySettings, ValueType};
+
+/// A value filter on a `float64` or `int64` column, which can be applied to whole blocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Comparison {
+    pub(crate) decoding: Decoding,
+    op: CompareOp,
+    operand: Number,
+}
+
+impl Comparison {
+    #[inline]
+    pub(crate) fn holds(&self, number: Number) -> bool {
+        self.op.holds(number.compare(self.operand))
+    }
+
+    /// The outcome for all numbers from a minimum to a maximum; `None` if it may differ between them.
+    pub(crate) fn holds_between(&self, extremes: [aggregate::Number; 2]) -> Option<bool> {
+        let [least, greatest] = extremes.map(|number| match number {
+            aggregate::Number::Float(float) => Number::Float64(float).compare(self.operand),
+            aggregate::Number::Integer(integer) => Number::Int64(integer as i64).compare(self.operand),
+        });
+        (least == greatest).then(|| self.op.holds(least))
+    }
+}
 
 /// A compiled [`ValueFilter`].
 pub(crate) struct Values {
@@ -29,6 +54,19 @@ impl Values {
     #[inline]
     pub(crate) fn is_any(&self) -> bool {
         matches!(self.filter, ValueFilter::Any)
+    }
+
+    /// The filter as a comparison, if it and the column are numeric.
+    pub(crate) fn comparison(&self, family: &FamilySettings, qualifier: &[u8]) -> Option<Comparison> {
+        let ValueFilter::Number(op, operand) = self.filter else {
+            return None;
+        };
+        let decoding = match family.types.of(qualifier) {
+            ValueType::Float64 => Decoding::Float,
+            ValueType::Int64 => Decoding::Integer,
+            ValueType::Bytes | ValueType::Bool | ValueType::String => return None,
+        };
+        Some(Comparison { decoding, op, operand })
     }
 
     /// True if a value of this column passes the filter. Call it for visible cells only: a hidden cell must not fail

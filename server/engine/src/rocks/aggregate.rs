@@ -303,7 +303,6 @@ impl Aggregation<'_> {
                 family,
                 timestamps,
                 plan: self.plan,
-                filter: &self.spec.filter.value,
                 out: self.out,
             };
             let parts = self.parts.iter().map(|part| &self.bytes[part.clone()]);

@@ -17,11 +17,11 @@ use super::{Arena, ColumnRef, ColumnSet, DecodeScratch, InlineValue, Segment};
 use crate::api::EngineError;
 use crate::read::plan::{Column, Plan};
 use crate::read::scanner::conflict_message;
+use crate::read::values::Comparison;
 use std::ops::Range;
-use tidemark_base::aggregate::{Accumulator, Decoding, Number, Summary};
+use tidemark_base::aggregate::{Accumulator, Decoding, Summary};
 use tidemark_base::codec::Malformed;
-use tidemark_base::read::{CompareOp, ValueFilter};
-use tidemark_base::{FamilySettings, TimestampRange, ValueType, value};
+use tidemark_base::{FamilySettings, TimestampRange};
 
 /// Which cells of a row and family are aggregated, and where they go. All cells in `timestamps` must be visible unless
 /// they are overwritten.
@@ -30,7 +30,6 @@ pub(crate) struct Target<'a> {
     pub(crate) family: &'a FamilySettings,
     pub(crate) timestamps: TimestampRange,
     pub(crate) plan: &'a Plan,
-    pub(crate) filter: &'a ValueFilter,
     pub(crate) out: &'a mut dyn Accumulator,
 }
 
@@ -54,7 +53,7 @@ impl From<Malformed> for BlockError {
 #[derive(Clone, Copy)]
 enum Method {
     /// Decode all values at once if possible, and keep those for which the comparison holds.
-    Column(Decoding, Option<(CompareOp, value::Number)>),
+    Column(Decoding, Option<Comparison>),
     /// Apply the value filter to each stored value.
     Cells,
 }
@@ -73,13 +72,10 @@ impl Target<'_> {
         if self.plan.values.is_any() {
             return Some(Method::Column(decoding, None));
         }
-        let compared =
-            |decoding, op: &CompareOp, operand: &value::Number| Method::Column(decoding, Some((*op, *operand)));
-        match (self.filter, self.family.types.of(qualifier)) {
-            (ValueFilter::Number(op, operand), ValueType::Float64) => Some(compared(Decoding::Float, op, operand)),
-            (ValueFilter::Number(op, operand), ValueType::Int64) => Some(compared(Decoding::Integer, op, operand)),
-            (filter, column) => filter.applies_to(column).then_some(Method::Cells),
-        }
+        let comparison = self.plan.values.comparison(self.family, qualifier);
+        Some(comparison.map_or(Method::Cells, |comparison| {
+            Method::Column(comparison.decoding, Some(comparison))
+        }))
     }
 
     fn add_stored(&mut self, qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<(), BlockError> {
@@ -96,29 +92,22 @@ impl Target<'_> {
         decoded: &mut Decoded,
         timestamps: &[i64],
         decoding: Decoding,
-        comparison: Option<(CompareOp, value::Number)>,
+        comparison: Option<Comparison>,
     ) {
         let range = self.within(timestamps);
         let (timestamps, values) = match comparison {
             None => (&timestamps[range.clone()], decoded.values(decoding, range)),
-            Some((op, operand)) => decoded.filter(decoding, (timestamps, range), |n| op.holds(n.compare(operand))),
+            Some(comparison) => decoded.filter(decoding, (timestamps, range), |n| comparison.holds(n)),
         };
         self.out.add_decoded(timestamps, values);
     }
 
     /// Returns true if the summary has been added, or shows that no value passes the comparison.
-    fn add_summary(&mut self, summary: &Summary, comparison: Option<(CompareOp, value::Number)>) -> bool {
-        if let Some((op, operand)) = comparison {
-            let [least, greatest] = [summary.min, summary.max].map(|number| match number {
-                Number::Float(float) => value::Number::Float64(float).compare(operand),
-                Number::Integer(integer) => value::Number::Int64(integer as i64).compare(operand),
-            });
-            if least != greatest {
-                return false;
-            }
-            if !op.holds(least) {
-                return true;
-            }
+    fn add_summary(&mut self, summary: &Summary, comparison: Option<Comparison>) -> bool {
+        match comparison.map(|comparison| comparison.holds_between([summary.min, summary.max])) {
+            Some(None) => return false,
+            Some(Some(false)) => return true,
+            Some(Some(true)) | None => {}
         }
         self.timestamps.contains(summary.first.0)
             && self.timestamps.contains(summary.last.0)

@@ -1,14 +1,20 @@
 //! Tests that an aggregate does not depend on how its cells are stored (INV-71).
 
 use super::aggregate::{BlockAggregator, BlockError, Target};
+use super::cursor::{MapGroups, Tier};
+use super::group::BufferLimits;
+use super::iterator::SeriesIterator;
+use super::record_key::push_record_key;
 use super::*;
+use crate::api::CellCursor;
 use crate::read::plan::Plan;
+use crate::read::scanner::Scanner;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tidemark_base::aggregate::{
     Accumulator, AggregateSpec, Aggregates, Buckets, Decoding, Interval, Number, PassResult, Sum, Window,
 };
-use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
+use tidemark_base::read::{CompareOp, QualifierFilter, ReadSpec, ValueFilter};
 use tidemark_base::{
     ColumnTypes, CommitTs, FamilySettings, ReadFilter, RegionId, TableSchema, TimestampRange, ValueType, value,
 };
@@ -92,7 +98,6 @@ impl Query {
             family: &self.schema.families[0],
             timestamps: self.filter.timestamps,
             plan: &Plan::new(&self.filter, Some(&self.schema)).unwrap(),
-            filter: &self.filter.value,
             out: &mut out,
         })?;
         let mut result = out.finish();
@@ -205,4 +210,46 @@ fn two_values_with_one_commit_timestamp_are_an_error() {
     let query = Query::new(ValueType::Int64, ReadFilter::default(), 1_000);
     let result = query.of_parts(&[block(&main, ValueType::Int64), other]);
     assert!(matches!(result, Err(BlockError::Conflict(_))), "{result:?}");
+}
+
+/// Scans five time blocks for values above 100. Only the oldest has one, and a raw point adds one to the second.
+#[test]
+fn a_scan_skips_the_time_blocks_that_their_summaries_rule_out() {
+    const LENGTH: i64 = 2 * POINTS;
+    let filter = ReadFilter {
+        value: ValueFilter::Number(CompareOp::Greater, value::Number::Int64(100)),
+        ..ReadFilter::default()
+    };
+    let Query { schema, filter, .. } = Query::new(ValueType::Float64, filter, 1);
+    let (mut groups, mut key) = (MapGroups::default(), Vec::new());
+    for start in (0..5).map(|n| n * LENGTH) {
+        let mut readings = regular(1);
+        readings.iter_mut().for_each(|reading| reading.timestamp += start);
+        readings[9].number = if start == 0 { 2_000 } else { 500 };
+        push_record_key(&mut key, b"r", schema.families[0].id, start);
+        groups.insert(Tier::Sealed, &key, block(&readings, ValueType::Float64));
+        if start == LENGTH {
+            (readings[0].timestamp, readings[0].number) = (start + 1, 2_000);
+            groups.insert(Tier::Head, &key, readings[0].encode(ValueType::Float64));
+        }
+    }
+    // The matching timestamps, each with the number of cells that the scanner has examined by then.
+    let scan = |latest| {
+        let spec = ReadSpec {
+            filter: ReadFilter {
+                latest,
+                ..filter.clone()
+            },
+            ..ReadSpec::default()
+        };
+        let iter = SeriesIterator::new(groups.clone(), BufferLimits::DEFAULT);
+        let mut scanner = Scanner::new(iter, &spec, Some(&schema), Default::default(), 0).unwrap();
+        let mut found = Vec::new();
+        while scanner.advance().unwrap() {
+            found.push((scanner.cell().timestamp, scanner.column_versions()));
+        }
+        found
+    };
+    assert_eq!(scan(None), [(LENGTH + 1, 600), (18, 892)]);
+    assert_eq!(scan(Some(1_300)), [(LENGTH + 1, 1_200)]);
 }

@@ -14,9 +14,11 @@ use super::columns::{Column, ColumnSet, digest};
 use super::cursor::{GroupCursor, Tier};
 use super::encoding::values::DecodeScratch;
 use super::record_key::group_family;
+use super::summary;
 use crate::api::EngineError;
 use crate::read::plan;
 use crate::read::selection::Selection;
+use crate::read::values::Comparison;
 use std::cmp::Reverse;
 use std::ops::{Range, RangeInclusive};
 use tidemark_base::codec::Malformed;
@@ -395,6 +397,29 @@ impl<G: GroupCursor> GroupReader<G> {
                 return Ok(Some(start));
             }
             through = start.checked_sub(1);
+        }
+        Ok(None)
+    }
+
+    /// Passes over the time blocks before `start` in which no cell of `column` passes the comparison. Returns the bound
+    /// with which to [open](Self::open) the next; `None` if there is none.
+    pub(super) fn skip_unmatched(
+        &mut self,
+        column: usize,
+        mut start: i64,
+        comparison: Comparison,
+    ) -> Result<Option<i64>, Failure> {
+        while let Some(through) = start.checked_sub(1).filter(|at| *at >= self.columns()[column].oldest) {
+            let Some(block) = self.find_block(through)? else { break };
+            let Some([sealed, head]) = self.blocks[block].parts.clone() else {
+                return Ok(Some(through));
+            };
+            for part in self.parts.get(head).chain(self.parts.get(sealed)) {
+                if !summary::rules_out(part, &self.columns()[column].qualifier, comparison)? {
+                    return Ok(Some(through));
+                }
+            }
+            start = self.blocks[block].start;
         }
         Ok(None)
     }

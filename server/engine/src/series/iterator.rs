@@ -252,6 +252,18 @@ impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
         }
     }
 
+    fn finish_run(&mut self, n: usize, comparison: Comparison) {
+        let Some(at) = self.at.filter(|at| at.cell + n == self.group.cells()) else {
+            return self.skip_run(n);
+        };
+        self.attempt(
+            |iter| match iter.group.skip_unmatched(at.column, at.start, comparison)? {
+                Some(through) => iter.move_to(at.column, through),
+                None => iter.move_to(at.column + 1, i64::MAX),
+            },
+        );
+    }
+
     fn skip_column(&mut self) {
         if let Some(at) = self.at {
             self.attempt(|iter| iter.move_to(at.column + 1, i64::MAX));

@@ -4,6 +4,7 @@ use crate::api::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, Placement};
 use crate::read::selection::Selection;
+use crate::read::values::Comparison;
 use std::cmp::Ordering;
 use tidemark_base::{CommitTs, FamilyId};
 
@@ -185,6 +186,16 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B>
             At::End | At::Both => return,
             At::A => self.a.skip_run(n),
             At::B => self.b.skip_run(n),
+        }
+        self.select(true);
+    }
+
+    fn finish_run(&mut self, n: usize, comparison: Comparison) {
+        // The other input has nothing in the run's column, so a skipped cell cannot have overwritten one of its cells.
+        match self.at {
+            At::End | At::Both => return,
+            At::A => self.a.finish_run(n, comparison),
+            At::B => self.b.finish_run(n, comparison),
         }
         self.select(true);
     }

@@ -1,4 +1,4 @@
-//! Column summaries, which let an aggregation use or skip a numeric column without decoding it (ADR 45).
+//! Column summaries, which let a read use or skip a numeric column without decoding it (ADR 45).
 //!
 //! ```text
 //! summary := digits u8 | min zz | max varint | first varint | last varint | total varint | [residual varint]
@@ -8,10 +8,12 @@
 //! the residual is the sum of the floats minus the float nearest to the sum of the decimals. It is stored as a float
 //! with its bytes reversed, because it has few significant bits.
 
+use super::block::{for_each_segment, is_block};
 use super::encoding::bits::{unzigzag, zigzag};
 use super::encoding::fixed::{self, ByteOrder};
 use super::encoding::values::Coding;
 use super::inline_value::InlineValue;
+use crate::read::values::Comparison;
 use tidemark_base::aggregate::{Decoding, Number, Sum, Summary};
 use tidemark_base::codec::{Malformed, Reader, put_varint};
 
@@ -78,6 +80,22 @@ fn residual(estimate: f64, floats: impl Iterator<Item = f64>) -> f64 {
         (sum, error + ((old - (sum - added)) + (float - added)))
     });
     sum + error
+}
+
+/// True if the summaries of a stored value show that none of its cells of a column passes the comparison.
+pub(super) fn rules_out(value: &[u8], qualifier: &[u8], comparison: Comparison) -> Result<bool, Malformed> {
+    let mut ruled_out = is_block(value);
+    if ruled_out {
+        for_each_segment(value, |segment| {
+            for column in segment.columns().iter().filter(|c| c.qualifier() == qualifier) {
+                // The extremes do not depend on the timestamps.
+                let summary = column.summary(comparison.decoding, &[0])?;
+                ruled_out &= summary.and_then(|s| comparison.holds_between([s.min, s.max])) == Some(false);
+            }
+            Ok(())
+        })?;
+    }
+    Ok(ruled_out)
 }
 
 /// A parsed summary.

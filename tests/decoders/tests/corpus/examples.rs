@@ -1,6 +1,7 @@
 //! Corpus examples from public encoders. Private encoders write theirs in their crate's `decoders_tests.rs`.
 
 use bytes::Bytes;
+use tidemark_base::aggregate::{GroupKey, Number, Sample, SampleValue, Stats, Sum, pack_groups};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::resume::{CellPosition, ResumeToken};
@@ -39,6 +40,7 @@ fn the_corpus_holds_what_is_written_today() {
     corpus::holds(&[
         ("packed-batch", "all-kinds-listed", batch().bytes().to_vec()),
         ("packed-cells", "three", cells()),
+        ("packed-groups", "two", groups()),
         ("resume-token", "inside-a-row", resume_token()),
         ("schema", "series", schema()),
         ("filter", "most", filter()),
@@ -143,6 +145,21 @@ fn cells() -> Vec<u8> {
         });
     }
     cells.finish().to_vec()
+}
+
+fn groups() -> Vec<u8> {
+    let (number, sum) = (Number::Integer(7), Sum::from_parts(Number::Float(7.5), 0.0));
+    let sample = |value| Some(Sample { timestamp: 9, value });
+    let stats = Stats {
+        count: 2,
+        sum: Some(sum),
+        max: Some(number),
+        first: sample(SampleValue::Number(number)),
+        last: sample(SampleValue::String("on".into())),
+        ..Stats::default()
+    };
+    let key = |row: &'static str| GroupKey::before(row.into(), 5);
+    pack_groups(&[(key("a"), stats), (key("b"), Stats::default())]).to_vec()
 }
 
 fn schema() -> Vec<u8> {

@@ -72,7 +72,12 @@ impl<S: EntryIterator> Scanner<S> {
         while !self.column.done {
             self.cell.value.clear();
             let Some((timestamp, commit_ts)) = self.iter.run_cell(self.run.consumed, &mut self.cell.value) else {
-                self.iter.skip_run(self.run.consumed);
+                // `latest` counts cells whether or not they pass the value filter.
+                let comparison = self.plan.values.comparison(family, &self.column.qualifier);
+                match comparison.filter(|_| self.plan.latest.is_none()) {
+                    Some(comparison) => self.iter.finish_run(self.run.consumed, comparison),
+                    None => self.iter.skip_run(self.run.consumed),
+                }
                 self.run = Run::default();
                 return Ok(Step::Continue);
             };

@@ -4,6 +4,7 @@ use super::RocksGroups;
 use crate::api::{CancelCheck, EngineError};
 use crate::read::iterator::{Cancellable, EntryIterator, Placement};
 use crate::read::selection::Selection;
+use crate::read::values::Comparison;
 use crate::rocks::iterator::CellIterator;
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
@@ -82,6 +83,10 @@ impl EntryIterator for TabletIterator<'_> {
 
     fn skip_run(&mut self, n: usize) {
         on!(self, iter => iter.skip_run(n))
+    }
+
+    fn finish_run(&mut self, n: usize, comparison: Comparison) {
+        on!(self, iter => iter.finish_run(n, comparison))
     }
 
     fn skip_column(&mut self) {
