@@ -23,7 +23,7 @@ use crate::api::{
 };
 use crate::chunk::{ExportSpec, Exported};
 use crate::read::inspect;
-use crate::read::iterator::{Cancellable, EntryIterator};
+use crate::read::iterator::EntryIterator;
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ErrorKind, FlushOptions, WriteOptions};

@@ -470,7 +470,7 @@ fn sweep_series(tombstones: &mut Map, records: &mut Map, limits: BufferLimits, c
     );
     let mut policy = GcPolicy::new(context);
     let (mut edits, mut others) = (Edits::default(), Vec::new());
-    crate::gc::sweep::sweep(iter, &mut policy, |edit, _, _| {
+    crate::gc::sweep::sweep(iter, &[], &mut policy, |edit, _, _| {
         match edit {
             Edit::Delete(key) if !tombstones.contains_key(&key) => edits.push(key, LENGTH).unwrap(),
             edit => others.push(edit),
@@ -555,7 +555,7 @@ proptest! {
         let context = context(&schema(), now + 10_000_000, horizon);
         sweep_series(&mut tombstones, &mut records, limits, context.clone());
         let mut edits = Vec::new();
-        crate::gc::sweep::sweep(MapIterator::new(&all), &mut GcPolicy::new(context), |edit, _, _| {
+        crate::gc::sweep::sweep(MapIterator::new(&all), &[], &mut GcPolicy::new(context), |edit, _, _| {
             edits.push(edit);
             Ok(())
         }).unwrap();
