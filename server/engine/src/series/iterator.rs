@@ -16,6 +16,7 @@ use crate::api::EngineError;
 use crate::key::{self, VALUE_LIVE};
 use crate::read::iterator::{EntryIterator, Placement};
 use crate::read::selection::{Rows, Selection};
+use crate::read::values::Comparison;
 use tidemark_base::CommitTs;
 
 /// An [`EntryIterator`] over the cells in the groups that `G` yields.
