@@ -138,8 +138,8 @@ impl RocksEngine {
             return Ok(GcReport::SKIPPED);
         }
         let before = self.filter.cells_dropped.load(Ordering::Relaxed);
+        self.flush()?;
         if plan.compact_cells {
-            self.flush()?;
             self.compact_cells();
         }
         let mut sweeper = Sweeper::collecting(self, input.safe_point);
