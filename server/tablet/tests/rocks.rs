@@ -1,4 +1,4 @@
-//! Tablets on RocksDB: the factory's directory handling, snapshot install, and log replay after a restart.
+//! Tablets on RocksDB: the factory's directory handling, snapshot install, log replay after a restart, and expiry.
 // Tests fail by panicking.
 #![allow(clippy::unwrap_used)]
 
@@ -6,16 +6,20 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tidemark_base::schema::Layout;
 use tidemark_base::{
-    BatchBuilder, ErrorKind, FamilyId, FamilySettings, GroupId, NodeId, ReadSpec, RegionId, RowRange, TableId,
-    TableSchema, TabletId,
+    BatchBuilder, ErrorKind, FamilyId, FamilySettings, GroupId, NodeId, PackedBatch, ReadSpec, RegionId, RowRange,
+    TableId, TableSchema, TabletId,
 };
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
 use tidemark_engine::{Engine, EngineError, RocksSettings, RocksShared};
-use tidemark_runtime::{ClockVerdict, Metrics, SystemClock, Tasks};
-use tidemark_tablet::{EngineFactory, Note, RocksFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
+use tidemark_runtime::{Clock, ClockVerdict, Metrics, SharedClock, SystemClock, Tasks};
+use tidemark_tablet::{
+    EngineFactory, Note, RocksFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings, WriteOutcome,
+};
 
 const TABLET: TabletId = TabletId(7);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -131,9 +135,33 @@ fn a_checkpoint_replaces_an_engine_that_is_still_being_read() {
     assert_eq!(state(&factory.open(TABLET).unwrap()), None);
 }
 
-async fn start(host: &Host, factory: Arc<dyn EngineFactory>) -> Tablet {
+async fn open_host(root: &Path, network: &Arc<MemoryNetwork>) -> Host {
+    let options = HostOptions {
+        node: NodeId(1),
+        log: MemoryLog::new(),
+        snapshot_dir: root.join("snapshots"),
+        transport: network.transport(NodeId(1)),
+        settings: ConsensusSettings::default(),
+        rng_source: tidemark_runtime::RngSource::from_os(),
+        metrics: Metrics::new(),
+        clock: SystemClock::shared(),
+    };
+    Host::open(options).await.unwrap()
+}
+
+async fn write(tablet: &Tablet, batch: PackedBatch) -> WriteOutcome {
+    loop {
+        match tablet.write(batch.clone(), 0).await {
+            // The proposer learns of leadership slightly after the group does.
+            Err(early) if early.kind() == ErrorKind::NotLeader => tokio::time::sleep(Duration::from_millis(5)).await,
+            outcome => return outcome.unwrap(),
+        }
+    }
+}
+
+async fn start(host: &Host, factory: Arc<dyn EngineFactory>, family: FamilySettings, clock: SharedClock) -> Tablet {
     let mut schema = TableSchema::new(RegionId(1));
-    schema.families.push(FamilySettings::new("f", 0));
+    schema.families.push(family);
     let tablet = Tablet::start(TabletOptions {
         descriptor: TabletDescriptor {
             tablet: TABLET,
@@ -143,8 +171,8 @@ async fn start(host: &Host, factory: Arc<dyn EngineFactory>) -> Tablet {
         },
         host: host.clone(),
         factory,
-        clock: SystemClock::shared(),
-        clock_verdict: ClockVerdict::new(SystemClock::shared()),
+        clock: clock.clone(),
+        clock_verdict: ClockVerdict::new(clock),
         tasks: Tasks::new(),
         settings: TabletSettings::default(),
         initial_schema: Some(Arc::new(schema)),
@@ -167,21 +195,16 @@ async fn a_tablet_restarts_from_its_files_and_log() {
     let root = tempfile::tempdir().unwrap();
     let factory: Arc<dyn EngineFactory> = Arc::new(factory(&root.path().join("tablets")));
     let network = MemoryNetwork::new();
-    let host = Host::open(HostOptions {
-        node: NodeId(1),
-        log: MemoryLog::new(),
-        snapshot_dir: root.path().join("snapshots"),
-        transport: network.transport(NodeId(1)),
-        settings: ConsensusSettings::default(),
-        rng_source: tidemark_runtime::RngSource::from_os(),
-        metrics: tidemark_runtime::Metrics::new(),
-        clock: SystemClock::shared(),
-    })
-    .await
-    .unwrap();
+    let host = open_host(root.path(), &network).await;
     let mut handles = Vec::new();
     for round in 0..3u8 {
-        let tablet = start(&host, factory.clone()).await;
+        let tablet = start(
+            &host,
+            factory.clone(),
+            FamilySettings::new("f", 0),
+            SystemClock::shared(),
+        )
+        .await;
         let mut builder = BatchBuilder::new();
         for i in 0..100u8 {
             builder.begin_row(&[round, i]).unwrap();
@@ -189,15 +212,7 @@ async fn a_tablet_restarts_from_its_files_and_log() {
             builder.end_row().unwrap();
         }
         let batch = builder.finish().unwrap();
-        let outcome = loop {
-            match tablet.write(batch.clone(), 0).await {
-                // The proposer learns of leadership slightly after the group does.
-                Err(early) if early.kind() == ErrorKind::NotLeader => {
-                    tokio::time::sleep(Duration::from_millis(5)).await
-                }
-                outcome => break outcome.unwrap(),
-            }
-        };
+        let outcome = write(&tablet, batch).await;
         assert_eq!(outcome.rows_written, 100);
         tablet.read_index().await.unwrap();
         let engine = tablet.engine().unwrap();
@@ -217,5 +232,62 @@ async fn a_tablet_restarts_from_its_files_and_log() {
         // A remaining handle must not keep the engine open.
         handles.push(tablet);
     }
+    host.shutdown(Duration::from_secs(1)).await;
+}
+
+/// The system's clocks, plus the seconds that the test has skipped.
+#[derive(Default)]
+struct SkippingClock(SystemClock, AtomicU64);
+
+impl Clock for SkippingClock {
+    fn now_micros(&self) -> i64 {
+        self.0.now_micros() + self.1.load(Ordering::SeqCst) as i64 * 1_000_000
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.monotonic() + Duration::from_secs(self.1.load(Ordering::SeqCst))
+    }
+}
+
+/// INV-70: the wall clock alone drops nothing, so an idle tablet has to advance and flush its log time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_tablet_drops_an_expired_partition_once_its_flushed_log_has_passed_it() {
+    const HOUR_SECONDS: u64 = 3_600;
+    let (root, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let host = open_host(root.path(), &network).await;
+    let clock = Arc::new(SkippingClock::default());
+    let shared = RocksShared::new(RocksSettings::default()).unwrap();
+    let factory = RocksFactory::new(root.path().join("tablets"), shared, clock.clone()).unwrap();
+    let family = FamilySettings {
+        layout: Layout::Series {
+            block_micros: 1_000_000,
+        },
+        ttl_micros: Some(10 * HOUR_SECONDS as i64 * 1_000_000),
+        ..FamilySettings::new("f", 0)
+    };
+    let mut builder = BatchBuilder::new();
+    builder.begin_row(b"r").unwrap();
+    builder.put(family.id, b"q", clock.now_micros(), b"v").unwrap();
+    builder.end_row().unwrap();
+    let tablet = start(&host, Arc::new(factory), family, clock.clone()).await;
+    write(&tablet, builder.finish().unwrap()).await;
+    // The first seal by age carries the current time block over, and the second encodes it.
+    for _ in 0..4 {
+        tablet.seal_head_if_due().await;
+        clock.1.fetch_add(HOUR_SECONDS, Ordering::SeqCst);
+    }
+    let engine = tablet.engine().unwrap();
+    engine.flush().unwrap();
+    clock.1.fetch_add(10 * HOUR_SECONDS, Ordering::SeqCst);
+    tablet.drop_expired().await;
+    assert!(engine.next_expiry_micros() < Some(clock.now_micros()) && !engine.is_empty().unwrap());
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while !engine.is_empty().unwrap() {
+        assert!(std::time::Instant::now() < deadline, "the partition was not dropped");
+        tablet.maintenance_tick().await;
+        tablet.drop_expired().await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    tablet.stop().await;
     host.shutdown(Duration::from_secs(1)).await;
 }
