@@ -128,7 +128,7 @@ sections! {
         /// Size of one segment file of the shared Raft log; at least 1 MiB.
         log_segment: ByteSize = ByteSize::mib(64),
         /// Interval between garbage collections of a tablet; at least 1ms. A node collects one tablet at a time and
-        /// skips large tablets with few changes.
+        /// examines only the parts of a large one that may hold garbage. Expired series data is dropped regardless.
         #[serde(with = "duration")]
         gc_interval: Duration = Duration::from_secs(3_600),
         /// Interval between background scrubs of a replica, which verify its files and compare it with the other
