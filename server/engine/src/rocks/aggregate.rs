@@ -101,7 +101,7 @@ impl RocksEngine {
                 false => aggregate_cursor(&mut self.bulk_scanner(spec, now_micros, should_continue)?, out),
             };
         }
-        // Dashboards repeat queries of a few rows or of a window of time. A pass over everything would evict their data.
+        // Dashboards repeat queries of a few rows or a window of time. A full pass would evict their data.
         let mode = match (
             in_memory,
             names_few_rows(spec) || spec.filter.timestamps.from > i64::MIN,
