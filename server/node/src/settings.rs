@@ -118,7 +118,8 @@ sections! {
         key: PathBuf = PathBuf::new(),
     }
     storage: StorageSection {
-        /// Overrides the memtables' share of `node.memory`, which is about 30%. The block cache makes up the difference.
+        /// Overrides the memtables' share of `node.memory`, which is about 30%. The block cache makes up the
+        /// difference.
         memtables: AutoSize = AutoSize::AUTO,
         /// The same for the row cache, whose share is about 15%; 0 disables it.
         row_cache: AutoSize = AutoSize::AUTO,

@@ -45,8 +45,8 @@ pub(crate) enum GcDecision {
 /// The kind of a pass over stored entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pass {
-    /// Sees exactly the stored entries of some rows, or at least all that [`Pass::PartialSweep`] does and all cells that
-    /// their tombstones cover.
+    /// Sees exactly the stored entries of some rows, or at least all that [`Pass::PartialSweep`] does and all cells
+    /// that their tombstones cover.
     Sweep,
     /// Sees the stored tombstones of some rows, their whole families with a limit and any other stored cells. It keeps
     /// the tombstones.

@@ -80,7 +80,8 @@ struct Write {
     timestamp: i64,
     commit_ts: CommitTs,
     cells: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// 0: as a point; 1: as a block; 2: as a part of its own, under a numbered key. An existing record is merged with it.
+    /// 0: as a point; 1: as a block; 2: as a part of its own, under a numbered key. An existing record is merged with
+    /// it.
     form: u8,
 }
 

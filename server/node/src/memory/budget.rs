@@ -1,7 +1,7 @@
 //! [`MemoryBudget`]: the division of `node.memory`.
 //!
-//! Memtables and caches fill up and stay full, so together they get at most 71 %. The rest is for the process itself, the
-//! replicas, and the buffers. The buffers' limits add up to more than that, because they count the same requests at
+//! Memtables and caches fill up and stay full, so together they get at most 71 %. The rest is for the process itself,
+//! the replicas, and the buffers. The buffers' limits add up to more than that, because they count the same requests at
 //! different stages and are rarely reached together.
 
 use super::machine;

@@ -5,9 +5,9 @@
 //! slices    each record of the closed one -> blocks and a directory entry, or -> the next generation
 //! retire    the closed generation is deleted; its files go after the next flush
 //! ```
-//! INV-69: every step is an ordinary write, and flushes are atomic, so a crash keeps a prefix of the steps. A slice only
-//! copies entries, and readers take the union of all parts. No prefix can therefore change what a read returns. A sweep
-//! edits all copies of an entry, and a slice excludes it from reading to writing, so a slice revives nothing.
+//! INV-69: every step is an ordinary write, and flushes are atomic, so a crash keeps a prefix of the steps. A slice
+//! only copies entries, and readers take the union of all parts. No prefix can therefore change what a read returns. A
+//! sweep edits all copies of an entry, and a slice excludes it from reading to writing, so a slice revives nothing.
 
 use super::keys::Keys;
 use crate::api::EngineError;
@@ -63,7 +63,8 @@ impl RocksEngine {
         self.seal(|| Some(SealPlan::default()), 1).map(drop)
     }
 
-    /// Seals the oldest generation if `plan` gives a plan. Stops after `records_max` records. Returns true if it finished.
+    /// Seals the oldest generation if `plan` gives a plan. Stops after `records_max` records. Returns true if it
+    /// finished.
     pub(in crate::rocks) fn seal(
         &self,
         plan: impl FnOnce() -> Option<SealPlan>,
