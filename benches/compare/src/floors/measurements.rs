@@ -266,7 +266,7 @@ impl Run<'_> {
         let run = origin.bench(&format!(
             "{fleet} --peer --region-addresses {addresses} --admin-addresses {admin}"
         ))?;
-        for name in ["behind", "lag", "compaction_debt", "sealing_backlog"] {
+        for name in ["behind", "lag", "compaction_debt", "unsealed"] {
             ensure!(run.text(name) == "level", "{name}: {}", run.text(name));
         }
         // Each region has four replicas, and each must seal several times.

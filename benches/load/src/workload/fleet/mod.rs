@@ -218,8 +218,8 @@ impl FleetRun {
         if !self.admin_addresses.is_empty() {
             let debt = ["compaction_debt", "compaction_debt_max_mb"];
             trend(debt, warm, |m| m.compaction_debt_mb, 1.25, 64.0);
-            let backlog = ["sealing_backlog", "sealing_backlog_max_mb"];
-            trend(backlog, warm, |m| m.sealing_backlog_mb, 1.25, 64.0);
+            let unsealed = ["unsealed", "unsealed_max_mb"];
+            trend(unsealed, warm, |m| m.unsealed_mb, 1.25, 64.0);
         }
         // Without expiry, the last quarter of a default run is 1.4 times the third. A shorter run cannot show that.
         let filling = plan.filling() as f64 / 1e6;

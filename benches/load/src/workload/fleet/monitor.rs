@@ -37,7 +37,7 @@ pub struct Moment {
     /// Bytes that compactions have yet to rewrite, over all nodes.
     pub compaction_debt_mb: Option<f64>,
     /// Bytes that wait to be sealed, over all nodes.
-    pub sealing_backlog_mb: Option<f64>,
+    pub unsealed_mb: Option<f64>,
     /// Seals since the nodes started, over all replicas.
     pub seals: Option<f64>,
 }
@@ -50,7 +50,7 @@ impl Moment {
             ("RSS MB", self.rss_mb),
             ("lag s", self.lag_seconds),
             ("debt MB", self.compaction_debt_mb),
-            ("unsealed MB", self.sealing_backlog_mb),
+            ("unsealed MB", self.unsealed_mb),
             ("seals", self.seals),
         ];
         let known = optional.map(|(name, value)| value.map_or(String::new(), |value| format!("  {name} {value:.1}")));
@@ -94,7 +94,7 @@ impl Monitor<'_> {
             disk_mb: disk.map(|bytes| bytes as f64 / 1e6),
             lag_seconds: self.lag_seconds().await,
             compaction_debt_mb: megabytes("tidemark_rocksdb_pending_compaction_bytes"),
-            sealing_backlog_mb: megabytes("tidemark_series_sealing_backlog_bytes"),
+            unsealed_mb: megabytes("tidemark_series_head_bytes"),
             seals: total(&pages, "tidemark_series_seals_total"),
         }
     }
