@@ -36,7 +36,19 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "RocksEngine::parse_feed_item",
         "splits off two fixed-size numbers with checked lengths; the record is a `FeedEntry`",
     ),
-    ("PersistedGc::decode", "any 16 bytes are valid"),
+    (
+        "Ledger::decode",
+        "reads fixed-size numbers with checked lengths; all values are valid",
+    ),
+    ("record_key::parse_start", "any 8 bytes are valid"),
+    (
+        "record_key::parse_partition",
+        "splits off two fixed-size numbers with checked lengths",
+    ),
+    (
+        "record_key::parse_block_key",
+        "splits off three fixed-size numbers with checked lengths",
+    ),
     (
         "ValueType::decode",
         "checks a length, or UTF-8 with the standard library",
