@@ -68,8 +68,8 @@ pub struct RocksEngine {
     /// Serialises flushes, so that `Writer::flushing` belongs to exactly one.
     pub(super) flushing: Mutex<()>,
     pub(super) unflushed_bytes: AtomicU64,
-    /// The number of entries committed since opening. It is incremented after the write, so a
-    /// thread that loads it before scanning sees at least the entries that it counts.
+    /// The number of entries committed since opening. It is incremented after the write, so a thread that loads it
+    /// before scanning sees at least the entries that it counts.
     pub(super) entries_written: AtomicU64,
     /// Serialises GC runs and holds the outcome of the last full one.
     pub(super) last_gc: Mutex<LastGc>,

@@ -13,7 +13,7 @@ use crate::gc::sweep::{Edit, SweepTotals, sweep};
 use crate::gc::target::Target;
 use crate::key::{self, EntryKind, Level};
 use crate::range_entry::RangeEntries;
-use crate::read::iterator::{Cancellable, EntryIterator};
+use crate::read::iterator::EntryIterator;
 use crate::series::record_key::{partition_micros, partition_start};
 use parking_lot::MutexGuard;
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ impl<'a> Sweeper<'a> {
         let (iter, ranges) = engine.sweep_iterator(&RowRange::all(), None);
         let horizon = self.horizon();
         let should_continue = || engine.check_running().is_ok();
-        let mut iter = Cancellable::new(iter, &should_continue);
+        let mut iter = iter.cancellable(&should_continue);
         iter.seek(&[]);
         while let Some(row) = next_deleted_row(&mut iter, horizon)? {
             self.sweep_deleted(&row, Pass::Sweep)?;
@@ -136,7 +136,7 @@ impl<'a> Sweeper<'a> {
             pass,
         });
         let should_continue = || engine.check_running().is_ok();
-        let iter = Cancellable::new(iter, &should_continue);
+        let iter = iter.cancellable(&should_continue);
         let mut edits = EditBatch::default();
         let totals = sweep(iter, start, &mut policy, |edit, family, placement| {
             if let (Edit::Delete(key), true) = (&edit, placement.series) {
