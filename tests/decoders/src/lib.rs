@@ -14,6 +14,7 @@ pub mod corpus;
 mod requests;
 
 use bytes::Bytes;
+use tidemark_base::aggregate::{self, Decoding};
 use tidemark_base::codec::Reader;
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{PackedBatch, ReadFilter, TableSchema, cells};
@@ -29,7 +30,7 @@ const PUBLIC_DECODERS: &[Decoder] = &[
     ("packed-batch", "batch", packed_batch),
     ("packed-cells", "cells", packed_cells),
     ("packed-groups", "groups", |b| {
-        tidemark_base::aggregate::unpack_groups(b, |_, _| {}).is_ok()
+        aggregate::unpack_groups(b, |_, _| {}).is_ok()
     }),
     ("schema", "schema", schema),
     ("filter", "filter", filter),
@@ -197,6 +198,9 @@ fn numbers_of_columns(value: &[u8]) {
     let _ = for_each_segment(value, |segment| {
         segment.timestamps(&mut timestamps)?;
         for column in segment.columns() {
+            for decoding in [Decoding::Float, Decoding::Integer] {
+                let _ = column.summary(decoding, &timestamps);
+            }
             let counts = |read: bool, found: usize| assert!(!read || found == column.cells(), "a number for each cell");
             counts(column.floats(ByteOrder::Big, &mut floats, &mut scratch)?, floats.len());
             let mut texts = Vec::new();

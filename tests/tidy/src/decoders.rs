@@ -23,7 +23,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "called by `batch::decompress` in tests/decoders",
     ),
     ("packed::unpack_groups", "registered by its public path in `aggregate`"),
-    ("RawPoint::parse", "called by `Merger::merge` in tests/decoders"),
+    ("RawPoint::parse", "called by `Merger::union` in tests/decoders"),
     ("row::unpack", "wraps `cells::for_each_cell`, which is registered"),
     ("Target::unpack", "wraps `row::unpack`"),
     (
