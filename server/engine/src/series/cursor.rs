@@ -162,7 +162,7 @@ mod map {
         }
 
         fn corruption(&self, message: String) -> EngineError {
-            EngineError::Inconsistent(message)
+            EngineError::Corruption(message)
         }
     }
 }

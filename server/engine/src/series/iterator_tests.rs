@@ -611,7 +611,7 @@ fn a_column_of_a_time_block_is_a_run() {
 
 #[test]
 fn corruption_is_reported() {
-    let (_, mut records) = both(&[Write {
+    let (_, records) = both(&[Write {
         row: b"r".to_vec(),
         family: 0,
         timestamp: 5,
@@ -619,12 +619,19 @@ fn corruption_is_reported() {
         cells: [(b"q".to_vec(), b"v".to_vec())].into(),
         form: 1,
     }]);
-    let value = records.values_mut().next().unwrap();
-    value[4] ^= 1;
-    let mut series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
-    series.seek(&[]);
-    assert!(series.entry().is_none());
-    assert!(matches!(series.status(), Err(EngineError::Corruption(_))));
+    let (key, intact) = records.first_key_value().unwrap();
+    let mut damaged = intact.clone();
+    damaged[4] ^= 1;
+    for tier in [Tier::Head, Tier::Sealed] {
+        let mut groups = MapGroups::default();
+        // The intact part makes the directory list the column.
+        groups.insert(Tier::Sealed, key, intact.clone());
+        groups.insert(tier, key, damaged.clone());
+        let mut series = SeriesIterator::new(groups, BufferLimits::DEFAULT);
+        series.seek(&[]);
+        assert!(series.entry().is_none());
+        assert!(matches!(series.status(), Err(EngineError::Corruption(_))));
+    }
 }
 
 #[test]
