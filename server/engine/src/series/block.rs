@@ -160,7 +160,7 @@ pub(crate) fn segments_as_blocks(block: &[u8]) -> Result<Vec<Vec<u8>>, Malformed
 }
 
 /// Fills an empty set with the union of stored values, and normalises it.
-fn unite<'a>(
+pub(super) fn unite<'a>(
     column_set: &mut ColumnSet,
     values: impl IntoIterator<Item = &'a [u8]>,
     scratch: &mut DecodeScratch,

@@ -9,6 +9,7 @@
 //! time. Encoded parts are buffered up to a limit and read again beyond it, so a row with years of data costs time but
 //! not memory.
 
+use super::block::unite;
 use super::column_list::{ColumnList, ListedColumn};
 use super::columns::{Column, ColumnSet, digest};
 use super::cursor::{GroupCursor, Tier};
@@ -366,13 +367,14 @@ impl<G: GroupCursor> GroupReader<G> {
         let is_wanted = |qualifier: &[u8]| only.map_or_else(|| is_selected(qualifier), |only| only == qualifier);
         let (block, set) = (&self.blocks[block], &mut self.sets[set]);
         set.clear();
+        let parts = block.parts.clone();
+        let parts = parts.map(|[sealed, head]| self.parts.get(sealed).chain(self.parts.get(head)));
+        let is_whole = only.is_none() && restriction(self.selection.as_ref()).is_none();
         let mut add = |part: &[u8]| set.add_selected(part, &is_wanted, &mut self.scratch);
-        match block.parts.clone() {
-            Some([sealed, head]) => self
-                .parts
-                .get(sealed)
-                .chain(self.parts.get(head))
-                .try_for_each(&mut add)?,
+        match parts {
+            // This reads regular raw points by column.
+            Some(parts) if is_whole => return Ok(unite(set, parts, &mut self.scratch)?),
+            Some(mut parts) => parts.try_for_each(&mut add)?,
             None => read_again(&mut self.cursor, block.start, Tier::All, &mut add)?,
         }
         set.normalize();
@@ -453,10 +455,15 @@ impl<G: GroupCursor> GroupReader<G> {
     }
 }
 
+/// The qualifier filter, unless it selects every column.
+fn restriction(selection: Option<&Selection>) -> Option<&plan::Qualifiers> {
+    let qualifiers = selection.map(|selection| &selection.qualifiers);
+    qualifiers.filter(|qualifiers| !matches!(qualifiers, plan::Qualifiers::Any))
+}
+
 /// Returns a test for the selected qualifiers of a family.
 fn column_filter(selection: Option<&Selection>, family: FamilyId) -> impl Fn(&[u8]) -> bool {
-    let qualifiers = selection.map(|selection| &selection.qualifiers);
-    let qualifiers = qualifiers.filter(|qualifiers| !matches!(qualifiers, plan::Qualifiers::Any));
+    let qualifiers = restriction(selection);
     move |qualifier| qualifiers.is_none_or(|q| q.check(family, qualifier) == plan::Column::Selected)
 }
 
