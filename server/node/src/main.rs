@@ -1,14 +1,14 @@
 //! The entry point of `tidemarkd`: runs the server or a subcommand.
 
+mod allocator;
+
 use clap::Parser;
 use std::process::ExitCode;
 use tidemark_node::config::args::{Cli, Command, ConfigAction};
 use tidemark_node::{config::check, serve};
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
+    tidemark_node::memory::set_page_releaser(allocator::release_free_pages);
     let cli = Cli::parse();
     let outcome = match cli.command {
         Some(Command::Config {

@@ -7,11 +7,12 @@
 use super::machine;
 use crate::settings::RawSettings;
 use anyhow::{Context, Result, ensure};
-use tidemark_services::Admission;
 
 const MIB: u64 = 1 << 20;
 /// Below this, the process and the largest request leave too little for storage.
 const TOTAL_BYTES_MIN: u64 = 256 * MIB;
+/// Enough to receive the largest packed batch, and to scan cells of the largest size.
+const CONNECTION_BYTES_MIN: u64 = 80 * MIB;
 /// The code, stacks and fixed buffers of the process. The percentages apply to the remainder.
 const PROCESS_BYTES: u64 = 64 * MIB;
 
@@ -32,7 +33,7 @@ pub struct MemoryBudget {
     pub log_index: u64,
     /// Entries that each group keeps in that index after a flush, whether or not a replica lags.
     pub log_tail_entries: u64,
-    /// Admitted writes that have not completed.
+    /// Admitted writes that have not completed. Each takes about three times its size on the way to the log.
     pub writes: u64,
     /// Requests and responses of clients and peers.
     pub connections: u64,
@@ -74,8 +75,8 @@ impl MemoryBudget {
             log_cache: (total / 16).min(256 * MIB),
             log_index: total / 16,
             log_tail_entries: (total / (512 << 10)).min(8_192),
-            writes: percent(10).clamp(Admission::WRITE_BYTES_MIN as u64, 1_024 * MIB),
-            connections: (total / 4).max(128 * MIB),
+            writes: percent(5).clamp(12 * MIB, 1_024 * MIB),
+            connections: (total / 4).max(CONNECTION_BYTES_MIN),
             replication: (total / 8).min(512 * MIB),
             flush: (memtables / 4).clamp(64 * MIB, 256 * MIB),
             scans: raw.limits.scans.min((total / (4 * MIB)) as usize),
@@ -101,7 +102,7 @@ mod tests {
             let budget = MemoryBudget::of(&raw(mib)).unwrap();
             let full = budget.memtables + budget.block_cache + budget.row_cache + budget.log_cache;
             assert!((budget.total / 2..budget.total / 4 * 3).contains(&full), "{budget:?}");
-            assert!(budget.writes >= Admission::WRITE_BYTES_MIN as u64);
+            assert!(full + 3 * budget.writes < budget.total, "{budget:?}");
         }
     }
 

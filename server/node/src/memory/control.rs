@@ -1,8 +1,9 @@
 //! The loop that keeps a node within its memory and its writers within what storage sustains.
 //!
 //! ```text
-//! every 200 ms   flush the largest memtables; turn storage's backlog into a write rate (INV-74)
-//! every second   measure compaction and sealing debt; give the block cache what the process has left of `node.memory`
+//! every 200 ms   flush the largest memtables; turn storage's backlog into a write rate (INV-74);
+//!                give the block cache what the process has left of `node.memory`
+//! every second   measure compaction and sealing debt
 //! ```
 //! Each backlog maps to a *pressure* from 0 to 1, and the highest sets the rate. A backlog grows until the rate has
 //! fallen to what storage sustains and then stays level, below the point at which RocksDB would stop all writes.
@@ -67,7 +68,7 @@ impl Gauges {
             ),
             block_cache: gauge(
                 "tidemark_rocksdb_block_cache_limit_bytes",
-                "The block cache's capacity, which shrinks while the process exceeds `node.memory`",
+                "The block cache's capacity, which shrinks as the process nears `node.memory`",
                 budget.block_cache,
             ),
             writes: gauge(
@@ -103,8 +104,8 @@ impl MemoryControl {
                     let stats = spawn_blocking(move || engines.stats()).await;
                     debt = stats.ok().flatten().map_or(0.0, |stats| debt_pressure(&stats));
                 }
-                block_cache = self.resize_block_cache(&rocks, block_cache).await;
             }
+            block_cache = self.resize_block_cache(&rocks, block_cache).await;
             let measured = flush_pressure(unflushed, self.budget.memtables).max(debt);
             pressure = measured.max(pressure - RELIEF_MAX);
             self.admission.set_write_rate(write_rate(pressure, cores));
@@ -121,7 +122,7 @@ impl MemoryControl {
     /// Makes the block cache absorb what no budget counts, such as each replica's own state. Returns its new capacity.
     async fn resize_block_cache(&self, rocks: &Arc<RocksShared>, capacity: u64) -> u64 {
         let (budget, rocks) = (self.budget, rocks.clone());
-        let is_over = machine::resident_bytes().is_some_and(|resident| resident > budget.total);
+        let is_over = machine::resident_bytes().is_some_and(|resident| resident > resident_target(&budget));
         if !is_over && capacity == budget.block_cache {
             return capacity;
         }
@@ -140,11 +141,16 @@ impl MemoryControl {
     }
 }
 
+/// The resident size to aim for. It leaves room for the growth between two rounds.
+fn resident_target(budget: &MemoryBudget) -> u64 {
+    budget.total - (budget.total / 8).min(256 << 20)
+}
+
 /// Shrinks by the whole excess, and grows by a quarter of the room, because the cache fills only later.
 fn block_cache_capacity(budget: &MemoryBudget, capacity: u64, resident: u64) -> u64 {
     let (excess, room) = (
-        resident.saturating_sub(budget.total),
-        budget.total.saturating_sub(resident),
+        resident.saturating_sub(resident_target(budget)),
+        resident_target(budget).saturating_sub(resident),
     );
     (capacity.saturating_sub(excess) + room / 4).clamp(budget.block_cache / 4, budget.block_cache)
 }
@@ -220,7 +226,7 @@ mod tests {
     #[test]
     fn the_block_cache_absorbs_an_excess_and_grows_back() {
         let budget = MemoryBudget::of(&RawSettings::default()).unwrap();
-        let (full, total) = (budget.block_cache, budget.total);
+        let (full, total) = (budget.block_cache, resident_target(&budget));
         assert_eq!(block_cache_capacity(&budget, full, total / 2), full);
         assert_eq!(block_cache_capacity(&budget, full, total + 1_000), full - 1_000);
         assert_eq!(block_cache_capacity(&budget, full, total * 2), full / 4);

@@ -2,6 +2,9 @@
 
 use crate::health::process::named_value;
 use std::path::Path;
+use std::sync::OnceLock;
+
+static PAGE_RELEASER: OnceLock<fn()> = OnceLock::new();
 
 fn read(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()
@@ -36,20 +39,16 @@ pub(super) fn resident_bytes() -> Option<u64> {
     Some(named_value(&read(Path::new("/proc/self/status"))?, "VmRSS:")? as u64 * 1024)
 }
 
-/// Returns free pages to the kernel. RocksDB allocates through glibc, which keeps what is freed in the middle of each
-/// thread's arena, so the resident size would stay at the sum of the arenas' peaks.
-#[cfg(target_env = "gnu")]
-#[allow(unsafe_code)]
-pub(super) fn release_free_pages() {
-    // SAFETY: this is glibc's signature. The function is thread-safe and has no preconditions.
-    unsafe extern "C" {
-        safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
-    }
-    malloc_trim(0);
+/// Sets the function that returns the allocators' free pages to the kernel. The binary chooses the allocators.
+pub fn set_page_releaser(release: fn()) {
+    PAGE_RELEASER.get_or_init(|| release);
 }
 
-#[cfg(not(target_env = "gnu"))]
-pub(super) fn release_free_pages() {}
+pub(super) fn release_free_pages() {
+    if let Some(release) = PAGE_RELEASER.get() {
+        release();
+    }
+}
 
 #[cfg(test)]
 mod tests {

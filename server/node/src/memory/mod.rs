@@ -13,4 +13,5 @@ mod machine;
 mod size;
 
 pub use budget::MemoryBudget;
+pub use machine::set_page_releaser;
 pub use size::AutoSize;

@@ -42,7 +42,7 @@ impl Plan {
     /// The least that the request takes from the write budget. It matters only for a batch that expands to many times
     /// its size, of which the budget would otherwise admit thousands (INV-66).
     pub fn budget_bytes_min(&self) -> usize {
-        (self.expanded_bytes / 8).min(crate::Admission::WRITE_BYTES_MIN)
+        self.expanded_bytes.min(limits::BATCH_EXPANDED_BYTES_MAX) / 8
     }
 
     /// Gives the request its place in a stream.
@@ -60,7 +60,10 @@ pub async fn write(
     let bytes = request.encoded_len();
     let _bytes = context.admission.write(bytes)?;
     let plan = plan(context, &request).await?;
-    let expansion = plan.budget_bytes_min().checked_sub(bytes);
+    let expansion = context
+        .admission
+        .write_charge(plan.budget_bytes_min())
+        .checked_sub(bytes);
     let _expansion = expansion.map(|bytes| context.admission.write(bytes)).transpose()?;
     drop(request);
     execute(context, call, plan, None).await

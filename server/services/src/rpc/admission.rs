@@ -83,9 +83,6 @@ impl ScanPermit {
 }
 
 impl Admission {
-    /// The write budget that admits any valid request.
-    pub const WRITE_BYTES_MIN: usize = 32 << 20;
-
     /// Creates the limits: bytes of in-flight writes and the number of concurrent scans.
     pub fn new(write_bytes_max: usize, scans_max: usize, guard: Arc<dyn DiskGuard>) -> Admission {
         Admission {
@@ -100,7 +97,7 @@ impl Admission {
 
     /// Reserves write budget for a request, or fails with `BUSY`.
     pub fn write(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
-        self.write_bytes.try_acquire(bytes).ok_or_else(|| {
+        self.write_bytes.try_acquire(self.write_charge(bytes)).ok_or_else(|| {
             let held = self.write_bytes.used();
             busy(
                 Reason::WritesBusy,
@@ -111,13 +108,16 @@ impl Admission {
 
     /// Reserves write budget, waiting up to `timeout`. For streams, where flow control makes waiting safe.
     pub async fn write_with_timeout(&self, bytes: usize, timeout: Duration) -> Result<tidemark_runtime::Permit> {
-        match tokio::time::timeout(timeout, self.write_bytes.acquire(bytes)).await {
+        let acquiring = self.write_bytes.acquire(self.write_charge(bytes));
+        match tokio::time::timeout(timeout, acquiring).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(over)) => {
-                Err(Error::invalid(Reason::BatchTooLarge, over.to_string()).action("send smaller batches"))
-            }
-            Err(_) => self.write(bytes),
+            _ => self.write(bytes),
         }
+    }
+
+    /// What a request of `bytes` takes from the write budget. One that exceeds the budget runs alone.
+    pub fn write_charge(&self, bytes: usize) -> usize {
+        bytes.min(self.write_bytes.capacity())
     }
 
     /// False while the write budget is used up, which includes whenever a write is waiting for it.
@@ -273,9 +273,12 @@ mod tests {
         );
         assert_eq!(
             admission.write_with_timeout(101, short).await.unwrap_err().kind(),
-            ErrorKind::InvalidArgument
+            ErrorKind::Busy
         );
         drop(held);
+        let alone = admission.write(101).unwrap();
+        assert!(admission.write(1).is_err() && !admission.has_write_room());
+        drop(alone);
         assert!(admission.write_with_timeout(41, short).await.is_ok());
         let scan = admission.scan().unwrap();
         assert_eq!(admission.scan().unwrap_err().reason(), Reason::ScansBusy);
