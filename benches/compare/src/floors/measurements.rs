@@ -123,6 +123,14 @@ impl Run<'_> {
             || expiring.bench(&fleet),
             || keeping.bench(&format!("{fleet} --no-ttl")),
         )?;
+        // A cluster that is behind writes larger batches, which cost less per sample.
+        let behind = with
+            .number("behind_max_seconds")?
+            .max(without.number("behind_max_seconds")?);
+        ensure!(
+            behind < 5.0,
+            "the load was up to {behind} s behind; keep other work off this machine"
+        );
         let (first, last) = ("first_period_cpu_us_per_sample", "last_period_cpu_us_per_sample");
         let (early, late) = (with.number(first)?, with.number(last)?);
         let gc = "CPU µs/sample on days 32 to 37, with GC and expiry against without";

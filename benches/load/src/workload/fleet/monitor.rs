@@ -85,7 +85,7 @@ impl Monitor<'_> {
         let megabytes = |name: &str| total(&pages, name).map(|bytes| bytes / 1e6);
         Moment {
             seconds,
-            samples: slots * METRICS as u64,
+            samples: self.progress.completed() * METRICS as u64,
             behind_seconds: (seconds - written).max(0.0),
             cpu_seconds: cost.map(|cost| cost.server_cpu_s + cost.client_cpu_s),
             rss_mb: cost

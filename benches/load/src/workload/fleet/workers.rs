@@ -54,6 +54,12 @@ impl Progress {
     pub(super) fn acknowledged(&self) -> u64 {
         self.lock().prefix * self.batch
     }
+
+    /// The number of acknowledged slots, including those after a gap.
+    pub(super) fn completed(&self) -> u64 {
+        let acknowledged = self.lock();
+        (acknowledged.prefix + acknowledged.beyond.len() as u64) * self.batch
+    }
 }
 
 /// Writes the next batch of the timeline.
@@ -177,5 +183,6 @@ mod tests {
             progress.acknowledged()
         };
         assert_eq!([1, 3, 0, 2].map(after), [0, 0, 200, 400]);
+        assert_eq!((after(9), progress.completed()), (400, 500));
     }
 }
