@@ -391,3 +391,33 @@ async fn commit_deadlines_and_batch_tokens_reach_the_leader() {
     let rows = data.read(read("t", &["a"])).await.unwrap().into_inner().rows;
     assert_eq!(stored(&rows[0].cells[0]), b"second");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejected_write_in_a_stream_reports_the_time_and_the_leader() {
+    let world = World::start(3).await;
+    world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
+    // A follower that forwards an expired write names the leader, once it has reached one.
+    let expired = v1::WriteStreamRequest {
+        id: 1,
+        write: Some(v1::WriteRequest {
+            commit_deadline_ms: 1,
+            ..write("t", vec![put("a", "m", "q", 1, "v")])
+        }),
+        timeout_ms: 5_000,
+    };
+    let reported = async {
+        loop {
+            let mut data = world.other(TABLET).await.data();
+            let responses = data.write_stream(tokio_stream::iter([expired.clone()])).await;
+            let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
+            assert!(matches!(
+                response.result,
+                Some(v1::write_stream_response::Result::Error(_))
+            ));
+            if response.time_ms > 1 && response.leader.is_some_and(|leader| leader.tablet == TABLET.0) {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(DEADLINE, reported).await.unwrap();
+}
