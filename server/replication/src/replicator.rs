@@ -116,7 +116,12 @@ impl Replicator {
         ));
         let (monitoring, stopped) = (monitor.clone(), stop.clone());
         options.tasks.spawn("link-monitor", async move {
-            stopped.run_until_cancelled(monitoring.run()).await;
+            // The token comes first, so that a stopped monitor confirms no later change of address.
+            tokio::select! {
+                biased;
+                () = stopped.cancelled() => {}
+                () = monitoring.run() => {}
+            }
         });
         let deps = ShipperDeps {
             location: location.clone(),
