@@ -66,12 +66,12 @@ fn plan(xs: &[i64]) -> Plan {
     let share = |number: i64| (bits_of(zigzag(number)).div_ceil(7).max(1) * 8) as f32 / xs.len() as f32;
     let first = xs.first().copied().unwrap_or(0);
     let mut sample = Sample::new();
-    let (center, bits) = sample.take(xs.len(), 0, |i| xs[i]).fit();
+    let (center, level_bits) = sample.take(xs.len(), 0, |i| xs[i]).fit();
     let mut best = Plan {
         kind: Kind::Level,
         first,
         parameter: center,
-        bits: bits + share(center),
+        bits: level_bits + share(center),
     };
     // No other predictor can make up for its second parameter.
     if xs.len() < 2 || best.bits <= share(first) + share(0) {
@@ -102,7 +102,9 @@ fn plan(xs: &[i64]) -> Plan {
             .cost(0);
         consider(Kind::Delta2, first, delta(1), bits);
     }
-    if let Some(slope) = slope(xs, &mut sample) {
+    // A rise within the noise would only win by the luck of the sample.
+    let rises = |slope: &i64| bits_of(on_line(0, *slope, xs.len()).unsigned_abs()) as f32 > level_bits + 1.0;
+    if let Some(slope) = slope(xs, &mut sample).filter(rises) {
         let (start, bits) = sample
             .take(xs.len(), 0, |i| xs[i].wrapping_sub(on_line(0, slope, i)))
             .fit();
