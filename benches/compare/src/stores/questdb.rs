@@ -18,7 +18,10 @@ const VERSION: &str = "9.3.4";
 const APPLY_TIMEOUT: Duration = Duration::from_secs(900);
 
 pub(super) struct QuestDb {
-    process: Process,
+    /// `None` once it has settled.
+    process: Option<Process>,
+    /// The samples that it last reported.
+    counted: u64,
     host: String,
     root: PathBuf,
     version: String,
@@ -54,7 +57,8 @@ pub(super) fn start(env: &StoreEnv) -> Result<QuestDb> {
     let build = first_value(&host, "select build()")?;
     let version = env.version("questdb", build.as_str().unwrap_or_default())?;
     Ok(QuestDb {
-        process,
+        process: Some(process),
+        counted: 0,
         host,
         root,
         version,
@@ -81,7 +85,7 @@ impl Store for QuestDb {
     }
 
     fn pids(&self) -> Vec<u32> {
-        vec![self.process.pid()]
+        self.process.iter().map(Process::pid).collect()
     }
 
     fn sender(&self) -> Result<Box<dyn Sender>> {
@@ -105,10 +109,27 @@ impl Store for QuestDb {
         Ok(Some(Box::new(SqlReader(Connection::open(&self.host)?))))
     }
 
+    /// Stops QuestDB, which then truncates the hundreds of megabytes that it has preallocated.
     fn settle(&mut self) -> Result<()> {
-        // Applied log segments are deleted shortly afterwards.
-        std::thread::sleep(Duration::from_secs(5));
-        Ok(())
+        self.process.take().map_or(Ok(()), Process::stop)
+    }
+
+    /// The directories `wal1`, `wal2` and so on of each table, whose segments have all been applied.
+    fn log_bytes(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for table in std::fs::read_dir(self.root.join("db"))? {
+            let table = table?.path();
+            if !table.is_dir() {
+                continue;
+            }
+            for entry in std::fs::read_dir(table)? {
+                let entry = entry?;
+                if entry.file_name().to_string_lossy().starts_with("wal") && entry.path().is_dir() {
+                    bytes += disk_bytes(&entry.path())?;
+                }
+            }
+        }
+        Ok(bytes)
     }
 
     fn disk_bytes(&self) -> Result<u64> {
@@ -116,12 +137,14 @@ impl Store for QuestDb {
     }
 
     fn samples(&mut self) -> Result<Option<u64>> {
-        let count = first_value(&self.host, "select count() from m")?;
-        let points = count.as_u64().context("no count in the response")?;
-        Ok(Some(points * self.dataset.metrics))
+        if self.process.is_some() {
+            let count = first_value(&self.host, "select count() from m")?;
+            self.counted = count.as_u64().context("no count in the response")? * self.dataset.metrics;
+        }
+        Ok(Some(self.counted))
     }
 
-    fn stop(self: Box<Self>) -> Result<()> {
-        self.process.stop().context("QuestDB")
+    fn stop(mut self: Box<Self>) -> Result<()> {
+        self.settle().context("QuestDB")
     }
 }
