@@ -125,6 +125,7 @@ impl<'a> RocksBatch<'a> {
                 family = (record.family, engine.block_micros_of(record.family).unwrap_or(1));
             }
             load.record(family.0, family.1, record.start, (key.len() + operand.len()) as u64);
+            load.sample(key, record.start, operand);
         });
     }
 

@@ -19,7 +19,7 @@ use tidemark_base::codec::{Malformed, Reader};
 pub(super) const JOINED: u8 = 3;
 
 /// More than a device that reports once a minute writes to an hourly block, so that its points are encoded only once.
-const PACKED_POINTS_MIN: usize = 64;
+pub(super) const PACKED_POINTS_MIN: usize = 64;
 
 thread_local! {
     static READERS: Cell<u32> = const { Cell::new(0) };

@@ -3,11 +3,16 @@
 //! Sealing a time block that is still being written would split it into parts, which compress worse and read slower.
 //! The decision follows the data instead of the clock, so that it also suits a backfill or a lagging consumer: a
 //! family's *current* time block is the one that has received most of its recent writes, and older ones are finished.
+//!
+//! The exception is a head with many raw points per record whose writes have paused, as after a bulk load. No flush
+//! would pack those points, and every read would merge them again, so it is sealed whole.
 
+use super::merge_operator::{PACKED_POINTS_MIN, values_estimate};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tidemark_base::FamilyId;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Fewer finished bytes than this wait for more, or for the age limit.
 const FINISHED_BYTES_MIN: u64 = 4 << 20;
@@ -18,6 +23,12 @@ const GENERATION_BYTES_MAX: u64 = 16 << 30;
 /// A generation is sealed after two time blocks, within these bounds, so that expiry reaches a quiet tablet.
 const AGE_MIN: Duration = Duration::from_secs(10 * 60);
 const AGE_MAX: Duration = Duration::from_secs(48 * 3_600);
+
+/// Writes have paused after this long without one.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+
+/// How many records are sampled to estimate the points per record.
+const SAMPLED_RECORDS: usize = 8;
 
 /// The weight of earlier writes halves whenever a family has received this much.
 const HALF_LIFE_BYTES: u64 = 256 << 10;
@@ -62,6 +73,11 @@ pub(crate) struct HeadLoad {
     bytes: u64,
     /// When [`HeadLoad::due`] first saw it non-empty.
     since: Option<Duration>,
+    /// The value of `bytes` that [`HeadLoad::due`] last saw, and when it first saw that.
+    unchanged: (u64, Duration),
+    /// The key hashes and point counts of the first records of the time block at `sampled_start`.
+    sampled: Vec<(u64, usize)>,
+    sampled_start: Option<i64>,
 }
 
 impl HeadLoad {
@@ -83,6 +99,26 @@ impl HeadLoad {
         }
     }
 
+    /// Counts the points of a write if its record, which is in the time block at `start`, is among the sampled ones.
+    pub(crate) fn sample(&mut self, key: &[u8], start: i64, operand: &[u8]) {
+        if self.sampled_start < Some(start) {
+            self.sampled_start = Some(start);
+            self.sampled.clear();
+        }
+        let hash = xxh3_64(key);
+        if let Some((_, points)) = self.sampled.iter_mut().find(|(known, _)| *known == hash) {
+            *points += values_estimate(operand);
+        } else if self.sampled.len() < SAMPLED_RECORDS && self.sampled_start == Some(start) {
+            self.sampled.push((hash, values_estimate(operand)));
+        }
+    }
+
+    /// True if most records of the newest time block have enough points to be worth packing.
+    fn is_dense(&self) -> bool {
+        let dense = self.sampled.iter().filter(|(_, points)| *points >= PACKED_POINTS_MIN);
+        2 * dense.count() > self.sampled.len()
+    }
+
     /// Counts bytes that are no new writes. They do not make a time block current, so they are carried only once.
     pub(crate) fn inherit(&mut self, bytes: u64) {
         self.bytes += bytes;
@@ -101,7 +137,12 @@ impl HeadLoad {
         if self.bytes == 0 {
             return None;
         }
-        if self.bytes >= GENERATION_BYTES_MAX {
+        if self.unchanged.0 != self.bytes {
+            self.unchanged = (self.bytes, now);
+        }
+        let has_paused = now.saturating_sub(self.unchanged.1) >= PAUSE_MIN;
+        let is_slow_to_read = has_paused && self.bytes >= FINISHED_BYTES_MIN && self.is_dense();
+        if self.bytes >= GENERATION_BYTES_MAX || is_slow_to_read {
             return Some(SealPlan::default());
         }
         let mut plan = SealPlan::default();
@@ -167,6 +208,26 @@ mod tests {
         let mut next = HeadLoad::default();
         next.inherit(100);
         assert_eq!((carried(&mut next, 0), carried(&mut next, 600)), (None, Some(None)));
+    }
+
+    #[test]
+    fn a_head_with_many_points_per_record_is_sealed_whole_once_writes_pause() {
+        let mut load = HeadLoad::default();
+        let write_rows = |load: &mut HeadLoad, rows: u8| {
+            for row in 0..rows {
+                load.record(FAMILY, HOUR, 0, 1_000);
+                load.sample(&[row], 0, b"point");
+            }
+        };
+        (1..PACKED_POINTS_MIN).for_each(|_| write_rows(&mut load, 100));
+        (0..1_000).for_each(|_| write_rows(&mut load, 1));
+        let sparse = (carried(&mut load, 0), carried(&mut load, 50));
+        assert_eq!(sparse, (None, None), "only one row is dense");
+        for second in 51..60 {
+            write_rows(&mut load, 100);
+            assert_eq!(carried(&mut load, second), None, "writes continue");
+        }
+        assert_eq!((carried(&mut load, 60), carried(&mut load, 61)), (None, Some(None)));
     }
 
     #[test]
