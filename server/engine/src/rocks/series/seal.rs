@@ -246,6 +246,7 @@ impl<'a> Sealer<'a> {
         // Without the family's settings, the partition is unknown.
         let Some(length) = block_micros.filter(|_| !is_carried).map(partition_micros) else {
             self.carried_bytes += value.len() as u64;
+            engine.series.load.lock().sample(key, start, value);
             self.batch
                 .merge_cf(engine.head_cf(), head_key(self.generation + 1, key), value);
             return Ok(());
