@@ -17,6 +17,11 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Fewer finished bytes than this wait for more, or for the age limit.
 const FINISHED_BYTES_MIN: u64 = 4 << 20;
 
+/// A read lists the columns of every time block in the head. A small head is therefore also sealed once its finished
+/// bytes amount to this many full time blocks, as in the backfill of a few rows, and to at least this size.
+const DEEP_BLOCKS_MIN: u64 = 3;
+const DEEP_BYTES_MIN: u64 = 64 << 10;
+
 /// A generation is sealed at this size, even in the middle of a time block.
 const GENERATION_BYTES_MAX: u64 = 16 << 30;
 
@@ -158,8 +163,11 @@ impl HeadLoad {
         }
         let age_max = Duration::from_micros(block_micros.saturating_mul(2)).clamp(AGE_MIN, AGE_MAX);
         let age = now.saturating_sub(*self.since.get_or_insert(now));
+        let blocks = self.families.values().flat_map(|load| load.blocks.values());
+        let largest = blocks.map(|block| block.bytes).max().unwrap_or(0);
+        let finished_min = (DEEP_BLOCKS_MIN * largest).clamp(DEEP_BYTES_MIN, FINISHED_BYTES_MIN);
         // Carrying rewrites the records, so it must not cost more than the seal itself.
-        (finished >= FINISHED_BYTES_MIN.max(carried) || age >= age_max).then_some(plan)
+        (finished >= finished_min.max(carried) || age >= age_max).then_some(plan)
     }
 }
 
@@ -196,6 +204,19 @@ mod tests {
         assert_eq!(carried(&mut load, 0), None, "nor does a backfill");
         write(&mut load, |_| 101);
         assert_eq!(carried(&mut load, 0), Some(Some(101 * HOUR..=102 * HOUR)));
+    }
+
+    #[test]
+    fn a_small_head_is_sealed_once_it_is_several_blocks_deep() {
+        for (block_bytes, is_due) in [(100_000, true), (1_000, false)] {
+            let mut load = HeadLoad::default();
+            for hour in 0..3 {
+                load.record(FAMILY, HOUR, hour * HOUR, block_bytes);
+                assert_eq!(carried(&mut load, 0), None);
+            }
+            load.record(FAMILY, HOUR, 3 * HOUR, block_bytes);
+            assert_eq!(carried(&mut load, 0), is_due.then_some(Some(3 * HOUR..=4 * HOUR)));
+        }
     }
 
     #[test]
