@@ -19,7 +19,7 @@ const FINISHED_BYTES_MIN: u64 = 4 << 20;
 
 /// A read lists the columns of every time block in the head. A small head is therefore also sealed once its finished
 /// bytes amount to this many full time blocks, as in the backfill of a few rows, and to at least this size.
-const DEEP_BLOCKS_MIN: u64 = 3;
+const DEEP_BLOCKS_MIN: u64 = 2;
 const DEEP_BYTES_MIN: u64 = 64 << 10;
 
 /// A generation is sealed at this size, even in the middle of a time block.
@@ -210,12 +210,12 @@ mod tests {
     fn a_small_head_is_sealed_once_it_is_several_blocks_deep() {
         for (block_bytes, is_due) in [(100_000, true), (1_000, false)] {
             let mut load = HeadLoad::default();
-            for hour in 0..3 {
+            for hour in 0..2 {
                 load.record(FAMILY, HOUR, hour * HOUR, block_bytes);
                 assert_eq!(carried(&mut load, 0), None);
             }
-            load.record(FAMILY, HOUR, 3 * HOUR, block_bytes);
-            assert_eq!(carried(&mut load, 0), is_due.then_some(Some(3 * HOUR..=4 * HOUR)));
+            load.record(FAMILY, HOUR, 2 * HOUR, block_bytes);
+            assert_eq!(carried(&mut load, 0), is_due.then_some(Some(2 * HOUR..=3 * HOUR)));
         }
     }
 
