@@ -2,6 +2,9 @@
 //!
 //! A write wakes a dozen threads in turn. On a busy core each of them waits for the running thread's time slice, which
 //! is milliseconds. A thread that yields shortens that wait to [`RUN`], and loses nothing while the core is free.
+//!
+//! Yielding alone leaves the cores saturated: a scan feeds threads that encode, send and decode its results, and those
+//! do not yield. While the node applies writes, a scan whose core is wanted therefore also pauses.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +20,22 @@ const RUN_PER_WAIT_DIVISOR: u32 = 4;
 const CLOSE_CALLS: Duration = Duration::from_micros(2);
 const SKIPPED_CALLS: u64 = 31;
 
+/// A yield that lasts longer has let another thread run.
+const CONTENDED: Duration = Duration::from_micros(30);
+/// A scan's pause, and the fraction of its whole wait for which it runs afterwards.
+const PAUSE: Duration = Duration::from_millis(3);
+const RUN_PER_PAUSE_DIVISOR: u32 = 16;
+/// How long after a write more of them are expected.
+const WRITES_EXPECTED: Duration = Duration::from_millis(30);
+
+/// Counts applied writes. It is process-wide because the cores are.
+static WRITES: AtomicU64 = AtomicU64::new(0);
+
+/// Tells the scans that the node is applying writes.
+pub fn note_write() {
+    WRITES.fetch_add(1, Relaxed);
+}
+
 /// Yields the core at intervals. Create one when the work starts.
 #[derive(Debug)]
 pub struct Yielder {
@@ -27,6 +46,10 @@ pub struct Yielder {
     read_nanos: AtomicU64,
     skipped: AtomicU64,
     skips_left: AtomicU64,
+    may_pause: bool,
+    /// The last value of [`WRITES`] seen, and until when more are expected, in nanoseconds since `started`.
+    writes: AtomicU64,
+    writes_until_nanos: AtomicU64,
 }
 
 impl Default for Yielder {
@@ -37,11 +60,22 @@ impl Default for Yielder {
             read_nanos: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
             skips_left: AtomicU64::new(0),
+            may_pause: false,
+            writes: AtomicU64::new(WRITES.load(Relaxed)),
+            writes_until_nanos: AtomicU64::new(0),
         }
     }
 }
 
 impl Yielder {
+    /// A yielder that also pauses. Not for work that writes depend on, which would fall behind.
+    pub fn for_scan() -> Yielder {
+        Yielder {
+            may_pause: true,
+            ..Yielder::default()
+        }
+    }
+
     /// Lets waiting threads run, if that is due. Call it often, and without holding a lock.
     #[inline]
     pub fn yield_if_due(&self) {
@@ -66,14 +100,30 @@ impl Yielder {
             return;
         }
         std::thread::yield_now();
-        let due = next_yield(before, self.started.elapsed());
+        let after = self.started.elapsed();
+        let due = if self.must_pause(before, after, WRITES.load(Relaxed)) {
+            std::thread::sleep(PAUSE);
+            next_yield(before, self.started.elapsed(), RUN_PER_PAUSE_DIVISOR)
+        } else {
+            next_yield(before, after, RUN_PER_WAIT_DIVISOR)
+        };
         self.due_nanos.store(due.as_nanos() as u64, Relaxed);
+    }
+
+    /// Whether to pause after a yield from `before` to `after`, given the count of `writes`.
+    fn must_pause(&self, before: Duration, after: Duration, writes: u64) -> bool {
+        if self.writes.swap(writes, Relaxed) != writes {
+            self.writes_until_nanos
+                .store((after + WRITES_EXPECTED).as_nanos() as u64, Relaxed);
+        }
+        let expects_writes = (after.as_nanos() as u64) < self.writes_until_nanos.load(Relaxed);
+        self.may_pause && expects_writes && after.saturating_sub(before) > CONTENDED
     }
 }
 
 /// When to yield again, after a yield that lasted from `before` to `after`.
-fn next_yield(before: Duration, after: Duration) -> Duration {
-    after + RUN.max(after.saturating_sub(before) / RUN_PER_WAIT_DIVISOR)
+fn next_yield(before: Duration, after: Duration, divisor: u32) -> Duration {
+    after + RUN.max(after.saturating_sub(before) / divisor)
 }
 
 #[cfg(test)]
@@ -83,7 +133,18 @@ mod tests {
     #[test]
     fn a_thread_that_waited_long_runs_longer() {
         let ms = Duration::from_millis;
-        assert_eq!(next_yield(ms(10), ms(10)), ms(10) + RUN);
-        assert_eq!(next_yield(ms(10), ms(18)), ms(20));
+        assert_eq!(next_yield(ms(10), ms(10), 4), ms(10) + RUN);
+        assert_eq!(next_yield(ms(10), ms(18), 4), ms(20));
+    }
+
+    #[test]
+    fn a_scan_pauses_only_for_writes_on_a_contended_core() {
+        let (ms, scan) = (Duration::from_millis, Yielder::for_scan());
+        let writes = scan.writes.load(Relaxed);
+        assert!(!scan.must_pause(ms(10), ms(11), writes), "no writes");
+        assert!(!scan.must_pause(ms(12), ms(12), writes + 1), "a free core");
+        assert!(scan.must_pause(ms(13), ms(14), writes + 1));
+        assert!(!scan.must_pause(ms(99), ms(100), writes + 1), "the writes have ended");
+        assert!(!Yielder::default().must_pause(ms(13), ms(14), writes + 1));
     }
 }

@@ -82,7 +82,7 @@ pub async fn spawn_scan<T: Send + 'static>(
     let awaited = Arc::downgrade(&caller);
     let run = move || {
         let _held = held;
-        let yielder = tidemark_runtime::Yielder::default();
+        let yielder = tidemark_runtime::Yielder::for_scan();
         work(&|| {
             yielder.yield_if_due();
             awaited.strong_count() > 0

@@ -411,7 +411,7 @@ impl Reader {
     fn run(mut self, out: &BlockingSender<v1::ScanResponse>) -> Result<()> {
         let engine = self.tablet.engine().map_err(tidemark_tablet::engine_error)?;
         let error = tidemark_tablet::engine_error;
-        let yielder = tidemark_runtime::Yielder::default();
+        let yielder = tidemark_runtime::Yielder::for_scan();
         let keep_reading = || {
             yielder.yield_if_due();
             !out.is_closed()

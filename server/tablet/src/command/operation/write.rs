@@ -104,6 +104,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
 }
 
 pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    tidemark_runtime::yielding::note_write();
     let mut results = Vec::with_capacity(command.batches.len());
     for client in &command.batches {
         ctx.record_local_commit_ts(client.first, client.batch.rows_len())?;
