@@ -26,7 +26,7 @@ const DEEP_BYTES_MIN: u64 = 64 << 10;
 const GENERATION_BYTES_MAX: u64 = 16 << 30;
 
 /// A generation is sealed after two time blocks, within these bounds, so that expiry reaches a quiet tablet.
-const AGE_MIN: Duration = Duration::from_secs(10 * 60);
+const AGE_MIN: Duration = Duration::from_secs(60);
 const AGE_MAX: Duration = Duration::from_secs(48 * 3_600);
 
 /// Writes have paused after this long without one.
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(carried(&mut load, 7_210), Some(Some(0..=HOUR)));
         let mut next = HeadLoad::default();
         next.inherit(100);
-        assert_eq!((carried(&mut next, 0), carried(&mut next, 600)), (None, Some(None)));
+        assert_eq!((carried(&mut next, 0), carried(&mut next, 60)), (None, Some(None)));
     }
 
     #[test]
