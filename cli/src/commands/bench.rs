@@ -57,7 +57,10 @@ pub(crate) async fn run(bench: Bench, context: &Context) -> Result<()> {
     if failed > 0 {
         let message = format!(
             "{failed} operations failed or returned wrong results: {}",
-            report.first_error.unwrap_or_default()
+            report
+                .first_error
+                .as_deref()
+                .unwrap_or("a read differs from what was written")
         );
         return Err(Failure::new(ExitStatus::Rejected, message).partial());
     }

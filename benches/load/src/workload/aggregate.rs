@@ -59,7 +59,7 @@ impl Aggregate {
             options_of(self),
         )
         .await?;
-        add_read_figures(&mut report, &self.fleet, self.rounds);
+        add_read_figures(&mut report, &self.fleet, self.load.clients);
         report.note("computed by the servers; samples are the cells aggregated, and rows are the groups returned");
         Ok(report)
     }

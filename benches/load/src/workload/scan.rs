@@ -61,7 +61,7 @@ impl Scan {
             options_of(self),
         )
         .await?;
-        add_read_figures(&mut report, &self.fleet, self.rounds);
+        add_read_figures(&mut report, &self.fleet, self.load.clients);
         Ok(report)
     }
 }
@@ -87,8 +87,9 @@ pub(super) fn unlimited(load: &Load) -> RunLimits {
     load.limits(u64::MAX)
 }
 
-pub(super) fn add_read_figures(report: &mut Report, fleet: &Fleet, rounds: u64) {
-    let read = fleet.samples() * rounds;
+pub(super) fn add_read_figures(report: &mut Report, fleet: &Fleet, clients: Option<u64>) {
+    // A time limit can end the run before its last round.
+    let read = fleet.samples() * report.ops / ranges(fleet, clients).count().max(1) as u64;
     report.figure("cells_read", read);
     report.figure("cells_read_per_s", round(read as f64 / report.seconds, 0));
     if let Some(cost) = report.cost {
