@@ -67,7 +67,7 @@ const ROCKS_GAUGES: [Declaration<RocksStats, u64>; 9] = [
     ),
     (
         "tidemark_series_head_bytes",
-        "Bytes of series writes that have not been encoded into blocks yet, before compression",
+        "Bytes of series writes that have not been encoded into blocks yet; an estimate",
         |stats| stats.head_bytes,
     ),
     (
