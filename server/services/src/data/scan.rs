@@ -421,6 +421,8 @@ impl Reader {
             .map_err(error)?;
         let mut now = self.clock.monotonic();
         while cursor.advance().map_err(error)? {
+            // The engine calls `keep_reading` only between runs, which can be thousands of cells.
+            yielder.yield_if_due();
             // Only the start of a row can close a message by age, and reading the clock costs as much as a cell.
             if cursor.is_row_start() {
                 now = self.clock.monotonic();
