@@ -11,10 +11,8 @@ use anyhow::{Context, Result, ensure};
 const MIB: u64 = 1 << 20;
 /// Below this, the process and the largest request leave too little for storage.
 const TOTAL_BYTES_MIN: u64 = 256 * MIB;
-/// Enough to receive the largest packed batch, and to scan cells of the largest size.
-const CONNECTION_BYTES_MIN: u64 = 80 * MIB;
-/// The code, stacks and fixed buffers of the process. The percentages apply to the remainder.
-const PROCESS_BYTES: u64 = 64 * MIB;
+/// The code, stacks, fixed buffers and allocator slack of a busy process. The percentages apply to the remainder.
+const PROCESS_BYTES: u64 = 128 * MIB;
 
 /// The sizes that follow from `node.memory`, in bytes unless their names say otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,11 +70,11 @@ impl MemoryBudget {
             memtables,
             block_cache: percent(65) - fixed,
             row_cache,
-            log_cache: (total / 16).min(256 * MIB),
+            log_cache: percent(6).min(256 * MIB),
             log_index: total / 16,
             log_tail_entries: (total / (512 << 10)).min(8_192),
             writes: percent(5).clamp(12 * MIB, 1_024 * MIB),
-            connections: (total / 4).max(CONNECTION_BYTES_MIN),
+            connections: (total / 4).min(percent(38)),
             replication: (total / 8).min(512 * MIB),
             flush: (memtables / 4).clamp(64 * MIB, 256 * MIB),
             scans: raw.limits.scans.min((total / (4 * MIB)) as usize),
@@ -101,7 +99,7 @@ mod tests {
         for mib in [256, 1_000, 4_096, 1 << 20] {
             let budget = MemoryBudget::of(&raw(mib)).unwrap();
             let full = budget.memtables + budget.block_cache + budget.row_cache + budget.log_cache;
-            assert!((budget.total / 2..budget.total / 4 * 3).contains(&full), "{budget:?}");
+            assert!((budget.total / 3..budget.total / 4 * 3).contains(&full), "{budget:?}");
             assert!(full + 3 * budget.writes < budget.total, "{budget:?}");
         }
     }

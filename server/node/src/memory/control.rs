@@ -27,7 +27,7 @@ const PENDING_COMPACTION_BYTES: Range<u64> = 16 << 30..64 << 30;
 /// Bytes of series writes that are overdue for sealing.
 const SEALING_BACKLOG_BYTES: Range<u64> = 1 << 30..16 << 30;
 /// A smaller memtable budget fills within a round even if flushes keep up.
-const MEMTABLE_BYTES_MIN: u64 = 64 << 20;
+const MEMTABLE_BYTES_MIN: u64 = 32 << 20;
 /// The write rate at the least pressure, which is more than a core applies.
 const BYTES_PER_SECOND_AND_CORE: f64 = (32 << 20) as f64;
 /// Full pressure divides that rate by this.
