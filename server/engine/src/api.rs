@@ -440,7 +440,8 @@ pub trait Engine: Send + Sync {
     /// accumulated, and leaves expired series cells to [`Engine::drop_expired`]. Reports `skipped` if nothing was due.
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError>;
 
-    /// False if [`Engine::collect_garbage`] would skip. The safe point need not be durable. May read from disk.
+    /// False if [`Engine::collect_garbage`] would skip. The safe point need not be durable. May read from disk,
+    /// and notes the partitions that it finds free of garbage.
     fn is_gc_due(&self, _safe_point: GcSafePoint) -> Result<bool, EngineError> {
         Ok(true)
     }

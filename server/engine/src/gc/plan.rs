@@ -234,7 +234,7 @@ impl Ledger {
     pub(crate) fn record_plan(&mut self, plan: &Plan, input: &PlanInput<'_>, horizon: CommitTs) {
         let now_micros = input.safe_point.now_micros;
         self.settings = input.settings();
-        self.units.retain(|unit, _| input.units.contains_key(unit));
+        self.forget_dropped(input);
         if plan.sweep_tombstones {
             (self.swept_horizon, self.swept_at_micros) = (horizon, now_micros);
         }
@@ -244,6 +244,11 @@ impl Ledger {
         if plan.prune_directory {
             self.pruned_at_micros = now_micros;
         }
+    }
+
+    /// Forgets the units that no longer exist.
+    pub(crate) fn forget_dropped(&mut self, input: &PlanInput<'_>) {
+        self.units.retain(|unit, _| input.units.contains_key(unit));
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -60,7 +60,35 @@ impl RocksEngine {
             return Ok(false);
         };
         let input = self.plan_input(safe_point, &schema, &ranges)?;
-        Ok(!self.ledger(safe_point)?.plan(&input).is_empty())
+        let mut ledger = self.ledger(safe_point)?;
+        self.pass_clean_partitions(&mut ledger, &input)?;
+        Ok(!ledger.plan(&input).is_empty())
+    }
+
+    /// Records the due partitions as examined, up to the first with overwritten cells. That drops nothing, so it needs
+    /// no durable safe point, and appends never cost the flushes of a GC.
+    fn pass_clean_partitions(&self, ledger: &mut Ledger, input: &PlanInput<'_>) -> Result<(), EngineError> {
+        let before = ledger.clone();
+        for (family, start) in ledger.plan(input).partitions {
+            let (mut stats, mut is_clean) = (GcStats::default(), true);
+            stats.entries = self.find_overwrites(family, start, |_, _, _| {
+                is_clean = false;
+                Ok(())
+            })?;
+            if !is_clean {
+                break;
+            }
+            let start = Some(start);
+            let unit = Unit { family, start };
+            let bytes = input.units.get(&unit).copied().unwrap_or(0);
+            ledger.record_unit(unit, bytes, stats, input.safe_point.now_micros);
+        }
+        if *ledger != before {
+            ledger.forget_dropped(input);
+            self.write(|batch| batch.put_cf(self.state_cf(), GC_LEDGER_KEY, ledger.encode()))?;
+            self.request_flush();
+        }
+        Ok(())
     }
 
     /// Runs every task of a large tablet's GC, whatever the size of the tablet and whether or not they are due; for

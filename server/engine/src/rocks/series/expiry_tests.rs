@@ -151,14 +151,18 @@ fn a_large_tablet_is_rewritten_for_replays_and_deletes_but_not_for_appends() {
     drop(engine);
     engine = open(&dir, None);
     assert_eq!(engine.is_gc_due(safe_point(1)), Ok(false), "not after a restart either");
+    put(&engine, "d", CELLS..2 * CELLS, 1);
+    assert_eq!(engine.is_gc_due(safe_point(1)), Ok(false), "nor for new partitions");
 
     for row in ["a", "b"] {
         put(&engine, row, 0..CELLS, 3);
     }
+    assert_eq!(engine.is_gc_due(safe_point(2)), Ok(true));
+    let bytes = bytes / 3 * 4;
     assert_eq!(engine.collect_garbage(safe_point(2)).unwrap().cells_dropped, 0);
     assert_eq!(engine.is_gc_due(safe_point(2)), Ok(false), "the horizon is held");
     engine.collect_garbage(safe_point(3)).unwrap();
-    assert_eq!(stored(&engine), 3 * CELLS);
+    assert_eq!(stored(&engine), 4 * CELLS);
     assert!(block_bytes(&engine) < bytes + bytes / 10);
 
     let mut batch = engine.write_batch();
@@ -170,6 +174,6 @@ fn a_large_tablet_is_rewritten_for_replays_and_deletes_but_not_for_appends() {
     });
     batch.commit().unwrap();
     assert_eq!(engine.collect_garbage(safe_point(4)).unwrap().tombstones_dropped, 1);
-    assert_eq!((stored(&engine), directory_entries(&engine)), (2 * CELLS, 2));
-    assert!(block_bytes(&engine) < bytes * 3 / 4);
+    assert_eq!((stored(&engine), directory_entries(&engine)), (3 * CELLS, 3));
+    assert!(block_bytes(&engine) < bytes * 13 / 16);
 }
