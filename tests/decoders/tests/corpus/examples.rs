@@ -197,8 +197,8 @@ fn series_records() -> Vec<Example> {
     }
     vec![
         ("series-record", "point", point(5_000, "20.5")),
-        ("series-record", "block", block),
-        ("series-record", "joined", joined),
+        ("series-record", "block-2", block),
+        ("series-record", "joined-2", joined),
     ]
 }
 
