@@ -1,7 +1,7 @@
 //! [`Yielder`]: lowers the CPU priority of long blocking work, such as a scan, by yielding the core (ADR 48).
 //!
 //! A write wakes a dozen threads in turn. On a busy core each of them waits for the running thread's time slice, which
-//! is milliseconds. A thread that yields shortens that wait to [`RUN`], and loses nothing while the core is free.
+//! is milliseconds. A thread that yields shortens that wait to 150 µs, and loses nothing while the core is free.
 //!
 //! Yielding alone leaves the cores saturated: a scan feeds threads that encode, send and decode its results, and those
 //! do not yield. While the node applies writes, a scan whose core is wanted therefore also pauses.

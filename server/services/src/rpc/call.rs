@@ -208,7 +208,7 @@ where
     tokio::spawn(run_stream(name, out, work));
 }
 
-/// Like [`spawn_stream`], but runs `work` here until it has a message for `receiver`, for at most [`INLINE_MAX`]. The
+/// Like [`spawn_stream`], but runs `work` here until it has a message for `receiver`, for at most `INLINE_MAX`. The
 /// headers, message and trailers of a quick response then leave in one write, and wake the client once.
 pub async fn start_stream<T, F>(
     name: &'static str,
