@@ -260,7 +260,7 @@ pub(crate) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
     }
 }
 
-/// The difference between all neighbours, as in a clock without jitter. Three values may be smaller in another form.
+/// The constant step between values, as in a clock without jitter. Three values may be smaller in another form.
 fn constant_step(xs: &[i64]) -> Option<i64> {
     let [first, second, _, _, ..] = xs else { return None };
     let step = second.wrapping_sub(*first);
