@@ -255,12 +255,10 @@ impl Tablet {
         self.shared().backlog_end.lock().take_if(is_released).is_some()
     }
 
-    /// True if unacknowledged feed records take a quarter of the tablet's disk space. This is observed while they
-    /// exist, because a background compaction may remove them as soon as they are trimmed.
+    /// This is observed while the records exist, because a background compaction may remove them once they are trimmed.
     fn has_large_backlog(&self) -> bool {
         let backlog = self.replication_state().feed_bytes;
-        let is_large = |engine: Arc<dyn Engine>| backlog.min(engine.feed_disk_bytes()) > engine.disk_bytes() / 4;
-        backlog >= TRIMMED_FEED_BYTES_MIN && self.engine().is_ok_and(is_large)
+        self.engine().is_ok_and(|engine| is_large_backlog(backlog, &*engine))
     }
 
     fn gc_interval_micros(&self) -> i64 {
@@ -276,6 +274,11 @@ impl Tablet {
     fn token_expiry_due(&self) -> bool {
         self.shared().rounds.fetch_add(1, Ordering::Relaxed).is_multiple_of(60)
     }
+}
+
+/// True if `bytes` of feed records take a quarter of the tablet's disk space.
+pub(crate) fn is_large_backlog(bytes: u64, engine: &dyn Engine) -> bool {
+    bytes >= TRIMMED_FEED_BYTES_MIN && bytes.min(engine.feed_disk_bytes()) > engine.disk_bytes() / 4
 }
 
 /// A per-tablet offset within `span`. Fibonacci hashing spreads consecutive IDs far apart.

@@ -235,7 +235,11 @@ impl Shared {
             self.sweep_requested.notify_one();
         }
         let feed_bytes = if state.has_peers() { engine.feed_bytes() } else { 0 };
-        self.replication.send_replace(Arc::new(state.publish(feed_bytes)));
+        let before = self.replication.send_replace(Arc::new(state.publish(feed_bytes)));
+        // A backlog can build up and be trimmed between two rounds of maintenance.
+        if crate::maintenance::is_large_backlog(before.feed_bytes.saturating_sub(feed_bytes), engine) {
+            *self.backlog_end.lock() = Some(before.last_commit_ts);
+        }
     }
 
     /// Flushes the engine and advances the log clock. Blocks.
