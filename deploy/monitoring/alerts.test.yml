@@ -384,6 +384,18 @@ tests:
         expr: count by (region) (ALERTS{alertname="TidemarkWritesStalled",alertstate="firing"})
         exp_samples: [{labels: '{region="east"}', value: 3}]
 
+  - name: TidemarkSealingBehind
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_series_sealing_backlog_bytes{region="east",instance="1"}', values: '0x4 500000000x35'}
+      - {series: 'tidemark_series_sealing_backlog_bytes{region="west",instance="1"}', values: '0x4 500000000x9 0x25'}
+      - {series: 'tidemark_series_sealing_backlog_bytes{region="west",instance="2"}', values: '1000000x40'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="TidemarkSealingBehind",alertstate="firing"}'}
+      - eval_time: 23m
+        expr: count by (region) (ALERTS{alertname="TidemarkSealingBehind",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+
   - name: TidemarkClockUntrusted
     interval: 1m
     input_series:

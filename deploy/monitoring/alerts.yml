@@ -278,6 +278,14 @@ groups:
           summary: "Writes on {{ $labels.instance }} wait for flushes or compactions."
           runbook_url: docs/operations/monitoring.md#writes-stall
 
+      - alert: TidemarkSealingBehind
+        expr: tidemark_series_sealing_backlog_bytes > 256 * 1024 * 1024
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize1024 }}B of series writes on {{ $labels.instance }} are overdue for sealing."
+          runbook_url: docs/operations/monitoring.md#sealing-falls-behind
+
   - name: tidemark-clocks
     rules:
       - alert: TidemarkClockUntrusted

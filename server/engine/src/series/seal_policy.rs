@@ -6,6 +6,9 @@
 //!
 //! The exception is a head with many raw points per record whose writes have paused, as after a bulk load. No flush
 //! would pack those points, and every read would merge them again, so it is sealed whole.
+//!
+//! A head holds one time block when its seal becomes due, and two if the seal takes until the next is due. Anything
+//! beyond that is the *backlog*: seals then stop yielding their core, and the node throttles writes (ADR 48).
 
 use super::merge_operator::{PACKED_POINTS_MIN, values_estimate};
 use std::collections::BTreeMap;
@@ -21,6 +24,9 @@ const FINISHED_BYTES_MIN: u64 = 4 << 20;
 /// bytes amount to this many full time blocks, as in the backfill of a few rows, and to at least this size.
 const DEEP_BLOCKS_MIN: u64 = 2;
 const DEEP_BYTES_MIN: u64 = 64 << 10;
+
+/// A head is overdue by what it holds beyond this many time blocks.
+const TIMELY_BLOCKS_MAX: u64 = 2;
 
 /// A generation is sealed at this size, even in the middle of a time block.
 const GENERATION_BYTES_MAX: u64 = 16 << 30;
@@ -63,11 +69,30 @@ impl FamilyLoad {
     }
 }
 
+/// How a generation's bytes divide among its time blocks.
+#[derive(Default)]
+struct Volume {
+    finished: u64,
+    unfinished: u64,
+    /// The sum of each family's largest time block.
+    full_block: u64,
+}
+
+impl Volume {
+    fn is_due(&self) -> bool {
+        let finished_min = (DEEP_BLOCKS_MIN * self.full_block).clamp(DEEP_BYTES_MIN, FINISHED_BYTES_MIN);
+        // Carrying rewrites the records, so it must not cost more than the seal itself.
+        self.finished >= finished_min.max(self.unfinished)
+    }
+}
+
 /// What a seal leaves in the head.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SealPlan {
     /// The time blocks whose records move to the next generation instead of being sealed.
     pub(crate) carried: BTreeMap<FamilyId, RangeInclusive<i64>>,
+    /// The generation has a backlog, so the seal must not yield to other work.
+    pub(crate) is_overdue: bool,
 }
 
 /// The writes that the open generation has received.
@@ -133,8 +158,26 @@ impl HeadLoad {
         self.bytes
     }
 
-    pub(crate) fn excess_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(GENERATION_BYTES_MAX)
+    /// The bytes that should have been sealed by now. Zero unless a seal is due, so that a seal always removes it.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        let volume = self.volume();
+        let overdue = match volume.is_due() {
+            true => (volume.finished + volume.unfinished).saturating_sub(TIMELY_BLOCKS_MAX * volume.full_block),
+            false => 0,
+        };
+        overdue.max(self.bytes.saturating_sub(GENERATION_BYTES_MAX))
+    }
+
+    fn volume(&self) -> Volume {
+        let mut volume = Volume::default();
+        for load in self.families.values() {
+            let Some(unfinished) = load.unfinished() else { continue };
+            let older = load.blocks.range(..*unfinished.start());
+            volume.finished += load.untracked_bytes + older.map(|(_, block)| block.bytes).sum::<u64>();
+            volume.unfinished += load.blocks.range(unfinished).map(|(_, block)| block.bytes).sum::<u64>();
+            volume.full_block += load.blocks.values().map(|block| block.bytes).max().unwrap_or(0);
+        }
+        volume
     }
 
     /// The plan for a seal, if one is due at the monotonic time `now`.
@@ -147,27 +190,21 @@ impl HeadLoad {
         }
         let has_paused = now.saturating_sub(self.unchanged.1) >= PAUSE_MIN;
         let is_slow_to_read = has_paused && self.bytes >= FINISHED_BYTES_MIN && self.is_dense();
+        let mut plan = SealPlan {
+            carried: BTreeMap::new(),
+            is_overdue: self.backlog_bytes() >= FINISHED_BYTES_MIN,
+        };
         if self.bytes >= GENERATION_BYTES_MAX || is_slow_to_read {
-            return Some(SealPlan::default());
+            return Some(plan);
         }
-        let mut plan = SealPlan::default();
-        let (mut finished, mut carried, mut block_micros) = (0, 0, 0);
+        let mut block_micros = 0;
         for (family, load) in &self.families {
-            let Some(unfinished) = load.unfinished() else { continue };
-            let older = load.blocks.range(..*unfinished.start());
-            finished += load.untracked_bytes + older.map(|(_, block)| block.bytes).sum::<u64>();
-            let current = load.blocks.range(unfinished.clone());
-            carried += current.map(|(_, block)| block.bytes).sum::<u64>();
             block_micros = block_micros.max(load.block_micros.unsigned_abs());
-            plan.carried.insert(*family, unfinished);
+            plan.carried.extend(load.unfinished().map(|starts| (*family, starts)));
         }
         let age_max = Duration::from_micros(block_micros.saturating_mul(2)).clamp(AGE_MIN, AGE_MAX);
         let age = now.saturating_sub(*self.since.get_or_insert(now));
-        let blocks = self.families.values().flat_map(|load| load.blocks.values());
-        let largest = blocks.map(|block| block.bytes).max().unwrap_or(0);
-        let finished_min = (DEEP_BLOCKS_MIN * largest).clamp(DEEP_BYTES_MIN, FINISHED_BYTES_MIN);
-        // Carrying rewrites the records, so it must not cost more than the seal itself.
-        (finished >= finished_min.max(carried) || age >= age_max).then_some(plan)
+        (self.volume().is_due() || age >= age_max).then_some(plan)
     }
 }
 
@@ -204,6 +241,38 @@ mod tests {
         assert_eq!(carried(&mut load, 0), None, "nor does a backfill");
         write(&mut load, |_| 101);
         assert_eq!(carried(&mut load, 0), Some(Some(101 * HOUR..=102 * HOUR)));
+    }
+
+    #[test]
+    fn a_head_is_overdue_by_what_it_holds_beyond_two_time_blocks() {
+        let mut load = HeadLoad::default();
+        let mut states = Vec::new();
+        for hour in [0, 0, 1, 1, 2, 2, 3] {
+            write(&mut load, |_| hour);
+            let is_overdue = load.due(Duration::ZERO).map(|plan| plan.is_overdue);
+            states.push((load.backlog_bytes() / 10_000_000, is_overdue));
+        }
+        let (timely, late) = (Some(false), Some(true));
+        let expected = [
+            (0, None),
+            (0, None),
+            (0, timely),
+            (0, timely),
+            (1, late),
+            (2, late),
+            (3, late),
+        ];
+        assert_eq!(states, expected);
+    }
+
+    #[test]
+    fn a_head_that_no_seal_would_shrink_has_no_backlog() {
+        let mut load = HeadLoad::default();
+        // A backfill is the main load, and live data lies ahead of it.
+        for hour in [100, 101, 102, 0, 2, 1] {
+            write(&mut load, |_| hour);
+        }
+        assert_eq!((load.due(Duration::ZERO), load.backlog_bytes()), (None, 0));
     }
 
     #[test]

@@ -137,9 +137,9 @@ impl RocksEngine {
         deleted.map_err(|e| self.on_write_error(&e))
     }
 
-    /// Bytes by which the open generation exceeds its size limit, because sealing has fallen behind.
+    /// Bytes of the open generation that should have been sealed by now.
     pub fn sealing_backlog_bytes(&self) -> u64 {
-        self.series.load.lock().excess_bytes()
+        self.series.load.lock().backlog_bytes()
     }
 
     /// Approximate bytes in the head, before packing and compression.
@@ -205,6 +205,8 @@ impl<'a> Sealer<'a> {
         let mut head = engine.head_keys(self.generation, &ReadView::all(ReadMode::Bulk));
         let mut blocks = engine.block_keys(ReadMode::Bulk);
         let mut read = 0;
+        // On saturated cores a seal that yields gets a fifth of one, which may never catch up.
+        let may_yield = !self.plan.is_overdue && engine.sealing_backlog_bytes() == 0;
         head.seek(from)?;
         while let Some((key, value)) = head.entry() {
             if read >= SLICE_READ_BYTES || self.batch.size_in_bytes() >= SLICE_WRITE_BYTES || self.records_left == 0 {
@@ -213,7 +215,9 @@ impl<'a> Sealer<'a> {
             self.record(key, value, &mut blocks)?;
             read += key.len() + value.len();
             self.records_left -= 1;
-            self.yielder.yield_if_due();
+            if may_yield {
+                self.yielder.yield_if_due();
+            }
             head.next()?;
         }
         self.finish_group();
