@@ -71,7 +71,8 @@ fn is_normal(row: &RowRef<'_>) -> bool {
         }
     }
     ascending || {
-        let mut seen = std::collections::HashSet::new();
+        // Many clients list their columns in a fixed but unsorted order, so this runs for each of their rows.
+        let mut seen = hashbrown::HashSet::with_capacity(TYPICAL_PUTS);
         mutations.clone().all(|m| match m {
             MutationRef::Put {
                 family,
@@ -83,6 +84,9 @@ fn is_normal(row: &RowRef<'_>) -> bool {
         })
     }
 }
+
+/// The puts of a row for which [`is_normal`] reserves capacity.
+const TYPICAL_PUTS: usize = 28;
 
 /// The position of a put within its row: family, qualifier, timestamp.
 type Coordinate<'a> = (FamilyId, &'a [u8], i64);
