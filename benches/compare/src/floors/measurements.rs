@@ -261,7 +261,8 @@ impl Run<'_> {
         Ok(vec![Row::new(name, replicated.server_cpu()?, alone, target(1.15))])
     }
 
-    /// Each region has one node, so that two cores can carry both.
+    /// Each region has one node, so that two cores can carry both. Sealing costs mostly per row and block, so these
+    /// blocks of four points seal 15 times as often as a real fleet's.
     fn regions(&self) -> Result<Vec<Row>> {
         let mut setup = self.setup.clone();
         setup.nodes = 1;
@@ -270,7 +271,7 @@ impl Run<'_> {
             peer.addresses(),
             [&origin, &peer].map(|region| region.admin_addresses()).join(","),
         );
-        let fleet = format!("fleet --shape wide --devices {devices} --block-points 2 --blocks 10");
+        let fleet = format!("fleet --shape wide --devices {devices} --block-points 4 --blocks 5");
         let run = origin.bench(&format!(
             "{fleet} --peer --region-addresses {addresses} --admin-addresses {admin}"
         ))?;
@@ -279,7 +280,7 @@ impl Run<'_> {
         }
         // Each region has four replicas, and each must seal several times.
         ensure!(run.number("seals")? >= 24.0, "the replicas sealed too rarely");
-        let interval = run.number("block_ms")? / 2e3;
+        let interval = run.number("block_ms")? / 4e3;
         let name = format!("{devices} devices, level lag and debt: longest lag in s, against the reporting interval");
         Ok(vec![Row::new(
             name,
