@@ -13,6 +13,8 @@ pub struct Connection {
     stream: BufReader<TcpStream>,
     host: String,
     head: Vec<u8>,
+    /// The last response announced that the server closes the connection.
+    is_closing: bool,
 }
 
 impl Connection {
@@ -26,11 +28,15 @@ impl Connection {
             stream: BufReader::new(stream),
             host: host.to_owned(),
             head: Vec::new(),
+            is_closing: false,
         })
     }
 
     /// Sends a request and returns the body. A status other than 2xx is an error.
     pub fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
+        if self.is_closing {
+            *self = Connection::open(&self.host)?;
+        }
         self.head.clear();
         write!(
             self.head,
@@ -88,6 +94,7 @@ impl Connection {
             match name.to_ascii_lowercase().as_str() {
                 "content-length" => length = Length::Known(value.trim().parse()?),
                 "transfer-encoding" if value.trim().eq_ignore_ascii_case("chunked") => length = Length::Chunked,
+                "connection" => self.is_closing = value.trim().eq_ignore_ascii_case("close"),
                 _ => {}
             }
         }
@@ -119,4 +126,28 @@ pub fn responds_ok(host: &str, path: &str) -> bool {
     Connection::open(host)
         .and_then(|mut c| c.request("GET", path, b""))
         .is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[test]
+    fn a_connection_that_the_server_closes_is_reopened() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut connection = Connection::open(&listener.local_addr().unwrap().to_string()).unwrap();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().take(2) {
+                let mut stream = stream.unwrap();
+                let mut head = BufReader::new(&stream).lines();
+                while !head.next().unwrap().unwrap().is_empty() {}
+                let response = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok";
+                stream.write_all(response).unwrap();
+            }
+        });
+        for _ in 0..2 {
+            assert_eq!(connection.request("GET", "/", b"").unwrap(), b"ok");
+        }
+    }
 }
