@@ -15,7 +15,7 @@ use std::fmt;
 /// resolve conflicts with the derived `Ord`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct CommitTs {
-    /// Reserved for single-writer tables (R20). The catalog never sets an epoch, so this is always 0.
+    /// Orders the primaries of an active-passive table (R20). It is 0 for a table that never had one.
     pub epoch: u32,
     /// Hybrid logical clock: milliseconds since the Unix epoch in the upper 48 bits, a logical count in the lower 16.
     pub hlc: u64,

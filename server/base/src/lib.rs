@@ -54,5 +54,5 @@ pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef, VersionLimit};
-pub use schema::{FamilySettings, SyncRound, TableSchema};
+pub use schema::{FamilySettings, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer};
 pub use value::{ColumnTypes, Value, ValueType};

@@ -111,8 +111,7 @@ pub enum Reason {
     ValueTooLarge,
 
     // Writes
-    /// The write carries a newer writer epoch than the tablet has. Epochs are reserved for single-writer tables; send
-    /// 0.
+    /// The table's owner has changed, and this region has not caught up with the change. Nothing was written. Retry.
     EpochAhead,
     /// A cell is older than its family's TTL, so it could never be read. Check the timestamp's unit, or raise the TTL
     /// with `tidemark table alter`.
@@ -120,9 +119,6 @@ pub enum Reason {
     /// A cell is within its family's TTL here, but older than the TTL that a peer last reported. Retry; it ends when
     /// the higher TTL has reached that region. If it persists, see `tidemark replication status`.
     BackfillPending,
-    /// The write carries an older writer epoch than the table. Reserved for single-writer tables; it does not occur
-    /// yet.
-    EpochFenced,
     /// An increment would take a counter beyond the range of a signed 64-bit integer. Nothing was written. Reset the
     /// counter with a put, or use another column.
     CounterOverflow,
@@ -429,6 +425,32 @@ pub enum Reason {
     RegionMismatch,
     /// This region is known to lack data that the peer has. Run `tidemark replication resync` in the other region.
     ResyncWrongRegion,
+
+    // Disaster recovery
+    /// The table is active-passive and this region is a standby. Nothing was written. Write to the primary that the
+    /// error names, or give the client the addresses of both regions.
+    NotPrimary,
+    /// Increments, appends and check-and-mutate run only in the table's home region. Nothing was written. Send them to
+    /// the region that the error names, or give the client the addresses of both regions.
+    NotHome,
+    /// Writes are paused while the table's owner changes or is being confirmed. Nothing was written. Retry.
+    WritesFenced,
+    /// The switchover was rolled back or did not start, and the old owner takes writes. Correct the cause that the
+    /// message gives, and run it again.
+    SwitchoverAborted,
+    /// The old owner has given up the table, and the new one has not confirmed that yet. The switchover completes when
+    /// the regions are in contact. If the old owner is lost, run `tidemark dr failover` in the new one.
+    SwitchoverPending,
+    /// Another change of the table's owner or mode is in progress or came first. Check `tidemark dr status`.
+    OwnershipChanged,
+    /// The owner still responds, or this region's copy is incomplete. Use `tidemark dr switchover`, or accept the loss
+    /// with `--force`.
+    FailoverUnsafe,
+    /// A peer lags by more than the table's `max-rpo`, which is set to throttle. Nothing was written. Retry, and check
+    /// `tidemark replication status`.
+    RpoExceeded,
+    /// The write is durable in this region, but a peer has not confirmed it in time. It is still being replicated.
+    PeerPending,
 
     // Copying and repair
     /// A tablet is not ready for this step of a copy between regions. The copy retries.

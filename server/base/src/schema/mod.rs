@@ -1,10 +1,11 @@
 //! Table schemas as tablets store them. A schema reaches a tablet through its own Raft log, so apply is deterministic.
 //!
 //! ```text
-//! schema := 'S' 0x05 | revision u64 | region u16 | epoch u32 | max_future i64
+//! schema := 'S' 0x06 | revision u64 | region u16 | epoch u32 | max_future i64
 //!           | peers varint, n x (region u16, link u64)
 //!           | families varint, n x family | dropped varint, n x u32, ascending
 //!           | sync u8 (0 none, 1 member, 2 coordinator) | [round u64]
+//!           | owned u8 (0, 1) | [writer] | throttle_rpo_ms varint
 //! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series, 8 types) | [ttl i64] | [max_versions u32]
 //!           | [time block i64] | compression u8 | [types]
 //! types  := default type u8 | overrides varint, n x (qualifier slice, type u8)
@@ -13,14 +14,16 @@
 //! Worked example (the golden test): revision 1 in region 1, no peers, family `m` at generation 1, generation 0
 //! dropped.
 //! ```text
-//! 53 05 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
+//! 53 06 | 01 00 00 00 00 00 00 00 | 01 00 | 00 00 00 00 | 00 60 d7 1d 14 00 00 00 | 00
 //! | 01 | 10 67 cb ae | 01 6d | 00 | 01
-//! | 01 | 59 a6 d0 f9 | 00
+//! | 01 | 59 a6 d0 f9 | 00 | 00 | 00
 //! ```
 
 mod family;
+mod writer;
 
 pub use family::{Compression, FamilySettings, Layout, format_duration};
+pub use writer::{ReplicationMode, WriteKind, Writer, epoch_number, next_epoch};
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
 use crate::ids::{FamilyId, RegionId};
@@ -28,6 +31,7 @@ use crate::limits;
 use crate::value::{ColumnTypes, ValueType};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 /// A table's schema as its tablets hold it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +40,7 @@ pub struct TableSchema {
     pub revision: u64,
     /// The local region, recorded in the commit timestamps that the tablet's leader assigns.
     pub region: RegionId,
-    /// Reserved for single-writer tables (R20). The catalog never sets an epoch, so this is always 0.
+    /// The epoch of new commit timestamps: the latest ownership epoch in which the table was active-passive, or 0 (R20).
     pub epoch: u32,
     /// How far a client's timestamp may be ahead of the leader's clock (R8), in microseconds.
     pub max_future_micros: i64,
@@ -55,6 +59,10 @@ pub struct TableSchema {
     pub dropped: Vec<FamilyId>,
     /// The sync round in progress. Tablets purge nothing but expired cells and dropped families during it (R18).
     pub sync: Option<SyncRound>,
+    /// The table's owner. Without one, this region takes every write.
+    pub writer: Option<Writer>,
+    /// Writes are throttled while a peer lacks one that is older than this many milliseconds.
+    pub throttle_rpo_ms: Option<NonZeroU64>,
 }
 
 /// A round in which all regions of a table copy their row entries to each other (ADR 28).
@@ -79,7 +87,16 @@ impl TableSchema {
             families: Vec::new(),
             dropped: Vec::new(),
             sync: None,
+            writer: None,
+            throttle_rpo_ms: None,
         }
+    }
+
+    /// True if this region may take client writes of this kind (R20).
+    pub fn allows(&self, kind: WriteKind) -> bool {
+        self.writer
+            .as_ref()
+            .is_none_or(|writer| writer.allows(self.region, kind))
     }
 
     /// The ID of the link with `peer`, or `None` if the table is not replicated with it.
@@ -116,7 +133,7 @@ impl TableSchema {
 
     /// Encodes the schema in the format given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![b'S', 5];
+        let mut out = vec![b'S', 6];
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.region.0.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
@@ -140,14 +157,19 @@ impl TableSchema {
         }
         out.push(self.sync.map_or(0, |round| 1 + u8::from(round.coordinator)));
         out.extend(self.sync.iter().flat_map(|round| round.id.to_le_bytes()));
+        out.push(u8::from(self.writer.is_some()));
+        if let Some(writer) = &self.writer {
+            writer.put(&mut out);
+        }
+        put_varint(&mut out, self.throttle_rpo_ms.map_or(0, NonZeroU64::get));
         out
     }
 
     /// The inverse of [`TableSchema::encode`].
     pub fn decode(bytes: &[u8]) -> Result<TableSchema, Malformed> {
         let mut r = Reader::new(bytes);
-        if r.take(2)? != [b'S', 5] {
-            return Err(Malformed("not a schema of format 5"));
+        if r.take(2)? != [b'S', 6] {
+            return Err(Malformed("not a schema of format 6"));
         }
         let mut schema = TableSchema {
             revision: r.u64()?,
@@ -159,6 +181,8 @@ impl TableSchema {
             families: Vec::new(),
             dropped: Vec::new(),
             sync: None,
+            writer: None,
+            throttle_rpo_ms: None,
         };
         for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
             let peer = RegionId(r.u16()?);
@@ -180,6 +204,12 @@ impl TableSchema {
             }),
             _ => return Err(Malformed("the sync flag must be 0, 1 or 2")),
         };
+        schema.writer = match r.u8()? {
+            0 => None,
+            1 => Some(Writer::read(&mut r)?),
+            _ => return Err(Malformed("the owned flag must be 0 or 1")),
+        };
+        schema.throttle_rpo_ms = NonZeroU64::new(r.varint()?);
         if !r.is_empty() {
             return Err(Malformed("bytes after the schema"));
         }

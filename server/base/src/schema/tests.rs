@@ -15,6 +15,15 @@ fn sample() -> TableSchema {
             id: 9,
             coordinator: true,
         }),
+        writer: Some(Writer {
+            mode: ReplicationMode::ActivePassive,
+            owner: RegionId(2),
+            owner_name: "west".to_owned(),
+            epoch: 0x3_0001,
+            fenced: true,
+            late_below: 0x2_0001,
+        }),
+        throttle_rpo_ms: NonZeroU64::new(30_000),
         dropped: sorted(["s", "t", "u"].map(|name| FamilyId::derive(name, 0))),
         ..TableSchema::new(RegionId(1))
     }
@@ -46,14 +55,14 @@ fn encoded_golden() -> TableSchema {
 #[test]
 fn golden() {
     let head = [
-        0x53, 5, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
+        0x53, 6, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x00, 0x60, 0xd7, 0x1d, 0x14, 0, 0, 0, 0,
     ];
     let family = [1, 0x10, 0x67, 0xcb, 0xae, 1, 0x6d, 0, 1];
-    let dropped = [1, 0x59, 0xa6, 0xd0, 0xf9, 0];
+    let dropped = [1, 0x59, 0xa6, 0xd0, 0xf9, 0, 0, 0];
     let bytes = [&head[..], &family, &dropped].concat();
     assert_eq!(encoded_golden().encode(), bytes, "{:02x?}", encoded_golden().encode());
     assert_eq!(TableSchema::decode(&bytes), Ok(encoded_golden()));
-    for format in [4, 6] {
+    for format in [5, 7] {
         let mut other = bytes.clone();
         other[1] = format;
         assert!(TableSchema::decode(&other).is_err());

@@ -1,0 +1,104 @@
+//! Which region may write a replicated table (R20).
+//!
+//! ```text
+//! writer := flags u8 (1 active-passive, 2 fenced) | owner u16 | owner name slice | epoch u32 | late_below u32
+//! ```
+
+use crate::codec::{Malformed, Reader, put_slice};
+use crate::ids::RegionId;
+use crate::limits;
+use strum::{Display, EnumString, IntoStaticStr};
+
+/// How the regions of a table share its writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum ReplicationMode {
+    /// Every region takes puts and deletes. Conditional writes run in the owner, the *home* region.
+    #[default]
+    ActiveActive,
+    /// Only the owner, the *primary*, takes writes. The other regions are *standbys*.
+    ActivePassive,
+}
+
+/// The two classes of client writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteKind {
+    /// Puts and deletes.
+    Plain,
+    /// Check-and-mutate, increments and appends, whose effect depends on what they read.
+    Conditional,
+}
+
+impl ReplicationMode {
+    /// True if only the owner may take writes of this kind.
+    pub fn restricts(self, kind: WriteKind) -> bool {
+        self == ReplicationMode::ActivePassive || kind == WriteKind::Conditional
+    }
+}
+
+/// A table's owner, as its tablets know it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Writer {
+    /// Which writes are restricted to the owner.
+    pub mode: ReplicationMode,
+    /// The primary or home region.
+    pub owner: RegionId,
+    /// Its name, for errors.
+    pub owner_name: String,
+    /// The ownership epoch; see [`next_epoch`]. It increases with every change of owner or mode.
+    pub epoch: u32,
+    /// A switchover away from this region is draining, so the owner takes no restricted writes either.
+    pub fenced: bool,
+    /// The epoch of this region's latest forced promotion to primary, or 0. A write that arrives from a peer with a
+    /// lower epoch in its commit timestamp is a *late write* (R21).
+    pub late_below: u32,
+}
+
+impl Writer {
+    /// True if `region` may take writes of this kind.
+    pub fn allows(&self, region: RegionId, kind: WriteKind) -> bool {
+        !self.mode.restricts(kind) || (self.owner == region && !self.fenced)
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(self.mode == ReplicationMode::ActivePassive) | u8::from(self.fenced) << 1);
+        out.extend_from_slice(&self.owner.0.to_le_bytes());
+        put_slice(out, self.owner_name.as_bytes());
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        out.extend_from_slice(&self.late_below.to_le_bytes());
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Writer, Malformed> {
+        let flags = r.u8()?;
+        if flags > 3 {
+            return Err(Malformed("unknown writer flags"));
+        }
+        Ok(Writer {
+            mode: match flags & 1 {
+                0 => ReplicationMode::ActiveActive,
+                _ => ReplicationMode::ActivePassive,
+            },
+            fenced: flags & 2 != 0,
+            owner: RegionId(r.u16()?),
+            owner_name: std::str::from_utf8(r.slice(limits::NAME_BYTES_MAX, "region name too long")?)
+                .map_err(|_| Malformed("region name is not UTF-8"))?
+                .to_owned(),
+            epoch: r.u32()?,
+            late_below: r.u32()?,
+        })
+    }
+}
+
+/// The epoch that `region` creates after `current`, or `None` after 65,535 steps.
+///
+/// The upper 16 bits count steps and the lower 16 are the deciding region's ID, so no two regions create the same
+/// epoch. A forced failover takes two steps, which beats a planned change that its region has not heard of.
+pub fn next_epoch(current: u32, region: RegionId, forced: bool) -> Option<u32> {
+    let number = epoch_number(current).checked_add(1 + u16::from(forced))?;
+    Some(u32::from(number) << 16 | u32::from(region.0))
+}
+
+/// The step count of an epoch, which is what users see.
+pub fn epoch_number(epoch: u32) -> u16 {
+    (epoch >> 16) as u16
+}
