@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/data.proto",
         "tidemark/v1/admin.proto",
         "tidemark/v1/access.proto",
+        "tidemark/v1/dr.proto",
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
     ];
