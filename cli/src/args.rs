@@ -1,7 +1,7 @@
 //! The top-level clap definition: global flags and the list of commands. Each command defines its own arguments.
 
 use crate::commands::{
-    access, aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, export, get, import,
+    access, aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get, import,
     increment, node, peer, profile, put, replication, scan, table, token,
 };
 use crate::context::Global;
@@ -68,6 +68,15 @@ Examples:
   tidemark replication status"
     )]
     Replication(replication::Command),
+    /// Switch tables over to another region, fail over, and check that it is safe
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark dr status
+  tidemark dr switchover telemetry --to west"
+    )]
+    Dr(dr::Command),
     /// Add, list and remove peer regions
     #[command(
         subcommand,

@@ -88,6 +88,7 @@ pub use admin::{
     QuarantineEntry, RecoveredTablet, Recovery, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport,
     StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
 };
+pub use admin::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus};
 pub use admin::{Finding, Health};
 pub use client::Client;
 pub use error::{ClientError, Result};
@@ -104,6 +105,7 @@ pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
 pub use table::{Rule, Table};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
+pub use tidemark_base::schema::ReplicationMode;
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};

@@ -10,6 +10,7 @@ pub(crate) mod completions;
 pub(crate) mod count;
 pub(crate) mod delete;
 pub(crate) mod digest;
+pub(crate) mod dr;
 pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod health;
@@ -45,6 +46,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Import(command) => import::run(command, &context).await,
         Command::Export(command) => export::run(command, &context).await,
         Command::Replication(command) => replication::run(command, &context).await,
+        Command::Dr(command) => dr::run(command, &context).await,
         Command::Peer(command) => peer::run(command, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
         Command::Node(command) => node::run(command, &context).await,

@@ -116,6 +116,7 @@ impl From<v1::Table> for TableInfo {
             split_at: table.split_at.into_iter().map(Vec::from).collect(),
             revision: table.revision,
             peers: table.peers,
+            ownership: table.ownership.map(Into::into),
         }
     }
 }

@@ -14,6 +14,7 @@ use tidemark_proto::v1;
 
 mod access;
 mod convert;
+mod dr;
 mod health;
 mod nodes;
 mod quarantine;
@@ -27,6 +28,7 @@ pub use access::{
     AccessList, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege, RevokedCertificate, TokenInfo,
     WhoAmI,
 };
+pub use dr::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus};
 pub use health::{Finding, Health};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
@@ -176,6 +178,8 @@ pub struct TableInfo {
     pub revision: u64,
     /// Names of the peer regions that the table is replicated with.
     pub peers: Vec<String>,
+    /// The primary or home region. `None` if every write is allowed because the table is not replicated.
+    pub ownership: Option<Ownership>,
 }
 
 /// A peer region.

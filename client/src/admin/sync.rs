@@ -5,6 +5,7 @@ use crate::error::{ClientError, Result};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
 use std::time::Duration;
+use tidemark_base::schema::ReplicationMode;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 use tokio::time::Instant;
@@ -22,6 +23,8 @@ pub struct LinkOptions {
     pub copy_rate: Option<u64>,
     /// The disk space that writes may take while they wait for the peer, in bytes. Past it, the link expires.
     pub backlog_budget: Option<u64>,
+    /// The table's mode, for [`Admin::enable_replication_with`] only. Active-passive makes this region the primary.
+    pub mode: Option<ReplicationMode>,
 }
 
 /// What a resync does, or would do.
@@ -217,6 +220,7 @@ impl From<LinkOptions> for v1::LinkOptions {
         v1::LinkOptions {
             copy_rate: options.copy_rate,
             backlog_budget: options.backlog_budget,
+            mode: super::dr::wire_mode(options.mode),
         }
     }
 }

@@ -133,6 +133,7 @@ mod tests {
             nodes: vec![v1::Node::default(); 5],
             tables: vec![v1::TableProbe {
                 incomplete: false,
+                ownership: None,
                 name: "t".into(),
                 rolled_back: false,
                 replica_sets: vec![set([1, 2, 3], 7), set([3, 4, 5], 8)],

@@ -56,6 +56,11 @@ impl Target {
         v1::replication_client::ReplicationClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    pub(crate) fn dr(&self) -> v1::disaster_recovery_client::DisasterRecoveryClient<NodeChannel> {
+        v1::disaster_recovery_client::DisasterRecoveryClient::new(self.channel())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
     pub(crate) fn cluster(&self) -> v1::cluster_client::ClusterClient<NodeChannel> {
         v1::cluster_client::ClusterClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }

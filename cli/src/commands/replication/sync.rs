@@ -2,6 +2,7 @@
 
 use super::progress::CopyDisplay;
 use super::{Link, print_warnings, resolve_peer, salvage};
+use crate::commands::dr::Mode;
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
@@ -23,6 +24,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
     before_help = "\
 Examples:
   tidemark replication enable telemetry --peer west
+  tidemark replication enable orders --peer west --mode active-passive
   tidemark replication enable telemetry --peer west --copy-rate 50MiB --backlog-budget 100GiB
   tidemark replication enable telemetry --peer north --no-wait",
     after_help = "\
@@ -34,6 +36,9 @@ pub(crate) struct Enable {
     link: Link,
     #[command(flatten)]
     options: Options,
+    /// The table's mode; active-passive makes this region the primary [default: unchanged, at first active-active]
+    #[arg(long, value_enum)]
+    mode: Option<Mode>,
     /// Return once the copy has started
     #[arg(long)]
     no_wait: bool,
@@ -92,6 +97,7 @@ impl From<Options> for LinkOptions {
         LinkOptions {
             copy_rate: options.copy_rate,
             backlog_budget: options.backlog_budget,
+            mode: None,
         }
     }
 }
@@ -99,9 +105,11 @@ impl From<Options> for LinkOptions {
 pub(super) async fn enable(enable: Enable, context: &Context) -> Result<()> {
     let admin = context.admin_with_timeout(context.timeout_or(START_TIMEOUT)).await?;
     let (table, peer) = (&enable.link.table, resolve_peer(&admin, &enable.link, false).await?);
-    let outcome = admin
-        .enable_replication_with(table, &peer, enable.options.into())
-        .await?;
+    let options = LinkOptions {
+        mode: enable.mode.map(Into::into),
+        ..LinkOptions::from(enable.options)
+    };
+    let outcome = admin.enable_replication_with(table, &peer, options).await?;
     print_warnings(&outcome.warnings);
     let mut fields = vec![
         ("table", table.as_str().into()),

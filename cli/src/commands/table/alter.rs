@@ -134,6 +134,7 @@ mod tests {
             split_at: Vec::new(),
             revision: 1,
             peers: vec!["west".into(), "north".into()],
+            ownership: None,
         };
         let loss = |text: &str| {
             let change = TableChange {

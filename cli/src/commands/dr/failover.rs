@@ -1,0 +1,163 @@
+//! `tidemark dr failover`: promotes a region whose tables' owner is gone, after showing what may be missing.
+
+use super::status::{complete_through, millis};
+use super::tables::{CONCURRENCY, Tables, conclude};
+use crate::confirm::confirm;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::Printer;
+use clap::Args;
+use futures::StreamExt;
+use std::time::Duration;
+use tidemark_client::{Admin, FailoverOptions, FailoverOutcome};
+
+/// The default timeout. A request first waits for the lost owner, and then for the tablets.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Promote this region because the owner is gone; writes that the owner has not shipped are missing
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark --profile west dr failover telemetry --dry-run
+  tidemark --profile west dr failover --all
+  tidemark --address west-1:7311 dr failover --all --to west --yes",
+    after_help = "\
+The command shows the region that it promotes and what may be missing there, and asks. The old owner takes writes \
+until it hears of the failover, so stop it or its clients if it still runs. If it is reachable, use `tidemark dr \
+switchover`, which loses nothing."
+)]
+pub(crate) struct Failover {
+    #[command(flatten)]
+    tables: Tables,
+    /// The region to promote, which must be one of the connection's [default: its first region]
+    #[arg(long, value_name = "REGION")]
+    to: Option<String>,
+    /// Show what may be missing, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Proceed although the owner responds or this region's copy is incomplete
+    #[arg(long)]
+    force: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+type Outcomes = Vec<(String, FailoverOutcome)>;
+
+pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
+    // The handle is pinned, so the region that is shown is the one that is promoted.
+    let mut admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    if let Some(region) = &failover.to {
+        admin = admin.in_region(region)?;
+    }
+    let tables = failover.tables.resolve(&admin, |_| true).await?;
+    let (total, force) = (tables.len(), failover.force);
+    let mut failures = Vec::new();
+    let mut outcomes = request(&admin, tables, FailoverOptions { dry_run: true, force }, &mut failures).await;
+    if !failover.dry_run && !force {
+        outcomes = without_live_owners(outcomes, &mut failures);
+    }
+    if let Some((_, first)) = outcomes.first() {
+        let action = format!("promoting region {}", first.candidate.region);
+        let mut consequences: Vec<String> = outcomes
+            .iter()
+            .flat_map(|(table, plan)| describe(table, plan))
+            .collect();
+        let skipped = failures.iter();
+        consequences.extend(skipped.map(|(table, failure)| format!("{table} is left out: {failure}")));
+        match failover.dry_run {
+            true => confirm(&format!("{action} (dry run)"), &consequences, true)?,
+            false => confirm(&action, &consequences, failover.yes)?,
+        }
+    }
+    if !failover.dry_run {
+        let tables = outcomes.into_iter().map(|(table, _)| table).collect();
+        outcomes = request(&admin, tables, FailoverOptions { dry_run: false, force }, &mut failures).await;
+    }
+    let printed = print(&outcomes, context);
+    conclude("failover", total, failures).and(printed)
+}
+
+/// Sends the request for each table. Returns the outcomes of those that succeeded, and adds the others to `failures`.
+async fn request(
+    admin: &Admin,
+    tables: Vec<String>,
+    options: FailoverOptions,
+    failures: &mut Vec<(String, Failure)>,
+) -> Outcomes {
+    let requests = tables.iter().map(|table| admin.failover(table, options));
+    let results: Vec<_> = futures::stream::iter(requests).buffered(CONCURRENCY).collect().await;
+    let mut outcomes = Vec::new();
+    for (table, result) in tables.into_iter().zip(results) {
+        match result {
+            Ok(outcome) => outcomes.push((table, outcome)),
+            Err(error) => failures.push((table, error.into())),
+        }
+    }
+    outcomes
+}
+
+/// Leaves out the tables that the server would refuse because their owner responds, so that nobody is asked in vain.
+fn without_live_owners(plans: Outcomes, failures: &mut Vec<(String, Failure)>) -> Outcomes {
+    let is_live = |plan: &FailoverOutcome| plan.owner_reachable && plan.from != plan.candidate.region;
+    let (refused, plans): (Outcomes, Outcomes) = plans.into_iter().partition(|(_, plan)| is_live(plan));
+    for (table, plan) in refused {
+        let message = format!("FAILOVER_UNSAFE: {}, which owns {table}, still responds", plan.from);
+        let hint = format!(
+            "tidemark dr switchover {table} --to {}, which loses nothing; or add --force",
+            plan.candidate.region
+        );
+        failures.push((table, Failure::new(ExitStatus::Rejected, message).hint(hint)));
+    }
+    plans
+}
+
+/// What a failover does to a table, one line for each consequence.
+fn describe(table: &str, plan: &FailoverOutcome) -> Vec<String> {
+    let (from, candidate) = (&plan.from, &plan.candidate);
+    if *from == candidate.region {
+        return vec![format!("{table}: {from} is the owner already")];
+    }
+    let missing = match (complete_through(candidate), candidate.rpo) {
+        (Some(time), Some(rpo)) => format!("writes that {from} took since {time} ({rpo:.1?} ago) may be missing"),
+        _ => format!("an unknown amount of the writes that {from} took may be missing"),
+    };
+    let live = plan
+        .owner_reachable
+        .then(|| format!("{from} still responds; a switchover would lose nothing"));
+    let details = candidate.problems.iter().chain(&plan.notes).cloned();
+    let lines = [missing].into_iter().chain(live).chain(details);
+    lines.map(|line| format!("{table}: {line}")).collect()
+}
+
+fn print(outcomes: &Outcomes, context: &Context) -> Result<()> {
+    if outcomes.is_empty() {
+        return Ok(());
+    }
+    let columns = [
+        "table",
+        "from",
+        "to",
+        "owner",
+        "mode",
+        "epoch",
+        "rpo_ms",
+        "complete_through",
+    ];
+    let mut printer = Printer::stdout(context.format, &columns)?;
+    for (table, outcome) in outcomes {
+        printer.push(vec![
+            table.as_str().into(),
+            outcome.from.as_str().into(),
+            outcome.candidate.region.as_str().into(),
+            outcome.ownership.owner.as_str().into(),
+            outcome.ownership.mode.to_string().into(),
+            outcome.ownership.epoch_number().into(),
+            outcome.candidate.rpo.map(millis).into(),
+            complete_through(&outcome.candidate).into(),
+        ])?;
+    }
+    printer.finish()
+}

@@ -1,0 +1,31 @@
+//! `tidemark dr`: moves the ownership of replicated tables between regions, and reports whether that is safe.
+
+mod failover;
+mod mode;
+mod status;
+mod switchover;
+mod tables;
+
+pub(crate) use mode::Mode;
+
+use crate::context::Context;
+use crate::failure::Result;
+use clap::Subcommand;
+
+/// The `dr` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    Status(status::Status),
+    Switchover(switchover::Switchover),
+    Failover(failover::Failover),
+    Mode(mode::SetMode),
+}
+
+pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
+    match command {
+        Command::Status(status) => status::run(status, context).await,
+        Command::Switchover(switchover) => switchover::run(switchover, context).await,
+        Command::Failover(failover) => failover::run(failover, context).await,
+        Command::Mode(mode) => mode::run(mode, context).await,
+    }
+}

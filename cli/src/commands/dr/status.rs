@@ -1,0 +1,120 @@
+//! `tidemark dr status`: reports each table's owner, and whether a failover is safe now.
+
+use super::tables::none_replicated;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::{OutputFormat, Printer};
+use crate::syntax::time::format_time;
+use clap::Args;
+use serde_json::Value;
+use std::time::Duration;
+use tidemark_client::{Candidate, TableDrStatus};
+
+/// The table format omits the last column, and prints the problems below the table.
+const COLUMNS: [&str; 12] = [
+    "table",
+    "mode",
+    "owner",
+    "epoch",
+    "owner_reachable",
+    "switching_to",
+    "candidate",
+    "safe",
+    "rpo_ms",
+    "max_rpo_ms",
+    "complete_through",
+    "problems",
+];
+
+/// Show who owns each table and whether a failover is safe now; exit with code 0 only if it is
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark dr status
+  tidemark dr status telemetry --output json",
+    after_help = "\
+There is one record for each region that could take over. A failover to it is safe if it responds, has a complete \
+copy, can take writes, and lacks no more of the owner's writes (rpo_ms) than the table's max-rpo allows."
+)]
+pub(crate) struct Status {
+    /// Table names [default: all replicated tables]
+    #[arg(value_name = "TABLE")]
+    tables: Vec<String>,
+}
+
+pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
+    let names: Vec<&str> = status.tables.iter().map(String::as_str).collect();
+    let status = context.admin().await?.dr_status(&names).await?;
+    if status.tables.is_empty() {
+        return Err(none_replicated());
+    }
+    let printed = print(&status.tables, context.format);
+    let at_risk = status.tables.iter().filter(|table| !table.is_safe());
+    let at_risk: Vec<&str> = at_risk.map(|table| table.table.as_str()).collect();
+    // The verdict comes before a printing error, because a closed pipe exits with code 0.
+    if at_risk.is_empty() {
+        return printed;
+    }
+    let message = format!("a failover is not safe now for: {}", at_risk.join(", "));
+    Err(Failure::new(ExitStatus::Rejected, message).at(&format!("region {}", status.region)))
+}
+
+fn print(tables: &[TableDrStatus], format: OutputFormat) -> Result<()> {
+    let is_table = format == OutputFormat::Table;
+    let width = COLUMNS.len() - usize::from(is_table);
+    let mut printer = Printer::stdout(format, &COLUMNS[..width])?;
+    let mut notes = Vec::new();
+    for table in tables {
+        let none = table.candidates.is_empty().then_some(None);
+        for candidate in table.candidates.iter().map(Some).chain(none) {
+            let problems = candidate.map_or_else(|| vec![no_candidate(table)], |c| c.problems.clone());
+            notes.extend(problems.iter().map(|problem| format!("{}: {problem}", table.table)));
+            let mut record = record(table, candidate, problems);
+            record.truncate(width);
+            printer.push(record)?;
+        }
+    }
+    printer.finish()?;
+    if is_table {
+        for note in notes {
+            eprintln!("{note}");
+        }
+    }
+    Ok(())
+}
+
+fn no_candidate(table: &TableDrStatus) -> String {
+    format!(
+        "no other region has the table; run: tidemark replication enable {} --peer NAME",
+        table.table
+    )
+}
+
+fn record(table: &TableDrStatus, candidate: Option<&Candidate>, problems: Vec<String>) -> Vec<Value> {
+    let ownership = &table.ownership;
+    vec![
+        table.table.as_str().into(),
+        ownership.mode.to_string().into(),
+        ownership.owner.as_str().into(),
+        ownership.epoch_number().into(),
+        table.owner_reachable.into(),
+        ownership.switching_to.clone().into(),
+        candidate.map(|candidate| candidate.region.as_str()).into(),
+        candidate.is_some_and(|candidate| candidate.safe).into(),
+        candidate.and_then(|candidate| candidate.rpo).map(millis).into(),
+        table.max_rpo.map(millis).into(),
+        candidate.and_then(complete_through).into(),
+        problems.into(),
+    ]
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The time before which the candidate has all of the owner's writes, if it is known.
+pub(super) fn complete_through(candidate: &Candidate) -> Option<String> {
+    let ms = i64::try_from(candidate.complete_through_ms).ok().filter(|ms| *ms > 0)?;
+    Some(format_time(ms.saturating_mul(1_000)))
+}

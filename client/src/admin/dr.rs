@@ -1,0 +1,264 @@
+//! Disaster recovery: moves the ownership of replicated tables between regions, and reports whether that is safe.
+
+use super::Admin;
+use crate::error::{ClientError, Failure, Result};
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
+use std::time::Duration;
+use tidemark_base::schema::ReplicationMode;
+use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::v1;
+
+/// The servers' default for the drain timeout of a switchover.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest drain timeout that extends a request's deadline.
+const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+
+/// The region that owns a replicated table: its primary if it is active-passive, and otherwise its home region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ownership {
+    /// Which writes only the owner takes.
+    pub mode: ReplicationMode,
+    /// The owner's name.
+    pub owner: String,
+    /// Increases with every change of owner or mode.
+    pub epoch: u32,
+    /// The target of a switchover that is draining. Only the owner reports it.
+    pub switching_to: Option<String>,
+}
+
+impl Ownership {
+    /// The epoch as a small count, for display. Compare [`Ownership::epoch`] instead.
+    pub fn epoch_number(&self) -> u16 {
+        tidemark_base::schema::epoch_number(self.epoch)
+    }
+}
+
+/// The result of [`Admin::switchover`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SwitchoverOutcome {
+    /// The previous owner. It is the new owner if nothing was left to do, which includes a retry.
+    pub from: String,
+    /// The ownership afterwards.
+    pub ownership: Ownership,
+    /// How long writes were paused; zero if unknown.
+    pub paused: Duration,
+}
+
+/// Options of [`Admin::failover`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FailoverOptions {
+    /// Report what may be missing, and change nothing.
+    pub dry_run: bool,
+    /// Proceed although the owner responds or this region's copy is incomplete.
+    pub force: bool,
+}
+
+/// The result of [`Admin::failover`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailoverOutcome {
+    /// The previous owner. It is the promoted region if nothing was left to do.
+    pub from: String,
+    /// The ownership afterwards; in a dry run, the current one.
+    pub ownership: Ownership,
+    /// The promoted region, and what it may lack.
+    pub candidate: Candidate,
+    /// Whether the previous owner responded, so that a switchover would lose nothing.
+    pub owner_reachable: bool,
+    /// Side effects, for the operator.
+    pub notes: Vec<String>,
+}
+
+/// The result of [`Admin::dr_status`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DrStatus {
+    /// The region that responded.
+    pub region: String,
+    /// The tables.
+    pub tables: Vec<TableDrStatus>,
+}
+
+/// A table's owner, and whether its other regions could take over now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableDrStatus {
+    /// The table name.
+    pub table: String,
+    /// The owner, as the responding region knows it.
+    pub ownership: Ownership,
+    /// False if the owner is another region that did not respond.
+    pub owner_reachable: bool,
+    /// The regions other than the owner.
+    pub candidates: Vec<Candidate>,
+    /// The table's `max-rpo`.
+    pub max_rpo: Option<Duration>,
+}
+
+impl TableDrStatus {
+    /// Whether there is a region that can take over, and a failover to any of them is safe.
+    pub fn is_safe(&self) -> bool {
+        !self.candidates.is_empty() && self.candidates.iter().all(|candidate| candidate.safe)
+    }
+}
+
+/// A region that could take over from a table's owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    /// The region name.
+    pub region: String,
+    /// It has a complete copy, can take writes, and lacks no more than the table's `max-rpo`. False if that is unknown.
+    pub safe: bool,
+    /// The owner's writes of this period may be missing there. `None` if unknown.
+    pub rpo: Option<Duration>,
+    /// It has every write that the owner made before this time, in milliseconds since the Unix epoch; 0 if unknown.
+    pub complete_through_ms: u64,
+    /// Why it is not safe, each with the next step.
+    pub problems: Vec<String>,
+}
+
+impl Admin {
+    /// Moves a table's ownership to the region `to` without loss, and returns once that region takes writes. Any region
+    /// of the table accepts the request, and it is safe to repeat.
+    ///
+    /// Writes pause while `to` catches up, for at most `drain_timeout` (default: 10 s).
+    ///
+    /// # Errors
+    /// [`Reason::SwitchoverAborted`] if the old owner keeps the table, and [`Reason::SwitchoverPending`] if it has
+    /// given the table up but the new owner has not confirmed that yet.
+    pub async fn switchover(
+        &self,
+        table: &str,
+        to: &str,
+        drain_timeout: Option<Duration>,
+    ) -> Result<SwitchoverOutcome> {
+        let request = v1::SwitchoverRequest {
+            table: table.to_owned(),
+            to: to.to_owned(),
+            drain_timeout_ms: drain_timeout.map_or(0, |timeout| {
+                u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
+            }),
+        };
+        // The owner first waits for the lag to fall and then drains, so a shorter attempt could miss the rollback.
+        let waits = drain_timeout.unwrap_or(DRAIN_TIMEOUT).min(DRAIN_TIMEOUT_MAX) * 2;
+        let call = Call {
+            table: None,
+            row: None,
+            idempotency: Idempotency::Idempotent,
+            region: self.region,
+            timeout: self.shared.options.request_timeout * 2 + waits,
+            deadline: self.shared.deadline() + waits,
+        };
+        let switch = |t: Target| {
+            let request = request.clone();
+            async move { Ok::<_, Failure>(t.dr().switchover(t.request(request)).await?.into_inner()) }
+        };
+        let response = self.shared.call(call, switch).await?;
+        Ok(SwitchoverOutcome {
+            from: response.from,
+            ownership: required(response.ownership)?.into(),
+            paused: Duration::from_millis(response.paused_ms),
+        })
+    }
+
+    /// Makes this handle's region the table's owner without the old owner's consent. Writes that the old owner has not
+    /// shipped are missing until it returns. An unpinned handle uses the first region; see [`Admin::in_region`].
+    ///
+    /// # Errors
+    /// [`Reason::FailoverUnsafe`] if the owner responds or the region's copy is incomplete, unless
+    /// [`FailoverOptions::force`] is set.
+    pub async fn failover(&self, table: &str, options: FailoverOptions) -> Result<FailoverOutcome> {
+        let request = v1::FailoverRequest {
+            table: table.to_owned(),
+            dry_run: options.dry_run,
+            force: options.force,
+        };
+        let idempotency = match options.dry_run {
+            true => Idempotency::ReadOnly,
+            false => Idempotency::Idempotent,
+        };
+        let promote = |t: Target, r| async move { Ok(t.dr().failover(t.request(r)).await?.into_inner()) };
+        let response = self.pinned().execute(idempotency, request, promote).await?;
+        Ok(FailoverOutcome {
+            from: response.from,
+            ownership: required(response.ownership)?.into(),
+            candidate: required(response.candidate)?.into(),
+            owner_reachable: response.owner_reachable,
+            notes: response.notes,
+        })
+    }
+
+    /// Changes a replicated table's mode and keeps its owner. All its regions must be reachable.
+    pub async fn set_mode(&self, table: &str, mode: ReplicationMode) -> Result<Ownership> {
+        let request = v1::SetModeRequest {
+            table: table.to_owned(),
+            mode: wire_mode(Some(mode)),
+        };
+        let set = |t: Target, r| async move { Ok(t.dr().set_mode(t.request(r)).await?.into_inner()) };
+        let response = self.execute(Idempotency::Idempotent, request, set).await?;
+        Ok(required(response.ownership)?.into())
+    }
+
+    /// Reports whether a failover of these tables is safe now. No names select all replicated tables. It asks the other
+    /// regions, which takes a few seconds if one of them does not respond.
+    pub async fn dr_status(&self, tables: &[&str]) -> Result<DrStatus> {
+        let request = v1::DrStatusRequest {
+            tables: tables.iter().map(|name| (*name).to_owned()).collect(),
+        };
+        let status = |t: Target, r| async move { Ok(t.dr().dr_status(t.request(r)).await?.into_inner()) };
+        let response = self.execute(Idempotency::ReadOnly, request, status).await?;
+        Ok(DrStatus {
+            region: response.region,
+            tables: response.tables.into_iter().map(table_status).collect::<Result<_>>()?,
+        })
+    }
+}
+
+fn table_status(status: v1::TableDrStatus) -> Result<TableDrStatus> {
+    Ok(TableDrStatus {
+        table: status.table,
+        ownership: required(status.ownership)?.into(),
+        owner_reachable: status.owner_reachable,
+        candidates: status.candidates.into_iter().map(Candidate::from).collect(),
+        max_rpo: (status.max_rpo_ms > 0).then(|| Duration::from_millis(status.max_rpo_ms)),
+    })
+}
+
+fn required<T>(field: Option<T>) -> Result<T> {
+    field.ok_or_else(|| ClientError::new(ErrorKind::Corruption, Reason::Internal, "the response lacks a field"))
+}
+
+/// Encodes a mode. `None` keeps the table's mode.
+pub(super) fn wire_mode(mode: Option<ReplicationMode>) -> i32 {
+    let mode = match mode {
+        None => v1::ReplicationMode::Unspecified,
+        Some(ReplicationMode::ActiveActive) => v1::ReplicationMode::ActiveActive,
+        Some(ReplicationMode::ActivePassive) => v1::ReplicationMode::ActivePassive,
+    };
+    mode.into()
+}
+
+impl From<v1::Ownership> for Ownership {
+    fn from(ownership: v1::Ownership) -> Ownership {
+        Ownership {
+            mode: match ownership.mode() {
+                v1::ReplicationMode::ActivePassive => ReplicationMode::ActivePassive,
+                v1::ReplicationMode::ActiveActive | v1::ReplicationMode::Unspecified => ReplicationMode::ActiveActive,
+            },
+            owner: ownership.owner,
+            epoch: ownership.epoch,
+            switching_to: Some(ownership.switching_to).filter(|to| !to.is_empty()),
+        }
+    }
+}
+
+impl From<v1::Candidate> for Candidate {
+    fn from(candidate: v1::Candidate) -> Candidate {
+        Candidate {
+            region: candidate.region,
+            safe: candidate.safe,
+            rpo: candidate.rpo_ms.map(Duration::from_millis),
+            complete_through_ms: candidate.complete_through_ms,
+            problems: candidate.problems,
+        }
+    }
+}
