@@ -8,6 +8,7 @@
 use crate::access::AccessChange;
 use crate::families::TableFamilies;
 use crate::operation::recover::Recovery;
+use crate::ownership::OwnershipChange;
 use crate::record::{Identity, PeerRecord, RolledBack};
 use crate::round::{FrozenTable, RoundPlan};
 use crate::serde_adapter;
@@ -328,7 +329,8 @@ pub enum Command {
     },
     /// Confirms the registered address of every node; see [`crate::NodeRecord::home`].
     ConfirmMove,
-    /// Makes a copy of a cluster independent: removes all links and peers, and confirms the nodes' addresses.
+    /// Makes a copy of a cluster independent: removes all links and peers, makes it the owner of its tables, and
+    /// confirms the nodes' addresses.
     Detach {
         /// The cluster's new random id.
         cluster_id: String,
@@ -370,6 +372,14 @@ pub enum Command {
         round: u64,
         /// What has been reached.
         step: RoundStep,
+    },
+    /// Changes a table's owner or mode. Rejected (`OWNERSHIP_CHANGED`) if the change's condition does not hold.
+    ChangeOwnership {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// The transition.
+        change: OwnershipChange,
     },
     /// Changes a node's record.
     ChangeNode {
@@ -425,6 +435,7 @@ impl Command {
             Command::SetLink { .. } => "set_link",
             Command::JoinRound { .. } => "join_round",
             Command::AdvanceRound { .. } => "advance_round",
+            Command::ChangeOwnership { .. } => "change_ownership",
             Command::ChangeNode { .. } => "change_node",
             Command::ChangeTablet { .. } => "change_tablet",
             Command::ChangeAccess(_) => "change_access",

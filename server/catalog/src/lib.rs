@@ -16,6 +16,7 @@
 //! | `command` | commands and their results |
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the merge of two regions' families |
+//! | `ownership` | the region that owns a table, and its epochs |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
 //! | `machine`, `store` | the Raft state machine and its state file |
@@ -40,6 +41,7 @@ mod leader_cache;
 pub mod limits;
 mod machine;
 mod operation;
+mod ownership;
 mod placement;
 mod record;
 mod round;
@@ -61,6 +63,7 @@ pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;
 pub use operation::recover::{Recovery, TabletRecovery};
 pub use operation::register_node::check_address;
+pub use ownership::{Ownership, OwnershipChange, Switchover};
 pub use placement::{Candidate, place, replica_count};
 pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
 pub use round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};

@@ -164,6 +164,7 @@ fn command() -> impl Strategy<Value = Command> {
             round,
             step,
         }),
+        2 => ownership_command(),
         1 => prop_oneof![
             Just(Command::Barrier),
             Just(Command::ConfirmMove),
@@ -171,6 +172,17 @@ fn command() -> impl Strategy<Value = Command> {
             "[xy]".prop_map(|cluster_id| Command::Detach { cluster_id }),
         ],
     ]
+}
+
+fn ownership_command() -> impl Strategy<Value = Command> {
+    use crate::OwnershipChange;
+    let (epoch, mode) = (0x1_0001, tidemark_base::ReplicationMode::ActivePassive);
+    let change = prop_oneof![
+        Just(OwnershipChange::Failover { epoch }),
+        Just(OwnershipChange::SetMode { epoch, mode }),
+        (1u64..6).prop_map(|revision| OwnershipChange::AbortSwitchover { revision }),
+    ];
+    ((1u64..3).prop_map(TableId), change).prop_map(|(table, change)| Command::ChangeOwnership { table, change })
 }
 
 fn topology_command() -> impl Strategy<Value = Command> {
@@ -212,6 +224,9 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
     let plan = RoundPlan {
         resync: round % 2 == 0,
         request: None,
+        ownership: crate::Ownership::default()
+            .next(RegionId(1), Default::default(), (RegionId(1), "east"), false)
+            .ok(),
         members: vec![here, member(peer, region, cluster_id)],
     };
     let create = Some(NewTable {

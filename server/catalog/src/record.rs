@@ -4,6 +4,7 @@
 
 use crate::command::FamilySpec;
 use crate::families::{Stamp, Stamps, is_default};
+use crate::ownership::Ownership;
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use crate::topology::{NodeLiveness, NodeState};
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
-    ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, Result, SyncRound, TableId, TableSchema,
+    ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound, TableId,
+    TableSchema,
 };
 
 /// The next step for a node whose identity or data is unusable.
@@ -249,7 +251,7 @@ pub struct TableRecord {
     /// Its name, unique in the region. Replication pairs tables of two regions by name.
     pub name: String,
     /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers,
-    /// and the start and end of a sync round.
+    /// ownership, and the start and end of a sync round.
     pub revision: u64,
     /// Live families, in creation order.
     pub families: Vec<FamilyRecord>,
@@ -270,6 +272,9 @@ pub struct TableRecord {
     /// The latest sync round; `None` if the table was never linked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncRecord>,
+    /// The region that owns the table; `None` if it was never linked. [`TableRecord::owner`] says whether it applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ownership: Option<Ownership>,
 }
 
 impl TableRecord {
@@ -307,6 +312,13 @@ impl TableRecord {
         self.links.values().any(|link| link.incomplete)
     }
 
+    /// The ownership in force. An active-active table without links has none: this region takes all its writes. A
+    /// standby remains one without links, because its primary may still be taking writes.
+    pub fn owner(&self) -> Option<&Ownership> {
+        let applies = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive || !self.links.is_empty();
+        self.ownership.as_ref().filter(applies)
+    }
+
     /// The schema for this table's tablets in `region`. A preparing link counts as a peer: the feed must be written
     /// before the first write that the peer has to see.
     pub fn schema(&self, region: RegionId) -> TableSchema {
@@ -315,6 +327,8 @@ impl TableRecord {
         peers.dedup();
         TableSchema {
             revision: self.revision,
+            epoch: self.ownership.as_ref().map_or(0, |ownership| ownership.commit_epoch),
+            writer: self.owner().map(Ownership::writer),
             max_future_micros: self.max_future_micros,
             peers,
             links: self.live_links().map(|(_, link)| (link.peer, link.link)).collect(),

@@ -2,6 +2,7 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::ownership::Ownership;
 use crate::serde_adapter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -90,6 +91,9 @@ pub struct RoundPlan {
     pub request: Option<u64>,
     /// All regions of the table, the coordinator included.
     pub members: Vec<RoundMember>,
+    /// The ownership that every member merges as it joins. [`Ownership::restoring`] applies to the owner only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ownership: Option<Ownership>,
 }
 
 impl RoundPlan {

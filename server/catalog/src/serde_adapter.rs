@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{ColumnTypes, FamilyId, NodeId, RegionId, TableId, TabletId, ValueType};
+use tidemark_base::{ColumnTypes, FamilyId, NodeId, RegionId, ReplicationMode, TableId, TabletId, ValueType};
 
 /// `Serialize` and `Deserialize` for a foreign type.
 pub(crate) trait Adapter: Sized {
@@ -103,7 +103,15 @@ macro_rules! adapt {
 adapt!(ids: FamilyId, NodeId, RegionId, TableId, TabletId);
 adapt!(Compression => CompressionJson);
 adapt!(Layout => LayoutJson);
+adapt!(ReplicationMode => ModeJson);
 adapt!(ValueType => ValueTypeJson);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "ReplicationMode", rename_all = "snake_case")]
+enum ModeJson {
+    ActiveActive,
+    ActivePassive,
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "ValueType", rename_all = "snake_case")]

@@ -41,6 +41,7 @@ mod backlog;
 pub mod batch;
 pub mod call;
 pub mod copy;
+mod dr;
 mod grants;
 pub mod link;
 pub mod memory;

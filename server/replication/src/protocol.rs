@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{RegionId, Result, RowRange, TableId, TableSchema, TabletId};
-use tidemark_catalog::{CatalogView, PeerRecord, RolledBack, TableFamilies};
+use tidemark_catalog::{CatalogView, Ownership, PeerRecord, RolledBack, TableFamilies};
 use tidemark_tablet::Tablet;
 
 /// A region's name and ID. Both must match the peer's registration, so that two regions that were given the same ID by
@@ -40,7 +40,8 @@ impl RegionIdentity {
 /// Asks for the families of the linked tables that differ from the caller's. The default asks for none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FamilyQuery {
-    /// A hash of the name and families of each table that the caller replicates with the peer.
+    /// A hash of the name and families of each table that the caller replicates with the peer, and one of its
+    /// ownership.
     pub fingerprints: Vec<u64>,
     /// The response must reflect every completed schema change. This may cost the peer a write to its catalog log.
     pub linearizable: bool,
@@ -76,6 +77,8 @@ pub struct LinkNote {
     pub families: Option<TableFamilies>,
     /// The caller must not merge `families`, because the link is paused or broken in the responding region.
     pub schema_held: bool,
+    /// The table's ownership, unless the caller's fingerprint shows that it has the same.
+    pub ownership: Option<Ownership>,
 }
 
 /// Requests that the peer disables replication of a table with the calling region. Idempotent.

@@ -246,6 +246,21 @@ fn golden_of_nodes() -> Vec<(Command, &'static str)> {
             }),
             r#"{"change_access":{"grant":{"principal":"cert:a","privileges":[{"permission":"read"}]}}}"#,
         ),
+        (
+            Command::ChangeOwnership {
+                table: TableId(1),
+                change: crate::OwnershipChange::Merge(crate::Ownership {
+                    owner: RegionId(2),
+                    owner_name: "b".into(),
+                    epoch: 65_538,
+                    ..Default::default()
+                }),
+            },
+            concat!(
+                r#"{"change_ownership":{"table":1,"change":{"merge":{"mode":"active_active","owner":2,"#,
+                r#""owner_name":"b","epoch":65538,"commit_epoch":0}}}}"#
+            ),
+        ),
         (Command::Barrier, r#""barrier""#),
     ]
 }
@@ -269,6 +284,7 @@ fn join() -> Command {
         plan: RoundPlan {
             resync: false,
             request: None,
+            ownership: None,
             members,
         },
         create: None,

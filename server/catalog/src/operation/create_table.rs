@@ -47,6 +47,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         max_future_stamp: Stamp::default(),
         links: BTreeMap::new(),
         sync: None,
+        ownership: None,
     };
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);

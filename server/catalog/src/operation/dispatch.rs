@@ -144,6 +144,7 @@ impl CatalogState {
                 sync_round::join(self, &join, create.as_ref())
             }
             Command::AdvanceRound { table, round, step } => Ok(sync_round::advance(self, *table, *round, step, now.ms)),
+            Command::ChangeOwnership { table, change } => super::change_ownership::apply(self, *table, change, now),
             Command::ChangeNode { node, change } => super::change_node::apply(self, *node, *change),
             Command::ChangeTablet {
                 tablet,

@@ -3,6 +3,7 @@
 pub(crate) mod alter_table;
 pub(crate) mod bootstrap;
 pub(crate) mod change_node;
+pub(crate) mod change_ownership;
 pub(crate) mod change_tablet;
 pub(crate) mod create_table;
 mod dispatch;

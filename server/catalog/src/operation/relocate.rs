@@ -1,5 +1,6 @@
 //! The `ConfirmMove` and `Detach` commands: the two ways out for a cluster whose nodes have changed address.
 
+use super::change_ownership::{store, take_over};
 use crate::command::CommandOutput;
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
@@ -28,6 +29,13 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str) -> Outcome {
         table.links.clear();
         table.sync = None;
         table.revision += 1;
+    }
+    for table in view.tables.values_mut() {
+        let here = (view.region, &view.region_name[..]);
+        if let Some(Ok(mut next)) = table.ownership.as_ref().map(|ours| take_over(ours, here)) {
+            next.former_owners.clear();
+            store(table, next);
+        }
     }
     view.peers.clear();
     view.founding_id = view.catalog_id().map(str::to_owned);

@@ -47,6 +47,9 @@ pub(crate) fn apply(
             let removed = record.links.remove(peer);
             if removed.as_ref().is_some_and(|link| !link.expired) {
                 on_link_ended(record, peer);
+            } else if removed.is_some() && record.owner().is_none() {
+                // An expired link has kept the home region in force.
+                record.revision += 1;
             }
             removed.is_some()
         }

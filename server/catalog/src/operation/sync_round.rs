@@ -46,6 +46,7 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     }
     let table = table_mut(&mut next, join.table)?;
     check_links(table, here, join)?;
+    adopt_ownership(table, here, join.plan)?;
     begin(table, here, join);
     let output = CommandOutput::Table(table.id);
     *state = next;
@@ -79,6 +80,16 @@ fn check_links(table: &TableRecord, here: &RoundMember, join: &Join<'_>) -> Resu
         Some((peer, _)) => Err(outdated(join, &format!("the link with {peer} has changed"))),
         None => Ok(()),
     }
+}
+
+/// INV-79: in the step that creates the links, so that a joining region is never a second primary.
+fn adopt_ownership(table: &mut TableRecord, here: &RoundMember, plan: &RoundPlan) -> Result<()> {
+    let Some(planned) = &plan.ownership else { return Ok(()) };
+    planned.check()?;
+    let mut merged = table.ownership.take().unwrap_or_default().merge(planned);
+    merged.restoring |= planned.restoring && planned.owner == here.region && merged.owner == here.region;
+    table.ownership = Some(merged);
+    Ok(())
 }
 
 fn outdated(join: &Join<'_>, why: &str) -> Error {
@@ -160,6 +171,10 @@ pub(crate) fn advance(state: &mut CatalogState, table: TableId, id: u64, step: &
             let is_intact = |link: &&mut LinkRecord| !link.expired && link.rolled_back.is_none();
             for link in table.links.values_mut().filter(is_intact) {
                 link.incomplete = false;
+            }
+            let is_incomplete = table.is_incomplete();
+            if let Some(ownership) = &mut table.ownership {
+                ownership.restoring &= is_incomplete;
             }
         }
         _ => return unchanged,

@@ -6,7 +6,7 @@ use crate::protocol::{PeerConnector, RegionIdentity, ReleaseTable, TabletAccess}
 use crate::receive::receiver::check_peer;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
 use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, PeerRecord, SyncPhase, TableRecord};
 use tidemark_runtime::{RngSource, SharedClock};
 
@@ -54,6 +54,8 @@ pub struct LinkOptions {
     pub backlog_budget: Option<u64>,
     /// The copy rate in bytes per second.
     pub copy_rate: Option<u64>,
+    /// The table's mode, for `enable` only. Active-passive also makes this region the primary.
+    pub mode: Option<ReplicationMode>,
 }
 
 /// Dependencies of the link operations, on both the calling and the called side.

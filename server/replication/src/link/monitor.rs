@@ -301,6 +301,7 @@ pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerp
                 .collect(),
             families,
             schema_held,
+            ownership: None,
         })
     };
     view.tables.values().filter_map(note).collect()

@@ -80,6 +80,7 @@ impl Replicator {
         let options = LinkOptions {
             backlog_budget,
             copy_rate,
+            mode: None,
         };
         self.inner.admin.set_options(table, peer, options).await
     }

@@ -141,6 +141,7 @@ impl Replication for ReplicationService {
             let LinkOptions {
                 backlog_budget,
                 copy_rate,
+                ..
             } = link_options(message.options);
             let replicator = &self.context.replicator;
             replicator
@@ -404,6 +405,7 @@ fn link_options(options: Option<v1::LinkOptions>) -> LinkOptions {
     LinkOptions {
         backlog_budget: options.backlog_budget,
         copy_rate: options.copy_rate,
+        mode: None,
     }
 }
 

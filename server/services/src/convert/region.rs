@@ -2,8 +2,8 @@
 
 use super::row_range;
 use super::table::region_id;
-use tidemark_base::{Error, Reason, Result, TableId, TabletId};
-use tidemark_catalog::{RolledBack, TableFamilies};
+use tidemark_base::{Error, Reason, ReplicationMode, Result, TableId, TabletId};
+use tidemark_catalog::{Ownership, RolledBack, TableFamilies};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::ShipCopy;
 use tidemark_replication::call::{from_body, to_body};
@@ -39,6 +39,7 @@ pub fn wire_identity(identity: PeerIdentity) -> wire::IdentifyResponse {
         other_peers: note.other_peers,
         families: note.families.as_ref().map(TableFamilies::encode),
         schema_held: note.schema_held,
+        ownership: note.ownership.map(wire_owner),
     };
     wire::IdentifyResponse {
         region: Some(wire_region(&identity.region)),
@@ -60,6 +61,7 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
             other_peers: note.other_peers,
             families: note.families.as_deref().map(TableFamilies::decode).transpose()?,
             schema_held: note.schema_held,
+            ownership: note.ownership.map(owner).transpose()?,
         })
     };
     Ok(PeerIdentity {
@@ -68,6 +70,31 @@ pub fn identity(response: wire::IdentifyResponse) -> Result<PeerIdentity> {
         knows_caller: response.caller_registered,
         links: response.links.into_iter().map(note).collect::<Result<_>>()?,
     })
+}
+
+fn wire_owner(ownership: Ownership) -> wire::TableOwner {
+    wire::TableOwner {
+        active_passive: ownership.mode == ReplicationMode::ActivePassive,
+        region: u32::from(ownership.owner.0),
+        name: ownership.owner_name,
+        epoch: ownership.epoch,
+        commit_epoch: ownership.commit_epoch,
+    }
+}
+
+fn owner(owner: wire::TableOwner) -> Result<Ownership> {
+    let ownership = Ownership {
+        mode: match owner.active_passive {
+            true => ReplicationMode::ActivePassive,
+            false => ReplicationMode::ActiveActive,
+        },
+        owner: region_id(owner.region)?,
+        owner_name: owner.name,
+        epoch: owner.epoch,
+        commit_epoch: owner.commit_epoch,
+        ..Ownership::default()
+    };
+    ownership.check().map(|()| ownership)
 }
 
 /// Encodes a `ReleaseTable` request.
@@ -254,6 +281,14 @@ mod tests {
             version: "1".into(),
             knows_caller: true,
             links: vec![LinkNote {
+                ownership: Some(Ownership {
+                    mode: ReplicationMode::ActivePassive,
+                    owner: tidemark_base::RegionId(2),
+                    owner_name: "west".to_owned(),
+                    epoch: 0x2_0001,
+                    commit_epoch: 0x2_0001,
+                    ..Ownership::default()
+                }),
                 table_id: TableId(3),
                 token: 6,
                 expired: true,

@@ -267,6 +267,7 @@ fn between_regions() {
         version: "0.1".into(),
         caller_registered: true,
         links: vec![region::LinkNote {
+            ownership: None,
             table_id: 4,
             token: 6,
             expired: true,

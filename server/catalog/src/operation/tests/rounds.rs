@@ -19,6 +19,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
     RoundPlan {
         resync: false,
         request: None,
+        ownership: None,
         members: [member("east", 1, "id")].into_iter().chain(peers).collect(),
     }
 }

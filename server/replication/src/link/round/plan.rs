@@ -162,6 +162,7 @@ impl Survey {
         RoundPlan {
             resync: self.resync,
             request: None,
+            ownership: None,
             members: self.members.iter().map(member).collect(),
         }
     }

@@ -234,6 +234,7 @@ async fn no_call_or_copy_reaches_another_table() {
     let plan = tidemark_catalog::RoundPlan {
         resync: true,
         request: None,
+        ownership: None,
         members: vec![member],
     };
     let mut join = "granted".to_owned().encode_to_vec();

@@ -1,0 +1,116 @@
+//! The `ChangeOwnership` command: switchover, failover, mode changes, and what peers report (R20 to R22).
+
+use crate::command::CommandOutput;
+use crate::families::Stamp;
+use crate::ownership::{Ownership, OwnershipChange, Switchover};
+use crate::record::TableRecord;
+use crate::state::{CatalogState, Outcome};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result, TableId};
+
+/// Applies the change, and increments the schema revision if it has an effect.
+pub(crate) fn apply(state: &mut CatalogState, id: TableId, change: &OwnershipChange, now: Stamp) -> Result<Outcome> {
+    let view = &mut state.view;
+    let dropped = || Error::new(ErrorKind::NotFound, Reason::TableNotFound, "the table was dropped");
+    let table = view.tables.get_mut(&id).ok_or_else(dropped)?;
+    let next = match &table.ownership {
+        Some(ours) => changed(table, ours, (view.region, &view.region_name), change, now.ms)?,
+        None if matches!(change, OwnershipChange::Merge(_)) => return Ok(Outcome::unchanged(CommandOutput::Done)),
+        None => return Err(conflict(table, "the table has no owner")),
+    };
+    let (changed, output) = (store(table, next), CommandOutput::Done);
+    Ok(Outcome { changed, output })
+}
+
+/// Returns whether the ownership differs from the stored one.
+pub(super) fn store(table: &mut TableRecord, ownership: Ownership) -> bool {
+    let differs = table.ownership.as_ref() != Some(&ownership);
+    if differs {
+        table.ownership = Some(ownership);
+        table.revision += 1;
+    }
+    differs
+}
+
+fn changed(
+    table: &TableRecord,
+    ours: &Ownership,
+    here: (RegionId, &str),
+    change: &OwnershipChange,
+    now_ms: u64,
+) -> Result<Ownership> {
+    let expect = |epoch: u32, as_owner: bool| match ours.epoch == epoch && (!as_owner || ours.owner == here.0) {
+        true => Ok(()),
+        false => Err(conflict(table, "its owner or mode has changed meanwhile")),
+    };
+    let busy = |running: &Switchover| conflict(table, &format!("a switchover to {} is in progress", running.to));
+    let with_switchover = |switchover| Ownership {
+        switchover,
+        ..ours.clone()
+    };
+    let attempt = |revision: u64| ours.switchover.as_ref().filter(|running| running.revision == revision);
+    let usable_link = |peer: &str| table.links.get(peer).filter(|link| link.carries_schema());
+    match change {
+        OwnershipChange::Merge(theirs) => theirs.check().map(|()| ours.merge(theirs)),
+        OwnershipChange::BeginSwitchover { epoch, to, timeout_ms } => {
+            expect(*epoch, true)?;
+            match (&ours.switchover, usable_link(to)) {
+                (Some(running), _) if running.to == *to => Ok(ours.clone()),
+                (Some(running), _) => Err(busy(running)),
+                (None, None) => Err(conflict(table, &format!("it has no working link with {to}"))),
+                (None, Some(link)) => Ok(with_switchover(Some(Switchover {
+                    to: to.clone(),
+                    revision: table.revision + 1,
+                    link: link.link,
+                    started_ms: now_ms,
+                    timeout_ms: *timeout_ms,
+                }))),
+            }
+        }
+        // INV-80: the first of commit and abort ends the attempt, and the other has no effect.
+        OwnershipChange::CommitSwitchover { revision } => match attempt(*revision) {
+            None => Ok(ours.clone()),
+            // Tablets have nothing to drain over a link that has ended.
+            Some(running) => match usable_link(&running.to).filter(|link| link.link == running.link) {
+                Some(link) => ours.next(here.0, ours.mode, (link.peer, &running.to), false),
+                None => Ok(with_switchover(None)),
+            },
+        },
+        OwnershipChange::AbortSwitchover { revision } => match attempt(*revision) {
+            None => Ok(ours.clone()),
+            Some(_) => Ok(with_switchover(None)),
+        },
+        OwnershipChange::SetMode { epoch, mode } => {
+            expect(*epoch, true)?;
+            match &ours.switchover {
+                Some(running) => Err(busy(running)),
+                None if ours.mode == *mode => Ok(ours.clone()),
+                None => ours.next(here.0, *mode, here, false),
+            }
+        }
+        OwnershipChange::Failover { epoch } => {
+            expect(*epoch, false)?;
+            let mut next = take_over(ours, here)?;
+            if next.mode == ReplicationMode::ActivePassive {
+                next.late_below = next.epoch;
+            }
+            Ok(next)
+        }
+    }
+}
+
+/// The state in which `here` owns the table, with whatever data it has.
+pub(super) fn take_over(ours: &Ownership, here: (RegionId, &str)) -> Result<Ownership> {
+    let next = ours.next(here.0, ours.mode, here, true)?;
+    Ok(Ownership {
+        restoring: false,
+        ..next
+    })
+}
+
+fn conflict(table: &TableRecord, why: &str) -> Error {
+    let name = &table.name;
+    let message = format!("cannot change the ownership of table {name}: {why}");
+    Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message)
+        .object(format!("table {name}"))
+        .action(format!("check its state: tidemark dr status {name}"))
+}

@@ -1,0 +1,198 @@
+//! Which region owns a replicated table, and how the regions' views of that converge (R20, ADR 49).
+//!
+//! The serde attributes define the stored format; see the `codec` module before changing a name.
+
+use crate::families::is_default;
+use crate::serde_adapter;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use tidemark_base::names::check_name;
+use tidemark_base::schema::next_epoch;
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result, Writer};
+
+/// A table's owner as this region knows it. The first five fields travel between regions; the others are local.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ownership {
+    /// Which writes are restricted to the owner.
+    #[serde(with = "serde_adapter")]
+    pub mode: ReplicationMode,
+    /// The primary or home region.
+    #[serde(with = "serde_adapter")]
+    pub owner: RegionId,
+    /// Its name.
+    pub owner_name: String,
+    /// Increases with every change of owner or mode; see [`next_epoch`].
+    pub epoch: u32,
+    /// The epoch of new commit timestamps: the latest in which the table was active-passive, or 0.
+    pub commit_epoch: u32,
+    /// See [`Writer::late_below`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub late_below: u32,
+    /// The switchover away from this region that is draining.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switchover: Option<Switchover>,
+    /// The owner was rebuilt, and takes no restricted writes until its sync round has ended.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restoring: bool,
+    /// The regions that this one has known as the owner before. Their last writes may still be on the way.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_owners: BTreeSet<String>,
+}
+
+/// A switchover between its fence and its decision (R22).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Switchover {
+    /// The name of the new owner.
+    pub to: String,
+    /// The table revision with the fence. It identifies this attempt.
+    pub revision: u64,
+    /// The link that is drained; see [`crate::LinkRecord::link`].
+    pub link: u64,
+    /// When the fence was set, in milliseconds since the Unix epoch.
+    pub started_ms: u64,
+    /// How long the drain may take, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// A change of a table's ownership. All but `Merge` are conditional, so that of two concurrent ones only one applies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OwnershipChange {
+    /// Merges what a peer has reported. No effect on a table without an owner.
+    Merge(Ownership),
+    /// Fences the owner, which must be this region. No effect if a switchover to the same region is draining.
+    BeginSwitchover {
+        /// The expected [`Ownership::epoch`].
+        epoch: u32,
+        /// See [`Switchover::to`].
+        to: String,
+        /// See [`Switchover::timeout_ms`].
+        timeout_ms: u64,
+    },
+    /// Gives the table to the target, or aborts if their link has broken. No effect if the attempt has ended.
+    CommitSwitchover {
+        /// See [`Switchover::revision`].
+        revision: u64,
+    },
+    /// Lifts the fence. No effect if the attempt has ended.
+    AbortSwitchover {
+        /// See [`Switchover::revision`].
+        revision: u64,
+    },
+    /// Changes the mode. The owner must be this region.
+    SetMode {
+        /// The expected [`Ownership::epoch`].
+        epoch: u32,
+        /// The new mode.
+        #[serde(with = "serde_adapter")]
+        mode: ReplicationMode,
+    },
+    /// Makes this region the owner without the owner's consent (R21).
+    Failover {
+        /// The expected [`Ownership::epoch`].
+        epoch: u32,
+    },
+}
+
+impl Ownership {
+    /// The fields that travel between regions.
+    pub fn shared(&self) -> Ownership {
+        Ownership {
+            mode: self.mode,
+            owner: self.owner,
+            owner_name: self.owner_name.clone(),
+            epoch: self.epoch,
+            commit_epoch: self.commit_epoch,
+            ..Ownership::default()
+        }
+    }
+
+    /// Validates a value that came from another region.
+    pub fn check(&self) -> Result<()> {
+        check_name("region", &self.owner_name)?;
+        let is_consistent = match self.mode {
+            ReplicationMode::ActiveActive => self.commit_epoch <= self.epoch,
+            ReplicationMode::ActivePassive => self.commit_epoch == self.epoch,
+        };
+        match is_consistent {
+            true => Ok(()),
+            false => Err(Error::invalid(
+                Reason::MessageUnsupported,
+                "the epochs of a table's owner are inconsistent",
+            )),
+        }
+    }
+
+    /// True if this state replaces `other` in a merge. Only a region that was restored from old disks can create an
+    /// epoch twice; the other fields make the order total even then.
+    pub fn supersedes(&self, other: &Ownership) -> bool {
+        self.rank() > other.rank()
+    }
+
+    fn rank(&self) -> (u32, bool, RegionId, &str) {
+        let is_passive = self.mode == ReplicationMode::ActivePassive;
+        (self.epoch, is_passive, self.owner, &self.owner_name)
+    }
+
+    /// This state after learning another region's. On the shared fields it is commutative, associative and idempotent
+    /// (INV-79).
+    pub fn merge(&self, theirs: &Ownership) -> Ownership {
+        let mut merged = self.clone();
+        if theirs.supersedes(self) {
+            merged = Ownership {
+                late_below: self.late_below,
+                restoring: self.restoring && theirs.owner == self.owner,
+                former_owners: merged.former_owners,
+                ..theirs.shared()
+            };
+            // A placeholder without an epoch has had no owner.
+            if self.epoch != 0 && theirs.owner_name != self.owner_name {
+                merged.former_owners.insert(self.owner_name.clone());
+            }
+        }
+        merged.commit_epoch = self.commit_epoch.max(theirs.commit_epoch);
+        merged
+    }
+
+    /// The state after region `by` has decided on a mode and an owner. `Ownership::default()` precedes the first one.
+    ///
+    /// Fails with `OWNERSHIP_CHANGED` once the 65,535 epochs are used up.
+    pub fn next(
+        &self,
+        by: RegionId,
+        mode: ReplicationMode,
+        owner: (RegionId, &str),
+        forced: bool,
+    ) -> Result<Ownership> {
+        let epoch = next_epoch(self.epoch, by, forced).ok_or_else(|| {
+            let message = "the table has used all its ownership epochs";
+            Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message)
+                .action("copy it into a new table: tidemark backup create, then tidemark backup restore")
+        })?;
+        Ok(self.merge(&Ownership {
+            mode,
+            owner: owner.0,
+            owner_name: owner.1.to_owned(),
+            epoch,
+            // With several writers, a new epoch would let the region that learns it first beat later writes.
+            commit_epoch: if mode == ReplicationMode::ActivePassive {
+                epoch
+            } else {
+                0
+            },
+            ..Ownership::default()
+        }))
+    }
+
+    /// The form that tablets receive.
+    pub(crate) fn writer(&self) -> Writer {
+        Writer {
+            mode: self.mode,
+            owner: self.owner,
+            owner_name: self.owner_name.clone(),
+            epoch: self.epoch,
+            fenced: self.switchover.is_some() || self.restoring,
+            late_below: self.late_below,
+        }
+    }
+}

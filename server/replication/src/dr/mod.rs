@@ -1,0 +1,1 @@
+//! Disaster recovery: changes of a table's owner and mode (R20 to R22, ADR 49).
