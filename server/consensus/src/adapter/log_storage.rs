@@ -100,7 +100,13 @@ impl RaftLogReader<Types> for RaftLog {
 
     /// Limits an append message by bytes as well as by entries.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        self.read_raft(start, end, self.read_bytes_max).await
+        let mut entries = self.read_raft(start, end, self.read_bytes_max).await?;
+        // A purge can overtake a replication stream, which would send the remaining entries as if they began at
+        // `start`. openraft turns an empty result into a heartbeat.
+        if entries.first().is_some_and(|first| first.log_id.index != start) {
+            entries.clear();
+        }
+        Ok(entries)
     }
 
     /// Reads in batches, so that replaying a long log does not load all of it into memory.

@@ -107,3 +107,25 @@ async fn the_memory_log_passes_openrafts_storage_suite() {
 async fn the_file_log_passes_openrafts_storage_suite() {
     Suite::test_all(FileStores).await.unwrap();
 }
+
+#[tokio::test]
+async fn replication_reads_nothing_after_a_gap() {
+    use crate::log::{Entry, LogPosition, Payload};
+    use openraft::storage::RaftLogReader;
+
+    let (_dir, mut log, _) = stores(TempDir::new().unwrap(), Arc::new(MemoryLog::new()));
+    let at = |index| LogPosition {
+        term: 1,
+        leader: tidemark_base::NodeId(1),
+        index,
+    };
+    let entry = |index| Entry {
+        position: at(index),
+        payload: Payload::Command("x".into()),
+    };
+    let entries = (0..6).map(entry).collect();
+    log.store.append(log.group, entries, Box::new(drop)).unwrap();
+    log.store.purge(log.group, at(2)).unwrap();
+    assert!(log.limited_get_log_entries(2, 6).await.unwrap().is_empty());
+    assert_eq!(log.limited_get_log_entries(3, 6).await.unwrap().len(), 3);
+}
