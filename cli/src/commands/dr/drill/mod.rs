@@ -1,0 +1,241 @@
+//! `tidemark dr drill`: rehearses a switchover and its return, and measures both.
+//!
+//! ```text
+//! check ─> start probes ─> switch over ─> verify ─> switch back ─> check the probes ─> remove them
+//!   └─ fails: nothing changed   └──── fails or is interrupted ────┘
+//! ```
+
+mod probes;
+mod report;
+
+use crate::confirm::confirm;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::syntax::time::duration_arg;
+use clap::Args;
+use probes::Probes;
+use report::Report;
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tidemark_client::{Admin, Client, TableDrStatus, Verification};
+
+/// The timeout of one request. It exceeds a switchover's drain timeout.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The RPO objective of a table without a max-rpo.
+const RPO_DEFAULT: Duration = Duration::from_secs(5);
+/// How long the probes run before the first switchover and after the last one.
+const SETTLE: Duration = Duration::from_secs(2);
+const SWITCH_BACK_ATTEMPTS: u32 = 3;
+
+/// Rehearse a switchover and its return under live traffic; exit with code 1 unless every check passes
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark dr drill telemetry
+  tidemark dr drill telemetry --to west --rto 2s --rpo 1s --report drill.json --yes",
+    after_help = "\
+The drill writes probe rows to the family _drill, which it adds to the table, and deletes them at the end. After a \
+failed check or Ctrl-C it returns the table to its owner."
+)]
+pub(crate) struct Drill {
+    /// Table name
+    table: String,
+    /// The region to switch to [default: the table's only other region]
+    #[arg(long, value_name = "REGION")]
+    to: Option<String>,
+    /// Objective for the longest pause of writes
+    #[arg(long, value_parser = duration_arg, default_value = "5s")]
+    rto: Duration,
+    /// Objective for the longest replication delay [default: the table's max-rpo, or 5s]
+    #[arg(long, value_parser = duration_arg)]
+    rpo: Option<Duration>,
+    /// How long the other region stays the owner, at least
+    #[arg(long, value_parser = duration_arg, default_value = "3s")]
+    hold: Duration,
+    /// How long to compare the regions; the report says how far the comparison came
+    #[arg(long, value_parser = duration_arg, default_value = "15s")]
+    verify_for: Duration,
+    /// Also write the report to this file, as JSON
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+    /// Start without asking
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
+    let timeout = context.timeout_or(TIMEOUT);
+    let admin = context.admin_with_timeout(timeout).await?;
+    let status = status_of(&admin, &drill.table).await?;
+    let (from, to) = (status.ownership.owner.clone(), target(&drill, &status)?);
+    let consequences = [
+        format!("{to} takes over from {from} and then gives the table back; writes pause briefly both times"),
+        format!("clients that know only {from} cannot make the writes that need the owner meanwhile"),
+        format!("probe rows are written to the family {}, and deleted", probes::FAMILY),
+    ];
+    confirm(&format!("a drill of {}", drill.table), &consequences, drill.yes)?;
+    // Created first, so that a wrong path does not cost a drill.
+    let create = |path: &PathBuf| File::create(path).map_err(|e| Failure::from(e).at(&path.display().to_string()));
+    let file = drill.report.as_ref().map(create).transpose()?;
+
+    let rpo = drill.rpo.or(status.max_rpo).unwrap_or(RPO_DEFAULT);
+    let mut report = Report::new(&drill.table, &from, &to, drill.rto, rpo);
+    let connected = async {
+        check_ready(&status, &to)?;
+        let client = context.client_in_regions(timeout, &[&from, &to]).await?;
+        check_health(&client, &[&from, &to]).await?;
+        Ok(client)
+    };
+    if let Some(client) = report.step("check", connected.await, |_| format!("{to} can take over")) {
+        rehearse(&drill, &client, &mut report).await?;
+    }
+    report.finish();
+    report.print(context.format)?;
+    if let Some(file) = file {
+        report.write_json(file)?;
+    }
+    report.verdict()
+}
+
+async fn status_of(admin: &Admin, table: &str) -> Result<TableDrStatus> {
+    let status = admin.dr_status(&[table]).await?.tables.into_iter().next();
+    status.ok_or_else(|| {
+        failed(format!("table {table} is not replicated"))
+            .hint(format!("tidemark replication enable {table} --peer REGION"))
+    })
+}
+
+fn failed(message: String) -> Failure {
+    Failure::new(ExitStatus::Rejected, message)
+}
+
+fn target(drill: &Drill, status: &TableDrStatus) -> Result<String> {
+    let names: Vec<&str> = status.candidates.iter().map(|candidate| &candidate.region[..]).collect();
+    match (&drill.to, &names[..]) {
+        (_, []) => Err(failed(format!("table {} has no other region", drill.table))),
+        (None, [only]) => Ok((*only).to_owned()),
+        (Some(to), _) if names.contains(&to.as_str()) => Ok(to.clone()),
+        _ => Err(Failure::usage(format!("--to must be one of: {}", names.join(", ")))),
+    }
+}
+
+fn check_ready(status: &TableDrStatus, to: &str) -> Result<()> {
+    let candidate = status.candidates.iter().find(|candidate| candidate.region == to);
+    if let Some(target) = &status.ownership.switching_to {
+        Err(failed(format!("a switchover to {target} is in progress")))
+    } else if !status.owner_reachable {
+        Err(failed(format!("the owner {} does not respond", status.ownership.owner)))
+    } else if let Some(candidate) = candidate.filter(|candidate| !candidate.safe) {
+        Err(failed(format!("{to} cannot take over: {}", candidate.problems.join("; "))))
+    } else {
+        Ok(())
+    }
+}
+
+/// A drill adds risk, so it does not start in a region that already has a problem with its nodes or tablets.
+async fn check_health(client: &Client, regions: &[&str]) -> Result<()> {
+    for region in regions {
+        let health = client.admin().in_region(region)?.health().await?;
+        // `check_ready` has judged this table's links, and those of other tables do not matter.
+        if let Some(problem) = health.problems.iter().find(|problem| !problem.kind.starts_with("LINK_")) {
+            return Err(failed(format!("{region} is not healthy: {problem}; {}", problem.action)));
+        }
+    }
+    Ok(())
+}
+
+async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result<()> {
+    let (table, from, to) = (&drill.table, report.from.clone(), report.to.clone());
+    // Sent to the original owner, whose view decides whether it has the table back.
+    let admin = client.admin().in_region(&from)?;
+    let started = Probes::start(client, table, [&from, &to]).await;
+    let Some(probes) = report.step("start probes", started, Probes::describe) else {
+        return Ok(());
+    };
+    let mut interrupt = std::pin::pin!(interrupted());
+    let mut is_interrupted = tokio::select! {
+        () = tokio::time::sleep(SETTLE) => false,
+        () = &mut interrupt => true,
+    };
+    let mut switches = Vec::new();
+    if !is_interrupted {
+        // Never abandoned midway: a switchover that completed later would undo the return.
+        switches.push(probes.elapsed());
+        let outcome = admin.switchover(table, &to, None).await.map_err(Failure::from);
+        if report.step("switch over", outcome, |_| format!("{to} is the owner")).is_some() {
+            let away = async {
+                let (compared, ()) = tokio::join!(compare(&admin, drill, &to), tokio::time::sleep(drill.hold));
+                compared
+            };
+            tokio::select! {
+                compared = away => drop(report.step("verify", compared, String::clone)),
+                () = &mut interrupt => is_interrupted = true,
+            }
+        }
+        switches.push(probes.elapsed());
+        let returned = switch_back(&admin, table, &from).await;
+        report.returned = report.step("switch back", returned, |()| format!("{from} is the owner")).is_some();
+        tokio::time::sleep(SETTLE).await;
+    }
+    if is_interrupted {
+        report.step("finish", Err::<(), _>(failed("interrupted".to_owned())), |()| String::new());
+    }
+    let (observed, rows) = probes.stop().await;
+    report.measure(&observed, &switches);
+    let counted = rows.check(&observed).await;
+    report.step("check probes", counted, |count| format!("both regions have all {count} probe writes, each once"));
+    report.step("remove probes", rows.remove().await, |()| "deleted".to_owned());
+    Ok(())
+}
+
+/// Resolves on SIGINT or SIGTERM.
+async fn interrupted() {
+    use tokio::signal::unix::{SignalKind, signal};
+    let (Ok(mut int), Ok(mut term)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
+        return std::future::pending().await;
+    };
+    tokio::select! {
+        _ = int.recv() => {}
+        _ = term.recv() => {}
+    }
+}
+
+/// Compares the regions' cells until the table ends or `--verify-for` has passed.
+async fn compare(admin: &Admin, drill: &Drill, peer: &str) -> Result<String> {
+    let (request, started, mut resume) = (Verification::new(&drill.table, peer), Instant::now(), Vec::new());
+    loop {
+        let page = admin.verify_replication(&request, &resume).await?;
+        let (cells, differing, unreadable) = (page.totals.cells, page.totals.differing(), page.totals.unreadable);
+        if differing + unreadable > 0 || (page.next.is_none() && !page.equal) {
+            return Err(failed(format!(
+                "{differing} cells differ and {unreadable} ranges are unreadable; list them with: tidemark \
+                 replication verify {} --peer {peer}",
+                drill.table
+            )));
+        }
+        match page.next {
+            None => return Ok(format!("all {cells} cells are equal")),
+            Some(_) if started.elapsed() >= drill.verify_for => {
+                let (done, all) = (page.tablets_done, page.tablets);
+                return Ok(format!("partial: the first {cells} cells are equal ({done} of {all} tablets)"));
+            }
+            Some(next) => resume = next,
+        }
+    }
+}
+
+/// Does nothing if the first switchover was rolled back.
+async fn switch_back(admin: &Admin, table: &str, owner: &str) -> Result<()> {
+    let mut attempts = 1;
+    loop {
+        match admin.switchover(table, owner, None).await {
+            Ok(_) => return Ok(()),
+            Err(error) if attempts == SWITCH_BACK_ATTEMPTS => return Err(error.into()),
+            Err(error) => eprintln!("switch back: {error}; retrying"),
+        }
+        attempts += 1;
+        tokio::time::sleep(SETTLE).await;
+    }
+}
