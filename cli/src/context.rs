@@ -115,6 +115,32 @@ impl Context {
         Ok(client)
     }
 
+    /// Connects to the named regions, in this order. One that the settings lack is reached at the addresses under which
+    /// the first region knows it as a peer.
+    pub(crate) async fn client_in_regions(&self, timeout: Duration, names: &[&str]) -> Result<Client> {
+        let admin = self.client_with_timeout(timeout).await?.admin();
+        let mut settings = self.connection()?.settings.clone();
+        let mut known = Vec::new();
+        for (at, region) in settings.regions().into_iter().enumerate() {
+            let name = admin.in_region_at(at)?.cluster_status(false).await?.region;
+            known.push((name, region.addresses));
+        }
+        let peers = admin.in_region_at(0)?.list_peers().await?;
+        known.extend(peers.into_iter().map(|peer| (peer.name, peer.addresses)));
+        // Without TLS, each region may have its own cluster name.
+        settings.cluster = settings.cluster.filter(|_| settings.ca.is_some());
+        let mut options = settings.options().retry(RetryPolicy {
+            deadline: timeout,
+            ..RetryPolicy::default()
+        });
+        for name in names {
+            let (_, addresses) = (known.iter().find(|(known, _)| known == name))
+                .ok_or_else(|| Failure::usage(format!("the addresses of region {name} are unknown")))?;
+            options = options.region(*name, addresses.clone());
+        }
+        Ok(Client::connect(options.build()?).await?)
+    }
+
     /// Client options for a peer region, with this command's credentials.
     pub(crate) fn peer_options(&self, peer: &Peer) -> Result<ClientOptionsBuilder> {
         let mut settings = self.connection()?.settings.clone();

@@ -1,5 +1,6 @@
 //! `tidemark dr`: moves the ownership of replicated tables between regions, and reports whether that is safe.
 
+mod drill;
 mod failover;
 mod mode;
 mod status;
@@ -18,6 +19,7 @@ pub(crate) enum Command {
     Status(status::Status),
     Switchover(switchover::Switchover),
     Failover(failover::Failover),
+    Drill(drill::Drill),
     Mode(mode::SetMode),
 }
 
@@ -26,6 +28,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Status(status) => status::run(status, context).await,
         Command::Switchover(switchover) => switchover::run(switchover, context).await,
         Command::Failover(failover) => failover::run(failover, context).await,
+        Command::Drill(drill) => drill::run(drill, context).await,
         Command::Mode(mode) => mode::run(mode, context).await,
     }
 }

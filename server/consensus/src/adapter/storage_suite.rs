@@ -110,10 +110,10 @@ async fn the_file_log_passes_openrafts_storage_suite() {
 
 #[tokio::test]
 async fn replication_reads_nothing_after_a_gap() {
-    use crate::log::{Entry, LogPosition, Payload};
+    use crate::types::{Entry, LogPosition, Payload};
     use openraft::storage::RaftLogReader;
 
-    let (_dir, mut log, _) = stores(TempDir::new().unwrap(), Arc::new(MemoryLog::new()));
+    let (_dir, mut log, _) = stores(TempDir::new().unwrap(), MemoryLog::new());
     let at = |index| LogPosition {
         term: 1,
         leader: tidemark_base::NodeId(1),

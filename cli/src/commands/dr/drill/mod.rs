@@ -86,7 +86,7 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
         check_ready(&status, &to)?;
         let client = context.client_in_regions(timeout, &[&from, &to]).await?;
         check_health(&client, &[&from, &to]).await?;
-        Ok(client)
+        Ok::<_, Failure>(client)
     };
     if let Some(client) = report.step("check", connected.await, |_| format!("{to} can take over")) {
         rehearse(&drill, &client, &mut report).await?;
