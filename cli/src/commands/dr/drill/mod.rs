@@ -112,7 +112,11 @@ fn failed(message: String) -> Failure {
 }
 
 fn target(drill: &Drill, status: &TableDrStatus) -> Result<String> {
-    let names: Vec<&str> = status.candidates.iter().map(|candidate| &candidate.region[..]).collect();
+    let names: Vec<&str> = status
+        .candidates
+        .iter()
+        .map(|candidate| &candidate.region[..])
+        .collect();
     match (&drill.to, &names[..]) {
         (_, []) => Err(failed(format!("table {} has no other region", drill.table))),
         (None, [only]) => Ok((*only).to_owned()),
@@ -128,7 +132,10 @@ fn check_ready(status: &TableDrStatus, to: &str) -> Result<()> {
     } else if !status.owner_reachable {
         Err(failed(format!("the owner {} does not respond", status.ownership.owner)))
     } else if let Some(candidate) = candidate.filter(|candidate| !candidate.safe) {
-        Err(failed(format!("{to} cannot take over: {}", candidate.problems.join("; "))))
+        Err(failed(format!(
+            "{to} cannot take over: {}",
+            candidate.problems.join("; ")
+        )))
     } else {
         Ok(())
     }
@@ -139,8 +146,15 @@ async fn check_health(client: &Client, regions: &[&str]) -> Result<()> {
     for region in regions {
         let health = client.admin().in_region(region)?.health().await?;
         // `check_ready` has judged this table's links, and those of other tables do not matter.
-        if let Some(problem) = health.problems.iter().find(|problem| !problem.kind.starts_with("LINK_")) {
-            return Err(failed(format!("{region} is not healthy: {problem}; {}", problem.action)));
+        if let Some(problem) = health
+            .problems
+            .iter()
+            .find(|problem| !problem.kind.starts_with("LINK_"))
+        {
+            return Err(failed(format!(
+                "{region} is not healthy: {problem}; {}",
+                problem.action
+            )));
         }
     }
     Ok(())
@@ -164,7 +178,10 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
         // Never abandoned midway: a switchover that completed later would undo the return.
         switches.push(probes.elapsed());
         let outcome = admin.switchover(table, &to, None).await.map_err(Failure::from);
-        if report.step("switch over", outcome, |_| format!("{to} is the owner")).is_some() {
+        if report
+            .step("switch over", outcome, |_| format!("{to} is the owner"))
+            .is_some()
+        {
             let away = async {
                 let (compared, ()) = tokio::join!(compare(&admin, drill, &to), tokio::time::sleep(drill.hold));
                 compared
@@ -176,16 +193,22 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
         }
         switches.push(probes.elapsed());
         let returned = switch_back(&admin, table, &from).await;
-        report.returned = report.step("switch back", returned, |()| format!("{from} is the owner")).is_some();
+        report.returned = report
+            .step("switch back", returned, |()| format!("{from} is the owner"))
+            .is_some();
         tokio::time::sleep(SETTLE).await;
     }
     if is_interrupted {
-        report.step("finish", Err::<(), _>(failed("interrupted".to_owned())), |()| String::new());
+        report.step("finish", Err::<(), _>(failed("interrupted".to_owned())), |()| {
+            String::new()
+        });
     }
     let (observed, rows) = probes.stop().await;
     report.measure(&observed, &switches);
     let counted = rows.check(&observed).await;
-    report.step("check probes", counted, |count| format!("both regions have all {count} probe writes, each once"));
+    report.step("check probes", counted, |count| {
+        format!("both regions have all {count} probe writes, each once")
+    });
     report.step("remove probes", rows.remove().await, |()| "deleted".to_owned());
     Ok(())
 }
@@ -219,7 +242,9 @@ async fn compare(admin: &Admin, drill: &Drill, peer: &str) -> Result<String> {
             None => return Ok(format!("all {cells} cells are equal")),
             Some(_) if started.elapsed() >= drill.verify_for => {
                 let (done, all) = (page.tablets_done, page.tablets);
-                return Ok(format!("partial: the first {cells} cells are equal ({done} of {all} tablets)"));
+                return Ok(format!(
+                    "partial: the first {cells} cells are equal ({done} of {all} tablets)"
+                ));
             }
             Some(next) => resume = next,
         }

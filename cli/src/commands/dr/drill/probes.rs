@@ -74,7 +74,12 @@ impl Probes {
             table,
         });
         // Also opens the connections, which would otherwise count as a pause.
-        try_join_all(rows.keys.iter().map(|key| rows.table.increment(key, FAMILY, QUALIFIER, 1))).await?;
+        try_join_all(
+            rows.keys
+                .iter()
+                .map(|key| rows.table.increment(key, FAMILY, QUALIFIER, 1)),
+        )
+        .await?;
         try_join_all(rows.keys.iter().map(|key| rows.expect(key, 1))).await?;
         let (started, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
         let spawn = |key: &Vec<u8>| tokio::spawn(probe(rows.clone(), key.clone(), started, stop.clone()));
@@ -151,7 +156,9 @@ async fn probe(rows: Arc<Rows>, key: Vec<u8>, started: Instant, stop: Arc<Atomic
 }
 
 async fn count(table: &Table, key: &[u8]) -> Result<i64> {
-    let row = table.get_filtered(key, Filter::new().families([FAMILY]).latest(1)).await?;
+    let row = table
+        .get_filtered(key, Filter::new().families([FAMILY]).latest(1))
+        .await?;
     Ok(row.and_then(|row| row.int64(FAMILY, QUALIFIER)).unwrap_or(0))
 }
 

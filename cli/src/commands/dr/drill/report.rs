@@ -125,7 +125,12 @@ impl Report {
         let mut printer = Printer::stdout(format, &["step", "result", "at_ms", "detail"])?;
         for step in &self.steps {
             let (at_ms, detail) = (step.at_ms as u64, step.detail.as_str());
-            printer.push(vec![step.step.into(), step.result().into(), at_ms.into(), detail.into()])?;
+            printer.push(vec![
+                step.step.into(),
+                step.result().into(),
+                at_ms.into(),
+                detail.into(),
+            ])?;
         }
         printer.finish()
     }
@@ -155,7 +160,10 @@ fn pause(row: &Observed, from: Duration, to: Duration) -> Duration {
     let acknowledged = row.writes.iter().map(|(at, _)| *at);
     let times: Vec<Duration> = acknowledged.chain(row.error.as_ref().map(|_| row.stopped)).collect();
     let intervals = times.windows(2).filter(|pair| (from..to).contains(&pair[1]));
-    intervals.map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap_or_default()
+    intervals
+        .map(|pair| pair[1].saturating_sub(pair[0]))
+        .max()
+        .unwrap_or_default()
 }
 
 /// The longest time for which a region lacked an acknowledged write: from the acknowledgement until the first read
@@ -164,7 +172,9 @@ fn delay(row: &Observed) -> Option<Duration> {
     let of_region = |reads: &Vec<(Duration, i64)>| {
         let delays = row.writes.iter().map(|(acknowledged, count)| {
             let first = reads.get(reads.partition_point(|(_, found)| found < count));
-            first.map_or(row.stopped, |(sent, _)| *sent).saturating_sub(*acknowledged)
+            first
+                .map_or(row.stopped, |(sent, _)| *sent)
+                .saturating_sub(*acknowledged)
         });
         delays.max().filter(|_| !reads.is_empty())
     };
@@ -176,11 +186,20 @@ mod tests {
     use super::*;
 
     fn at(points: &[(u64, i64)]) -> Vec<(Duration, i64)> {
-        points.iter().map(|(ms, count)| (Duration::from_millis(*ms), *count)).collect()
+        points
+            .iter()
+            .map(|(ms, count)| (Duration::from_millis(*ms), *count))
+            .collect()
     }
 
     fn measured(row: Observed) -> Report {
-        let mut report = Report::new("t", "east", "west", Duration::from_millis(500), Duration::from_millis(500));
+        let mut report = Report::new(
+            "t",
+            "east",
+            "west",
+            Duration::from_millis(500),
+            Duration::from_millis(500),
+        );
         report.measure(&[row], &[100, 1_000].map(Duration::from_millis));
         report.finish();
         report
@@ -189,7 +208,10 @@ mod tests {
     fn healthy() -> Observed {
         let writes = at(&[(0, 1), (90, 2), (490, 3), (800, 4), (990, 5), (1_240, 6)]);
         Observed {
-            reads: [writes.clone(), at(&[(10, 1), (150, 1), (210, 2), (500, 3), (850, 4), (1_050, 5), (1_250, 6)])],
+            reads: [
+                writes.clone(),
+                at(&[(10, 1), (150, 1), (210, 2), (500, 3), (850, 4), (1_050, 5), (1_250, 6)]),
+            ],
             writes,
             error: None,
             stopped: Duration::from_millis(2_000),
@@ -200,7 +222,10 @@ mod tests {
     fn each_switchover_has_its_pause_and_the_slower_region_sets_the_rpo() {
         let report = measured(healthy());
         assert_eq!(report.pauses_ms, [400, 250]);
-        assert_eq!((report.rto_ms, report.rpo_ms, report.passed), (Some(400), Some(120), true));
+        assert_eq!(
+            (report.rto_ms, report.rpo_ms, report.passed),
+            (Some(400), Some(120), true)
+        );
     }
 
     #[test]
@@ -209,7 +234,10 @@ mod tests {
         row.error = Some("unavailable".to_owned());
         row.reads[1].truncate(4);
         let report = measured(row);
-        assert_eq!((report.rto_ms, report.rpo_ms, report.passed), (Some(760), Some(1_200), false));
+        assert_eq!(
+            (report.rto_ms, report.rpo_ms, report.passed),
+            (Some(760), Some(1_200), false)
+        );
     }
 
     #[test]

@@ -3,22 +3,27 @@
 mod backlog;
 mod clocks;
 mod credentials;
+mod drill;
 mod failover;
 mod freeze;
 mod identity;
 mod lifecycle;
+mod promotion;
 mod recovery;
 mod schema;
 mod slow_link;
 mod splits;
 mod status;
+mod switchover;
 mod verify;
 
 use anyhow::{Result, ensure};
 use std::time::Duration;
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, RowMutation, ScanRequest, Table, now_micros};
+use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, is_soak};
+use tidemark_integration::command::Tidemark;
 
 const EAST: usize = 0;
 const WEST: usize = 1;
@@ -42,6 +47,44 @@ fn report_failover(what: &str, took: Duration) -> Result<()> {
         "{what}: the failover took {took:?}"
     );
     Ok(())
+}
+
+/// Starts two regions and replicates the test table with east as its primary.
+async fn active_passive(options: WorldOptions) -> Result<TestCluster> {
+    let cluster = TestCluster::start(options).await?;
+    cluster.add_peers().await?;
+    cluster.create(&["m"]).await?;
+    let enable = [
+        "replication",
+        "enable",
+        TABLE,
+        "--peer",
+        "west",
+        "--mode",
+        "active-passive",
+    ];
+    cluster.cli(EAST)?.ok(&enable).await?;
+    cluster.wait_caught_up().await?;
+    Ok(cluster)
+}
+
+/// Waits until the region names `owner` as the table's owner, with no switchover in progress.
+async fn wait_owner(cluster: &TestCluster, region: usize, owner: &str) -> Result<()> {
+    wait_for(&format!("{owner} to own the table"), TIMEOUT, || async {
+        let ownership = cluster.clients[region].admin().get_table(TABLE).await?.ownership;
+        Ok(ownership
+            .filter(|now| now.owner == owner && now.switching_to.is_none())
+            .map(drop))
+    })
+    .await
+}
+
+/// Repeats a command until it succeeds, for those that a busy machine may make roll back or time out.
+async fn eventually(cli: &Tidemark, command: &[&str]) -> Result<String> {
+    wait_for(&command.join(" "), TIMEOUT, || async {
+        cli.ok(command).await.map(Some)
+    })
+    .await
 }
 
 fn row(key: &str) -> RowMutation {

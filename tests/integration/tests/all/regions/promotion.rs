@@ -1,0 +1,97 @@
+//! A forced failover promotes the standby. The old primary fences itself, and its last writes lose and are listed (R21).
+
+use super::{EAST, WEST, active_passive, both_regions, eventually, wait_owner};
+use anyhow::{Result, ensure};
+use tidemark_client::{Client, Reason, RowMutation, Table, now_micros};
+use tidemark_harness::WorldOptions;
+use tidemark_harness::ready::wait_for;
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, run_concurrently};
+
+async fn expect_value(table: &Table, row: &str, expected: Option<&str>) -> Result<()> {
+    let found = table.get(row).await?.and_then(|row| row.value(FAMILY, "q").cloned());
+    ensure!(
+        found.as_deref() == expected.map(str::as_bytes),
+        "{row} is {found:?}, not {expected:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_writes_of_the_old_primary_lose_and_are_listed() {
+    run_concurrently(async {
+        let mut cluster = active_passive(WorldOptions::two(1)).await?;
+        let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);
+        let timestamp = now_micros();
+        let put = |row: &str, value: &str| RowMutation::new(row).put(FAMILY, "q", timestamp, value);
+        let failover = ["dr", "failover", TABLE, "--yes"];
+        eventually(&west, &["dr", "status"]).await?;
+        let refused = west.run(&failover).await?;
+        ensure!(
+            refused.code != 0 && refused.stderr.contains("switchover"),
+            "{refused:?}"
+        );
+
+        // West is promoted and writes first, so east's writes are later by the clock.
+        cluster.world.regions[EAST].kill_all()?;
+        west.rejected(&failover[..3], 2, &["--yes"]).await?;
+        let client = Client::connect(both_regions(&cluster).build()?).await?;
+        west.ok(&failover).await?;
+        let table = client.table(TABLE);
+        ensure!(table.mutate_row(put("both", "west")).await?.region == "west");
+        table.mutate_row(RowMutation::new("deleted").delete_row(..)).await?;
+
+        cluster.world.regions[WEST].kill_all()?;
+        cluster.world.regions[EAST].start_all()?;
+        cluster.world.regions[EAST].wait_ready(TIMEOUT).await?;
+        for row in ["both", "deleted", "only-east"] {
+            cluster.table(EAST).mutate_row(put(row, "east")).await?;
+        }
+        cluster.world.regions[WEST].start_all()?;
+        cluster.world.regions[WEST].wait_ready(TIMEOUT).await?;
+        wait_owner(&cluster, EAST, "west").await?;
+        cluster.wait_equal().await?;
+        for (row, value) in [("both", Some("west")), ("deleted", None), ("only-east", Some("east"))] {
+            expect_value(&cluster.table(EAST), row, value).await?;
+        }
+        let listed = west.ok(&["dr", "late-writes", TABLE]).await?;
+        ensure!(listed.lines().count() == 3 && listed.contains("only-east"), "{listed}");
+
+        eventually(&east, &["replication", "verify", TABLE, "--peer", "west"]).await?;
+        eventually(&east, &["dr", "switchover", "--all", "--to", "east", "--yes"]).await?;
+        ensure!(table.mutate_row(put("both", "again")).await?.region == "east");
+        expect_value(&table, "both", Some("again")).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_thawed_or_restarted_old_primary_takes_no_write() {
+    run_concurrently(async {
+        let mut cluster = active_passive(WorldOptions::two(1)).await?;
+        let failover = ["dr", "failover", TABLE, "--yes"];
+        let expect_rejected = async |table: Table| {
+            // An attempt that is not rejected for good, such as one without a leader, is retried.
+            let outcome = wait_for("a definite result", TIMEOUT, || async {
+                Ok(match table.mutate_row(super::row("stale")).await {
+                    Err(error) if error.reason() != Reason::NotPrimary => return Err(error.into()),
+                    outcome => Some(outcome),
+                })
+            });
+            let outcome = outcome.await?;
+            ensure!(outcome.is_err(), "the old primary took a write: {outcome:?}");
+            Ok(())
+        };
+
+        cluster.world.regions[EAST].nodes[0].freeze()?;
+        cluster.cli(WEST)?.ok(&failover).await?;
+        cluster.world.regions[EAST].nodes[0].thaw()?;
+        expect_rejected(cluster.table(EAST)).await?;
+
+        cluster.wait_equal().await?;
+        cluster.world.regions[WEST].kill_all()?;
+        cluster.cli(EAST)?.ok(&failover).await?;
+        cluster.world.regions[WEST].start_all()?;
+        expect_rejected(cluster.table(WEST)).await
+    })
+    .await;
+}
