@@ -102,6 +102,11 @@ pub(super) fn alter(name: &str, change: TableChange) -> v1::AlterTableRequest {
         set_families: change.set_families.into_iter().map(Into::into).collect(),
         drop_families: change.drop_families,
         max_future_ms: change.max_future.map(millis),
+        // 0 would remove the limit.
+        max_rpo_ms: change
+            .max_rpo
+            .map(|limit| limit.map_or(0, |limit| millis(limit).max(1))),
+        rpo_throttle: change.rpo_throttle,
     }
 }
 
@@ -112,6 +117,8 @@ impl From<v1::Table> for TableInfo {
             id: table.id,
             families: table.families.into_iter().map(Family::from).collect(),
             max_future: Duration::from_millis(table.max_future_ms),
+            max_rpo: (table.max_rpo_ms > 0).then(|| Duration::from_millis(table.max_rpo_ms)),
+            rpo_throttle: table.rpo_throttle,
             tablets: table.tablets,
             split_at: table.split_at.into_iter().map(Vec::from).collect(),
             revision: table.revision,

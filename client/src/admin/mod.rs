@@ -157,6 +157,10 @@ pub struct TableChange {
     pub drop_families: Vec<String>,
     /// A new limit on how far a cell's timestamp may be ahead of the server's clock.
     pub max_future: Option<Duration>,
+    /// A new [`TableInfo::max_rpo`], from 1 second to 30 days. `Some(None)` removes it.
+    pub max_rpo: Option<Option<Duration>>,
+    /// A new [`TableInfo::rpo_throttle`]. The table must have or get a `max_rpo`.
+    pub rpo_throttle: Option<bool>,
 }
 
 /// The schema and metadata of an existing table.
@@ -170,6 +174,10 @@ pub struct TableInfo {
     pub families: Vec<Family>,
     /// How far a cell's timestamp may be ahead of the server's clock.
     pub max_future: Duration,
+    /// The longest replication lag that the table tolerates.
+    pub max_rpo: Option<Duration>,
+    /// Whether writes fail with `RPO_EXCEEDED` beyond `max_rpo`. Otherwise the lag is only reported.
+    pub rpo_throttle: bool,
     /// The number of tablets.
     pub tablets: u32,
     /// The start keys of the second and later tablets. Empty in the result of [`Admin::list_tables`].

@@ -251,6 +251,8 @@ pub enum Reason {
     LayoutUnsupported,
     /// `max_future` is not between 0 and 100 years. Use, for example, `1d`.
     MaxFutureInvalid,
+    /// `max-rpo` is not between 1 second and 30 days, or its action was set without a limit. Use, for example, `30s`.
+    MaxRpoInvalid,
     /// `max_versions` is 0. Use 1 or more, or `none` to keep all versions.
     MaxVersionsInvalid,
     /// An alter-table request specifies no change. See `tidemark table alter --help`.

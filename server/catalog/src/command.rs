@@ -6,7 +6,7 @@
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
 use crate::access::AccessChange;
-use crate::families::TableFamilies;
+use crate::families::{MaxRpoChange, TableFamilies};
 use crate::operation::recover::Recovery;
 use crate::ownership::OwnershipChange;
 use crate::record::{Identity, PeerRecord, RolledBack};
@@ -297,6 +297,9 @@ pub enum Command {
         /// `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         max_future_micros: Option<i64>,
+        /// The change of `max-rpo`.
+        #[serde(default, skip_serializing_if = "crate::families::is_default")]
+        max_rpo: MaxRpoChange,
     },
     /// Merges another region's families into a table's. Idempotent. Returns [`CommandOutput::Table`]. To copy a table,
     /// create it without families and with the same `max_future`, then merge.

@@ -57,7 +57,7 @@ pub use catalog::{Catalog, CatalogOptions};
 pub use command::{
     Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, NewTable, RequestId, RoundStep,
 };
-pub use families::{Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
+pub use families::{MaxRpo, MaxRpoChange, Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;

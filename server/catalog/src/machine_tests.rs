@@ -120,6 +120,7 @@ fn command() -> impl Strategy<Value = Command> {
         set: set.into_iter().map(Into::into).collect(),
         drop,
         max_future_micros: None,
+        max_rpo: Default::default(),
     });
     let merge = (1u64..3, spec(), 0u32..3).prop_map(|(table, spec, generation)| {
         let mut families = crate::TableFamilies::default();

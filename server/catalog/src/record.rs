@@ -3,13 +3,14 @@
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
 use crate::command::FamilySpec;
-use crate::families::{Stamp, Stamps, is_default};
+use crate::families::{MaxRpo, Stamp, Stamps, is_default};
 use crate::ownership::Ownership;
 use crate::round::{SyncPhase, SyncRecord};
 use crate::serde_adapter;
 use crate::topology::{NodeLiveness, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
     ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound, TableId,
@@ -266,6 +267,12 @@ pub struct TableRecord {
     /// When `max_future_micros` was last changed, in any region.
     #[serde(default, skip_serializing_if = "is_default")]
     pub max_future_stamp: Stamp,
+    /// The longest replication lag that the table tolerates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_rpo: Option<MaxRpo>,
+    /// When `max_rpo` was last changed, in any region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_rpo_stamp: Stamp,
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,
@@ -338,6 +345,10 @@ impl TableRecord {
             }),
             families: self.families.iter().map(|family| family.settings.clone()).collect(),
             dropped: self.dropped_families(),
+            throttle_rpo_ms: self
+                .max_rpo
+                .filter(|limit| limit.throttle)
+                .and_then(|limit| NonZeroU64::new(limit.ms)),
             ..TableSchema::new(region)
         }
     }

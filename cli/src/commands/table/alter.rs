@@ -6,18 +6,19 @@ use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::syntax::family;
 use crate::syntax::time::{duration_arg, format_duration};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use std::time::Duration;
 use tidemark_client::{Family, TableChange, TableInfo};
 
-/// Add, change or drop column families
+/// Add, change or drop column families, or change the table's settings
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
 Examples:
   tidemark table alter telemetry --add-family events:ttl=7d
   tidemark table alter telemetry --set-family m:ttl=365d,max-versions=none
-  tidemark table alter telemetry --drop-family events --yes",
+  tidemark table alter telemetry --drop-family events --yes
+  tidemark table alter telemetry --max-rpo 30s --on-max-rpo throttle",
     after_help = "\
 Run it in one region: the change also reaches the regions that the table is replicated with. Dropping a family, and \
 setting or lowering ttl or max-versions, deletes cells permanently and needs confirmation."
@@ -38,9 +39,34 @@ pub(crate) struct Alter {
     /// How far a cell's timestamp may be ahead of the server's clock
     #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
     max_future: Option<Duration>,
+    /// The longest replication lag that the table tolerates, from 1s to 30d; none removes the limit
+    #[arg(long, value_name = "DURATION", value_parser = limit_arg)]
+    max_rpo: Option<Limit>,
+    /// What happens beyond max-rpo; a new limit alerts
+    #[arg(long, value_name = "ACTION")]
+    on_max_rpo: Option<RpoAction>,
     /// Confirm a change that deletes cells
     #[arg(long)]
     yes: bool,
+}
+
+/// A duration, or `none`.
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<Duration>);
+
+fn limit_arg(text: &str) -> std::result::Result<Limit, String> {
+    match text {
+        "none" => Ok(Limit(None)),
+        _ => duration_arg(text).map(|limit| Limit(Some(limit))),
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum RpoAction {
+    /// Report it in health, replication status and metrics
+    Alert,
+    /// Also slow writers down as the lag approaches the limit, and reject writes beyond it
+    Throttle,
 }
 
 /// Returns the changed table.
@@ -50,6 +76,8 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         set_families: Vec::new(),
         drop_families: alter.drop_family,
         max_future: alter.max_future,
+        max_rpo: alter.max_rpo.map(|limit| limit.0),
+        rpo_throttle: alter.on_max_rpo.map(|action| action == RpoAction::Throttle),
     };
     let named = families(&alter.set_family)?;
     if named.is_empty() && change == TableChange::default() {
@@ -130,6 +158,8 @@ mod tests {
             id: 1,
             families: families(&["m:ttl=30d".into(), "v:max-versions=3".into()]).unwrap(),
             max_future: Duration::ZERO,
+            max_rpo: None,
+            rpo_throttle: false,
             tablets: 1,
             split_at: Vec::new(),
             revision: 1,

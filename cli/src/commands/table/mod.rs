@@ -183,12 +183,17 @@ async fn list(context: &Context, consistency: ConsistencyFlag) -> Result<()> {
 
 fn describe(context: &Context, table: &TableInfo) -> Result<()> {
     let families: Vec<String> = table.families.iter().map(family::format).collect();
-    let fields: [(&str, Value); 7] = [
+    let on_max_rpo = table
+        .max_rpo
+        .map(|_| if table.rpo_throttle { "throttle" } else { "alert" });
+    let fields: [(&str, Value); 9] = [
         ("table", table.name.as_str().into()),
         ("families", families.into()),
         ("tablets", table.tablets.into()),
         ("split_at", split_points(context.format, &table.split_at).into()),
         ("max_future", format_duration(table.max_future).into()),
+        ("max_rpo", table.max_rpo.map(format_duration).into()),
+        ("on_max_rpo", on_max_rpo.into()),
         ("revision", table.revision.into()),
         ("peers", table.peers.clone().into()),
     ];

@@ -58,6 +58,7 @@ fn alter() -> Command {
         }],
         drop: vec!["s".into()],
         max_future_micros: None,
+        max_rpo: Default::default(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a merge changes and what it cannot, in words for operators.
 
+use super::MaxRpo;
 use std::fmt;
 use tidemark_base::ColumnTypes;
 use tidemark_base::schema::{Compression, format_duration};
@@ -33,6 +34,8 @@ pub enum SchemaChange {
     Compression(String, Compression),
     /// The table's `max_future` becomes this many microseconds.
     MaxFuture(i64),
+    /// The table's `max-rpo` changes.
+    MaxRpo(Option<MaxRpo>),
 }
 
 /// In the syntax of `tidemark table alter`.
@@ -54,6 +57,7 @@ impl fmt::Display for SchemaChange {
                 write!(f, "set-family {family}:compression={to}")
             }
             SchemaChange::MaxFuture(micros) => write!(f, "max-future {}", format_duration(*micros)),
+            SchemaChange::MaxRpo(limit) => write!(f, "max-rpo {}", or_none(limit.map(|limit| limit.to_string()))),
         }
     }
 }

@@ -8,7 +8,7 @@
 //! Settings are compared only within one generation. Their stamps are equal only if no region has changed them since
 //! the family was created, so concurrent creations get the longer retention.
 
-use super::{SchemaChange, SchemaConflict, Stamp, TableFamilies};
+use super::{MaxRpo, SchemaChange, SchemaConflict, Stamp, TableFamilies};
 use crate::operation::family;
 use crate::record::FamilyRecord;
 use tidemark_base::Result;
@@ -59,6 +59,10 @@ impl TableFamilies {
         if assign((&mut ours.max_future_micros, &mut ours.max_future_stamp), given).is_some() {
             merged.changes.push(SchemaChange::MaxFuture(theirs.max_future_micros));
         }
+        let given = (theirs.max_rpo, theirs.max_rpo_stamp);
+        if assign((&mut ours.max_rpo, &mut ours.max_rpo_stamp), given).is_some() {
+            merged.changes.push(SchemaChange::MaxRpo(theirs.max_rpo));
+        }
         merged
     }
 
@@ -78,6 +82,8 @@ impl TableFamilies {
         }
         let rival = (other.max_future_micros, other.max_future_stamp);
         outrank((all.max_future_micros, &mut all.max_future_stamp), rival, now);
+        let rival = (other.max_rpo, other.max_rpo_stamp);
+        outrank((all.max_rpo, &mut all.max_rpo_stamp), rival, now);
         all
     }
 
@@ -167,6 +173,12 @@ impl Setting for i64 {
 impl<T: Copy + PartialEq + Into<i128>> Setting for Option<T> {
     fn rank(self) -> i128 {
         self.map_or(i128::MAX, Into::into)
+    }
+}
+
+impl From<MaxRpo> for i128 {
+    fn from(limit: MaxRpo) -> i128 {
+        i128::from(limit.ms) * 2 + i128::from(limit.throttle)
     }
 }
 

@@ -4,11 +4,13 @@
 //! commutative, associative and idempotent, so they converge whatever the order, path or repetition (INV-53).
 
 mod change;
+mod max_rpo;
 mod merge;
 #[cfg(test)]
 mod tests;
 
 pub use change::{SchemaChange, SchemaConflict};
+pub use max_rpo::{MaxRpo, MaxRpoChange};
 pub use merge::Merged;
 
 use crate::codec;
@@ -67,7 +69,7 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A table's families, past and present, and its `max_future`. The fields are those of [`TableRecord`].
+/// A table's families, past and present, and its table-wide settings. The fields are those of [`TableRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableFamilies {
     /// The current families. Their order and their layouts may differ between regions.
@@ -82,6 +84,12 @@ pub struct TableFamilies {
     /// The stamp of `max_future_micros`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub max_future_stamp: Stamp,
+    /// The longest replication lag that the table tolerates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_rpo: Option<MaxRpo>,
+    /// The stamp of `max_rpo`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_rpo_stamp: Stamp,
 }
 
 impl Default for TableFamilies {
@@ -92,6 +100,8 @@ impl Default for TableFamilies {
             dropped_typed: Vec::new(),
             max_future_micros: MAX_FUTURE_MICROS_DEFAULT,
             max_future_stamp: Stamp::default(),
+            max_rpo: None,
+            max_rpo_stamp: Stamp::default(),
         }
     }
 }
@@ -105,6 +115,8 @@ impl TableFamilies {
             dropped_typed: table.dropped_typed.clone(),
             max_future_micros: table.max_future_micros,
             max_future_stamp: table.max_future_stamp,
+            max_rpo: table.max_rpo,
+            max_rpo_stamp: table.max_rpo_stamp,
         }
     }
 
@@ -121,6 +133,8 @@ impl TableFamilies {
         table.dropped_typed = self.dropped_typed;
         table.max_future_micros = self.max_future_micros;
         table.max_future_stamp = self.max_future_stamp;
+        table.max_rpo = self.max_rpo;
+        table.max_rpo_stamp = self.max_rpo_stamp;
         table.revision += u64::from(schema(table) != before);
         true
     }
@@ -174,6 +188,7 @@ impl TableFamilies {
         let specs: Vec<FamilySpec> = self.live.iter().map(FamilyRecord::spec).collect();
         family::check_specs(&specs)?;
         family::check_max_future(self.max_future_micros)?;
+        self.max_rpo.map(MaxRpo::check).transpose()?;
         let is_consistent = |FamilyRecord {
                                  settings, generation, ..
                              }: &FamilyRecord| {

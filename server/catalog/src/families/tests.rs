@@ -33,6 +33,7 @@ fn alter(families: &TableFamilies, step: Step, now: Stamp) -> Result<TableFamili
         set: &set,
         drop: &drop,
         max_future_micros,
+        max_rpo: Default::default(),
         now,
     };
     alter_table::altered(families.clone(), &request)

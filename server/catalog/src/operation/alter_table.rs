@@ -2,7 +2,7 @@
 
 use super::family;
 use crate::command::{CommandOutput, FamilyChange, FamilySpec};
-use crate::families::{Stamp, TableFamilies};
+use crate::families::{MaxRpoChange, Stamp, TableFamilies};
 use crate::record::FamilyRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
@@ -15,6 +15,7 @@ pub(crate) struct Request<'a> {
     pub(crate) set: &'a [FamilyChange],
     pub(crate) drop: &'a [String],
     pub(crate) max_future_micros: Option<i64>,
+    pub(crate) max_rpo: MaxRpoChange,
     pub(crate) now: Stamp,
 }
 
@@ -48,6 +49,8 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
     }
     let (micros, stamp) = (&mut families.max_future_micros, &mut families.max_future_stamp);
     request.assign(request.max_future_micros, micros, stamp);
+    let max_rpo = request.max_rpo.resolve(families.max_rpo)?;
+    request.assign(max_rpo, &mut families.max_rpo, &mut families.max_rpo_stamp);
     Ok(families)
 }
 
@@ -66,6 +69,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.drop.is_empty()
         && request.set.iter().all(is_empty)
         && request.max_future_micros.is_none()
+        && request.max_rpo == MaxRpoChange::default()
     {
         return Err(Error::invalid(Reason::NothingToChange, "the request changes nothing")
             .object(format!("table {}", request.name))

@@ -45,6 +45,8 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         dropped_typed: Vec::new(),
         max_future_micros: request.max_future_micros.unwrap_or(MAX_FUTURE_MICROS_DEFAULT),
         max_future_stamp: Stamp::default(),
+        max_rpo: None,
+        max_rpo_stamp: Stamp::default(),
         links: BTreeMap::new(),
         sync: None,
         ownership: None,

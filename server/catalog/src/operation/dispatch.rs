@@ -107,6 +107,7 @@ impl CatalogState {
                 set,
                 drop,
                 max_future_micros,
+                max_rpo,
                 ..
             } => {
                 let request = alter_table::Request {
@@ -115,6 +116,7 @@ impl CatalogState {
                     set,
                     drop,
                     max_future_micros: *max_future_micros,
+                    max_rpo: *max_rpo,
                     now,
                 };
                 alter_table::apply(self, &request)

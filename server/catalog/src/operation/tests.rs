@@ -170,6 +170,7 @@ impl Alter {
             set: self.set.into_iter().map(Into::into).collect(),
             drop: self.drop.into_iter().map(str::to_owned).collect(),
             max_future_micros: self.max_future_micros,
+            max_rpo: Default::default(),
         }
     }
 }

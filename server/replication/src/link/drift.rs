@@ -33,6 +33,7 @@ pub(crate) fn fingerprint(table: &str, families: &TableFamilies) -> u64 {
     }
     (table, &families.next_generations, &families.dropped_typed).hash(&mut hasher);
     (families.max_future_micros, families.max_future_stamp).hash(&mut hasher);
+    (families.max_rpo, families.max_rpo_stamp).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -81,6 +81,8 @@ inspect! { m;
         "set_families": Value::from_iter(m.set_families.iter().take(LIST_MAX).map(family_change)),
         "drop_families": m.drop_families,
         "max_future_ms": m.max_future_ms,
+        "max_rpo_ms": m.max_rpo_ms,
+        "rpo_throttle": m.rpo_throttle,
     })),
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
     v1::DropTableRequest => table(&m.name).action(json!({})),

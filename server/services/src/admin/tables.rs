@@ -72,6 +72,10 @@ impl TablesService {
             set: convert::family_changes(&request.set_families)?,
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
+            max_rpo: tidemark_catalog::MaxRpoChange {
+                ms: request.max_rpo_ms,
+                throttle: request.rpo_throttle,
+            },
         };
         // A tablet applies the change only with a trusted clock (R10, R11), so report a doubt instead of a success.
         self.context.check_clock()?;

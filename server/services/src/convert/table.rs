@@ -20,6 +20,8 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         name: record.name.clone(),
         families: record.families.iter().map(|f| wire_family(&f.settings)).collect(),
         max_future_ms: u64::try_from(record.max_future_micros / 1_000).unwrap_or(0),
+        max_rpo_ms: record.max_rpo.map_or(0, |limit| limit.ms),
+        rpo_throttle: record.max_rpo.is_some_and(|limit| limit.throttle),
         id: record.id.0,
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),

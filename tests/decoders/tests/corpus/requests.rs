@@ -239,6 +239,8 @@ fn administration() {
         }],
         drop_families: vec!["s".into()],
         max_future_ms: Some(60_000),
+        max_rpo_ms: None,
+        rpo_throttle: None,
     };
     let peer = v1::Peer {
         name: "west".into(),

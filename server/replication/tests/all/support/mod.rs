@@ -506,6 +506,7 @@ impl Region {
             set,
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
+            max_rpo: Default::default(),
         };
         self.catalog.execute(alter).await.unwrap();
         self.table_ready(table).await;
