@@ -120,7 +120,7 @@ async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
         west.rejected(&increment, 1, &["NOT_PRIMARY", "east"]).await?;
 
         let increments = Increments::start(&cluster).await?;
-        eventually(&west, &["dr", "mode", TABLE, "active-active", "--yes"]).await?;
+        eventually(&west, &["dr", "mode", TABLE, "active-active"]).await?;
         west.ok(&put).await?;
         west.rejected(&increment, 1, &["NOT_HOME", "east"]).await?;
         increments.wait_progress().await?;
@@ -130,7 +130,7 @@ async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
         east.rejected(&increment, 1, &["NOT_HOME", "west"]).await?;
         increments.wait_progress().await?;
 
-        eventually(&east, &["dr", "mode", TABLE, "active-passive", "--yes"]).await?;
+        eventually(&east, &["dr", "mode", TABLE, "active-passive"]).await?;
         east.rejected(&put, 1, &["NOT_PRIMARY", "west"]).await?;
         increments.wait_progress().await?;
         increments.finish(&cluster).await
