@@ -85,6 +85,12 @@ pub enum Mutant {
     BootstrapSkipped,
     /// A write of an older epoch is applied (R20).
     FencedWriterAccepted,
+    /// Only the leader checks the table's owner, so a queued write passes the fence (INV-76).
+    FenceNotCheckedAtApply,
+    /// The GC safe point combines the local epoch with the peers' hlc (INV-77).
+    SafePointIgnoresEpochs,
+    /// The token of a conditional write stays out of the feed, so a retry in the next owner applies it again (INV-78).
+    TokenNotShipped,
     /// A write that arrives after its commit deadline is committed (INV-22).
     ExpiredWriteCommitted,
     /// A retried batch is written again: its token is not looked up (INV-23).

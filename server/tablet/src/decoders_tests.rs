@@ -67,6 +67,7 @@ fn remote() -> RemoteBatch {
         first_seq: 1,
         last_seq: 3,
         closed_hlc: 0x0200,
+        closed_epoch: 0,
         history: Default::default(),
         parts: vec![RemotePart {
             first: FIRST,
@@ -175,7 +176,7 @@ fn replication_messages() {
     let written = FeedEntry::Write {
         first: FIRST,
         offsets,
-        token: Some([7; 16]),
+        token: Some(crate::WriteToken::Batch([7; 16])),
         batch: batch(),
     };
     let outcome = RemoteOutcome {
@@ -229,10 +230,12 @@ fn state_records() {
         last_rows_seq: 7,
         rows_applied: 8,
         purge_horizon: FIRST,
+        entries: Default::default(),
     };
     let ack = Ack {
         seq: 1,
         hlc: 2,
+        epoch: 5,
         quarantine: PeerQuarantine {
             rows: 3,
             complete_hlc: 4,
@@ -244,6 +247,7 @@ fn state_records() {
             first,
             last,
             closed_hlc: last * 10,
+            closed_epoch: 0,
         });
     }
     let unreadable = Entry {

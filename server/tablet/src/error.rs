@@ -141,16 +141,6 @@ pub(crate) fn family_not_found(family: FamilyId) -> Error {
     .action("create the family: tidemark table alter TABLE --add-family FAMILY")
 }
 
-/// The write's epoch differs from the table's (R20; reserved for single-writer tables).
-pub(crate) fn epoch_fenced(given: u32, now: u32) -> Error {
-    Error::new(
-        ErrorKind::FailedPrecondition,
-        Reason::EpochFenced,
-        format!("the write carries epoch {given}, the table is in epoch {now}"),
-    )
-    .action("refresh the table's routing and retry")
-}
-
 /// The token belongs to a different request. This one had no effect.
 pub(crate) fn token_reused() -> Error {
     let message = "the token was already used for a different request; this one was not applied";

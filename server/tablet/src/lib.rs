@@ -15,6 +15,7 @@
 //! |---|---|
 //! | [`tablet`] | the public handle: lifecycle, writes, reads, schema and replication |
 //! | `propose` | the leader's side: validation, timestamp assignment, group commit |
+//! | `fence` | whether this region and epoch may take a client write (R20) |
 //! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
 //! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, retention, the GC safe point (R12) |
@@ -40,6 +41,9 @@
 //! - INV-48: no entry at or below the horizon of an owed sweep is applied before that sweep (`sync/state.rs`).
 //! - INV-51: a copy revives no deleted cell, and removes no write without salvaging it (`sync/judge.rs`).
 //! - INV-58: a sealed tablet changes no more, and serves no read once its children do (`tablet/split.rs`).
+//! - INV-76: a client write is applied only where and in the epoch in which the schema allows it (`fence.rs`).
+//! - INV-77: the GC safe point enters an epoch only after all entries of earlier ones (`peer/status.rs`).
+//! - INV-78: a peer stores the token of a conditional write atomically with its row (`peer/write_token.rs`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -56,6 +60,7 @@ pub mod decoders;
 mod descriptor;
 mod error;
 mod expiry;
+mod fence;
 mod maintenance;
 mod mutants;
 pub mod peer;
@@ -85,6 +90,7 @@ pub use peer::history::StreamHistory;
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
+pub use peer::write_token::{ConditionalToken, WriteToken};
 pub use read::{ReadEnd, spawn_scan};
 pub use scrub::{FileCursor, FilesVerified, SliceDigest};
 pub use settings::TabletSettings;

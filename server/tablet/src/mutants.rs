@@ -56,6 +56,7 @@ pub(crate) fn advance_cursor(ctx: &mut ApplyContext<'_>, batch: &RemoteBatch) {
         first: batch.first_seq,
         last: batch.last_seq,
         closed_hlc: batch.closed_hlc,
+        closed_epoch: batch.closed_epoch,
     });
     if cursor.ahead_len() <= AHEAD_MAX {
         ctx.batch().put_state(&cursor_key(batch.stream), &cursor.encode());

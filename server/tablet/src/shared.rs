@@ -61,6 +61,8 @@ pub(crate) struct Shared {
     pub(crate) backlog_end: Mutex<Option<CommitTs>>,
     /// The last commit timestamp that this replica assigned in its current leadership; 0 if none.
     pub(crate) assigned_hlc: AtomicU64,
+    /// The last feed record for whose acknowledgement a caller has waited.
+    pub(crate) expedited_seq: AtomicU64,
     /// The factor for the interval between the closed timestamps of an active tablet.
     pub(crate) close_stretch: AtomicU64,
     /// Counts maintenance rounds, to pace token expiry.
@@ -153,6 +155,7 @@ impl Shared {
             feed_compacted_at_micros: AtomicI64::new(i64::MIN),
             backlog_end: Mutex::default(),
             assigned_hlc: AtomicU64::new(0),
+            expedited_seq: AtomicU64::new(0),
             close_stretch: AtomicU64::new(1),
             rounds: AtomicU64::new(0),
             slices: Default::default(),
@@ -223,6 +226,11 @@ impl Shared {
 
     pub(crate) fn watch_replication(&self) -> watch::Receiver<Arc<ReplicationState>> {
         self.replication.subscribe()
+    }
+
+    /// Wakes the subscribers of the replication state without changing it.
+    pub(crate) fn wake_replication(&self) {
+        self.replication.send_modify(|_| {});
     }
 
     /// Publishes the schema and replication state. The state machine calls it after each apply.

@@ -381,6 +381,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
         first_seq: seq,
         last_seq: seq,
         closed_hlc: hlc,
+        closed_epoch: 0,
         history: Default::default(),
         parts: vec![RemotePart {
             first: CommitTs {
@@ -463,6 +464,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
         first_seq: seq,
         last_seq: seq,
         closed_hlc,
+        closed_epoch: 0,
         history: Default::default(),
         parts,
         unreadable: Vec::new(),
@@ -528,6 +530,7 @@ async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
         first_seq: 1,
         last_seq: 1,
         closed_hlc: 1,
+        closed_epoch: 0,
         history: Default::default(),
         parts: Vec::new(),
         unreadable: Vec::new(),
@@ -581,6 +584,7 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
                     first_seq: seq,
                     last_seq: seq,
                     closed_hlc: seq,
+                    closed_epoch: 0,
                     history: Default::default(),
                     parts: Vec::new(),
                     unreadable: Vec::new(),
@@ -623,8 +627,6 @@ async fn a_node_with_an_untrusted_clock_rejects_writes() {
     );
     cluster.clock_verdict.trust();
     leader.write(put("a", 1, "v"), 0).await.unwrap();
-    let fenced = leader.write(put("a", 1, "v"), 3).await.unwrap_err();
-    assert_eq!(fenced.reason(), Reason::EpochAhead);
     cluster.stop().await;
     let stopped = leader.write(put("a", 1, "v"), 0).await.unwrap_err();
     assert!(stopped.kind().is_retryable(), "{stopped}");

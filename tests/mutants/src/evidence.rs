@@ -195,6 +195,9 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::DeleteShippedBack
         | Mutant::FencedWriterAccepted
         | Mutant::RetriedBatchRewritten => multi_region_tests(mutant),
+        Mutant::FenceNotCheckedAtApply | Mutant::SafePointIgnoresEpochs | Mutant::TokenNotShipped => {
+            epoch_tests(mutant)
+        }
         Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
         Mutant::BootstrapSkipped
         | Mutant::PurgedDeleteForgotten
@@ -530,6 +533,26 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
         ),
         Mutant::RetriedBatchRewritten => (
             "tests::batch_tokens::a_retry_does_not_undo_a_later_write",
+            &["the retry was applied again"],
+        ),
+        _ => return Vec::new(),
+    };
+    vec![rules(TABLET, name, expected)]
+}
+
+/// Mutants in what a tablet does across a change of the table's owner.
+fn epoch_tests(mutant: Mutant) -> Vec<Evidence> {
+    let (name, expected): (_, &[&str]) = match mutant {
+        Mutant::FenceNotCheckedAtApply => (
+            "tests::epochs::a_queued_write_does_not_pass_the_fence",
+            &["a write passed the fence"],
+        ),
+        Mutant::SafePointIgnoresEpochs => (
+            "tests::epochs::a_tombstone_outlives_the_old_primarys_backlog",
+            &["the old primary's backlog revived a deleted cell"],
+        ),
+        Mutant::TokenNotShipped => (
+            "tests::shipped_tokens::a_retry_in_the_next_owner_returns_the_stored_response",
             &["the retry was applied again"],
         ),
         _ => return Vec::new(),

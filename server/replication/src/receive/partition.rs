@@ -24,7 +24,7 @@ use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
 use tidemark_tablet::{
-    Chunk, FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, Token, UnreadableRecord,
+    Chunk, FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, UnreadableRecord, WriteToken,
 };
 
 /// A decoded feed record.
@@ -38,8 +38,8 @@ pub enum Decoded {
         first: CommitTs,
         /// Offset of each row's commit timestamp from `first`.
         offsets: Vec<u32>,
-        /// The token of the client's batch.
-        token: Option<Token>,
+        /// The token of the batch or conditional write. It goes to every tablet that gets a row.
+        token: Option<WriteToken>,
         /// The rows.
         batch: PackedBatch,
         /// The encoded record, which is quarantined if its rows cannot be routed.
@@ -82,6 +82,8 @@ pub struct DecodedBatch {
     /// The origin's closed timestamp as of the last record. If the last records are unreadable it is too low, which is
     /// safe: closed timestamps only increase along a feed.
     pub closed_hlc: u64,
+    /// The epoch of that timestamp.
+    pub closed_epoch: u32,
     /// When the last readable record was written, on the origin's clock; 0 if there is none.
     pub closed_ms: u64,
     /// The greatest HLC time of each record; 0 for an unreadable one.
@@ -105,8 +107,10 @@ impl DecodedBatch {
         self.records.iter().enumerate().take_while(fits).count()
     }
 
-    /// Accounts for a readable record whose greatest HLC time is `hlc`.
-    fn push_record(&mut self, hlc: u64, written_ms: u64) {
+    /// Accounts for a readable record whose greatest commit timestamp is `last`.
+    fn push_record(&mut self, last: CommitTs, written_ms: u64) {
+        let CommitTs { epoch, hlc, .. } = last;
+        self.closed_epoch = self.closed_epoch.max(epoch);
         self.hlc_max = self.hlc_max.max(hlc);
         self.closed_hlc = self.closed_hlc.max(hlc);
         self.record_hlcs.push(hlc);
@@ -130,17 +134,17 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
                     .saturating_add(offsets.iter().copied().max().unwrap_or(0).into());
                 shipped.rows += batch.rows_len() as u64;
                 shipped.oldest_rows_ms.get_or_insert(written_ms(first.hlc));
-                shipped.push_record(last, written_ms(last));
+                shipped.push_record(CommitTs { hlc: last, ..*first }, written_ms(last));
             }
-            Decoded::Close { commit_ts, .. } => shipped.push_record(commit_ts.hlc, written_ms(commit_ts.hlc)),
+            Decoded::Close { commit_ts, .. } => shipped.push_record(*commit_ts, written_ms(commit_ts.hlc)),
             Decoded::Retention { change, .. } => {
                 let hlc = change.report.commit_ts.hlc;
                 shipped.oldest_rows_ms.get_or_insert(written_ms(hlc));
-                shipped.push_record(hlc, written_ms(hlc));
+                shipped.push_record(change.report.commit_ts, written_ms(hlc));
             }
             Decoded::Entries { commit_ts, .. } => {
                 shipped.oldest_rows_ms.get_or_insert(written_ms(commit_ts.hlc));
-                shipped.push_record(commit_ts.hlc, written_ms(commit_ts.hlc));
+                shipped.push_record(*commit_ts, written_ms(commit_ts.hlc));
             }
             // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
@@ -235,6 +239,7 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 first_seq: shipped.first_seq,
                 last_seq: shipped.last_seq,
                 closed_hlc: shipped.decoded.closed_hlc,
+                closed_epoch: shipped.decoded.closed_epoch,
                 history: StreamHistory {
                     acked_seq: shipped.acked_seq,
                     prev_hlc: shipped.prev_hlc,
@@ -313,7 +318,7 @@ fn partition_write(
     seq: u64,
     first: CommitTs,
     offsets: &[u32],
-    token: Option<Token>,
+    token: Option<WriteToken>,
     batch: &PackedBatch,
     range: &RowRange,
     tablets: &[(TabletId, RowRange)],

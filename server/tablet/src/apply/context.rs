@@ -18,6 +18,7 @@ use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, en
 use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
+use crate::peer::write_token::{ConditionalToken, WriteToken};
 use crate::sync::deletes::Part;
 use crate::sync::state::{KEY_PURGED, KEY_SYNC, SyncState, store_recent};
 use crate::{clock_lead, error, mutants};
@@ -140,6 +141,9 @@ impl<'a> ApplyContext<'a> {
             .tombstones()
             .for_each(|tombstone| self.summarize_tombstone(&tombstone));
         self.state.apply_state.rows_applied += change.expired.len() as u64;
+        if !change.limits.is_empty() || !change.expired.is_empty() {
+            self.state.record_entry(change.report.commit_ts);
+        }
     }
 
     fn summarize_limit(&mut self, limit: &VersionLimit) {
@@ -199,6 +203,11 @@ impl<'a> ApplyContext<'a> {
             return;
         }
         self.batch.import(chunk);
+        // Any of the entries may be of an earlier epoch.
+        self.state.record_entry(CommitTs {
+            hlc: chunk.greatest_hlc(),
+            ..CommitTs::MIN
+        });
         let recent = &mut self.state.recent_deletes;
         let mut changed: BTreeSet<Part> = chunk.limits().iter().map(|limit| recent.add_limit(limit)).collect();
         chunk.visit_tombstones(|tombstone| _ = changed.insert(recent.add_tombstone(&tombstone)));
@@ -246,7 +255,7 @@ impl<'a> ApplyContext<'a> {
         &mut self,
         first: CommitTs,
         offsets: Option<&[u32]>,
-        token: Option<Token>,
+        token: Option<WriteToken>,
         batch: &PackedBatch,
     ) {
         if !self.state.has_peers() {
@@ -257,10 +266,19 @@ impl<'a> ApplyContext<'a> {
         self.state.apply_state.last_rows_seq = seq;
     }
 
+    /// Writes the row of a conditional write, and appends it to the feed with its token (INV-78).
+    pub(crate) fn put_conditional_row(&mut self, batch: &PackedBatch, commit_ts: CommitTs, token: ConditionalToken) {
+        for row in batch.rows() {
+            self.put_local_row(&row, commit_ts);
+        }
+        let token = mutant!(TokenNotShipped => None, else Some(WriteToken::Conditional(token)));
+        self.feed_rows(commit_ts, None, token, batch);
+    }
+
     /// Appends a closed timestamp to the feed, if the table has peers.
     pub(crate) fn feed_closed_timestamp(&mut self, commit_ts: CommitTs) {
         if self.state.has_peers() {
-            self.append_feed(&encode_closed_timestamp(commit_ts));
+            self.append_feed(&encode_closed_timestamp(self.in_current_epoch(commit_ts)));
         }
     }
 
@@ -280,6 +298,7 @@ impl<'a> ApplyContext<'a> {
     /// Writes the entries of a local row. The caller has checked that all its families are live.
     pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) {
         self.put_row(row, commit_ts, &[]);
+        self.state.record_entry(commit_ts);
         let apply_state = &mut self.state.apply_state;
         apply_state.rows_applied += 1;
         apply_state.last_commit_ts = apply_state.last_commit_ts.max(commit_ts);
@@ -354,6 +373,14 @@ impl<'a> ApplyContext<'a> {
             .tokens
             .insert(token_params.token, order, token_params.expiry_ms);
         self.evict_tokens(now_ms, token_params.tokens_max as usize);
+    }
+
+    /// Stores the token of a peer's conditional write of `row`, unless it has expired or is known.
+    pub(crate) fn store_remote_response(&mut self, token: &ConditionalToken, row: &RowRef<'_>) {
+        let now_ms = hlc_ms(self.state.apply_state.hlc_max);
+        if token.params.expiry_ms > now_ms && !self.state.tokens.contains(&token.params.token) {
+            self.store_response(&token.params, token.request, now_ms, &token.response(row));
+        }
     }
 
     /// Records that the tablet holds all rows of a token's batch between the smallest and the greatest key of `batch`,

@@ -3,6 +3,7 @@
 pub(crate) mod batch_tokens;
 pub(crate) mod context;
 pub(crate) mod disk_full;
+pub(crate) mod epochs;
 pub(crate) mod fingerprint;
 pub(crate) mod idempotency;
 pub(crate) mod inherit;

@@ -8,10 +8,11 @@
 //! 'b' …                batch tokens (batch_tokens.rs)
 //! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
 //! 'd'                  the quarantine key at which draining resumes
-//! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64
+//! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64 | epoch u32
 //! 'l'                  rows that are counted by other tablets, after a split (inherit.rs)
 //! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
 //!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64 | purge_horizon(14)
+//!                                     | entries: epoch u32 | hlc u64 | older_hlc u64
 //! 'q' …                quarantine entries (peer/quarantine.rs)
 //! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
 //! 's'                  schema (tidemark_base::schema)
@@ -21,6 +22,7 @@
 //! ```
 
 use crate::apply::batch_tokens::{self, BatchTokens, WrittenInterval};
+use crate::apply::epochs::EntryBounds;
 use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
 use crate::apply::inherit::KEY_ROWS_ELSEWHERE;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
@@ -76,6 +78,7 @@ pub(crate) struct ApplyState {
     pub(crate) rows_applied: u64,
     /// The greatest GC safe point since the last freeze (R12).
     pub(crate) purge_horizon: CommitTs,
+    pub(crate) entries: EntryBounds,
 }
 
 impl ApplyState {
@@ -89,6 +92,7 @@ impl ApplyState {
             last_rows_seq: 0,
             rows_applied: 0,
             purge_horizon: CommitTs::MIN,
+            entries: EntryBounds::default(),
         }
     }
 
@@ -106,6 +110,9 @@ impl ApplyState {
             out.extend_from_slice(&value.to_le_bytes());
         }
         put_commit_ts(&mut out, self.purge_horizon);
+        out.extend_from_slice(&self.entries.epoch.to_le_bytes());
+        out.extend_from_slice(&self.entries.hlc.to_le_bytes());
+        out.extend_from_slice(&self.entries.older_hlc.to_le_bytes());
         out
     }
 
@@ -123,6 +130,11 @@ impl ApplyState {
             last_rows_seq: r.u64()?,
             rows_applied: r.u64()?,
             purge_horizon: get_commit_ts(&mut r)?,
+            entries: EntryBounds {
+                epoch: r.u32()?,
+                hlc: r.u64()?,
+                older_hlc: r.u64()?,
+            },
         };
         expect_end(&r)?;
         Ok(apply_state)
@@ -136,6 +148,8 @@ pub(crate) struct Ack {
     pub(crate) seq: u64,
     /// The peer therefore has every local write up to this hlc.
     pub(crate) hlc: u64,
+    /// It also has every local write from before this epoch.
+    pub(crate) epoch: u32,
     /// How much of the acknowledged data is in the peer's quarantine.
     pub(crate) quarantine: PeerQuarantine,
 }
@@ -146,6 +160,7 @@ impl Ack {
         for value in [self.seq, self.hlc, self.quarantine.rows, self.quarantine.complete_hlc] {
             out.extend_from_slice(&value.to_le_bytes());
         }
+        out.extend_from_slice(&self.epoch.to_le_bytes());
         out
     }
 
@@ -161,6 +176,7 @@ impl Ack {
                 rows: r.u64()?,
                 complete_hlc: r.u64()?,
             },
+            epoch: r.u32()?,
         };
         expect_end(&r)?;
         Ok(ack)
@@ -345,6 +361,10 @@ impl TabletState {
             (*id, stream)
         });
         ReplicationState {
+            schema_revision: self.schema.as_ref().map_or(0, |schema| schema.revision),
+            greatest_epoch: self.greatest_epoch(),
+            peer_epochs: self.peer_epochs(),
+            older_epochs_hlc: self.apply_state.entries.older_hlc,
             feed_first_seq: self.apply_state.feed_first,
             feed_last_seq: self.apply_state.feed_next - 1,
             feed_bytes,
@@ -423,6 +443,11 @@ mod tests {
                 hlc: 9,
                 ..CommitTs::MIN
             },
+            entries: EntryBounds {
+                epoch: 10,
+                hlc: 11,
+                older_hlc: 12,
+            },
         };
         let mut golden = vec![1, 1, 0, 0, 0, 0, 0, 0, 0];
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3]);
@@ -430,6 +455,7 @@ mod tests {
             golden.extend_from_slice(&value.to_le_bytes());
         }
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0]);
+        golden.extend_from_slice(&[10, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(apply_state.encode(), golden);
         assert_eq!(ApplyState::decode(&golden).unwrap(), apply_state);
     }
@@ -439,6 +465,7 @@ mod tests {
         let ack = Ack {
             seq: 1,
             hlc: 2,
+            epoch: 5,
             quarantine: PeerQuarantine {
                 rows: 3,
                 complete_hlc: 4,
@@ -448,6 +475,7 @@ mod tests {
         for value in [1u64, 2, 3, 4] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
+        golden.extend_from_slice(&[5, 0, 0, 0]);
         assert_eq!(ack.encode(), golden);
         assert_eq!(Ack::decode(&golden).unwrap(), ack);
     }

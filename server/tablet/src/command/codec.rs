@@ -3,7 +3,6 @@
 //! ```text
 //! commit_ts := 14 bytes (tidemark_base::commit_ts)
 //! slice     := length varint | bytes
-//! token     := present u8 (0, 1) | [16 bytes]
 //! range     := start slice | bounded u8 (0, 1) | [end slice]
 //! error     := kind name slice | reason slice | object slice | message slice | action slice
 //!              | delay u8 (0, 1) | [ms u64]
@@ -11,7 +10,6 @@
 //! Integers are little endian, except within a commit timestamp. Error kinds are encoded by name: responses are stored
 //! on disk with idempotency tokens, and renumbering the kinds would change them.
 
-use crate::apply::idempotency::Token;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
@@ -28,19 +26,6 @@ pub(crate) fn put_commit_ts(out: &mut Vec<u8>, commit_ts: CommitTs) {
 
 pub(crate) fn get_commit_ts(r: &mut Reader<'_>) -> Result<CommitTs, Malformed> {
     Ok(CommitTs::decode(&r.array::<COMMIT_TS_BYTES>()?))
-}
-
-pub(crate) fn put_token(out: &mut Vec<u8>, token: Option<Token>) {
-    out.push(u8::from(token.is_some()));
-    out.extend(token.iter().flatten());
-}
-
-pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<Option<Token>, Malformed> {
-    match r.u8()? {
-        0 => Ok(None),
-        1 => r.array().map(Some),
-        _ => Err(Malformed("the token flag must be 0 or 1")),
-    }
 }
 
 pub(crate) fn put_range(out: &mut Vec<u8>, range: &RowRange) {

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //! remote batch := 0x01 | stream id | link u64 | range | first_seq u64 | last_seq u64 | closed_hlc u64
-//!                 | history (peer/history.rs) | parts varint, n x part | unreadable varint, n x unreadable
+//!                 | closed_epoch u32 | history (peer/history.rs)
+//!                 | parts varint, n x part | unreadable varint, n x unreadable
 //!                 | retention changes varint, n x (seq u64 | retention change (peer/retention.rs))
 //!                 | older entries varint, n x (seq u64 | chunk slice)
-//! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints | token | batch slice
+//! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints
+//!                 | token kind u8 | [write token (peer/write_token.rs)] | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
 //!                 | duplicate u8
@@ -17,15 +19,14 @@
 //! `link` is the local schema's ID of the link under which the receiver accepted the message. The link may be replaced
 //! before the batch is applied, so apply checks it again (INV-42).
 
-use crate::apply::idempotency::Token;
 use crate::command::codec::{
-    expect_end, get_batch, get_chunk, get_commit_ts, get_range, get_text, get_token, put_commit_ts, put_range,
-    put_token, share, truncate,
+    expect_end, get_batch, get_chunk, get_commit_ts, get_range, get_text, put_commit_ts, put_range, share, truncate,
 };
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
 use crate::peer::history::StreamHistory;
 use crate::peer::retention::RetentionChange;
+use crate::peer::write_token::{self, WriteToken};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
@@ -49,6 +50,8 @@ pub struct RemoteBatch {
     pub last_seq: u64,
     /// The origin's closed timestamp as of `last_seq`.
     pub closed_hlc: u64,
+    /// The epoch of that timestamp. No later record has an earlier one.
+    pub closed_epoch: u32,
     /// The evidence for detecting a rollback.
     pub history: StreamHistory,
     /// Rows of this tablet, by record.
@@ -68,8 +71,8 @@ pub struct RemotePart {
     pub first: CommitTs,
     /// Offset of each row's hlc from `first`, one per row; empty = 0, 1, 2, ….
     pub offsets: Vec<u32>,
-    /// The batch token of the feed record.
-    pub token: Option<Token>,
+    /// The token of the feed record.
+    pub token: Option<WriteToken>,
     /// The rows, as they were written.
     pub batch: PackedBatch,
     /// The sequence number of the feed record.
@@ -146,6 +149,7 @@ impl RemoteBatch {
         for value in [self.first_seq, self.last_seq, self.closed_hlc] {
             out.extend_from_slice(&value.to_le_bytes());
         }
+        out.extend_from_slice(&self.closed_epoch.to_le_bytes());
         self.history.put(&mut out);
         put_varint(&mut out, self.parts.len() as u64);
         for part in &self.parts {
@@ -153,7 +157,8 @@ impl RemoteBatch {
             put_commit_ts(&mut out, part.first);
             put_varint(&mut out, part.offsets.len() as u64);
             part.offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
-            put_token(&mut out, part.token);
+            out.push(write_token::kind(part.token));
+            write_token::put(&mut out, part.token);
             put_slice(&mut out, part.batch.bytes());
         }
         put_varint(&mut out, self.unreadable.len() as u64);
@@ -194,6 +199,7 @@ impl RemoteBatch {
             first_seq: r.u64()?,
             last_seq: r.u64()?,
             closed_hlc: r.u64()?,
+            closed_epoch: r.u32()?,
             history: StreamHistory::read(&mut r)?,
             parts: Vec::new(),
             unreadable: Vec::new(),
@@ -254,7 +260,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
     let first = get_commit_ts(r)?;
     let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
     let offsets = get_offset_list(r, count)?;
-    let token = get_token(r)?;
+    let token = write_token::get(r.u8()?, r)?;
     let batch = get_batch(whole, r)?;
     if !offsets.is_empty() && offsets.len() != batch.rows_len() {
         return Err(Malformed("not one offset per row"));
@@ -327,6 +333,7 @@ mod tests {
             first_seq: 1,
             last_seq: 3,
             closed_hlc: 0x50,
+            closed_epoch: 7,
             history: StreamHistory {
                 acked_seq: 0,
                 prev_hlc: 0x10,
@@ -339,7 +346,7 @@ mod tests {
                     region: RegionId(2),
                 },
                 offsets: vec![4],
-                token: Some([0xAB; 16]),
+                token: Some(WriteToken::Batch([0xAB; 16])),
                 batch: builder.finish().unwrap(),
                 seq: 2,
             }],
@@ -360,7 +367,7 @@ mod tests {
         for value in [1u64, 3, 0x50] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
-        golden.extend_from_slice(&[0, 0x10, 3, 0x20, 0x14, 0x0c]);
+        golden.extend_from_slice(&[7, 0, 0, 0, 0, 0x10, 3, 0x20, 0x14, 0x0c]);
         golden.push(1);
         golden.extend_from_slice(&2u64.to_le_bytes());
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x40, 0, 2, 1, 4, 1]);

@@ -5,11 +5,11 @@
 //! seq:   1 2 3 4 5 6 7 8 9 …                contiguous_seq = 4: everything up to 4 is applied
 //!        # # # # . # # . .                  ahead = [(6, 7)]: applied too, but 5 is missing
 //! cursor := 0x01 | range | contiguous_seq u64 | applied_hlc u64 | rows_applied u64 | unreadable_seq u64
-//!           | ahead: n u8, n x (first u64, last u64, closed_hlc u64)
+//!           | applied_epoch u32 | ahead: n u8, n x (first u64, last u64, closed_hlc u64, closed_epoch u32)
 //! stream id := region u16 big endian | tablet u64 big endian            (in keys, so that bytes order as ids do)
 //! ```
 //! A message covers a range of sequence numbers and carries the origin's closed timestamp as of the end of that range.
-//! The watermark advances to that hlc when the range joins the contiguous prefix.
+//! The watermark advances to that hlc and epoch when the range joins the contiguous prefix.
 
 use crate::command::codec::{expect_end, get_range, put_range};
 use tidemark_base::codec::{Malformed, Reader};
@@ -78,6 +78,7 @@ pub(crate) struct ReceivedRange {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) closed_hlc: u64,
+    pub(crate) closed_epoch: u32,
 }
 
 /// The replicated part of a stream's state.
@@ -86,6 +87,8 @@ pub(crate) struct Cursor {
     pub(crate) range: RowRange,
     pub(crate) contiguous_seq: u64,
     pub(crate) applied_hlc: u64,
+    /// Every record from before this epoch has been received.
+    pub(crate) applied_epoch: u32,
     pub(crate) rows_applied: u64,
     /// The last record that arrived unreadable, so that its hlc is unknown; 0 if there is none.
     pub(crate) unreadable_seq: u64,
@@ -99,6 +102,7 @@ impl Cursor {
             range,
             contiguous_seq: 0,
             applied_hlc: 0,
+            applied_epoch: 0,
             rows_applied: 0,
             unreadable_seq: 0,
             ahead: Vec::new(),
@@ -138,6 +142,12 @@ impl Cursor {
         ahead.fold(self.applied_hlc, u64::max)
     }
 
+    /// The greatest epoch of any received record.
+    pub(crate) fn greatest_epoch(&self) -> u32 {
+        let ahead = self.ahead.iter().map(|range| range.closed_epoch);
+        ahead.fold(self.applied_epoch, u32::max)
+    }
+
     pub(crate) fn ahead_len(&self) -> usize {
         self.ahead.len()
     }
@@ -158,6 +168,7 @@ impl Cursor {
                 if next.last >= self.contiguous_seq {
                     self.contiguous_seq = next.last;
                     self.applied_hlc = self.applied_hlc.max(next.closed_hlc);
+                    self.applied_epoch = self.applied_epoch.max(next.closed_epoch);
                 }
                 continue;
             }
@@ -165,6 +176,7 @@ impl Cursor {
                 Some(before) if next.first <= before.last.saturating_add(1) => {
                     before.last = before.last.max(next.last);
                     before.closed_hlc = before.closed_hlc.max(next.closed_hlc);
+                    before.closed_epoch = before.closed_epoch.max(next.closed_epoch);
                 }
                 _ => merged.push(next),
             }
@@ -183,11 +195,13 @@ impl Cursor {
         ] {
             out.extend_from_slice(&value.to_le_bytes());
         }
+        out.extend_from_slice(&self.applied_epoch.to_le_bytes());
         out.push(u8::try_from(self.ahead.len()).expect("bounded by AHEAD_MAX"));
         for received in &self.ahead {
             for value in [received.first, received.last, received.closed_hlc] {
                 out.extend_from_slice(&value.to_le_bytes());
             }
+            out.extend_from_slice(&received.closed_epoch.to_le_bytes());
         }
         out
     }
@@ -202,11 +216,13 @@ impl Cursor {
         cursor.applied_hlc = r.u64()?;
         cursor.rows_applied = r.u64()?;
         cursor.unreadable_seq = r.u64()?;
+        cursor.applied_epoch = r.u32()?;
         for _ in 0..r.u8()? {
             cursor.ahead.push(ReceivedRange {
                 first: r.u64()?,
                 last: r.u64()?,
                 closed_hlc: r.u64()?,
+                closed_epoch: r.u32()?,
             });
         }
         expect_end(&r)?;
@@ -224,6 +240,7 @@ mod tests {
             first,
             last,
             closed_hlc: last * 10,
+            closed_epoch: last as u32,
         });
     }
 
@@ -256,10 +273,11 @@ mod tests {
         for value in [2u64, 20, 0, 0] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
-        golden.push(1);
+        golden.extend_from_slice(&[2, 0, 0, 0, 1]);
         for value in [4u64, 4, 40] {
             golden.extend_from_slice(&value.to_le_bytes());
         }
+        golden.extend_from_slice(&[4, 0, 0, 0]);
         assert_eq!(cursor.encode(), golden);
         assert_eq!(Cursor::decode(&golden).unwrap(), cursor);
     }
@@ -279,6 +297,7 @@ mod tests {
                 let prefix = (0..12).take_while(|p| seen.contains(p)).count() as u64;
                 prop_assert_eq!(cursor.contiguous_seq, prefix * 3);
                 prop_assert_eq!(cursor.applied_hlc, prefix * 30);
+                prop_assert_eq!(u64::from(cursor.applied_epoch), prefix * 3);
                 for chunk in 0..12 {
                     prop_assert_eq!(cursor.has_all(chunk * 3 + 1, chunk * 3 + 3), seen.contains(&chunk));
                 }

@@ -1,11 +1,11 @@
 //! Feed records (R13): the change log that a tablet ships to peer regions, in Raft log order.
 //!
 //! ```text
-//! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [token(16)] | batch slice     local rows
+//! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [write token] | batch slice   local rows
 //!              | 0x02 | commit_ts(14)                                                          closed timestamp
 //!              | 0x03 | retention change (peer/retention.rs)
 //!              | 0x04 | commit_ts(14) | chunk slice                                            older entries
-//! flags       := bit 0: offsets, bit 1: batch token (apply/batch_tokens.rs)
+//! flags       := bit 0: offsets, bits 1-2: the kind of the write token (peer/write_token.rs)
 //! offsets     := varint n = rows of the batch, then n varints: row i has the commit_ts first with hlc + offset
 //! ```
 //! Without offsets, row `i` has offset `i`. The batch is the client's packed batch, byte for byte. A closed timestamp
@@ -14,10 +14,10 @@
 //!
 //! A record may be prefixed with its clock lead (`clock_lead.rs`).
 
-use crate::apply::idempotency::Token;
 use crate::clock_lead;
 use crate::command::codec::{expect_end, get_batch, get_chunk, get_commit_ts, put_commit_ts};
 use crate::peer::retention::RetentionChange;
+use crate::peer::write_token::{self, WriteToken};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
@@ -28,7 +28,6 @@ const KIND_CLOSED_TIMESTAMP: u8 = 2;
 const KIND_RETENTION: u8 = 3;
 const KIND_ENTRIES: u8 = 4;
 const FLAG_OFFSETS: u8 = 1;
-const FLAG_TOKEN: u8 = 2;
 
 /// A feed record, decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,8 +38,8 @@ pub enum FeedEntry {
         first: CommitTs,
         /// Offset of each row's hlc from `first`; `None` = 0, 1, 2, ….
         offsets: Option<Vec<u32>>,
-        /// The token of the client's batch, if the record has all its rows between its smallest and greatest key.
-        token: Option<Token>,
+        /// The token by which a peer recognizes a retry.
+        token: Option<WriteToken>,
         /// The rows.
         batch: PackedBatch,
     },
@@ -83,11 +82,8 @@ impl FeedEntry {
             KIND_WRITE => {
                 let first = get_commit_ts(&mut r)?;
                 let flags = r.u8()?;
-                if flags & !(FLAG_OFFSETS | FLAG_TOKEN) != 0 {
-                    return Err(Malformed("unknown feed flags"));
-                }
                 let offsets = (flags & FLAG_OFFSETS != 0).then(|| get_offsets(&mut r)).transpose()?;
-                let token = (flags & FLAG_TOKEN != 0).then(|| r.array()).transpose()?;
+                let token = write_token::get(flags >> 1, &mut r)?;
                 let batch = get_batch(bytes, &mut r)?;
                 if offsets.as_ref().is_some_and(|o| o.len() != batch.rows_len()) {
                     return Err(Malformed("not one offset per row"));
@@ -175,18 +171,18 @@ impl FeedEntry {
 pub(crate) fn encode_write(
     first: CommitTs,
     offsets: Option<&[u32]>,
-    token: Option<Token>,
+    token: Option<WriteToken>,
     batch: &PackedBatch,
 ) -> Vec<u8> {
-    let mut out = Vec::with_capacity(48 + batch.bytes().len());
+    let mut out = Vec::with_capacity(64 + batch.bytes().len());
     out.push(KIND_WRITE);
     put_commit_ts(&mut out, first);
-    out.push(offsets.map_or(0, |_| FLAG_OFFSETS) | token.map_or(0, |_| FLAG_TOKEN));
+    out.push(offsets.map_or(0, |_| FLAG_OFFSETS) | (write_token::kind(token) << 1));
     if let Some(offsets) = offsets {
         put_varint(&mut out, offsets.len() as u64);
         offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
     }
-    out.extend(token.iter().flatten());
+    write_token::put(&mut out, token);
     put_slice(&mut out, batch.bytes());
     out
 }
@@ -279,7 +275,7 @@ mod tests {
         let entry = FeedEntry::Write {
             first: commit_ts(0x0102),
             offsets: Some(vec![0, 3]),
-            token: Some([0xAB; 16]),
+            token: Some(WriteToken::Batch([0xAB; 16])),
             batch: batch.clone(),
         };
         let mut golden = vec![1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 7, 3, 2, 0, 3];

@@ -86,6 +86,7 @@ mod tests {
                 first,
                 last,
                 closed_hlc: 10 * last,
+                closed_epoch: 0,
             });
         }
         cursor
@@ -150,6 +151,7 @@ mod tests {
             first: 5,
             last: 5,
             closed_hlc: 0,
+            closed_epoch: 0,
         });
         cursor.unreadable_seq = 5;
         assert_eq!(verdict(&cursor, 5, 40, &[50, 60]), None);

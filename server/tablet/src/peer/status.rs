@@ -26,6 +26,14 @@ pub struct PeerQuarantine {
 /// upper 48 bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationState {
+    /// The revision of the schema that had been applied by then; 0 without one.
+    pub schema_revision: u64,
+    /// The greatest commit epoch that the tablet has seen. While it is above the schema's, client writes are rejected.
+    pub greatest_epoch: u32,
+    /// For each peer, the epoch before which it and this tablet have all of each other's records.
+    pub peer_epochs: BTreeMap<RegionId, u32>,
+    /// No row entry from before the schema's epoch has a greater hlc.
+    pub older_epochs_hlc: u64,
     /// First record in the feed, or the number of the next one while it is empty.
     pub feed_first_seq: u64,
     /// Last record ever written to the feed; below `feed_first_seq` while the feed is empty.
@@ -72,6 +80,11 @@ impl ReplicationState {
     /// Without peers, it is the greatest applied hlc. With peers, it is the minimum over all peers of their complete
     /// watermark here and the hlc that they have acknowledged. It is [`CommitTs::MIN`] while a peer's known streams do
     /// not cover `range`, or while any row is in quarantine.
+    ///
+    /// INV-77: commit timestamps compare by epoch first, so a safe point in the schema's epoch covers all of the earlier
+    /// ones. It has that epoch only once every peer has reached it in both directions, and once its hlc has passed all
+    /// earlier entries. No entry at or below the safe point therefore has a greater hlc, and holds, sweeps and the
+    /// summary of purged deletes may compare hlcs alone. Until then its epoch is 0.
     pub fn gc_safe_point(&self, schema: &TableSchema, range: &RowRange) -> CommitTs {
         let quarantined = self.streams.values().any(|s| s.quarantined_rows > 0);
         if mutant!(QuarantineNotPinned => false, else quarantined) {
@@ -85,8 +98,11 @@ impl ReplicationState {
         if hlc == 0 {
             return CommitTs::MIN;
         }
+        let has_epoch = |peer: &RegionId| self.peer_epochs.get(peer).is_some_and(|epoch| *epoch >= schema.epoch);
+        let is_settled = peers.iter().all(has_epoch) && hlc >= self.older_epochs_hlc;
+        let is_settled = is_settled || mutant!(SafePointIgnoresEpochs);
         CommitTs {
-            epoch: schema.epoch,
+            epoch: if is_settled { schema.epoch } else { 0 },
             hlc,
             region: RegionId(u16::MAX),
         }
@@ -108,6 +124,14 @@ impl ReplicationState {
     pub fn peers_holding_gc(&self, schema: &TableSchema, range: &RowRange) -> Vec<RegionId> {
         let holds = |peer: &RegionId| self.hlc_max.saturating_sub(self.safe_hlc(*peer, range)) >> 16 > GC_HELD_MS;
         schema.peers.iter().copied().filter(holds).collect()
+    }
+
+    /// True if schema `revision` had been applied, and `peer` has every write with nothing in quarantine. It is decided
+    /// within one snapshot, so no write that precedes the schema in the log can be missed.
+    pub fn is_drained(&self, peer: RegionId, revision: u64) -> bool {
+        self.schema_revision >= revision
+            && self.acked.get(&peer).is_some_and(|seq| *seq >= self.last_rows_seq)
+            && self.acked_quarantine.get(&peer).is_none_or(|held| held.rows == 0)
     }
 
     /// The peer that has acknowledged the least, for which the whole feed is kept.

@@ -1,4 +1,4 @@
-//! Request validation on the leader, before proposing: families, timestamps, key range, epoch and normal form (R5).
+//! Request validation on the leader, before proposing: families, timestamps, key range and normal form (R5).
 //!
 //! It keeps requests that cannot succeed out of the log and gives each invalid row its own error. A schema change can
 //! overtake a validated request, so apply repeats the schema-dependent checks and its result is final.
@@ -6,7 +6,7 @@
 use crate::command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 use crate::command::response::Failures;
 use crate::descriptor::TabletDescriptor;
-use crate::error::{epoch_fenced, family_not_found};
+use crate::error::family_not_found;
 use crate::peer::quarantine::family_not_live;
 use crate::propose::expiry::ExpiryCheck;
 use crate::propose::value_types;
@@ -40,22 +40,6 @@ pub(crate) struct Validated {
 }
 
 impl Validator<'_> {
-    /// Rejects a write from another epoch (R20; reserved for single-writer tables).
-    pub(crate) fn check_epoch(&self, epoch: u32) -> Result<()> {
-        let now = self.schema.epoch;
-        if epoch > now {
-            return Err(Error::unavailable(
-                Reason::EpochAhead,
-                format!("the write carries epoch {epoch}, but the tablet is still in epoch {now}"),
-                Duration::from_millis(200),
-            ));
-        }
-        if epoch < now {
-            return Err(epoch_fenced(epoch, now));
-        }
-        Ok(())
-    }
-
     /// Validates each row of a batch and normalises the valid ones.
     pub(crate) fn validate(&self, batch: &PackedBatch) -> Result<Validated> {
         let mut ranges = self.range_tombstones;
@@ -428,8 +412,6 @@ mod tests {
             validator.validate_row(b"d", &batch).unwrap_err().reason(),
             Reason::BatchNotOneRow
         );
-        assert!(validator.check_epoch(0).is_ok());
-        assert_eq!(validator.check_epoch(1).unwrap_err().reason(), Reason::EpochAhead);
         assert_eq!(
             validator.validate_rules(&[]).unwrap_err().reason(),
             Reason::RulesInvalid

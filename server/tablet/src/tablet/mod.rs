@@ -1,8 +1,9 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `split.rs` and `sync.rs`.
+//! `replication.rs`, `drained.rs`, `split.rs` and `sync.rs`.
 
+mod drained;
 mod local_read;
 mod reads;
 mod replication;

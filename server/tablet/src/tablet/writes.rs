@@ -6,12 +6,12 @@ use crate::apply::idempotency::{Token, TokenParams};
 use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
 use crate::command::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
 use crate::command::response::{self, OwnedCell};
-use crate::error;
 use crate::propose::expiry::ExpiryCheck;
 use crate::propose::proposal::{Proposal, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
+use crate::{error, fence};
 use bytes::Bytes;
-use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Result};
+use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Result, WriteKind};
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
 
@@ -24,7 +24,7 @@ pub struct WriteOptions {
     pub partial_retries: bool,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
-    /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
+    /// The latest ownership epoch that the client has seen, or 0 (R20).
     pub epoch: u32,
 }
 
@@ -54,7 +54,7 @@ pub struct CheckAndMutate {
     pub token: Token,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
-    /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
+    /// The latest ownership epoch that the client has seen, or 0 (R20).
     pub epoch: u32,
 }
 
@@ -69,7 +69,7 @@ pub struct ReadModifyWrite {
     pub token: Token,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
-    /// The writer's epoch (R20). Reserved for single-writer tables; always 0.
+    /// The latest ownership epoch that the client has seen, or 0 (R20).
     pub epoch: u32,
 }
 
@@ -86,12 +86,11 @@ impl Tablet {
     /// Writes a batch on the leader: validates and normalises it (R5), assigns commit timestamps (R2), and waits for
     /// commit and apply.
     ///
-    /// Invalid rows fail individually. If the whole call fails with `NOT_LEADER`, `BUSY` or `UNAVAILABLE`, it had no
-    /// effect. After `UNKNOWN_OUTCOME`, it may have.
+    /// Invalid rows fail individually. If the whole call fails with `NOT_LEADER`, `NOT_PRIMARY`, `BUSY` or
+    /// `UNAVAILABLE`, it had no effect. After `UNKNOWN_OUTCOME`, it may have.
     pub async fn write_with(&self, batch: PackedBatch, options: WriteOptions) -> Result<WriteOutcome> {
         let shared = &self.inner.shared;
-        let validator = self.validator()?;
-        validator.check_epoch(options.epoch)?;
+        let validator = self.validator(WriteKind::Plain, options.epoch)?;
         let rows = batch.rows_len();
         let Validated {
             batch,
@@ -131,8 +130,7 @@ impl Tablet {
     /// Applies one of two mutations depending on a predicate, and returns whether it matched. Leader only.
     /// Linearizable, and takes effect once per token.
     pub async fn check_and_mutate(&self, op: CheckAndMutate) -> Result<bool> {
-        let validator = self.validator()?;
-        validator.check_epoch(op.epoch)?;
+        let validator = self.validator(WriteKind::Conditional, op.epoch)?;
         validator.check_key(&op.row)?;
         let validate = |batch: Option<PackedBatch>| batch.map(|b| validator.validate_row(&op.row, &b)).transpose();
         let command = CheckAndMutateCommand {
@@ -158,8 +156,7 @@ impl Tablet {
     /// Applies appends and increments to one row, and returns the new cells. Leader only. Linearizable, and takes
     /// effect once per token.
     pub async fn read_modify_write(&self, op: ReadModifyWrite) -> Result<Vec<OwnedCell>> {
-        let validator = self.validator()?;
-        validator.check_epoch(op.epoch)?;
+        let validator = self.validator(WriteKind::Conditional, op.epoch)?;
         validator.check_key(&op.row)?;
         validator.validate_rules(&op.rules)?;
         let size = |rule: &RmwRule| match &rule.change {
@@ -179,7 +176,7 @@ impl Tablet {
         response::decode_cells(&body).map_err(response::decode_error)
     }
 
-    fn validator(&self) -> Result<Validator<'_>> {
+    fn validator(&self, kind: WriteKind, epoch: u32) -> Result<Validator<'_>> {
         let shared = &self.inner.shared;
         shared.check_not_sealed()?;
         let leadership = self.inner.group.leadership();
@@ -187,7 +184,8 @@ impl Tablet {
             return Err(error::not_leader(&shared.descriptor, leadership.leader));
         }
         let schema = shared.schema().ok_or_else(error::schema_pending)?;
-        // Checked first: against a time that is in doubt, a correct cell timestamp could be rejected for good.
+        fence::admit(&schema, shared.replication().greatest_epoch, kind, epoch)?;
+        // Before the rows: against a time that is in doubt, a correct cell timestamp could be rejected for good.
         shared.check_clock()?;
         let commit_micros = shared.clock_verdict.now_micros(TimeKind::Commit);
         Ok(Validator {

@@ -2,6 +2,7 @@
 
 use super::remote_support::*;
 use super::support::*;
+use crate::WriteToken;
 use crate::apply::batch_tokens::{PREFIX, RETENTION_MS};
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::response::{self, Failures};
@@ -33,7 +34,7 @@ fn attempt_with(replica: &mut Replica, step: u64, n: u8, partial: bool, batch: P
 
 fn receive(replica: &mut Replica, seq: u64, n: u8, batch: PackedBatch) {
     let mut message = message(seq, batch);
-    message.parts[0].token = Some(token(n));
+    message.parts[0].token = Some(WriteToken::Batch(token(n)));
     deliver_batch(replica, &message).unwrap();
 }
 
@@ -78,7 +79,7 @@ fn a_retry_writes_only_the_rows_that_have_not_arrived_from_the_peer() {
     else {
         panic!("the written rows are not in the feed");
     };
-    assert_eq!((offsets, fed), (Some(vec![2, 3]), Some(token(1))));
+    assert_eq!((offsets, fed), (Some(vec![2, 3]), Some(WriteToken::Batch(token(1)))));
     attempt(&mut replica, 5, 1, rows("abcde", "1"));
     assert!(matches!(last_record(&replica), FeedEntry::ClosedTimestamp { .. }));
 }

@@ -151,6 +151,7 @@ fn remote_has_the_documented_bytes() {
         first_seq: 1,
         last_seq: 1,
         closed_hlc: 7,
+        closed_epoch: 0,
         history: Default::default(),
         parts: Vec::new(),
         unreadable: Vec::new(),

@@ -91,6 +91,7 @@ impl Origin {
             first_seq,
             last_seq,
             closed_hlc: record_hlcs[record_hlcs.len() - 1],
+            closed_epoch: 0,
             history: StreamHistory {
                 acked_seq: self.acked,
                 prev_hlc: self.feed[..first_seq as usize - 1].last().map_or(0, hlc),

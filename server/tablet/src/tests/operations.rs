@@ -117,9 +117,9 @@ fn a_write_of_another_epoch_is_fenced() {
     let mut newer = schema(2, &[], &["f"]);
     newer.epoch = 1;
     replica.set_schema(newer);
-    let failures = replica.write(1, puts(&[("a", "f", "1")]));
-    assert_eq!(failures.len(), 1, "a writer of an older epoch was let in (R20)");
-    assert_eq!(failures[0].1.reason(), Reason::EpochFenced);
+    let written = replica.apply(write::encode(&[(commit_ts(1), puts(&[("a", "f", "1")]))]));
+    let error = written.expect_err("a writer of an older epoch was let in (R20)");
+    assert_eq!(error.reason(), Reason::WritesFenced);
     assert!(replica.view().is_empty());
 }
 

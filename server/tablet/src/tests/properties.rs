@@ -142,6 +142,7 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
         first_seq,
         last_seq,
         closed_hlc: commit_ts(step).hlc + 50,
+        closed_epoch: 0,
         history: Default::default(),
         parts: vec![RemotePart {
             first: CommitTs {

@@ -27,6 +27,7 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
         first_seq: seq,
         last_seq: seq,
         closed_hlc: remote_ts(seq).hlc + 100,
+        closed_epoch: 0,
         history: Default::default(),
         parts: vec![RemotePart {
             first: remote_ts(seq),

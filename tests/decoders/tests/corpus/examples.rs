@@ -224,7 +224,7 @@ fn feed_entry() -> Vec<u8> {
     let offsets = Some(vec![0, 3]);
     let batch = batch();
     let first = commit_ts(0x0102);
-    let token = Some([7; 16]);
+    let token = Some(tidemark_tablet::WriteToken::Batch([7; 16]));
     let entry = FeedEntry::Write {
         first,
         offsets,
@@ -264,6 +264,7 @@ fn remote_batch() -> Vec<u8> {
         first_seq: 1,
         last_seq: 3,
         closed_hlc: 7,
+        closed_epoch: 0,
         history: Default::default(),
         parts: vec![part],
         unreadable: Vec::new(),

@@ -106,6 +106,11 @@ pub struct StreamCore {
     matched: bool,
     acking: bool,
     acked_at: Duration,
+    /// The last attempt to persist the position failed.
+    ack_failed: bool,
+    /// A caller waits for the records through this one, so they neither linger nor wait for the acknowledgement
+    /// interval.
+    expedited_seq: u64,
     /// Last record in the feed.
     last_seq: u64,
     /// Last record in it that carries rows.
@@ -163,6 +168,8 @@ impl StreamCore {
             matched: false,
             acking: false,
             acked_at: now,
+            ack_failed: false,
+            expedited_seq: 0,
             last_seq: acked,
             last_rows_seq: 0,
             unread: None,
@@ -235,7 +242,7 @@ impl StreamCore {
         self.reading.is_none()
             && self.window.next_seq() <= self.last_seq
             && self.has_capacity()
-            && self.linger_until <= now
+            && (self.linger_until <= now || self.window.next_seq() <= self.expedited_seq)
             && self.read_retry_at.is_none_or(|at| at <= now)
     }
 
@@ -246,7 +253,8 @@ impl StreamCore {
     fn ack_due(&self, now: Duration) -> Option<u64> {
         let acked = self.window.acked_seq();
         let advanced = acked.saturating_sub(self.persisted_seq);
-        let due = advanced >= self.settings.ack_records || now >= self.next_ack_at();
+        let is_awaited = self.persisted_seq < self.expedited_seq && !self.ack_failed;
+        let due = is_awaited || advanced >= self.settings.ack_records || now >= self.next_ack_at();
         (advanced > 0 && !self.acking && due).then_some(acked)
     }
 
@@ -480,16 +488,22 @@ impl StreamCore {
         self.peek.running = false;
     }
 
-    /// Handles the outcome of [`Step::Ack`]. Whether or not it succeeded, the next one waits for the interval.
+    /// Handles the outcome of [`Step::Ack`]. After a failure, even an expedited one waits for the interval.
     pub fn on_ack_done(&mut self, written: Option<u64>, now: Duration) {
         self.acking = false;
         self.acked_at = now;
+        self.ack_failed = written.is_none();
         self.persisted_seq = self.persisted_seq.max(written.unwrap_or(0));
     }
 
     /// Multiplies the linger and the acknowledgement interval by `stretch`.
     pub fn set_stretch(&mut self, stretch: u32) {
         self.stretch = stretch;
+    }
+
+    /// Sets the last record that a caller waits for; see [`tidemark_tablet::Tablet::expedite`].
+    pub fn set_expedited(&mut self, seq: u64) {
+        self.expedited_seq = seq;
     }
 
     /// Pauses or resumes shipping.

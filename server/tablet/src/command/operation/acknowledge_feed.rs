@@ -14,7 +14,7 @@ use crate::peer::feed::FeedEntry;
 use crate::peer::status::PeerQuarantine;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, TableSchema};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -74,22 +74,27 @@ pub(crate) fn apply(command: AcknowledgeFeed, ctx: &mut ApplyContext<'_>) -> Res
         return Ok(response::ok(&[]));
     }
     ctx.commit()?;
-    let hlc = closed_after(ctx, seq)?.unwrap_or(known.hlc);
-    let ack = Ack { seq, hlc, quarantine };
+    let (epoch, hlc) = closed_after(ctx, seq)?.map_or((known.epoch, known.hlc), |closed| (closed.epoch, closed.hlc));
+    let ack = Ack {
+        seq,
+        hlc,
+        epoch,
+        quarantine,
+    };
     ctx.batch().put_state(&ack_key(peer), &ack.encode());
     ctx.state.acks.insert(peer, ack);
     trim(ctx, &schema);
     Ok(response::ok(&[]))
 }
 
-/// The hlc through which a peer is complete once it has record `seq`. `None` if the record has been trimmed.
-fn closed_after(ctx: &ApplyContext<'_>, seq: u64) -> Result<Option<u64>, StateMachineFault> {
+/// The commit timestamp through which a peer is complete once it has record `seq`. `None` if the record has been trimmed.
+fn closed_after(ctx: &ApplyContext<'_>, seq: u64) -> Result<Option<CommitTs>, StateMachineFault> {
     let records = ctx.engine.feed(seq, 1).map_err(fault)?;
     let record = records.first().filter(|r| r.seq == seq);
     let decoded = record.map(|r| FeedEntry::decode(&r.bytes)).transpose();
     // A corrupt record is shipped as unreadable. Its closed timestamp is unknown, so the GC safe point does not
     // advance.
-    Ok(decoded.unwrap_or_default().map(|entry| entry.last_commit_ts().hlc))
+    Ok(decoded.unwrap_or_default().map(|entry| entry.last_commit_ts()))
 }
 
 /// Trims the records that every peer has acknowledged. A new peer retains the feed from the start of its link.

@@ -9,7 +9,7 @@
 //! ```
 //! Every replica evaluates the predicate against the same row entries and schema, at the later of `now` and the commit
 //! timestamp. All therefore reach the same result, however far each has compacted (O15). The chosen mutation gets the
-//! command's commit timestamp and enters the feed as an ordinary row. Its server-assigned timestamps are still
+//! command's commit timestamp and enters the feed as a row with the token. Its server-assigned timestamps are still
 //! open in the command: apply makes them the newest of their columns (`apply/newest.rs`).
 
 use crate::apply::context::ApplyContext;
@@ -19,11 +19,12 @@ use crate::apply::newest::StoredRow;
 use crate::apply::state::fault;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response;
-use crate::error::{engine_error, epoch_fenced, family_not_found};
+use crate::error::{engine_error, family_not_found};
 use crate::peer::quarantine::family_not_live;
+use crate::peer::write_token::ConditionalToken;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, ReadSpec, Reason, limits};
+use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, ReadSpec, Reason, WriteKind, limits};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::EngineError;
 
@@ -104,7 +105,7 @@ pub(crate) fn apply(command: CheckAndMutateCommand, ctx: &mut ApplyContext<'_>) 
         ctx.feed_closed_timestamp(command.commit_ts);
         return Ok(stored);
     }
-    let response = match decide(&command, ctx)? {
+    let response = match decide(&command, request, ctx)? {
         Ok(matched) => response::ok(&[u8::from(matched)]),
         Err(error) => {
             ctx.feed_closed_timestamp(command.commit_ts);
@@ -118,14 +119,15 @@ pub(crate) fn apply(command: CheckAndMutateCommand, ctx: &mut ApplyContext<'_>) 
 /// Evaluates the predicate and writes the chosen mutation. After an inner error, no row entry has been written.
 fn decide(
     command: &CheckAndMutateCommand,
+    request: u64,
     ctx: &mut ApplyContext<'_>,
 ) -> Result<Result<bool, Error>, StateMachineFault> {
     let schema = match ctx.schema() {
         Ok(schema) => schema,
         Err(error) => return Ok(Err(error)),
     };
-    if command.commit_ts.epoch != schema.epoch {
-        return Ok(Err(epoch_fenced(command.commit_ts.epoch, schema.epoch)));
+    if let Err(error) = ctx.check_fence(WriteKind::Conditional, command.commit_ts) {
+        return Ok(Err(error));
     }
     let matched = match evaluate(command, ctx) {
         Ok(matched) => matched,
@@ -154,10 +156,12 @@ fn decide(
         Ok(batch) => batch,
         Err(error) => return Ok(Err(error)),
     };
-    for row in batch.rows() {
-        ctx.put_local_row(&row, command.commit_ts);
-    }
-    ctx.feed_rows(command.commit_ts, None, None, &batch);
+    let token = ConditionalToken {
+        params: command.token_params,
+        request,
+        matched: Some(matched),
+    };
+    ctx.put_conditional_row(&batch, command.commit_ts, token);
     Ok(Ok(matched))
 }
 

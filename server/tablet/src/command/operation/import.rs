@@ -94,7 +94,8 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         ctx.update_sync(|sync| sync.record_copied(regions.into_iter()));
         ctx.feed_closed_timestamp(command.commit_ts);
     } else {
-        let seq = ctx.append_feed(&encode_entries(command.commit_ts, &command.entries));
+        let commit_ts = ctx.in_current_epoch(command.commit_ts);
+        let seq = ctx.append_feed(&encode_entries(commit_ts, &command.entries));
         ctx.state.apply_state.last_rows_seq = seq;
         ctx.update_sync(|sync| sync.last_entries_seq = seq);
     }

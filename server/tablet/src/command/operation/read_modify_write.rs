@@ -19,12 +19,15 @@ use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::fault;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::response::{self, OwnedCell};
-use crate::error::{epoch_fenced, family_not_found};
+use crate::error::family_not_found;
+use crate::peer::write_token::ConditionalToken;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::value::ValueType;
-use tidemark_base::{BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, limits};
+use tidemark_base::{
+    BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, WriteKind, limits,
+};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -129,7 +132,7 @@ pub(crate) fn apply(command: ReadModifyWriteCommand, ctx: &mut ApplyContext<'_>)
         ctx.feed_closed_timestamp(command.commit_ts);
         return Ok(stored);
     }
-    let cells = match change(&command, ctx)? {
+    let cells = match change(&command, request, ctx)? {
         Ok(cells) => cells,
         Err(error) => {
             ctx.feed_closed_timestamp(command.commit_ts);
@@ -144,6 +147,7 @@ pub(crate) fn apply(command: ReadModifyWriteCommand, ctx: &mut ApplyContext<'_>)
 /// Reads the columns, applies the rules and writes the row. After an inner error, no row entry has been written.
 fn change(
     command: &ReadModifyWriteCommand,
+    request: u64,
     ctx: &mut ApplyContext<'_>,
 ) -> Result<Result<Vec<OwnedCell>, Error>, StateMachineFault> {
     let types = match column_types(command, ctx) {
@@ -188,7 +192,7 @@ fn change(
             return Ok(Err(row_too_large()));
         }
     }
-    Ok(write(command, &cells, ctx).map(|()| cells))
+    Ok(write(command, request, &cells, ctx).map(|()| cells))
 }
 
 fn row_too_large() -> Error {
@@ -202,9 +206,7 @@ fn row_too_large() -> Error {
 /// Checks the command against the schema, and returns the type of each rule's column.
 fn column_types(command: &ReadModifyWriteCommand, ctx: &ApplyContext<'_>) -> Result<Vec<ValueType>, Error> {
     let schema = ctx.schema()?;
-    if command.commit_ts.epoch != schema.epoch {
-        return Err(epoch_fenced(command.commit_ts.epoch, schema.epoch));
-    }
+    ctx.check_fence(WriteKind::Conditional, command.commit_ts)?;
     let type_of = |rule: &RmwRule| {
         let family = schema
             .family(rule.family)
@@ -294,7 +296,13 @@ fn incremented(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result
     })
 }
 
-fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], ctx: &mut ApplyContext<'_>) -> Result<(), Error> {
+/// Writes the cells in the order of the response, which a peer rebuilds from the row.
+fn write(
+    command: &ReadModifyWriteCommand,
+    request: u64,
+    cells: &[OwnedCell],
+    ctx: &mut ApplyContext<'_>,
+) -> Result<(), Error> {
     let mut builder = BatchBuilder::new();
     builder.begin_row(&command.row)?;
     for cell in cells {
@@ -302,10 +310,12 @@ fn write(command: &ReadModifyWriteCommand, cells: &[OwnedCell], ctx: &mut ApplyC
     }
     builder.end_row()?;
     if let Some(batch) = builder.finish() {
-        for row in batch.rows() {
-            ctx.put_local_row(&row, command.commit_ts);
-        }
-        ctx.feed_rows(command.commit_ts, None, None, &batch);
+        let token = ConditionalToken {
+            params: command.token_params,
+            request,
+            matched: None,
+        };
+        ctx.put_conditional_row(&batch, command.commit_ts, token);
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use crate::peer::batch::{REMOTE_BYTES_MAX, RemoteBatch, RemoteOutcome, RemotePar
 use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
 use crate::peer::lineage;
 use crate::peer::quarantine::{self, Entry, EntryContent, charge, unknown_family};
+use crate::peer::write_token::WriteToken;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
@@ -85,6 +86,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         first: batch.first_seq,
         last: batch.last_seq,
         closed_hlc: batch.closed_hlc,
+        closed_epoch: batch.closed_epoch,
     });
     if let Err(error) = check_bounds(ctx, &cursor, &quarantined, quarantine_bytes_max) {
         mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
@@ -211,9 +213,19 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
             rows += u64::from(ctx.put_remote_row(&row, part.commit_ts(index)));
         }
     }
-    // INV-23: a quarantined row is not visible, so a retry must write it.
-    if let Some(token) = part.token.filter(|_| rows == part.batch.rows_len() as u64) {
-        ctx.store_batch_token(token, part.first, &part.batch);
+    ctx.state.record_entry(part.last_commit_ts());
+    match part.token {
+        // INV-23: a quarantined row is not visible, so a retry must write it.
+        Some(WriteToken::Batch(token)) if rows == part.batch.rows_len() as u64 => {
+            ctx.store_batch_token(token, part.first, &part.batch);
+        }
+        // INV-78: also for a quarantined row. Writing a put twice is harmless, but an increment would count twice.
+        Some(WriteToken::Conditional(token)) => {
+            if let Some(row) = part.batch.rows().find(|row| row.overlaps(&ctx.state.range)) {
+                ctx.store_remote_response(&token, &row);
+            }
+        }
+        Some(WriteToken::Batch(_)) | None => {}
     }
     rows
 }

@@ -6,6 +6,8 @@
 //! An older or equal revision is ignored, so the command is idempotent. A new peer or sync round freezes garbage
 //! collection (`sync/state.rs`).
 //!
+//! The stored schema keeps the tablet's epoch if that is greater than its own (`apply/epochs.rs`).
+//!
 //! Removing a peer deletes all state of its link: acknowledgement, cursors, reports and quarantined rows. A later
 //! link with the same region starts from scratch. Links are compared by ID, so a tablet that missed the revision in
 //! between still removes the old link (INV-42).
@@ -84,7 +86,7 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<SetSchema, Malformed> {
     })
 }
 
-pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     let before = ctx.state.schema.clone();
     if before
         .as_ref()
@@ -94,6 +96,10 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
     }
     let is_first = before.is_none();
     let old = before.unwrap_or_else(|| Arc::new(TableSchema::new(command.schema.region)));
+    command.schema.epoch = ctx.state.epoch_under(&command.schema);
+    if let Some(time) = &mut command.time {
+        time.commit_ts.epoch = command.schema.epoch;
+    }
     let schema = Arc::new(command.schema);
     let effects = Effects::of(ctx.state, &old, &schema);
     ctx.commit()?;
@@ -114,6 +120,10 @@ pub(crate) fn apply(command: SetSchema, ctx: &mut ApplyContext<'_>) -> Result<By
         if change.report.commit_ts.hlc > 0 {
             ctx.record_local_commit_ts(change.report.commit_ts, 1)?;
         }
+    }
+    if schema.epoch > old.epoch {
+        let entries = &mut ctx.state.apply_state.entries;
+        entries.older_hlc = entries.hlc;
     }
     sync::state::change_schema(ctx, &old, &schema);
     ctx.batch().put_state(KEY_SCHEMA, &schema.encode());

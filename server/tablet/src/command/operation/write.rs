@@ -7,7 +7,8 @@
 //! Each batch is the client's encoding, unchanged. Row `i` has the batch's first commit timestamp with `hlc + i`. A row
 //! that is invalid under the schema at apply time fails individually; the rest of its batch is written. A row that
 //! the tablet already holds under the batch's token succeeds without being written (`apply/batch_tokens.rs`). If the
-//! tablet holds different rows under the token, the whole batch fails.
+//! tablet holds different rows under the token, the whole batch fails. If the tablet is fenced, the whole command
+//! fails (`fence.rs`).
 
 use crate::apply::batch_tokens::KeyInterval;
 use crate::apply::context::ApplyContext;
@@ -15,12 +16,13 @@ use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::Token;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response::{self, Failures};
-use crate::error::{epoch_fenced, family_not_found, token_reused};
+use crate::error::{family_not_found, token_reused};
 use crate::peer::feed::at_offset;
 use crate::peer::quarantine::family_not_live;
+use crate::peer::write_token::WriteToken;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{CommitTs, Error, PackedBatch, TableSchema};
+use tidemark_base::{CommitTs, Error, PackedBatch, TableSchema, WriteKind};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -105,6 +107,12 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
 
 pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     tidemark_runtime::yielding::note_write();
+    let check = |client: &ClientBatch| ctx.check_fence(WriteKind::Plain, client.first);
+    if ctx.state.schema.is_some()
+        && let Err(error) = command.batches.iter().try_for_each(check)
+    {
+        return reject(&command, &error, ctx);
+    }
     let mut results = Vec::with_capacity(command.batches.len());
     for client in &command.batches {
         ctx.record_local_commit_ts(client.first, client.batch.rows_len())?;
@@ -114,6 +122,17 @@ pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes,
     Ok(response::ok(&response::encode_write(&results)))
 }
 
+/// Fails all batches. Their commit timestamps are consumed, which a closed timestamp reports to the peers.
+fn reject(command: &Write, error: &Error, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    for client in &command.batches {
+        ctx.record_local_commit_ts(client.first, client.batch.rows_len())?;
+    }
+    if let Some(last) = command.batches.last() {
+        ctx.feed_closed_timestamp(at_offset(last.first, last.batch.rows_len() as u64 - 1));
+    }
+    Ok(response::failed(error))
+}
+
 fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Failures {
     let (first, token, batch) = (client.first, client.token, &client.batch);
     let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
@@ -121,10 +140,6 @@ fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Failures {
         Ok(schema) => schema,
         Err(error) => return all(error),
     };
-    let epoch = mutant!(FencedWriterAccepted => schema.epoch, else first.epoch);
-    if epoch != schema.epoch {
-        return all(epoch_fenced(first.epoch, schema.epoch));
-    }
     if is_token_reused(ctx, client) {
         ctx.feed_closed_timestamp(at_offset(first, batch.rows_len() as u64 - 1));
         return all(token_reused());
@@ -189,6 +204,7 @@ fn rejected_rows(schema: &TableSchema, batch: &PackedBatch) -> Failures {
 
 /// Appends one feed record for the written rows. It holds the client's bytes unless rows were `omitted` (ascending).
 fn feed(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>, batch: &PackedBatch, omitted: &[u32]) {
+    let token = token.map(WriteToken::Batch);
     if omitted.is_empty() {
         return ctx.feed_rows(first, None, token, batch);
     }
