@@ -429,6 +429,9 @@ pub enum Reason {
     ResyncWrongRegion,
 
     // Disaster recovery
+    /// The list of late writes was not cleared, because more have arrived since it was read. Wait until the old primary
+    /// has caught up, and list them again with `tidemark dr late-writes`.
+    LateWritesChanged,
     /// The table is active-passive and this region is a standby. Nothing was written. Write to the primary that the
     /// error names, or give the client the addresses of both regions.
     NotPrimary,

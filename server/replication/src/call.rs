@@ -104,6 +104,14 @@ methods! {
         Verify = 40,
         /// Writes the entries of a repair.
         Repair = 41,
+
+        // Late writes: 110 to 114.
+        /// Asks for the size of the list of late writes.
+        LateTotals = 110,
+        /// Reads a page of that list.
+        LateWrites = 111,
+        /// Empties that list.
+        ClearLateWrites = 112,
     }
 }
 

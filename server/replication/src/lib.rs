@@ -25,6 +25,7 @@
 //! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
 //! | [`link`] | enabling, resyncing, disabling and pausing links; sync rounds, moves, rollbacks and the mesh |
 //! | [`verify`] | comparing a table with a peer, and repairing it |
+//! | `late` | reads and clears a table's list of late writes |
 //! | `grants` | keeps a table from a peer that is not granted it |
 //! | `backlog` | the disk budget of each link |
 //! | [`status`] | lag, RPO, causes and metrics |
@@ -43,6 +44,7 @@ pub mod call;
 pub mod copy;
 mod dr;
 mod grants;
+mod late;
 pub mod link;
 pub mod memory;
 mod mutants;
@@ -58,6 +60,7 @@ pub mod verify;
 pub use backlog::DiskSpace;
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};
+pub use late::{LateEntry, LateTotals, LateWrites};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, ShipCodec,

@@ -2,6 +2,7 @@
 
 use crate::call::{TabletMethod, to_body};
 use crate::copy::{salvage, target};
+use crate::late;
 use crate::link::round::member::TabletSync;
 use bytes::Bytes;
 use tidemark_base::Result;
@@ -16,6 +17,9 @@ pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result
         TabletMethod::FinishImport => target::serve_finish(tablet, body).await,
         TabletMethod::Salvage => salvage::serve_page(tablet, body).await,
         TabletMethod::ClearSalvage => salvage::serve_clear(tablet).await,
+        TabletMethod::LateTotals => late::serve_totals(tablet).await,
+        TabletMethod::LateWrites => late::serve_page(tablet, body).await,
+        TabletMethod::ClearLateWrites => late::serve_clear(tablet, body).await,
         TabletMethod::Verify => crate::verify::tablet::serve(tablet, body).await,
         TabletMethod::Repair => crate::verify::tablet::repair(tablet, body).await,
     }

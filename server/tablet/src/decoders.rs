@@ -6,13 +6,14 @@ use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, compare, discard, drain, hold, import,
-    read_modify_write, record_copy, remote, seal, set_schema, write,
+    acknowledge_feed, check_and_mutate, clear_late, clear_salvage, closed_timestamp, compare, discard, drain, hold,
+    import, read_modify_write, record_copy, remote, seal, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::Cursor;
 use crate::peer::feed::FeedEntry;
+use crate::peer::late::LateList;
 use crate::peer::quarantine::{self, Entry};
 use crate::peer::reports;
 use crate::sync::filter::CopyFilter;
@@ -47,6 +48,8 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
     ("tablet-command", "hold", |b| command(b, hold::KIND)),
     ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
+    ("tablet-command", "clear late", |b| command(b, clear_late::KIND)),
+    ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
     ("tablet-command", "compare", |b| command(b, compare::KIND)),
     ("tablet-command", "seal", |b| command(b, seal::KIND)),
     ("tablet-state", "seal", |b| seal::Seal::decode(b).is_ok()),

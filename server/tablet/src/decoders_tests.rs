@@ -163,6 +163,7 @@ fn commands() {
         command("record-copy", record_copy::encode(&copied)),
         command("hold", hold::encode(held)),
         command("clear-salvage", clear_salvage::encode()),
+        command("clear-late", clear_late::encode(3)),
         command("seal", seal::encode(&split())),
         command("compare", compare::encode(&first_slice())),
         command("drain", drain::encode(0x0102)),

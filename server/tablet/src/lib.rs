@@ -44,6 +44,7 @@
 //! - INV-76: a client write is applied only where and in the epoch in which the schema allows it (`fence.rs`).
 //! - INV-77: the GC safe point enters an epoch only after all entries of earlier ones (`peer/status.rs`).
 //! - INV-78: a peer stores the token of a conditional write atomically with its row (`peer/write_token.rs`).
+//! - INV-81: every late write that the feed delivers is listed or counted exactly once (`peer/late.rs`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -87,6 +88,7 @@ pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
 pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
 pub use peer::history::StreamHistory;
+pub use peer::late::LateTotals;
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
@@ -97,7 +99,9 @@ pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::{CopyProgress, SyncStatus};
-pub use tablet::{CheckAndMutate, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome};
+pub use tablet::{
+    CheckAndMutate, LatePage, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome,
+};
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::chunk::Chunk;

@@ -196,11 +196,11 @@ impl Shared {
         self.sync.read().clone()
     }
 
-    /// Fails while an entry with this hlc would make apply wait for a sweep, and local writes with it.
-    pub(crate) fn check_settled(&self, hlc: u64) -> tidemark_base::Result<()> {
+    /// Fails while an entry as old as `least` would make apply wait for a sweep, and local writes with it.
+    pub(crate) fn check_settled(&self, least: tidemark_base::CommitTs) -> tidemark_base::Result<()> {
         let owed = self.sync().0.owed_sweep(self.replication().purge_horizon);
         let engine = self.engine().map_err(crate::error::engine_error)?;
-        match owed.is_some_and(|sweep| hlc <= sweep.horizon.hlc && !engine.is_settled(sweep.id)) {
+        match owed.is_some_and(|sweep| least <= sweep.horizon && !engine.is_settled(sweep.id)) {
             true => Err(crate::error::sync_pending(
                 "the tablet is purging deleted cells before the copy",
             )),

@@ -143,7 +143,7 @@ pub(crate) async fn clear(
     across_splits(catalog, attempt).await
 }
 
-fn tablet_ids(view: &CatalogView, table: &str) -> Result<Vec<TabletId>> {
+pub(crate) fn tablet_ids(view: &CatalogView, table: &str) -> Result<Vec<TabletId>> {
     let table = view.table_or_error(table)?;
     Ok(view.tablets_of(table.id).map(|tablet| tablet.id).collect())
 }
@@ -151,10 +151,12 @@ fn tablet_ids(view: &CatalogView, table: &str) -> Result<Vec<TabletId>> {
 /// The lists of the tablets led here, unless they are empty.
 pub(crate) fn reports(tablets: &dyn TabletAccess) -> Vec<SalvageReport> {
     let of = |tablet: Tablet| {
-        let cells = tablet.replication_state().salvaged_cells;
-        (cells > 0 && tablet.is_leader()).then(|| SalvageReport {
+        let state = tablet.replication_state();
+        let (cells, late) = (state.salvaged_cells, state.late.count());
+        ((cells > 0 || late > 0) && tablet.is_leader()).then(|| SalvageReport {
             tablet: tablet.descriptor().tablet.0,
             cells,
+            late,
         })
     };
     tablets.unsealed().into_iter().filter_map(of).collect()

@@ -1,8 +1,9 @@
-//! The entry points of [`Replicator`] for copies and the salvage list.
+//! The entry points of [`Replicator`] for copies, the salvage list and late writes.
 
 use super::Replicator;
 use crate::call::{PeerMethod, across_splits, call_peer, from_body, to_body};
 use crate::copy::{SalvagedCells, ShipCopy, salvage};
+use crate::late::{self, LateWrites};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use crate::status::report::{LinkReport, NodeReport, StreamState};
@@ -53,6 +54,23 @@ impl Replicator {
     pub async fn clear_salvage(&self, table: &str) -> Result<u64> {
         let inner = &self.inner;
         salvage::clear(&inner.catalog, &*inner.tablets, &inner.clock, table).await
+    }
+
+    /// Returns one page of the table's late writes. The empty token starts the list.
+    pub async fn late_writes(&self, table: &str, token: Bytes) -> Result<LateWrites> {
+        let inner = &self.inner;
+        let read = |view: std::sync::Arc<CatalogView>| {
+            let token = token.clone();
+            async move { late::read(&view, &*inner.tablets, &inner.clock, table, token).await }
+        };
+        across_splits(&inner.catalog, read).await
+    }
+
+    /// Empties the table's list of late writes. Fails with `LATE_WRITES_CHANGED` unless it is empty or has `expected`
+    /// mutations, with the omitted ones. Not atomic across tablets.
+    pub async fn clear_late_writes(&self, table: &str, expected: u64) -> Result<()> {
+        let inner = &self.inner;
+        late::clear(&inner.catalog, &*inner.tablets, &inner.clock, table, expected).await
     }
 
     /// Serves [`PeerMethod::CopyProgress`].

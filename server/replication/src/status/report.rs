@@ -190,13 +190,16 @@ pub struct CopyReport {
     pub action: String,
 }
 
-/// The salvage list of one tablet led by this node.
+/// The salvage list and the late writes of one tablet led by this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SalvageReport {
     /// Tablet ID.
     pub tablet: u64,
-    /// Cells in the list.
+    /// Cells in the salvage list.
     pub cells: u64,
+    /// Late mutations, listed or not.
+    #[serde(default)]
+    pub late: u64,
 }
 
 /// The feed that one node's replicas, leaders and followers, keep for a link.
@@ -229,7 +232,7 @@ pub struct NodeReport {
     pub rpo: Vec<RpoReport>,
     /// Copies of the tablets that it leads.
     pub copies: Vec<CopyReport>,
-    /// Their salvage lists, unless they are empty.
+    /// Their salvage lists and late writes, unless they have neither.
     pub salvage: Vec<SalvageReport>,
     /// Backlogs of the links that have not expired.
     pub backlogs: Vec<BacklogReport>,

@@ -217,8 +217,16 @@ fn waiting_for(
 fn add_salvage(link: &mut LinkReport, inputs: &SyncInputs, reports: &[NodeReport]) {
     // A deposed leader may report a tablet too.
     let lists = reports.iter().flat_map(|report| &report.salvage);
-    let lists: BTreeMap<u64, u64> = lists.map(|list| (list.tablet, list.cells)).collect();
-    link.salvaged_cells = inputs.tablets.iter().filter_map(|tablet| lists.get(&tablet.0)).sum();
+    let lists: BTreeMap<_, _> = lists.map(|list| (list.tablet, list)).collect();
+    let of_table = || inputs.tablets.iter().filter_map(|tablet| lists.get(&tablet.0));
+    let late: u64 = of_table().map(|list| list.late).sum();
+    if late > 0 {
+        link.warn(&format!(
+            "{late} late writes of the old primary arrived after a failover; review them: tidemark dr late-writes {}",
+            link.table
+        ));
+    }
+    link.salvaged_cells = of_table().map(|list| list.cells).sum();
     if link.salvaged_cells > 0 {
         link.warn(&format!(
             "{} copied cells may have been deleted and were set aside; review them: tidemark replication salvage \
@@ -350,14 +358,21 @@ mod tests {
     }
 
     #[test]
-    fn each_salvage_list_of_the_table_counts_once() {
+    fn each_salvage_list_and_list_of_late_writes_counts_once() {
         let node = NodeReport {
-            salvage: [2, 3, 77].map(|tablet| SalvageReport { tablet, cells: 4 }).into(),
+            salvage: [2, 3, 77]
+                .map(|tablet| SalvageReport {
+                    tablet,
+                    cells: 4,
+                    late: 5,
+                })
+                .into(),
             ..NodeReport::default()
         };
         let mut link = healthy_link();
         annotate(&mut link, &inputs(false), &[node.clone(), node], None, 0);
         assert_eq!(link.salvaged_cells, 8);
+        assert!(link.warning.starts_with("10 late writes"), "{}", link.warning);
         assert!(link.warning.ends_with("tidemark replication salvage export t"));
     }
 }

@@ -63,13 +63,16 @@ pub(super) struct Cut {
     /// The end of the holds on the purge horizons.
     #[prost(fixed64, tag = "2")]
     pub(super) held_until_hlc: u64,
+    /// The commit epoch of all regions. Their writes of earlier epochs precede their holds, and so the cut's hlc.
+    #[prost(uint32, tag = "3")]
+    pub(super) epoch: u32,
 }
 
 impl Cut {
     /// The commit timestamp of a repair.
     pub(super) fn repair_ts(self) -> CommitTs {
         CommitTs {
-            epoch: 0,
+            epoch: self.epoch,
             hlc: self.hlc,
             region: RegionId::REPAIR,
         }
@@ -157,6 +160,9 @@ pub(super) struct Held {
     /// By name.
     #[prost(message, repeated, tag = "3")]
     pub(super) families: Vec<Family>,
+    /// The epoch of the tablets' commit timestamps.
+    #[prost(uint32, tag = "4")]
+    pub(super) epoch: u32,
 }
 
 /// The settings of a family on which reads depend. Version limits are row entries, and the layout changes no result.

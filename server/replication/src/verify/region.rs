@@ -69,6 +69,7 @@ impl Verifier {
                 let held: Vec<Held> = self.call_overlapping(view, table, &task).await?;
                 Ok(to_body(&Held {
                     hlc: held.iter().map(|held| held.hlc).max().unwrap_or(0),
+                    epoch: held.iter().map(|held| held.epoch).max().unwrap_or(0),
                     revision: table.revision,
                     families: families(table),
                 }))

@@ -225,6 +225,7 @@ impl<'a> Run<'a> {
     /// Holds the purge horizons of all regions, and chooses a cut above them.
     async fn hold(&self, rows: &[Rows]) -> Result<Reached> {
         let mut cut = Cut {
+            epoch: 0,
             hlc: 0,
             held_until_hlc: hlc_from_ms(self.verifier.clock.now_ms() + HOLD_MS),
         };
@@ -239,6 +240,13 @@ impl<'a> Run<'a> {
         if let Some(family) = differing_family(&held[HERE].families, &held[PEER].families) {
             // Schema changes reach the peer by themselves, so this is retried.
             let why = format!("the regions differ in family {family} or its TTL");
+            return Err(Error::unavailable(Reason::VerifyBlocked, why, RETRY_DELAY));
+        }
+        cut.epoch = held[HERE].epoch;
+        if let Some(at) = held.iter().position(|held| held.epoch != cut.epoch) {
+            // A region in an earlier epoch can still write below any cut, and a cut there would miss the later epoch.
+            let (here, other) = (&self.members[HERE].name, &self.members[at].name);
+            let why = format!("regions {here} and {other} do not both know the table's latest change of owner");
             return Err(Error::unavailable(Reason::VerifyBlocked, why, RETRY_DELAY));
         }
         let greatest = held.iter().map(|held| held.hlc).max().unwrap_or(0);

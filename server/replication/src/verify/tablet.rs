@@ -29,6 +29,7 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     match &task.step {
         Some(Step::Hold(())) => Ok(to_body(&Held {
             hlc: tablet.hold_purge_horizon(task.cut.held_until_hlc).await?,
+            epoch: schema.epoch,
             ..Held::default()
         })),
         Some(Step::Close(())) => Ok(to_body(&wait(tablet, &task, schema.region, &[]).await?)),
@@ -48,7 +49,7 @@ pub(crate) async fn repair(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     let Repair { cut, chunk } = from_body(body)?;
     let chunk = Chunk::decode(chunk).and_then(|chunk| chunk.validate().map(|()| chunk));
     let chunk = chunk.map_err(|error| Error::invalid(Reason::ChunkCorrupt, format!("malformed repair: {error}")))?;
-    tablet.repair(chunk, cut.hlc, cut.held_until_hlc).await?;
+    tablet.repair(chunk, cut.repair_ts(), cut.held_until_hlc).await?;
     Ok(Bytes::new())
 }
 
@@ -111,7 +112,7 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
 /// True if garbage collection cannot have removed anything that a read at the cut returns. Expiry follows the log's
 /// clock, which is never ahead of the greatest HLC value.
 fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
-    state.purge_horizon.hlc < cut.hlc && hlc_ms(state.hlc_max) < cut.expiry_ms()
+    state.purge_horizon < cut.read_ts() && hlc_ms(state.hlc_max) < cut.expiry_ms()
 }
 
 type Reduce = fn(&mut Reading<'_>, &mut dyn CellCursor) -> std::result::Result<(), EngineError>;
@@ -270,6 +271,7 @@ mod tests {
     use tidemark_tablet::StreamId;
 
     const CUT: Cut = Cut {
+        epoch: 3,
         hlc: 100 << 16,
         held_until_hlc: u64::MAX,
     };

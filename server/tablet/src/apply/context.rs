@@ -15,6 +15,7 @@ use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
 use crate::apply::state::{KEY_APPLIED, KEY_APPLY_STATE, TabletState, fault};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, encode_write};
+use crate::peer::late::{Arrivals, late_below};
 use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
@@ -43,6 +44,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) lead_ms: u64,
     /// The position of the entry being applied.
     pub(crate) position: Option<LogPosition>,
+    /// The late writes of the command being applied.
+    pub(crate) late: Arrivals,
     batch: Box<dyn WriteBatch + 'a>,
     /// True if the state in memory is ahead of what was committed.
     dirty: bool,
@@ -58,6 +61,7 @@ impl<'a> ApplyContext<'a> {
             engine,
             lead_ms: 0,
             position: None,
+            late: Arrivals::default(),
             batch,
             dirty: false,
             no_space: false,
@@ -179,12 +183,12 @@ impl<'a> ApplyContext<'a> {
         self.batch.put_state(KEY_SYNC, &self.state.sync.encode());
     }
 
-    /// INV-48: runs the owed sweep if an entry with this hlc could meet what it removes. Otherwise a tombstone that
+    /// INV-48: runs the owed sweep if an entry as old as `least` could meet what it removes. Otherwise a tombstone that
     /// only some replicas have purged would hide the entry on the others. Like `commit`, call it before any change.
-    pub(crate) fn settle_before(&mut self, hlc: u64) -> Result<(), StateMachineFault> {
+    pub(crate) fn settle_before(&mut self, least: CommitTs) -> Result<(), StateMachineFault> {
         mutant!(OwedSweepSkipped => return Ok(()));
         let owed = self.state.sync.owed_sweep(self.state.apply_state.purge_horizon);
-        let Some(sweep) = owed.filter(|sweep| hlc <= sweep.horizon.hlc) else {
+        let Some(sweep) = owed.filter(|sweep| least <= sweep.horizon) else {
             return Ok(());
         };
         self.commit()?;
@@ -297,7 +301,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes the entries of a local row. The caller has checked that all its families are live.
     pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) {
-        self.put_row(row, commit_ts, &[]);
+        self.put_row(row, commit_ts, &[], false);
         self.state.record_entry(commit_ts);
         let apply_state = &mut self.state.apply_state;
         apply_state.rows_applied += 1;
@@ -311,9 +315,10 @@ impl<'a> ApplyContext<'a> {
         mutant!(LaterDeleteForgotten => if mutants::deletes_deleted_row(self, row) { return true; });
         let schema = self.state.schema.clone();
         let dropped = schema.as_ref().map_or(&[][..], |schema| &schema.dropped[..]);
+        let is_late = commit_ts.epoch < late_below(self.state);
         match row {
             RowRef::Mutation { row: key, .. } if !self.state.range.contains(key) => return false,
-            RowRef::Mutation { .. } => self.put_row(row, commit_ts, dropped),
+            RowRef::Mutation { .. } => self.put_row(row, commit_ts, dropped, is_late),
             RowRef::RangeDelete { start, end, timestamps } => {
                 let range = RowRange {
                     start: Bytes::copy_from_slice(start),
@@ -328,7 +333,7 @@ impl<'a> ApplyContext<'a> {
                     end: clipped_range.end.as_deref(),
                     timestamps: *timestamps,
                 };
-                self.put_row(&clipped, commit_ts, dropped);
+                self.put_row(&clipped, commit_ts, dropped, is_late);
             }
         }
         let apply_state = &mut self.state.apply_state;
@@ -421,8 +426,8 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Writes the entries of one normalised row (R5) with a single commit timestamp, skipping the families in
-    /// `dropped` (sorted).
-    fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId]) {
+    /// `dropped` (sorted). The entries of a late row are also listed.
+    fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId], is_late: bool) {
         match row {
             RowRef::Mutation { row, mutations } => {
                 for mutation in mutations.clone() {
@@ -435,36 +440,55 @@ impl<'a> ApplyContext<'a> {
                             qualifier,
                             timestamp,
                             value,
-                        } => self.batch.put_cell(CellRef {
-                            row,
-                            family,
-                            qualifier,
-                            timestamp,
-                            commit_ts,
-                            value,
-                        }),
-                        MutationRef::Delete { scope, timestamps } => self.put_tombstone(TombstoneRef {
-                            row,
-                            scope,
-                            timestamps,
-                            commit_ts,
-                        }),
+                        } => self.put_cell(
+                            is_late,
+                            CellRef {
+                                row,
+                                family,
+                                qualifier,
+                                timestamp,
+                                commit_ts,
+                                value,
+                            },
+                        ),
+                        MutationRef::Delete { scope, timestamps } => self.put_tombstone(
+                            is_late,
+                            TombstoneRef {
+                                row,
+                                scope,
+                                timestamps,
+                                commit_ts,
+                            },
+                        ),
                     }
                 }
             }
-            RowRef::RangeDelete { start, end, timestamps } => self.put_tombstone(TombstoneRef {
-                row: start,
-                scope: Scope::RowRange {
-                    end: *end,
-                    family: None,
+            RowRef::RangeDelete { start, end, timestamps } => self.put_tombstone(
+                is_late,
+                TombstoneRef {
+                    row: start,
+                    scope: Scope::RowRange {
+                        end: *end,
+                        family: None,
+                    },
+                    timestamps: *timestamps,
+                    commit_ts,
                 },
-                timestamps: *timestamps,
-                commit_ts,
-            }),
+            ),
         }
     }
 
-    fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {
+    fn put_cell(&mut self, is_late: bool, cell: CellRef<'_>) {
+        if is_late {
+            self.late.add_cell(&mut self.state.late, cell);
+        }
+        self.batch.put_cell(cell);
+    }
+
+    fn put_tombstone(&mut self, is_late: bool, tombstone: TombstoneRef<'_>) {
+        if is_late {
+            self.late.add_tombstone(&mut self.state.late, tombstone);
+        }
         self.summarize_tombstone(&tombstone);
         self.batch.put_tombstone(tombstone);
     }

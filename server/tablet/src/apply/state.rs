@@ -18,6 +18,7 @@
 //! 's'                  schema (tidemark_base::schema)
 //! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
 //! 't' …                idempotency tokens (idempotency.rs)
+//! 'u' …, 'w'           late writes (peer/late.rs)
 //! 'z'                  the seal of a tablet that has split (command/operation/seal.rs)
 //! ```
 
@@ -28,6 +29,7 @@ use crate::apply::inherit::KEY_ROWS_ELSEWHERE;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::command::operation::seal::{KEY_SEAL, Seal};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
+use crate::peer::late::{KEY_LATE, LateList};
 use crate::peer::quarantine::{self, Pins};
 use crate::peer::reports::{self, PeerReports};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
@@ -210,6 +212,7 @@ pub(crate) struct TabletState {
     pub(crate) purged_deletes: Arc<Deletes>,
     /// All other deletes.
     pub(crate) recent_deletes: Deletes,
+    pub(crate) late: LateList,
     pub(crate) seal: Option<Seal>,
     /// The inherited part of `rows_applied` that other tablets report.
     pub(crate) rows_elsewhere: u64,
@@ -233,6 +236,7 @@ impl TabletState {
             sync: Arc::default(),
             purged_deletes: Arc::default(),
             recent_deletes: Deletes::default(),
+            late: LateList::default(),
             seal: None,
             rows_elsewhere: 0,
         };
@@ -246,6 +250,9 @@ impl TabletState {
             let schema = Arc::new(TableSchema::decode(&bytes).map_err(corrupt)?);
             engine.set_schema(schema.clone());
             state.schema = Some(schema);
+        }
+        if let Some(bytes) = engine.state(KEY_LATE).map_err(fault)? {
+            state.late = LateList::decode(&bytes).map_err(corrupt)?;
         }
         if let Some(bytes) = engine.state(KEY_SEAL).map_err(fault)? {
             state.seal = Some(Seal::decode(&bytes).map_err(corrupt)?);
@@ -391,6 +398,7 @@ impl TabletState {
                 .map(|(peer, history)| (*peer, history.feed_start))
                 .collect(),
             purge_horizon: self.apply_state.purge_horizon,
+            late: self.late.totals,
             salvaged_cells: self.sync.salvage.cells,
             sync: self.sync.round.clone(),
         }

@@ -5,7 +5,7 @@
 //! command := kind u8 | body
 //!            1 write · 2 check and mutate · 3 read-modify-write · 4 remote · 5 set schema · 6 closed timestamp
 //!            7 acknowledge feed · 8 drain · 9 discard · 11 import · 12 record copy · 13 hold · 14 clear salvage
-//!            15 seal · 16 compare
+//!            15 seal · 16 compare · 17 clear late
 //! ```
 //! Kind 10 is a prefix, described in [`crate::clock_lead`].
 //!
@@ -20,9 +20,10 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, clear_salvage, closed_timestamp, compare, discard, drain, hold, import,
-    read_modify_write, record_copy, remote, seal, set_schema, write,
+    acknowledge_feed, check_and_mutate, clear_late, clear_salvage, closed_timestamp, compare, discard, drain, hold,
+    import, read_modify_write, record_copy, remote, seal, set_schema, write,
 };
+use crate::peer::late;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_consensus::StateMachineFault;
@@ -43,6 +44,7 @@ pub(crate) enum Command {
     RecordCopy(record_copy::RecordCopy),
     Hold(hold::Hold),
     ClearSalvage,
+    ClearLate(u64),
     Seal(seal::Split),
     Compare(compare::Compare),
 }
@@ -66,6 +68,7 @@ impl Command {
             record_copy::KIND => Command::RecordCopy(record_copy::decode(&mut r)?),
             hold::KIND => Command::Hold(hold::decode(&mut r)?),
             clear_salvage::KIND => Command::ClearSalvage,
+            clear_late::KIND => Command::ClearLate(r.u64()?),
             compare::KIND => Command::Compare(compare::decode(&mut r)?),
             seal::KIND => Command::Seal(seal::decode(&mut r)?),
             _ => return Err(Malformed("unknown kind of command")),
@@ -103,9 +106,11 @@ impl Command {
             Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
             Command::Hold(command) => hold::apply(command, ctx),
             Command::ClearSalvage => Ok(clear_salvage::apply(ctx)),
+            Command::ClearLate(expected) => Ok(clear_late::apply(expected, ctx)),
             Command::Compare(_) => Ok(compare::apply(ctx)),
             Command::Seal(split) => Ok(seal::apply(split, ctx)),
         }?;
+        late::store(ctx);
         // INV-21: after an entry, never after an engine batch, because replicas form different batches.
         if !keeps_safe_point {
             ctx.state.advance_purge_horizon();

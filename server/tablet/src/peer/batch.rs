@@ -130,12 +130,12 @@ impl RemoteBatch {
         rows.chain(changes).chain(entries).max().unwrap_or(0)
     }
 
-    /// A lower bound for the hlc of every entry in the batch.
-    pub(crate) fn least_hlc(&self) -> u64 {
-        let rows = self.parts.iter().map(|p| p.first.hlc);
-        let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts.hlc);
-        let entries = self.entries.iter().map(|_| 0);
-        rows.chain(changes).chain(entries).min().unwrap_or(u64::MAX)
+    /// A lower bound for the commit timestamp of every entry in the batch.
+    pub(crate) fn least_commit_ts(&self) -> CommitTs {
+        let rows = self.parts.iter().map(|p| p.first);
+        let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts);
+        let entries = self.entries.iter().map(|_| CommitTs::MIN);
+        rows.chain(changes).chain(entries).min().unwrap_or(CommitTs::MAX)
     }
 
     /// Encodes the batch in the format given in the module documentation.

@@ -7,7 +7,7 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::{cursor_key, fault, for_each};
 use crate::peer::cursor::StreamId;
 use crate::peer::quarantine::{self, Entry, EntryContent};
-use crate::peer::{lineage, reports};
+use crate::peer::{late, lineage, reports};
 use crate::sync::state::{PREFIX_SALVAGE, SALVAGE_HASHES_MAX};
 use std::sync::Arc;
 use tidemark_base::RowRange;
@@ -23,6 +23,7 @@ pub(crate) fn narrow(ctx: &mut ApplyContext<'_>, is_left: bool) -> Result<(), St
     narrow_quarantine(ctx, is_left)?;
     narrow_cursors(ctx, is_left);
     narrow_salvage(ctx)?;
+    late::narrow(ctx, is_left)?;
     if let Some(mut round) = ctx.state.sync.round.clone() {
         for copy in Arc::make_mut(&mut round).copies.values_mut() {
             copy.bytes = if is_left { copy.bytes } else { 0 };

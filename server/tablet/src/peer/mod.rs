@@ -5,6 +5,7 @@ pub(crate) mod cursor;
 pub mod feed;
 pub(crate) mod history;
 pub(crate) mod inherit;
+pub(crate) mod late;
 pub(crate) mod lineage;
 pub mod quarantine;
 pub(crate) mod reports;

@@ -70,6 +70,8 @@ pub struct ReplicationState {
     pub purge_horizon: CommitTs,
     /// Cells in the salvage list.
     pub salvaged_cells: u64,
+    /// The size of the list of late writes.
+    pub late: crate::LateTotals,
     /// The sync round in progress.
     pub sync: Option<Arc<SyncStatus>>,
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! deletes := n varint, n x (bucket u16 | extent) | ranges
 //! ranges  := n varint, n x (kind u8 | family u32, 0 = all | range | extent)
-//! extent  := first_hlc u64 | last_hlc u64 | from i64 | to i64 | columns u64
+//! extent  := first_hlc u64 | last_hlc u64 | from i64 | to i64 | columns u64 | last_epoch u32
 //! ```
 //! Tombstones within a row share one of [`BUCKETS`] buckets by the hash of the row key. Entries over row ranges are
 //! listed, and merged when there are too many.
@@ -12,10 +12,10 @@ use crate::command::codec::{get_range, put_range};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
-use tidemark_base::{CellRef, FamilyId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit};
+use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// A full summary takes about 700 KiB.
+/// A full summary takes about 740 KiB.
 const BUCKETS: usize = 1 << 14;
 const RANGES_PER_KIND_MAX: usize = 32;
 
@@ -35,16 +35,19 @@ pub(crate) enum Kind {
 pub(crate) struct Extent {
     first_hlc: u64,
     last_hlc: u64,
+    /// The greatest epoch. A delete hides the cells of earlier epochs whatever their hlc.
+    last_epoch: u32,
     timestamps: TimestampRange,
     /// A bit for the hash of each column.
     columns: u64,
 }
 
 impl Extent {
-    fn new(hlc: u64, timestamps: TimestampRange, columns: u64) -> Extent {
+    fn new(commit_ts: CommitTs, timestamps: TimestampRange, columns: u64) -> Extent {
         Extent {
-            first_hlc: hlc,
-            last_hlc: hlc,
+            first_hlc: commit_ts.hlc,
+            last_hlc: commit_ts.hlc,
+            last_epoch: commit_ts.epoch,
             timestamps,
             columns,
         }
@@ -53,6 +56,7 @@ impl Extent {
     fn add(&mut self, other: &Extent) {
         self.first_hlc = self.first_hlc.min(other.first_hlc);
         self.last_hlc = self.last_hlc.max(other.last_hlc);
+        self.last_epoch = self.last_epoch.max(other.last_epoch);
         self.timestamps.from = self.timestamps.from.min(other.timestamps.from);
         self.timestamps.to = self.timestamps.to.max(other.timestamps.to);
         self.columns |= other.columns;
@@ -61,7 +65,7 @@ impl Extent {
     fn may_cover(&self, cell: &CellRef<'_>, is_limited: bool) -> bool {
         // Under a version limit, the deleted cell may have evicted an older one.
         let from = if is_limited { i64::MIN } else { self.timestamps.from };
-        cell.commit_ts.hlc <= self.last_hlc
+        (cell.commit_ts.epoch, cell.commit_ts.hlc) <= (self.last_epoch, self.last_hlc)
             && (from..=self.timestamps.to).contains(&cell.timestamp)
             && self.columns & column_bit(cell.family, cell.qualifier) != 0
     }
@@ -81,6 +85,7 @@ impl Extent {
         for word in [self.first_hlc, self.last_hlc, from, to, self.columns] {
             out.extend_from_slice(&word.to_le_bytes());
         }
+        out.extend_from_slice(&self.last_epoch.to_le_bytes());
     }
 
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Extent, Malformed> {
@@ -92,6 +97,7 @@ impl Extent {
                 to: r.i64()?,
             },
             columns: r.u64()?,
+            last_epoch: r.u32()?,
         })
     }
 }
@@ -150,7 +156,7 @@ impl Deletes {
             Scope::Column { family, qualifier } => column_bit(family, qualifier),
             _ => u64::MAX,
         };
-        let extent = Extent::new(tombstone.commit_ts.hlc, tombstone.timestamps, columns);
+        let extent = Extent::new(tombstone.commit_ts, tombstone.timestamps, columns);
         let Scope::RowRange { end, family } = tombstone.scope else {
             let bucket = bucket_of(tombstone.row);
             self.add_bucket(bucket, extent);
@@ -175,7 +181,7 @@ impl Deletes {
             kind: Kind::Limit,
             family: Some(limit.family),
             rows: limit.rows.clone(),
-            extent: Extent::new(limit.commit_ts.hlc, TimestampRange::ALL, u64::MAX),
+            extent: Extent::new(limit.commit_ts, TimestampRange::ALL, u64::MAX),
         });
         Part::Ranges
     }

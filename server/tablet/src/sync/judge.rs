@@ -6,6 +6,7 @@
 //! this tablet certainly had the cell                                      delete
 //! it may have had the cell                                                delete and salvage
 //! its region started the round, and neither sender nor writer is new     delete and salvage
+//! the cell is a late write, and neither sender nor writer is new          delete and salvage
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
 //! An earlier TTL or version limit counts as a delete only in the region that started the round, whose settings win.
@@ -96,7 +97,7 @@ impl Judge<'_> {
         if family.expired(cell.timestamp, self.now_micros) || cause != Kind::Delete && !is_coordinator {
             return None;
         }
-        let CommitTs { hlc, region, .. } = cell.commit_ts;
+        let CommitTs { epoch, hlc, region } = cell.commit_ts;
         let writer = if mutant!(RelayedCellTrusted) {
             self.origin.region
         } else {
@@ -105,7 +106,13 @@ impl Judge<'_> {
         let received_hlc = self.sync.peer(writer).received_hlc;
         let may_have_had = region == self.schema.region || hlc <= received_hlc;
         let is_first_link = received_hlc == 0 && self.schema.peers.contains(&writer);
-        let is_strict = self.origin.relinked && is_coordinator && !is_first_link;
+        // R21: a late write is below every delete since the failover, whichever region has started the round.
+        let is_late = self
+            .schema
+            .writer
+            .as_ref()
+            .is_some_and(|owner| epoch < owner.late_below);
+        let is_strict = self.origin.relinked && (is_coordinator || is_late) && !is_first_link;
         let salvage = match cause {
             _ if may_have_had && hlc <= self.shared_through_hlc(writer) => None,
             // An unseen cell is merely evicted again, or fits under the new limit.

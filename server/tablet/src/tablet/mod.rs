@@ -1,9 +1,10 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `drained.rs`, `split.rs` and `sync.rs`.
+//! `replication.rs`, `drained.rs`, `split.rs`, `sync.rs` and `late.rs`.
 
 mod drained;
+mod late;
 mod local_read;
 mod reads;
 mod replication;
@@ -11,6 +12,7 @@ mod split;
 mod sync;
 mod writes;
 
+pub use late::LatePage;
 pub use sync::SalvagePage;
 pub use writes::{CheckAndMutate, ReadModifyWrite, WriteOptions, WriteOutcome};
 

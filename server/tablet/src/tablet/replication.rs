@@ -36,7 +36,7 @@ impl Tablet {
             )
         })?;
         shared.check_not_sealed()?;
-        shared.check_settled(batch.least_hlc())?;
+        shared.check_settled(batch.least_commit_ts())?;
         for part in &batch.parts {
             shared.sampler.lock().offer(&part.batch);
         }

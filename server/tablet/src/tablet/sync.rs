@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{RegionId, Result, TimestampRange};
+use tidemark_base::{CommitTs, RegionId, Result, TimestampRange};
 use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{CancelCheck, Engine, EngineError, ExportSpec, Exported};
 use tidemark_runtime::mutant;
@@ -71,7 +71,7 @@ impl Tablet {
         bytes_target: usize,
     ) -> Result<Exported> {
         let status = self.shared().sync().0.in_round(round)?.clone();
-        self.shared().check_settled(0)?;
+        self.shared().check_settled(CommitTs::MIN)?;
         let rows = self.descriptor().range.clone();
         let export = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
             // A scan would only return what the peer has copied here meanwhile.
@@ -105,7 +105,7 @@ impl Tablet {
         let round = origin.round;
         let (sync, purged) = self.shared().sync();
         sync.in_round(round)?;
-        self.shared().check_settled(0)?;
+        self.shared().check_settled(CommitTs::MIN)?;
         let schema = self.schema().ok_or_else(error::schema_pending)?;
         let chunk = chunk.clip(&self.descriptor().range);
         if let Some(family) = chunk.families().into_iter().find(|family| schema.is_unknown(*family)) {
@@ -200,14 +200,11 @@ impl Tablet {
         Reader::new(&body).u64().map_err(response::decode_error)
     }
 
-    /// Stores and ships entries that are committed at `cut_hlc`. Every region must hold its purge horizon below that
+    /// Stores and ships entries that are committed at `cut`. Every region must hold its purge horizon below that
     /// until `held_until_hlc`. Fails with `HOLD_EXPIRED` if it is too late.
-    pub async fn repair(&self, entries: Chunk, cut_hlc: u64, held_until_hlc: u64) -> Result<()> {
-        self.shared().check_settled(0)?;
-        let source = Source::Repair {
-            cut_hlc,
-            held_until_hlc,
-        };
+    pub async fn repair(&self, entries: Chunk, cut: CommitTs, held_until_hlc: u64) -> Result<()> {
+        self.shared().check_settled(CommitTs::MIN)?;
+        let source = Source::Repair { cut, held_until_hlc };
         self.propose_import(source, entries.clip(&self.descriptor().range), Chunk::default())
             .await
     }
@@ -231,7 +228,7 @@ impl Tablet {
     }
 
     /// Runs `work` on a blocking thread, and cancels it when the future is dropped.
-    async fn with_engine<T: Send + 'static>(
+    pub(super) async fn with_engine<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Engine, CancelCheck<'_>) -> std::result::Result<T, EngineError> + Send + 'static,
     ) -> Result<T> {

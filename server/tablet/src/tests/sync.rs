@@ -556,7 +556,7 @@ fn a_repair_needs_a_hold_and_ships_to_the_peer() {
     let repaired = donor.put(WEST, "a", 1);
     let chunk = Chunk::from_entries(&donor.sides[WEST].engine.entries().unwrap());
     let source = Source::Repair {
-        cut_hlc: commit_ts.hlc,
+        cut: commit_ts,
         held_until_hlc: until_hlc,
     };
     for side in [EAST, WEST, EAST, WEST] {

@@ -4,7 +4,7 @@
 //! import := 0x0b | commit_ts(14) | source | entries slice | salvage slice        both are chunks
 //! source := 0x00 round u64                      copied from a peer
 //!         | 0x01 round u64                      tombstones for copied cells that stay deleted
-//!         | 0x02 cut_hlc u64 | held_until u64   a repair
+//!         | 0x02 cut(14) | held_until u64       a repair
 //! ```
 //! The command's own commit timestamp is above all its entries, so later local writes beat them (R7). Entries that
 //! originate here go to the feed.
@@ -14,6 +14,7 @@ use crate::apply::state::fault;
 use crate::command::codec::{get_chunk, get_commit_ts, put_commit_ts};
 use crate::command::response;
 use crate::peer::feed::encode_entries;
+use crate::peer::late;
 use crate::sync::state::{SALVAGE_HASHES_MAX, salvage_key};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
@@ -29,7 +30,7 @@ pub(crate) const KIND: u8 = 11;
 pub(crate) enum Source {
     Copy { round: u64 },
     Rejection { round: u64 },
-    Repair { cut_hlc: u64, held_until_hlc: u64 },
+    Repair { cut: CommitTs, held_until_hlc: u64 },
 }
 
 /// The decoded command.
@@ -45,16 +46,16 @@ pub(crate) fn encode(command: &Import) -> Bytes {
     let mut out = Vec::with_capacity(command.entries.bytes().len() + command.salvage.bytes().len() + 48);
     out.push(KIND);
     put_commit_ts(&mut out, command.commit_ts);
-    let (source, words) = match command.source {
-        Source::Copy { round } => (0, vec![round]),
-        Source::Rejection { round } => (1, vec![round]),
-        Source::Repair {
-            cut_hlc,
-            held_until_hlc,
-        } => (2, vec![cut_hlc, held_until_hlc]),
+    let (source, cut, word) = match command.source {
+        Source::Copy { round } => (0, None, round),
+        Source::Rejection { round } => (1, None, round),
+        Source::Repair { cut, held_until_hlc } => (2, Some(cut), held_until_hlc),
     };
     out.push(source);
-    out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+    if let Some(cut) = cut {
+        put_commit_ts(&mut out, cut);
+    }
+    out.extend_from_slice(&word.to_le_bytes());
     put_slice(&mut out, command.entries.bytes());
     put_slice(&mut out, command.salvage.bytes());
     out.into()
@@ -67,7 +68,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malfor
             0 => Source::Copy { round: r.u64()? },
             1 => Source::Rejection { round: r.u64()? },
             2 => Source::Repair {
-                cut_hlc: r.u64()?,
+                cut: get_commit_ts(r)?,
                 held_until_hlc: r.u64()?,
             },
             _ => return Err(Malformed("unknown source of an import")),
@@ -80,7 +81,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malfor
 pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     let admitted = admit(&command, ctx);
     if admitted.is_ok() {
-        ctx.settle_before(0)?;
+        ctx.settle_before(CommitTs::MIN)?;
     }
     ctx.record_local_commit_ts(command.commit_ts, 1)?;
     if let Err(error) = admitted {
@@ -88,6 +89,9 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         return Ok(response::failed(&error));
     }
     ctx.import(&command.entries);
+    if matches!(command.source, Source::Copy { .. }) {
+        late::add_copied(ctx, &command.entries)?;
+    }
     if matches!(command.source, Source::Copy { .. }) || !ctx.state.has_peers() {
         let mut regions = command.entries.greatest_hlc_by_region().map_err(fault)?;
         regions.remove(&command.commit_ts.region);
@@ -108,11 +112,8 @@ fn admit(command: &Import, ctx: &ApplyContext<'_>) -> Result<(), Error> {
     match command.source {
         Source::Copy { round } | Source::Rejection { round } => ctx.state.sync.in_round(round).map(drop),
         // INV-52: a peer's hold lasts until it has every record that was written here before `held_until_hlc`.
-        Source::Repair {
-            cut_hlc,
-            held_until_hlc,
-        } => {
-            if ctx.state.apply_state.purge_horizon.hlc < cut_hlc && command.commit_ts.hlc < held_until_hlc {
+        Source::Repair { cut, held_until_hlc } => {
+            if ctx.state.apply_state.purge_horizon < cut && command.commit_ts.hlc < held_until_hlc {
                 return Ok(());
             }
             let message = "the hold on garbage collection ended before the repair; nothing was written";

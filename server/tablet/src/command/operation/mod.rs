@@ -7,6 +7,7 @@
 
 pub(crate) mod acknowledge_feed;
 pub(crate) mod check_and_mutate;
+pub(crate) mod clear_late;
 pub(crate) mod clear_salvage;
 pub(crate) mod closed_timestamp;
 pub(crate) mod compare;

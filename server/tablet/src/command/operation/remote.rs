@@ -92,7 +92,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         mutant!(CursorBeforeApply => mutants::advance_cursor(ctx, &batch));
         return Ok(response::failed(&error));
     }
-    ctx.settle_before(batch.least_hlc())?;
+    ctx.settle_before(batch.least_commit_ts())?;
     // INV-59: a record that the origin has inherited may have rows of its sibling too.
     let shared_rows = batch.range.intersect(&ctx.state.range);
     for (_, chunk) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {

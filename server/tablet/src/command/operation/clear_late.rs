@@ -1,0 +1,31 @@
+//! The clear-late command: deletes the list of late writes at an operator's request, if it is still as they saw it.
+//!
+//! ```text
+//! clear late := 0x11 | expected u64      the mutations in the list, with the omitted ones
+//! ```
+
+use crate::apply::context::ApplyContext;
+use crate::command::response;
+use crate::peer::late;
+use bytes::Bytes;
+use tidemark_base::{Error, ErrorKind, Reason};
+
+pub(crate) const KIND: u8 = 17;
+
+pub(crate) fn encode(expected: u64) -> Bytes {
+    [&[KIND][..], &expected.to_le_bytes()].concat().into()
+}
+
+/// An empty list succeeds whatever was expected, so that a retry does.
+pub(crate) fn apply(expected: u64, ctx: &mut ApplyContext<'_>) -> Bytes {
+    match ctx.state.late.totals.count() {
+        0 => {}
+        count if count == expected => late::clear(ctx),
+        _ => {
+            let message = "further late writes have arrived; the lists of some tablets may have been cleared";
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::LateWritesChanged, message);
+            return response::failed(&error.action("wait until the old primary has caught up, then list them again"));
+        }
+    }
+    response::ok(&[])
+}

@@ -1,0 +1,300 @@
+//! The list of late writes: what an old primary wrote and had not shipped when this region took over (R21, ADR 52).
+//!
+//! ```text
+//! 'w'                  late list := 0x01 | first u64 | next u64 | charged u64 | listed u64 | omitted u64
+//!                                   | omitted_from_ms u64 | omitted_through_ms u64 | n varint, n x hash u64
+//! 'u' | number u64 be  a chunk of late cells and tombstones, for the numbers in first..next
+//! ```
+//! INV-81: every late mutation that the feed delivers is listed or counted exactly once, in the batch that applies it.
+
+use crate::apply::context::ApplyContext;
+use crate::apply::state::{TabletState, fault, for_each};
+use crate::command::codec::expect_end;
+use bytes::Bytes;
+use tidemark_base::codec::{Malformed, Reader, put_varint};
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{CellRef, CommitTs, Scope, TombstoneRef};
+use tidemark_consensus::StateMachineFault;
+use tidemark_engine::chunk::Chunk;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) const KEY_LATE: &[u8] = b"w";
+pub(crate) const PREFIX_LATE: &[u8] = b"u";
+/// The limit of a tablet's list: about 500,000 numeric cells. It is not a setting, because apply reads none (INV-21).
+pub(crate) const LIST_BYTES_MAX: u64 = 32 << 20;
+/// A chunk ends with the entry that reaches this size.
+pub(crate) const CHUNK_BYTES: u64 = 128 << 10;
+/// The charge of an entry beyond its row key, qualifier and value.
+const ENTRY_BYTES: usize = 32;
+/// The charge of a chunk beyond its entries. It limits the number of records that clearing deletes at once.
+const RECORD_BYTES: u64 = 512;
+/// How many copied chunks are remembered, so that a retried import does not list their entries twice.
+const HASHES_MAX: usize = 16;
+
+/// The size of a list of late writes, in mutations: each put cell and each delete is one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LateTotals {
+    /// Mutations in the list.
+    pub listed: u64,
+    /// Mutations that were applied but not listed, because the list was full.
+    pub omitted: u64,
+    /// No omitted mutation was committed before this time, in milliseconds since the Unix epoch; 0 if there is none.
+    pub omitted_from_ms: u64,
+    /// No omitted mutation was committed after this time.
+    pub omitted_through_ms: u64,
+}
+
+impl LateTotals {
+    /// All late mutations, listed or not.
+    pub fn count(&self) -> u64 {
+        self.listed.saturating_add(self.omitted)
+    }
+
+    /// Adds the totals of another list.
+    pub fn merge(&mut self, other: LateTotals) {
+        let times = [self.omitted_from_ms, other.omitted_from_ms];
+        self.omitted_from_ms = times.into_iter().filter(|ms| *ms > 0).min().unwrap_or(0);
+        self.omitted_through_ms = self.omitted_through_ms.max(other.omitted_through_ms);
+        self.listed = self.listed.saturating_add(other.listed);
+        self.omitted = self.omitted.saturating_add(other.omitted);
+    }
+}
+
+/// The state record `'w'`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LateList {
+    first: u64,
+    next: u64,
+    charged: u64,
+    pub(crate) totals: LateTotals,
+    /// The hashes of the latest copied chunks that had late entries.
+    hashes: Vec<u64>,
+}
+
+impl LateList {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let totals = &self.totals;
+        let positions = [self.first, self.next, self.charged];
+        let counts = [
+            totals.listed,
+            totals.omitted,
+            totals.omitted_from_ms,
+            totals.omitted_through_ms,
+        ];
+        let mut out = vec![1];
+        out.extend(positions.iter().chain(&counts).flat_map(|word| word.to_le_bytes()));
+        put_varint(&mut out, self.hashes.len() as u64);
+        out.extend(self.hashes.iter().flat_map(|word| word.to_le_bytes()));
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<LateList, Malformed> {
+        let r = &mut Reader::new(bytes);
+        if r.u8()? != 1 {
+            return Err(Malformed("not a late list of format 1"));
+        }
+        let mut list = LateList {
+            first: r.u64()?,
+            next: r.u64()?,
+            charged: r.u64()?,
+            totals: LateTotals {
+                listed: r.u64()?,
+                omitted: r.u64()?,
+                omitted_from_ms: r.u64()?,
+                omitted_through_ms: r.u64()?,
+            },
+            hashes: Vec::new(),
+        };
+        for _ in 0..r.length(HASHES_MAX, "too many hashes of late chunks")? {
+            list.hashes.push(r.u64()?);
+        }
+        expect_end(r)?;
+        Ok(list)
+    }
+}
+
+/// The late entries of the command being applied. [`store`] empties it before the command ends.
+#[derive(Default)]
+pub(crate) struct Arrivals {
+    chunks: Vec<Chunk>,
+    entries: Vec<RowEntry>,
+    /// The charge of `entries`.
+    bytes: u64,
+    is_changed: bool,
+}
+
+impl Arrivals {
+    pub(crate) fn add_cell(&mut self, list: &mut LateList, cell: CellRef<'_>) {
+        let bytes = cell_charge(&cell);
+        self.add(list, bytes, cell.commit_ts, || RowEntry::Cell {
+            row: Bytes::copy_from_slice(cell.row),
+            family: cell.family,
+            qualifier: Bytes::copy_from_slice(cell.qualifier),
+            timestamp: cell.timestamp,
+            commit_ts: cell.commit_ts,
+            value: Bytes::copy_from_slice(cell.value),
+        });
+    }
+
+    pub(crate) fn add_tombstone(&mut self, list: &mut LateList, tombstone: TombstoneRef<'_>) {
+        let bytes = tombstone_charge(&tombstone);
+        self.add(list, bytes, tombstone.commit_ts, || RowEntry::Tombstone {
+            row: Bytes::copy_from_slice(tombstone.row),
+            scope: tombstone.scope.to_owned(),
+            timestamps: tombstone.timestamps,
+            commit_ts: tombstone.commit_ts,
+        });
+    }
+
+    /// An entry that does not fit is never copied, so a long backlog is applied at full speed.
+    fn add(&mut self, list: &mut LateList, bytes: u64, commit_ts: CommitTs, entry: impl FnOnce() -> RowEntry) {
+        self.is_changed = true;
+        let charge = bytes + if self.entries.is_empty() { RECORD_BYTES } else { 0 };
+        if list.charged.saturating_add(charge) > LIST_BYTES_MAX {
+            list.totals.merge(LateTotals {
+                listed: 0,
+                omitted: 1,
+                omitted_from_ms: commit_ts.ms(),
+                omitted_through_ms: commit_ts.ms(),
+            });
+            return;
+        }
+        list.charged += charge;
+        list.totals.listed += 1;
+        self.entries.push(entry());
+        self.bytes += bytes;
+        if self.bytes >= CHUNK_BYTES {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        if std::mem::take(&mut self.bytes) > 0 {
+            self.chunks
+                .push(Chunk::from_entries(&std::mem::take(&mut self.entries)));
+        }
+    }
+}
+
+fn cell_charge(cell: &CellRef<'_>) -> u64 {
+    (cell.row.len() + cell.qualifier.len() + cell.value.len() + ENTRY_BYTES) as u64
+}
+
+fn tombstone_charge(tombstone: &TombstoneRef<'_>) -> u64 {
+    let scope = match tombstone.scope {
+        Scope::Column { qualifier, .. } => qualifier.len(),
+        Scope::RowRange { end, .. } => end.map_or(0, <[u8]>::len),
+        Scope::Family { .. } | Scope::Row => 0,
+    };
+    (tombstone.row.len() + scope + ENTRY_BYTES) as u64
+}
+
+/// The number of entries in a stored chunk, and its charge.
+pub(crate) fn measure(chunk: &Chunk) -> Result<(u64, u64), Malformed> {
+    let (mut entries, mut bytes) = (0, RECORD_BYTES);
+    let mut add = |charge: u64| (entries, bytes) = (entries + 1, bytes + charge);
+    chunk.visit_tombstones(|tombstone| add(tombstone_charge(&tombstone)));
+    chunk.visit_cells(|_| true, |cell| add(cell_charge(&cell)))?;
+    Ok((entries, bytes))
+}
+
+fn chunk_key(number: u64) -> Vec<u8> {
+    [PREFIX_LATE, &number.to_be_bytes()].concat()
+}
+
+/// A peer's write with a lower epoch than this is late.
+pub(crate) fn late_below(state: &TabletState) -> u32 {
+    let writer = state.schema.as_ref().and_then(|schema| schema.writer.as_ref());
+    writer.map_or(0, |writer| writer.late_below)
+}
+
+/// Writes what the current command has added to the list.
+pub(crate) fn store(ctx: &mut ApplyContext<'_>) {
+    if !ctx.late.is_changed {
+        return;
+    }
+    let mut arrivals = std::mem::take(&mut ctx.late);
+    arrivals.close();
+    for chunk in arrivals.chunks {
+        let key = chunk_key(ctx.state.late.next);
+        ctx.batch().put_state(&key, chunk.bytes());
+        ctx.state.late.next += 1;
+    }
+    store_list(ctx);
+}
+
+fn store_list(ctx: &mut ApplyContext<'_>) {
+    let value = ctx.state.late.encode();
+    ctx.batch().put_state(KEY_LATE, &value);
+}
+
+/// Lists the late entries of a copied chunk: those that are newer than anything received from their writer before.
+/// A region that has never been a peer was not the primary, so its entries are not late.
+pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, chunk: &Chunk) -> Result<(), StateMachineFault> {
+    let below = late_below(ctx.state);
+    if below == 0 || !ctx.state.sync.relinked {
+        return Ok(());
+    }
+    let hash = xxh3_64(chunk.bytes());
+    if ctx.state.late.hashes.contains(&hash) {
+        return Ok(());
+    }
+    let sync = ctx.state.sync.clone();
+    let is_late = |commit_ts: CommitTs| {
+        commit_ts.epoch < below && (1..commit_ts.hlc).contains(&sync.peer(commit_ts.region).received_hlc)
+    };
+    let (arrivals, list) = (&mut ctx.late, &mut ctx.state.late);
+    chunk.visit_tombstones(|tombstone| {
+        let is_expiry = matches!(tombstone.scope, Scope::RowRange { family: Some(_), .. });
+        if !is_expiry && is_late(tombstone.commit_ts) {
+            arrivals.add_tombstone(list, tombstone);
+        }
+    });
+    let add = |cell: CellRef<'_>| {
+        if is_late(cell.commit_ts) {
+            arrivals.add_cell(list, cell);
+        }
+    };
+    chunk.visit_cells(|_| true, add).map_err(fault)?;
+    if arrivals.is_changed {
+        list.hashes.insert(0, hash);
+        list.hashes.truncate(HASHES_MAX);
+    }
+    Ok(())
+}
+
+/// Deletes the list. Numbers are not reused, so a reader's position stays valid.
+pub(crate) fn clear(ctx: &mut ApplyContext<'_>) {
+    let LateList { first, next, .. } = ctx.state.late;
+    for number in first..next {
+        ctx.batch().delete_state(&chunk_key(number));
+    }
+    let list = &mut ctx.state.late;
+    (list.first, list.charged, list.totals) = (next, 0, LateTotals::default());
+    store_list(ctx);
+}
+
+/// Keeps the entries of a child of a split. The rows of omitted ones are unknown, so the left child counts them.
+pub(crate) fn narrow(ctx: &mut ApplyContext<'_>, is_left: bool) -> Result<(), StateMachineFault> {
+    if ctx.state.late.totals.count() == 0 {
+        return Ok(());
+    }
+    let (mut listed, mut charged) = (0, 0);
+    let narrowed = for_each(ctx.engine, PREFIX_LATE, 8, |key, value| {
+        let chunk = Chunk::decode(value.clone())?.clip(&ctx.state.range);
+        if chunk.is_empty() {
+            ctx.batch().delete_state(key);
+            return Ok(());
+        }
+        ctx.batch().put_state(key, chunk.bytes());
+        let (entries, bytes) = measure(&chunk)?;
+        (listed, charged) = (listed + entries, charged + bytes);
+        Ok(())
+    });
+    narrowed.map_err(|error| fault(format!("list of late writes: {}", error.0)))?;
+    let list = &mut ctx.state.late;
+    let kept = if is_left { list.totals } else { LateTotals::default() };
+    (list.charged, list.totals) = (charged, LateTotals { listed, ..kept });
+    store_list(ctx);
+    Ok(())
+}

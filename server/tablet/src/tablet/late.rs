@@ -1,0 +1,105 @@
+//! The tablet's API for its list of late writes (ADR 52). Every call is for the leader and is safe to retry.
+
+use super::Tablet;
+use crate::command::operation::clear_late;
+use crate::peer::late::{CHUNK_BYTES, PREFIX_LATE, measure};
+use crate::propose::proposal::Proposal;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use tidemark_base::codec::Malformed;
+use tidemark_base::read::QualifierFilter;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::{FamilyId, ReadSpec, Result, TimestampRange};
+use tidemark_engine::chunk::Chunk;
+use tidemark_engine::{CancelCheck, Engine, EngineError};
+
+/// A part of a tablet's list of late writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LatePage {
+    /// The cells and tombstones.
+    pub chunks: Vec<Chunk>,
+    /// For each of the chunks' [`Chunk::entries`] in turn: true if it is a cell that a read returns now.
+    pub visible: Vec<bool>,
+    /// Where the next page starts; `None` at the end.
+    pub next: Option<Bytes>,
+}
+
+impl Tablet {
+    /// Reads a few thousand late writes, starting at `from` (empty at the start).
+    pub async fn late_writes(&self, from: Bytes) -> Result<LatePage> {
+        self.read_index().await?;
+        let now_micros = self.now_micros();
+        let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
+            let corrupt = |error: Malformed| EngineError::Inconsistent(format!("list of late writes: {}", error.0));
+            let (mut chunks, mut entries, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, Some(from));
+            while let Some(from) = next.take_if(|_| bytes < CHUNK_BYTES) {
+                if let Some((key, value)) = engine.state_scan(PREFIX_LATE, &from, 1)?.pop() {
+                    let chunk = Chunk::decode(value).map_err(corrupt)?;
+                    bytes += measure(&chunk).map_err(corrupt)?.1;
+                    entries.extend(chunk.entries().map_err(corrupt)?);
+                    chunks.push(chunk);
+                    next = Some([&key[..], &[0]].concat().into());
+                }
+            }
+            let visible = visible(&entries, engine, now_micros, should_continue)?;
+            Ok(LatePage { chunks, visible, next })
+        };
+        self.with_engine(read).await
+    }
+
+    /// Deletes the list. Fails with `LATE_WRITES_CHANGED` unless it is empty or has `expected` mutations, with the
+    /// omitted ones.
+    pub async fn clear_late_writes(&self, expected: u64) -> Result<()> {
+        let proposal = |responder| Proposal::Encoded(clear_late::encode(expected), responder);
+        self.propose_and_wait(1, proposal).await.map(drop)
+    }
+}
+
+/// Which of the entries are cells that a read returns. It takes one read for each family of a row.
+fn visible(
+    entries: &[RowEntry],
+    engine: &dyn Engine,
+    now_micros: i64,
+    should_continue: CancelCheck<'_>,
+) -> std::result::Result<Vec<bool>, EngineError> {
+    let mut groups = BTreeMap::<(&Bytes, FamilyId), BTreeMap<_, usize>>::new();
+    for (at, entry) in entries.iter().enumerate() {
+        if let RowEntry::Cell {
+            row,
+            family,
+            qualifier,
+            timestamp,
+            commit_ts,
+            ..
+        } = entry
+        {
+            let cells = groups.entry((row, *family)).or_default();
+            cells.insert((qualifier.to_vec(), *timestamp, *commit_ts), at);
+        }
+    }
+    let mut visible = vec![false; entries.len()];
+    for ((row, family), cells) in groups {
+        let (Some((first, ..)), Some((last, ..))) = (cells.keys().next(), cells.keys().next_back()) else {
+            continue;
+        };
+        let timestamps = || cells.keys().map(|(_, timestamp, _)| *timestamp);
+        let mut spec = ReadSpec::row(row);
+        spec.filter.families = Some(vec![family]);
+        spec.filter.qualifier = QualifierFilter::Range {
+            start: Bytes::copy_from_slice(first),
+            end: Some([&last[..], &[0]].concat().into()),
+        };
+        spec.filter.timestamps = TimestampRange {
+            from: timestamps().min().unwrap_or(0),
+            to: timestamps().max().unwrap_or(0),
+        };
+        let mut cursor = engine.read_cancellable(&spec, now_micros, should_continue)?;
+        while cursor.advance()? {
+            let cell = cursor.cell();
+            if let Some(at) = cells.get(&(cell.qualifier.to_vec(), cell.timestamp, cell.commit_ts)) {
+                visible[*at] = true;
+            }
+        }
+    }
+    Ok(visible)
+}
