@@ -3,6 +3,7 @@
 mod batch_tokens;
 mod conditional;
 mod dropped;
+mod epochs;
 mod golden;
 mod limits;
 mod lineage;
@@ -11,6 +12,7 @@ mod operations;
 mod properties;
 mod remote;
 mod remote_support;
+mod shipped_tokens;
 mod split;
 mod support;
 mod sync;

@@ -799,3 +799,61 @@ async fn writes_share_an_entry_while_the_node_is_busy_or_an_entry_is_in_flight()
     assert_eq!(last_index(), before + 3);
     cluster.stop().await;
 }
+
+/// INV-76, and the drain of a switchover on a tablet that is otherwise idle.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
+    let owned = |revision, owner, epoch, fenced| {
+        let mut schema = schema(revision, EAST, &[WEST]);
+        schema.epoch = epoch;
+        schema.writer = Some(tidemark_base::Writer {
+            mode: tidemark_base::ReplicationMode::ActivePassive,
+            owner,
+            owner_name: "west".to_owned(),
+            epoch,
+            fenced,
+            late_below: 0,
+        });
+        schema
+    };
+    let mut cluster = Cluster::start_stable(3, owned(1, EAST, 1, false)).await;
+    let leader = cluster.leader().await;
+    leader.write(put("a", 1, "v"), 1).await.unwrap();
+    let ahead = leader.write(put("a", 1, "v"), 2).await.unwrap_err();
+    assert_eq!(ahead.reason(), Reason::EpochAhead);
+    assert_eq!(leader.expedited_seq(&leader.replication_state()), 0);
+
+    leader.set_schema(Arc::new(owned(2, EAST, 1, true))).await.unwrap();
+    let fenced = leader.write(put("b", 1, "v"), 1).await.unwrap_err();
+    assert_eq!(fenced.reason(), Reason::WritesFenced);
+    let state = leader.replication_state();
+    assert_eq!(leader.expedited_seq(&state), state.last_rows_seq);
+    let follower = cluster.nodes[&cluster.follower()].tablet.clone();
+    assert_eq!(
+        follower.wait_drained(WEST, 2).await.unwrap_err().reason(),
+        Reason::NotLeader
+    );
+    let mut drained = Box::pin(leader.wait_drained(WEST, 2));
+    assert!(futures::poll!(&mut drained).is_pending());
+    let acknowledged = leader.acknowledge_feed(WEST, 0, state.last_rows_seq, PeerQuarantine::default());
+    acknowledged.await.unwrap();
+    tokio::time::timeout(TIMEOUT, drained).await.unwrap().unwrap();
+    assert!(leader.is_drained(WEST, 2) && !leader.is_drained(WEST, 3));
+
+    // The tablet is idle by now, and the schema alone must make it close.
+    cluster.clock.advance(Duration::from_secs(3));
+    leader.set_schema(Arc::new(owned(3, WEST, 2, false))).await.unwrap();
+    let standby = leader.write(put("b", 1, "v"), 2).await.unwrap_err();
+    assert_eq!(
+        (standby.reason(), standby.object_name()),
+        (Reason::NotPrimary, "region west")
+    );
+    until("a close in the new epoch", || {
+        cluster.clock.advance(Duration::from_millis(10));
+        let feed = leader.engine().unwrap().feed(1, usize::MAX).unwrap();
+        let last = feed.last().map(|record| FeedEntry::decode(&record.bytes).unwrap());
+        last.is_some_and(|entry| entry.last_commit_ts().epoch == 2)
+    })
+    .await;
+    cluster.stop().await;
+}

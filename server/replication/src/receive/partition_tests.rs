@@ -262,6 +262,34 @@ fn an_undecodable_record_counts_as_a_write_and_closes_no_timestamp() {
     assert_eq!((shipped.closed_hlc, shipped.oldest_rows_ms), (0, Some(0)));
 }
 
+/// INV-77, INV-78
+#[test]
+fn every_tablet_gets_the_epoch_and_only_the_rows_tablet_gets_the_token() {
+    let token = Some(WriteToken::Batch([7; 16]));
+    let entry = FeedEntry::Write {
+        first: CommitTs {
+            epoch: 3,
+            ..commit_ts(5)
+        },
+        offsets: None,
+        token,
+        batch: batch(&[put("d")]),
+    };
+    let record = BatchRecord {
+        seq: 9,
+        body: entry.encode(),
+        unreadable: None,
+    };
+    let mut shipped = ship_batch(RowRange::all(), Vec::new());
+    shipped.decoded = decode_records(vec![record]);
+    let batches = partition_batch(shipped, &tablets());
+    assert!(batches.iter().all(|(_, batch)| batch.closed_epoch == 3));
+    let tokens = batches
+        .iter()
+        .map(|(_, batch)| batch.parts.first().and_then(|part| part.token));
+    assert_eq!(tokens.collect::<Vec<_>>(), [None, token, None]);
+}
+
 fn key() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(b'a'..b'e', 1..4)
 }

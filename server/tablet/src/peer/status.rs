@@ -83,7 +83,7 @@ impl ReplicationState {
     /// watermark here and the hlc that they have acknowledged. It is [`CommitTs::MIN`] while a peer's known streams do
     /// not cover `range`, or while any row is in quarantine.
     ///
-    /// INV-77: commit timestamps compare by epoch first, so a safe point in the schema's epoch covers all of the earlier
+    /// INV-77: commit timestamps compare by epoch first, so a safe point in the schema's epoch covers all earlier
     /// ones. It has that epoch only once every peer has reached it in both directions, and once its hlc has passed all
     /// earlier entries. No entry at or below the safe point therefore has a greater hlc, and holds, sweeps and the
     /// summary of purged deletes may compare hlcs alone. Until then its epoch is 0.

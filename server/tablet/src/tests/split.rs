@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tidemark_base::{Reason, RowRange, TableId, TabletId};
 use tidemark_engine::{Engine, EngineError, MemoryEngine};
 
-fn split(at: &'static str) -> Split {
+pub fn split(at: &'static str) -> Split {
     Split {
         at: at.into(),
         left: TabletId(8),
@@ -23,7 +23,7 @@ fn split(at: &'static str) -> Split {
     }
 }
 
-fn increment(step: u64, token: u8, row: &str) -> Bytes {
+pub fn increment(step: u64, token: u8, row: &str) -> Bytes {
     let rule = RmwRule {
         family: family("f"),
         qualifier: "n".into(),
@@ -71,7 +71,7 @@ fn descriptor(is_left: bool) -> TabletDescriptor {
     }
 }
 
-fn open(engine: MemoryEngine, is_left: bool) -> Replica {
+pub fn open(engine: MemoryEngine, is_left: bool) -> Replica {
     engine.crash();
     inherit::run(&engine, &descriptor(is_left)).unwrap();
     Replica {

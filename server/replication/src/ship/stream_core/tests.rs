@@ -161,6 +161,27 @@ fn a_stream_ships_and_persists_the_acknowledged_position() {
 }
 
 #[test]
+fn expedited_records_wait_for_neither_the_linger_nor_the_acknowledgement_interval() {
+    let (mut core, now) = (core(Some(10)), Duration::ZERO);
+    core.linger_until = secs(60);
+    feed(&mut core, 12, 12, now);
+    assert!(waits(&mut core, now));
+    core.set_expedited(12);
+    read(&mut core, 12, 1, now);
+    core.on_response(11, &applied(12), now);
+    assert!(matches!(core.next(now), Step::Ack(12, _)));
+    core.on_ack_done(None, now);
+    assert!(waits(&mut core, now), "a failure is not retried in a loop");
+    assert!(matches!(core.next(secs(1)), Step::Ack(12, _)));
+    core.on_ack_done(Some(12), secs(1));
+
+    feed(&mut core, 13, 13, secs(1));
+    read(&mut core, 13, 1, secs(1));
+    core.on_response(13, &applied(13), secs(1));
+    assert!(waits(&mut core, secs(1)), "later records are not expedited");
+}
+
+#[test]
 fn closed_timestamps_in_flight_are_not_lag() {
     let mut core = core(Some(10));
     feed(&mut core, 12, 9, secs(1));

@@ -87,7 +87,7 @@ pub(crate) fn apply(command: AcknowledgeFeed, ctx: &mut ApplyContext<'_>) -> Res
     Ok(response::ok(&[]))
 }
 
-/// The commit timestamp through which a peer is complete once it has record `seq`. `None` if the record has been trimmed.
+/// The commit timestamp through which a peer is complete once it has record `seq`. `None` if it has been trimmed.
 fn closed_after(ctx: &ApplyContext<'_>, seq: u64) -> Result<Option<CommitTs>, StateMachineFault> {
     let records = ctx.engine.feed(seq, 1).map_err(fault)?;
     let record = records.first().filter(|r| r.seq == seq);
