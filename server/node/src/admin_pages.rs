@@ -6,24 +6,25 @@ use crate::wiring::SharedDeps;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_access::AccessControl;
-use tidemark_base::Result;
+use tidemark_base::{Result, WriteKind};
 use tidemark_catalog::access::Permission;
 use tidemark_ops::{AccessRequest, Backend, Hosts, Ops, Query};
+use tidemark_services::ServiceContext;
+use tidemark_services::admin::writable;
 use tidemark_services::console::Console;
 
 pub(crate) fn build(
     settings: &Settings,
     shared: &SharedDeps,
     status: &Arc<NodeStatus>,
-    access: AccessControl,
+    context: ServiceContext,
     console: Console,
 ) -> Ops {
-    let hosts = match !access.is_enforced() && settings.admin.ip().is_loopback() {
+    let hosts = match !context.access.is_enforced() && settings.admin.ip().is_loopback() {
         true => Hosts::Local,
         false => Hosts::Any,
     };
-    let backend = Arc::new(NodeBackend { access, console });
+    let backend = Arc::new(NodeBackend { context, console });
     let page = status.clone();
     Ops::new(
         shared.metrics.clone(),
@@ -35,14 +36,14 @@ pub(crate) fn build(
 }
 
 struct NodeBackend {
-    access: AccessControl,
+    context: ServiceContext,
     console: Console,
 }
 
 #[async_trait::async_trait]
 impl Backend for NodeBackend {
     async fn authorize(&self, request: AccessRequest<'_>) -> Result<Option<String>> {
-        let (access, action) = (&self.access, format!("GET {}", request.path));
+        let (access, action) = (&self.context.access, format!("GET {}", request.path));
         let caller = access
             .authenticate_for(request.connection, request.authorization, &action)
             .await?;
@@ -51,11 +52,16 @@ impl Backend for NodeBackend {
         Ok(access.is_enforced().then(|| caller.to_string()))
     }
 
+    fn check_writable(&self, table: &str, kind: WriteKind) -> Result<()> {
+        writable::check(&self.context, table, kind)
+    }
+
     async fn query(&self, query: Query) -> Result<Value> {
         let console = &self.console;
         match query {
             Query::Overview => console.overview().await,
             Query::History { seconds } => Ok(console.history(Duration::from_secs(seconds))),
+            Query::Dr => console.dr().await,
             Query::Tablets => console.tablets().await,
             Query::Tables => console.tables().await,
             Query::Rows { table, prefix } => console.rows(&table, &prefix).await,

@@ -186,7 +186,7 @@ pub(crate) fn spawn_tasks(
         node_info: status.clone(),
     };
     let console = Console::new(context.clone());
-    let ops = crate::admin_pages::build(settings, shared, status, layers.access.clone(), console.clone());
+    let ops = crate::admin_pages::build(settings, shared, status, context.clone(), console.clone());
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     spawn_clock_tasks(settings, shared, &context);
     crate::certificates::spawn(shared, layers, status);

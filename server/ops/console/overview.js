@@ -2,6 +2,7 @@
 
 import { attempt } from './api.js';
 import { badge, card, choice, empty, failure, fill, findings, h, muted, table, tableLink } from './dom.js';
+import { failoverCard } from './failover.js';
 import { bound, bytes, count, duration } from './format.js';
 import { STEPS, plot } from './plot.js';
 import { regionsPicture } from './regions.js';
@@ -103,9 +104,12 @@ export function overviewPage() {
   const [top, picture, perTable, trouble] = Array.from({ length: 4 }, () => h('div', {}));
   const problems = h('div.problems', {});
   const [legend, frames] = [h('div.legend', {}), PLOTS.map(() => h('div.frame', {}))];
+  const failover = failoverCard();
   let samples;
 
   async function refresh() {
+    // Not awaited, because it may wait for a peer.
+    failover.refresh();
     const seconds = spanSeconds;
     const { data, error } = await attempt('history', { seconds });
     if (seconds !== spanSeconds) return;
@@ -126,11 +130,12 @@ export function overviewPage() {
     fill(picture, regionsPicture(overview));
     fill(problems, health(overview));
     fill(perTable, losses(overview.tables));
-    plots.hidden = overview.peers.length === 0;
+    failover.show(overview);
+    plots.hidden = failover.element.hidden = overview.peers.length === 0;
     if (samples) drawHistory(samples, frames, legend);
   }
   const element = h('div.page', {}, top,
     h('div.columns', {}, card('Regions', null, picture), card('Health', null, problems)),
-    plots, card('Tables', null, perTable));
+    plots, card('Tables', null, perTable), failover.element);
   return { section: 'overview', element, refresh, show };
 }

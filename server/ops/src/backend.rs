@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, Reason, Result};
+use tidemark_base::{Error, Reason, Result, WriteKind};
 use tidemark_tls::ConnectionInfo;
 
 /// Authorizes requests and answers the console's queries. Implemented by the node crate.
@@ -16,6 +16,10 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Answers an authorized query with a JSON object.
     async fn query(&self, query: Query) -> Result<Value>;
+
+    /// Succeeds if this region takes the table's writes of this kind now. Anyone may read the error's message. Called
+    /// on a blocking thread.
+    fn check_writable(&self, table: &str, kind: WriteKind) -> Result<()>;
 }
 
 /// A request for a protected page. It has no `Debug`, because it holds a secret.
@@ -41,6 +45,8 @@ pub enum Query {
         /// How far back.
         seconds: u64,
     },
+    /// Each replicated table's owner, and whether a failover is safe.
+    Dr,
     /// Every tablet.
     Tablets,
     /// Every table with its families.
@@ -86,6 +92,7 @@ impl Query {
             "history" => Query::History {
                 seconds: parameters.get("seconds")?,
             },
+            "dr" => Query::Dr,
             "tablets" => Query::Tablets,
             "tables" => Query::Tables,
             "rows" => Query::Rows {
@@ -109,7 +116,7 @@ impl Query {
     /// The table whose cells the answer reveals.
     pub(crate) fn table(&self) -> Option<&str> {
         match self {
-            Query::Overview | Query::History { .. } | Query::Tablets | Query::Tables => None,
+            Query::Overview | Query::Dr | Query::History { .. } | Query::Tablets | Query::Tables => None,
             Query::Rows { table, .. } | Query::Row { table, .. } | Query::Readings { table, .. } => Some(table),
         }
     }

@@ -17,7 +17,7 @@ use serde_json::Value;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_base::{Error, ErrorKind, Reason, WriteKind};
 use tidemark_runtime::Metrics;
 use tokio::sync::Semaphore;
 
@@ -95,6 +95,7 @@ impl Ops {
             .route("/metrics", get(metrics))
             .route("/readyz", get(readyz))
             .route("/status", get(status))
+            .route("/tables/{name}/writable", get(writable))
             .fallback(|| async { not_found() })
             .layer(map_response(add_security_headers))
             .with_state(HandlerState {
@@ -158,7 +159,7 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Error>>
 }
 
 fn not_found() -> Response {
-    let text = "page not found; available pages:\n/\n/metrics\n/healthz\n/readyz\n/status\n";
+    let text = "page not found; available pages:\n/\n/metrics\n/healthz\n/readyz\n/status\n/tables/NAME/writable\n";
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
@@ -205,6 +206,30 @@ async fn readyz(State(state): State<HandlerState>) -> Response {
     let readiness = state.ops.readiness.clone();
     match state.call(move || readiness.ready()).await {
         Ok(Ok(())) => "ready\n".into_response(),
+        Ok(Err(reason)) | Err(reason) => unavailable(&format!("not ready: {reason}")),
+    }
+}
+
+/// The health check of a load balancer that follows a table's owner. Like `/readyz`, it needs no credentials.
+async fn writable(State(state): State<HandlerState>, request: Parts) -> Response {
+    let kind = match request.uri.query() {
+        None | Some("" | "writes=all") => WriteKind::Conditional,
+        Some("writes=plain") => WriteKind::Plain,
+        Some(_) => return (StatusCode::BAD_REQUEST, "expected writes=all or writes=plain\n").into_response(),
+    };
+    let table = request.uri.path().split('/').nth(2).unwrap_or_default().to_owned();
+    let (readiness, backend) = (state.ops.readiness.clone(), state.ops.backend.clone());
+    // Readiness comes first, because a node that is not ready may have an old view of the table.
+    let check = move || readiness.ready().map(|()| backend.check_writable(&table, kind));
+    match state.call(check).await {
+        Ok(Ok(Ok(()))) => "writable\n".into_response(),
+        Ok(Ok(Err(error))) => {
+            let status = match error.kind() {
+                ErrorKind::NotFound => StatusCode::NOT_FOUND,
+                _ => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            (status, format!("{}: {}\n", error.reason(), error.message())).into_response()
+        }
         Ok(Err(reason)) | Err(reason) => unavailable(&format!("not ready: {reason}")),
     }
 }

@@ -28,6 +28,14 @@ impl Backend for Tokens {
     async fn query(&self, query: Query) -> Result<Value, Error> {
         Ok(json!({"query": format!("{query:?}")}))
     }
+
+    fn check_writable(&self, table: &str, kind: WriteKind) -> Result<(), Error> {
+        match (table, kind) {
+            ("owned", _) | ("shared", WriteKind::Plain) => Ok(()),
+            ("shared", _) => Err(Error::new(ErrorKind::Unavailable, Reason::NotHome, "elsewhere")),
+            _ => Err(Error::new(ErrorKind::NotFound, Reason::TableNotFound, "unknown")),
+        }
+    }
 }
 
 /// Pages without access control.
@@ -61,17 +69,32 @@ async fn get(secure: bool, path: &str, headers: &[(&str, &str)]) -> (u16, Header
 }
 
 /// Each protected page, and the only token that may see it.
-const PROTECTED: [(&str, &str); 9] = [
+const PROTECTED: [(&str, &str); 10] = [
     ("/metrics", "monitor"),
     ("/status", "monitor"),
     ("/api/overview", "monitor"),
     ("/api/history?seconds=60", "monitor"),
+    ("/api/dr", "monitor"),
     ("/api/tablets", "monitor"),
     ("/api/tables?table=t", "monitor"),
     ("/api/rows?table=t&prefix=", "t"),
     ("/api/row?table=t&row=r", "t"),
     ("/api/readings?table=t&row=r&family=m&qualifier=q&start=0&end=9", "t"),
 ];
+
+#[tokio::test]
+async fn the_health_check_of_a_table_needs_no_credentials() {
+    for (path, expected) in [
+        ("/tables/owned/writable", (200, "writable\n")),
+        ("/tables/shared/writable", (503, "NOT_HOME: elsewhere\n")),
+        ("/tables/shared/writable?writes=plain", (200, "writable\n")),
+        ("/tables/other/writable", (404, "TABLE_NOT_FOUND: unknown\n")),
+    ] {
+        let (status, _, body) = get(true, path, &[]).await;
+        assert_eq!((status, body.as_str()), expected, "{path}");
+    }
+    assert_eq!(get(true, "/tables/owned/writable?writes=some", &[]).await.0, 400);
+}
 
 #[tokio::test]
 async fn each_protected_page_needs_its_own_permission() {

@@ -77,6 +77,10 @@ methods! {
         // Idle links: 80 to 99.
         /// Reports the streams that have nothing to ship.
         Heartbeat = 80,
+
+        // Disaster recovery status: 105 to 109.
+        /// Asks whether the peer could take over some tables.
+        DrStatus = 105,
     }
 }
 
@@ -125,7 +129,7 @@ impl PeerMethod {
             PeerMethod::CopyFilter | PeerMethod::FinishCopy => from_body::<CopyScope>(body)?.table,
             PeerMethod::CopyProgress => from_body::<ProgressRequest>(body)?.table,
             PeerMethod::Verify => from_body::<RegionRequest>(body)?.table,
-            PeerMethod::SchemaChanged | PeerMethod::Heartbeat => return Ok(None),
+            PeerMethod::DrStatus | PeerMethod::SchemaChanged | PeerMethod::Heartbeat => return Ok(None),
         }))
     }
 }

@@ -61,6 +61,7 @@ pub use backlog::DiskSpace;
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};
 pub use late::{LateEntry, LateTotals, LateWrites};
+pub use dr::status::{Candidate, DrStatus};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, ShipCodec,

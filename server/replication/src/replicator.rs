@@ -2,6 +2,7 @@
 //! reports status.
 
 mod copies;
+mod dr_status;
 mod links;
 
 use crate::backlog::{BacklogGuard, DiskSpace};
@@ -31,6 +32,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_base::{Result, RowRange};
 use tidemark_catalog::Catalog;
@@ -89,6 +91,8 @@ struct Inner {
     leaders: Arc<Leaders>,
     backlogs: Arc<BacklogGuard>,
     lag_cache: Mutex<LagCache>,
+    /// See [`Replicator::set_can_write`].
+    can_write: AtomicBool,
     stop: CancellationToken,
 }
 
@@ -183,6 +187,7 @@ impl Replicator {
             leaders,
             backlogs: Arc::new(backlogs),
             lag_cache: Mutex::default(),
+            can_write: AtomicBool::new(true),
             stop,
         });
         options.tasks.spawn("shipper", shipper.run());
@@ -303,6 +308,7 @@ impl Replicator {
             PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
+            PeerMethod::DrStatus => self.on_dr_status(&from, body).await,
             PeerMethod::Verify => self.inner.verifier.on_call(&from, body).await,
             PeerMethod::Heartbeat => {
                 let (receiver, grants) = (&self.inner.receiver, &self.inner.admin.grants);
@@ -374,6 +380,10 @@ impl Inner {
             copies: self.copier.reports(),
             salvage: salvage::reports(&*self.tablets),
             backlogs: self.backlogs.reports(),
+            writable: match self.can_write.load(Ordering::Relaxed) {
+true => leaders.writable(),
+false => Vec::new(),
+},
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::admin::access::AccessService;
 use crate::admin::cluster::ClusterService;
+use crate::admin::dr::DrService;
 use crate::admin::replication::ReplicationService;
 use crate::admin::tables::TablesService;
 use crate::context::ServiceContext;
@@ -18,6 +19,7 @@ use tidemark_proto::region::region_server::RegionServer;
 use tidemark_proto::v1::access_server::AccessServer;
 use tidemark_proto::v1::cluster_server::ClusterServer;
 use tidemark_proto::v1::data_server::DataServer;
+use tidemark_proto::v1::disaster_recovery_server::DisasterRecoveryServer;
 use tidemark_proto::v1::replication_server::ReplicationServer;
 use tidemark_proto::v1::tables_server::TablesServer;
 use tidemark_runtime::CancellationToken;
@@ -87,6 +89,7 @@ async fn routes(
         .add_service(sized!(DataServer::new(DataService::new(context.clone()))))
         .add_service(sized!(TablesServer::new(TablesService::new(context.clone()))))
         .add_service(sized!(ReplicationServer::new(ReplicationService::new(context.clone()))))
+        .add_service(sized!(DisasterRecoveryServer::new(DrService::new(context.clone()))))
         .add_service(sized!(AccessServer::new(AccessService::new(context.clone()))))
         .add_service(sized!(ClusterServer::new(ClusterService::new(context.clone()))))
         .add_service(sized!(InternodeServer::new(InternodeService::new(
@@ -104,6 +107,7 @@ async fn set_health(health: &HealthReporter, status: ServingStatus) {
         DataServer::<DataService>::NAME,
         TablesServer::<TablesService>::NAME,
         ReplicationServer::<ReplicationService>::NAME,
+        DisasterRecoveryServer::<DrService>::NAME,
         ClusterServer::<ClusterService>::NAME,
         AccessServer::<AccessService>::NAME,
     ];

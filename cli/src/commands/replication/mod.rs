@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, ClientError, ErrorKind, LinkStatus};
+use tidemark_client::{Admin, ClientError, Consistency, ErrorKind, LinkStatus, Ownership};
 
 /// The default timeout of `wait`.
 const WAIT: Duration = Duration::from_secs(60);
@@ -167,12 +167,14 @@ async fn show(status: Status, context: &Context) -> Result<()> {
     if status.tablets {
         return show_tablets(&links, context);
     }
-    let named = fields(context.format, &LinkStatus::default());
+    let tables = admin.list_tables_with(Consistency::Local).await?;
+    let named = fields(context.format, &LinkStatus::default(), None);
     let columns: Vec<&str> = named.iter().map(|(name, _)| *name).collect();
     let mut printer = Printer::stdout(context.format, &columns)?;
     for link in &links {
+        let table = tables.iter().find(|table| table.name == link.table);
         printer.push(
-            fields(context.format, link)
+            fields(context.format, link, table.and_then(|table| table.ownership.as_ref()))
                 .into_iter()
                 .map(|(_, value)| value)
                 .collect(),
@@ -183,11 +185,13 @@ async fn show(status: Status, context: &Context) -> Result<()> {
 
 /// The output fields of a link. To save width, the table format shows only one of the three watermarks:
 /// `complete_through`, which operators compare with the time of an outage.
-fn fields(format: OutputFormat, link: &LinkStatus) -> Vec<(&'static str, Value)> {
+fn fields(format: OutputFormat, link: &LinkStatus, ownership: Option<&Ownership>) -> Vec<(&'static str, Value)> {
     let sync = link.sync.as_ref();
     let mut fields = vec![
         ("table", link.table.as_str().into()),
         ("peer", link.peer.as_str().into()),
+        ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
+        ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
         ("state", link.state.as_str().into()),
         ("lag_ms", lag_value(format, link.lag_ms, link.lag_exact)),
         ("lag_exact", link.lag_exact.into()),
@@ -426,7 +430,7 @@ mod tests {
             OutputFormat::Jsonl,
             OutputFormat::Csv,
         ] {
-            let fields = fields(format, &link);
+            let fields = fields(format, &link, None);
             assert!(fields.contains(&complete), "{format:?}");
             let programs = format != OutputFormat::Table;
             for name in ["acknowledged_through", "applied_through"] {

@@ -196,8 +196,10 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("on_max_rpo", on_max_rpo.into()),
         ("revision", table.revision.into()),
         ("peers", table.peers.clone().into()),
+        ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
+        ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
     ];
-    print_record(context.format, &fields)
+    print_record(context.format, fields)
 }
 
 fn split_points(format: OutputFormat, keys: &[Vec<u8>]) -> Vec<String> {

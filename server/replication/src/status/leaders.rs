@@ -44,6 +44,13 @@ impl LeaderSample {
         (leader.term == term && leader.unconfirmed.is_zero()).then_some(&leader.tablet)
     }
 
+    /// The tablets that a quorum has confirmed this node to lead, and that accept writes.
+    pub(crate) fn writable(&self) -> Vec<u64> {
+        let confirmed = self.leaders.iter().filter(|(_, leader)| leader.unconfirmed.is_zero());
+        let writable = confirmed.filter(|(_, leader)| leader.tablet.accepts_writes());
+        writable.map(|(tablet, _)| *tablet).collect()
+    }
+
     /// A write that a confirmed leader has not begun yet is later than this, on the clock of any node of the region.
     pub(crate) fn quiet_through_ms(&self) -> u64 {
         self.at_ms.saturating_sub(MAX_SKEW_MS)

@@ -236,6 +236,9 @@ pub struct NodeReport {
     pub salvage: Vec<SalvageReport>,
     /// Backlogs of the links that have not expired.
     pub backlogs: Vec<BacklogReport>,
+    /// The linked tablets that it leads and can write to now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub writable: Vec<u64>,
 }
 
 impl NodeReport {

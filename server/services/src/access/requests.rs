@@ -102,6 +102,7 @@ inspect! { m;
         "peer": m.peer,
         "copy_rate": m.options.and_then(|options| options.copy_rate),
         "backlog_budget": m.options.and_then(|options| options.backlog_budget),
+        "mode": m.options.filter(|options| options.mode != 0).map(|options| options.mode().as_str_name()),
     })),
     v1::ResyncReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "dry_run": m.dry_run})),
     v1::DisableReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "local_only": m.local_only})),
@@ -111,6 +112,12 @@ inspect! { m;
         "ids": m.ids,
         "accept_loss": m.accept_loss,
     })),
+
+    v1::SwitchoverRequest => table(&m.table).action(json!({"to": m.to, "drain_timeout_ms": m.drain_timeout_ms})),
+    v1::FailoverRequest => table(&m.table).action(json!({"dry_run": m.dry_run, "force": m.force})),
+    v1::SetModeRequest => table(&m.table).action(json!({"mode": m.mode().as_str_name()})),
+    // The handler checks each of its tables.
+    v1::DrStatusRequest => cluster(),
 
     v1::SetNodeStateRequest => cluster().action(json!({"node": m.node, "state": m.state().as_str_name()})),
     v1::ConfirmMoveRequest | v1::DetachRequest => cluster().action(json!({})),

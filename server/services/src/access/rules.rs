@@ -98,6 +98,10 @@ rules! {
         ListQuarantine | ReadSalvage => on_table(&[READ]),
         DiscardQuarantine | ClearSalvage => TABLE_ADMIN,
     }
+    "tidemark.v1" DisasterRecovery {
+        Switchover | Failover | SetMode => TABLE_ADMIN,
+        DrStatus => inspected(Need::AnyGrant, &[Need::Describe]),
+    }
     "tidemark.v1" Cluster {
         Probe => only(Need::Credentials),
         ListNodes | ClusterStatus | ClusterHealth => only(MONITOR),

@@ -1,7 +1,8 @@
-//! The administrative gRPC services: tables, cluster status, replication, quarantine and salvage.
+//! The administrative gRPC services: tables, cluster status, replication, disaster recovery, quarantine and salvage.
 
 pub mod access;
 pub mod cluster;
+pub mod dr;
 pub mod health;
 pub(crate) mod nodes;
 mod probe;
@@ -13,3 +14,4 @@ mod scrub;
 mod split;
 pub mod tables;
 mod verify;
+pub mod writable;

@@ -65,6 +65,7 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         rolled_back: links.any(|link| link.rolled_back == Some(RolledBack::Here)),
         replica_sets: replica_sets.collect(),
         writable,
+        ownership: table.owner().map(convert::dr::ownership),
         incomplete: table.is_incomplete(),
     }
 }

@@ -75,7 +75,7 @@ impl Replication for ReplicationService {
             // creation time of added families.
             self.context.check_clock()?;
             self.context.refresh_catalog(0).await?;
-            let (replicator, options) = (&self.context.replicator, link_options(message.options));
+            let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
             let enabled = replicator.enable_with(&message.table, &message.peer, options).await?;
             Ok(v1::EnableReplicationResponse {
                 created_at_peer: enabled.created_at_peer,
@@ -103,7 +103,7 @@ impl Replication for ReplicationService {
         let work = |_| async move {
             self.context.check_clock()?;
             self.context.refresh_catalog(0).await?;
-            let (replicator, options) = (&self.context.replicator, link_options(message.options));
+            let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
             let plan = replicator
                 .resync_with(
                     &message.table,
@@ -142,7 +142,7 @@ impl Replication for ReplicationService {
                 backlog_budget,
                 copy_rate,
                 ..
-            } = link_options(message.options);
+            } = link_options(message.options)?;
             let replicator = &self.context.replicator;
             replicator
                 .set_link_options(&message.table, &message.peer, backlog_budget, copy_rate)
@@ -400,13 +400,13 @@ fn expiry_note(authorization: &Authorization, peer: &str, tables: &[String]) -> 
     ))
 }
 
-fn link_options(options: Option<v1::LinkOptions>) -> LinkOptions {
+fn link_options(options: Option<v1::LinkOptions>) -> Result<LinkOptions, Error> {
     let options = options.unwrap_or_default();
-    LinkOptions {
+    Ok(LinkOptions {
         backlog_budget: options.backlog_budget,
         copy_rate: options.copy_rate,
-        mode: None,
-    }
+        mode: convert::dr::mode(options.mode)?,
+    })
 }
 
 fn not_replicated(table: &str) -> Error {

@@ -7,10 +7,12 @@
 //! | `loss` | What a loss of this region would lose. Pure |
 //! | `history` | Lag, RPO and backlog over the last day. Pure |
 //! | `snapshot` | One survey of the region, which all open consoles share |
+//! | `dr` | Whether a failover is safe, from a survey of all regions |
 //! | `cells` | Row keys, the newest cells of a row, and downsampled readings |
 //! | `text` | Arbitrary bytes as text, and back |
 
 mod cells;
+mod dr;
 mod history;
 mod loss;
 mod snapshot;
@@ -41,6 +43,8 @@ pub struct Console {
     context: ServiceContext,
     history: Arc<Mutex<History>>,
     snapshot: Arc<tokio::sync::Mutex<Option<Arc<Snapshot>>>>,
+    /// The latest disaster recovery status, and its time on the monotonic clock.
+    dr: Arc<tokio::sync::Mutex<Option<(Duration, Value)>>>,
     reads: Arc<Semaphore>,
 }
 
@@ -51,6 +55,7 @@ impl Console {
             context,
             history: Arc::default(),
             snapshot: Arc::default(),
+            dr: Arc::default(),
             reads: Arc::new(Semaphore::new(READS_MAX)),
         }
     }

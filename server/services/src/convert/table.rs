@@ -25,6 +25,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         id: record.id.0,
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),
+        ownership: record.owner().map(super::dr::ownership),
         peers: record.links.keys().cloned().collect(),
         split_at: view
             .tablets_of(record.id)

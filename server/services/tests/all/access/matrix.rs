@@ -80,6 +80,8 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         TABLE_ADMINS,
     ),
     ("Replication", "ListQuarantine ReadSalvage", READERS),
+    ("DisasterRecovery", "Switchover Failover SetMode", TABLE_ADMINS),
+    ("DisasterRecovery", "DrStatus", &[ADMINS, TABLE_USERS]),
     ("Cluster", "Probe", AUTHENTICATED),
     ("Cluster", "ListNodes ClusterStatus ClusterHealth", MONITORS),
     ("Cluster", "SetNodeState ConfirmMove Detach Recover", &[ADMINS]),
@@ -167,7 +169,7 @@ impl Protos {
         for field in &self.messages[message].field {
             let tag = field.number() as u32;
             match (field.name(), field.r#type(), service) {
-                ("table", Type::String, _) | ("name", Type::String, "Tables") => {
+                ("table", Type::String, _) | ("tables", Type::String, "DisasterRecovery") | ("name", Type::String, "Tables") => {
                     string::encode(tag, &"t".to_owned(), &mut out);
                 }
                 ("name", Type::String, "Region") => string::encode(tag, &region.to_owned(), &mut out),

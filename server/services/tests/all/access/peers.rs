@@ -182,7 +182,7 @@ async fn no_call_or_copy_reaches_another_table() {
         as_west.denial("/tidemark.region.v1.Region/Call", request)
     };
     for method in (0..1_000).filter_map(|code| PeerMethod::from_code(code).ok()) {
-        if ![PeerMethod::SchemaChanged, PeerMethod::Heartbeat].contains(&method) {
+        if ![PeerMethod::DrStatus, PeerMethod::SchemaChanged, PeerMethod::Heartbeat].contains(&method) {
             let denial = call(method, encode(&"t".to_owned())).await;
             assert_eq!(denial.reason(), Reason::AccessDenied, "{method:?}: {denial}");
         }

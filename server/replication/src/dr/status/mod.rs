@@ -1,0 +1,207 @@
+//! Decides whether a failover is safe now. Pure.
+//!
+//! Each region reports on itself ([`report`]), because only it knows what it has. A region that was not asked or did
+//! not respond is never safe, and neither is an unknown RPO.
+
+pub(crate) mod report;
+#[cfg(test)]
+mod tests;
+
+use report::{LinkFacts, TableFacts};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tidemark_catalog::Ownership;
+
+/// A table's owner, and whether its other regions could take over now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DrStatus {
+    /// Table name.
+    pub table: String,
+    /// The owner, as this region knows it.
+    pub ownership: Ownership,
+    /// False if the owner is another region that did not respond.
+    pub owner_reachable: bool,
+    /// The regions other than the owner, by name.
+    pub candidates: Vec<Candidate>,
+    /// The table's `max-rpo`.
+    pub max_rpo_ms: Option<u64>,
+}
+
+/// A region that could take over from the owner.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Candidate {
+    /// Region name.
+    pub region: String,
+    /// It has a complete copy, can take writes, and lacks no more than the limit. False if any of that is unknown.
+    pub safe: bool,
+    /// The owner's writes of this many milliseconds may be missing there; `None` if unknown.
+    pub rpo_ms: Option<u64>,
+    /// It has every write that the owner made before this time, in milliseconds since the Unix epoch; 0 if unknown.
+    pub complete_through_ms: u64,
+    /// Why it is not safe, each with the next step.
+    pub problems: Vec<String>,
+}
+
+/// What this region would lack after a failover.
+#[derive(Clone, Debug)]
+pub(crate) struct Assessment {
+    pub(crate) candidate: Candidate,
+    pub(crate) owner_reachable: bool,
+    /// It lacks data of any age, not only the owner's latest writes.
+    pub(crate) incomplete: bool,
+}
+
+/// What a region said about a table.
+#[derive(Clone, Debug)]
+pub(crate) enum Response<'a> {
+    Facts(&'a TableFacts),
+    /// It responded, but does not replicate the table with this region.
+    NoTable,
+    /// It did not respond, for this reason.
+    Failed(&'a str),
+}
+
+/// The inputs of the decision about one table.
+pub(crate) struct Survey<'a> {
+    pub(crate) table: &'a str,
+    pub(crate) ownership: &'a Ownership,
+    pub(crate) max_rpo_ms: Option<u64>,
+    /// The limit of a table without a `max-rpo`.
+    pub(crate) lag_warn_ms: u64,
+    /// How long the survey took. Without the owner, the RPO has grown by as much.
+    pub(crate) elapsed_ms: u64,
+    /// This region and those that were asked.
+    pub(crate) responses: BTreeMap<&'a str, Response<'a>>,
+}
+
+impl Survey<'_> {
+    pub(crate) fn status(&self) -> DrStatus {
+        let reported = self.responses.keys().filter_map(|region| self.facts(region));
+        let linked = reported.flat_map(|facts| &facts.links).map(|link| link.peer.as_str());
+        let mut regions: BTreeSet<&str> = self.responses.keys().copied().chain(linked).collect();
+        regions.remove(self.owner());
+        DrStatus {
+            table: self.table.to_owned(),
+            ownership: self.ownership.clone(),
+            owner_reachable: self.is_owner_reachable(),
+            candidates: regions.into_iter().map(|region| self.candidate(region)).collect(),
+            max_rpo_ms: self.max_rpo_ms,
+        }
+    }
+
+    fn owner(&self) -> &str {
+        &self.ownership.owner_name
+    }
+
+    fn facts(&self, region: &str) -> Option<&TableFacts> {
+        match self.responses.get(region)? {
+            Response::Facts(facts) => Some(*facts),
+            Response::NoTable | Response::Failed(_) => None,
+        }
+    }
+
+    fn link(&self, region: &str, peer: &str) -> Option<&LinkFacts> {
+        self.facts(region)?.links.iter().find(|link| link.peer == peer)
+    }
+
+    fn is_owner_reachable(&self) -> bool {
+        let response = self.responses.get(self.owner());
+        matches!(response, Some(Response::Facts(_) | Response::NoTable))
+    }
+
+    fn candidate(&self, region: &str) -> Candidate {
+        let (table, incoming) = (self.table, self.link(region, self.owner()));
+        let rpo_ms = incoming.and_then(|link| self.rpo_ms(region, link));
+        let problems = match self.responses.get(region) {
+            None => vec![format!(
+                "{region} was not asked, because it has no link with this region; run there: tidemark dr status {table}"
+            )],
+            Some(Response::Failed(why)) => vec![format!(
+                "{region} did not respond ({why}); check the network, and run there: tidemark cluster health"
+            )],
+            Some(Response::NoTable) => vec![format!(
+                "{region} does not replicate the table with this region; see: tidemark replication status {table}"
+            )],
+            Some(Response::Facts(facts)) => {
+                let mut problems = facts.problems.clone();
+                problems.extend(self.ownership_problem(region, facts));
+                problems.extend(self.link_problems(region));
+                problems.extend(self.rpo_problem(region, rpo_ms));
+                problems
+            }
+        };
+        Candidate {
+            region: region.to_owned(),
+            safe: problems.is_empty(),
+            rpo_ms,
+            complete_through_ms: incoming.map_or(0, |link| link.complete_through_ms),
+            problems,
+        }
+    }
+
+    fn rpo_ms(&self, region: &str, incoming: &LinkFacts) -> Option<u64> {
+        let rpo_ms = incoming.rpo_ms?;
+        Some(match self.link(self.owner(), region) {
+            // Both are upper bounds. That of the candidate grows between two heartbeats even if nothing is written.
+            Some(outgoing) => outgoing.lag_ms.map_or(rpo_ms, |lag_ms| lag_ms.min(rpo_ms)),
+            None => rpo_ms.saturating_add(self.elapsed_ms),
+        })
+    }
+
+    fn ownership_problem(&self, region: &str, facts: &TableFacts) -> Option<String> {
+        let (table, owner, epoch) = (self.table, self.owner(), self.ownership.epoch);
+        let is_ahead = |other: &&&str| self.facts(other).is_some_and(|facts| facts.epoch > epoch);
+        let switching_to = self.facts(owner).and_then(|facts| facts.switching_to.as_ref());
+        let problem = match (self.responses.keys().find(is_ahead), switching_to) {
+            (Some(other), _) => format!("{other} knows of a later change of the owner or mode than this region"),
+            (None, Some(to)) => format!("a switchover to {to} is in progress"),
+            (None, None) if facts.epoch < epoch => format!("{region} has not learned of the current owner and mode"),
+            (None, None) => return None,
+        };
+        Some(format!("{problem}; check again: tidemark dr status {table}"))
+    }
+
+    fn link_problems(&self, region: &str) -> Vec<String> {
+        let (table, owner) = (self.table, self.owner());
+        let unlinked = |from: &str, to: &str| {
+            format!("{from} has no link with {to}; run in {owner}: tidemark replication enable {table} --peer {region}")
+        };
+        let Some(incoming) = self.link(region, owner) else {
+            return vec![unlinked(region, owner)];
+        };
+        let mut problems = incoming.problems.clone();
+        // A link to a lost owner cannot stream, and a failover is meant for that case.
+        if !self.is_owner_reachable() {
+            return problems;
+        }
+        problems.extend(incoming.stalled.clone());
+        match self.link(owner, region) {
+            // The owner may know of a break or a schema change that has not reached the candidate.
+            Some(outgoing) if problems.is_empty() => {
+                problems.extend(outgoing.problems.iter().chain(&outgoing.stalled).cloned());
+            }
+            Some(outgoing) => problems.extend(outgoing.stalled.clone()),
+            None => problems.push(format!(
+                "{owner} reports no link with {region}; run there: tidemark replication status {table}"
+            )),
+        }
+        problems
+    }
+
+    fn rpo_problem(&self, region: &str, rpo_ms: Option<u64>) -> Option<String> {
+        let (table, owner) = (self.table, self.owner());
+        let (limit_ms, name) = match self.max_rpo_ms {
+            Some(ms) => (ms, "the table's max-rpo"),
+            None => (self.lag_warn_ms, "the limit without a max-rpo"),
+        };
+        let problem = match rpo_ms {
+            None => format!("it is unknown which writes of {owner} are missing in {region}"),
+            Some(ms) if ms > limit_ms => {
+                let (rpo, limit) = (Duration::from_millis(ms), Duration::from_millis(limit_ms));
+                format!("{region} may lack {rpo:?} of the writes of {owner}, and {name} is {limit:?}")
+            }
+            Some(_) => return None,
+        };
+        Some(format!("{problem}; run in {region}: tidemark replication status {table}"))
+    }
+}

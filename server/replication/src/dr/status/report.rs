@@ -1,0 +1,159 @@
+//! What a region reports about its own ability to take over: the messages of [`crate::PeerMethod::DrStatus`].
+
+use crate::status::report::{LinkReport, StreamState};
+use prost::Message;
+use std::collections::BTreeSet;
+use tidemark_catalog::{CatalogView, RolledBack, TableRecord};
+
+/// The request.
+#[derive(Message)]
+pub(crate) struct FactsRequest {
+    #[prost(string, repeated, tag = "1")]
+    pub(crate) tables: Vec<String>,
+}
+
+/// The response. It omits the tables that are not replicated with the caller.
+#[derive(Message)]
+pub(crate) struct RegionFacts {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) tables: Vec<TableFacts>,
+}
+
+/// One region's state of a table.
+#[derive(Clone, Message)]
+pub(crate) struct TableFacts {
+    #[prost(string, tag = "1")]
+    pub(crate) table: String,
+    /// The ownership epoch; 0 if the table has no owner.
+    #[prost(uint32, tag = "2")]
+    pub(crate) epoch: u32,
+    #[prost(string, optional, tag = "3")]
+    pub(crate) switching_to: Option<String>,
+    /// Why the region could not take over from any owner, each with the next step.
+    #[prost(string, repeated, tag = "4")]
+    pub(crate) problems: Vec<String>,
+    #[prost(message, repeated, tag = "5")]
+    pub(crate) links: Vec<LinkFacts>,
+}
+
+/// One region's side of a link.
+#[derive(Clone, Message)]
+pub(crate) struct LinkFacts {
+    #[prost(string, tag = "1")]
+    pub(crate) peer: String,
+    /// An upper bound of the age of the peer's oldest write that is missing here; absent if unknown.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) rpo_ms: Option<u64>,
+    /// No write of the peer before this time is missing here; 0 if unknown.
+    #[prost(uint64, tag = "3")]
+    pub(crate) complete_through_ms: u64,
+    /// The lag of the outgoing direction, if it streams and is exact.
+    #[prost(uint64, optional, tag = "4")]
+    pub(crate) lag_ms: Option<u64>,
+    /// Why the outgoing direction does not stream.
+    #[prost(string, optional, tag = "5")]
+    pub(crate) stalled: Option<String>,
+    /// Why the two copies may differ by more than the latest writes.
+    #[prost(string, repeated, tag = "6")]
+    pub(crate) problems: Vec<String>,
+}
+
+/// What this region has observed of itself.
+pub(crate) struct Observation {
+    /// When it began, on the wall clock.
+    pub(crate) started_ms: u64,
+    pub(crate) links: Vec<LinkReport>,
+    /// The tablets whose leader can write.
+    pub(crate) writable: BTreeSet<u64>,
+    pub(crate) has_catalog_quorum: bool,
+}
+
+/// True if the region lacks data of any age that the feed will not bring.
+pub(crate) fn is_incomplete(table: &TableRecord) -> bool {
+    let mut links = table.links.values();
+    table.is_incomplete() || links.any(|link| link.rolled_back == Some(RolledBack::Here))
+}
+
+impl TableFacts {
+    /// `observed` is `None` if the region's nodes did not report in time.
+    pub(crate) fn of(view: &CatalogView, table: &TableRecord, observed: Option<&Observation>) -> TableFacts {
+        let (here, name) = (&view.region_name, &table.name);
+        let unhealthy = |problem: String| format!("{problem}; run in {here}: tidemark cluster health");
+        let (mut problems, mut links) = (Vec::new(), Vec::new());
+        if is_incomplete(table) {
+            problems.push(format!(
+                "the copy in {here} is incomplete; run there: tidemark replication status {name}"
+            ));
+        }
+        match observed {
+            None => problems.push(unhealthy(format!("the nodes of {here} did not report in time"))),
+            Some(observed) => {
+                if !observed.has_catalog_quorum {
+                    problems.push(unhealthy(format!("the catalog of {here} is unavailable")));
+                }
+                let tablets = view.tablets_of(table.id);
+                let count = tablets.filter(|tablet| !observed.writable.contains(&tablet.id.0)).count();
+                if count > 0 {
+                    problems.push(unhealthy(format!(
+                        "{count} of the tablets in {here} have no leader that can write"
+                    )));
+                }
+                let of_table = observed.links.iter().filter(|link| link.table == *name);
+                links.extend(of_table.map(|link| LinkFacts::of(here, link, observed.started_ms)));
+            }
+        }
+        let switchover = table.owner().and_then(|ownership| ownership.switchover.as_ref());
+        TableFacts {
+            table: name.clone(),
+            epoch: table.owner().map_or(0, |ownership| ownership.epoch),
+            switching_to: switchover.map(|switchover| switchover.to.clone()),
+            problems,
+            links,
+        }
+    }
+}
+
+impl LinkFacts {
+    pub(super) fn of(here: &str, link: &LinkReport, started_ms: u64) -> LinkFacts {
+        let (table, peer, incoming) = (&link.table, &link.peer, &link.incoming);
+        let explain = |problem: String| format!("{problem}; run in {here}: tidemark replication status {table}");
+        let mut problems = Vec::new();
+        if link.broken {
+            problems.push(explain(format!("the link of {here} with {peer} needs a resync")));
+        }
+        if incoming.rows_quarantined > 0 {
+            problems.push(format!(
+                "{} row mutations of {peer} are in quarantine in {here}; run there: tidemark replication quarantine \
+                 list {table}",
+                incoming.rows_quarantined
+            ));
+        }
+        if !link.schema_pending.is_empty() {
+            let pending = link.schema_pending.join(", ");
+            problems.push(explain(format!("schema changes are pending: {pending}")));
+        }
+        let streams = link.state <= StreamState::Lagging;
+        let stalled = (!streams).then(|| explain(format!("the link from {here} to {peer} is {}", link.state)));
+        // The RPO is kept in memory. After a restart, only the durable watermark tells what is missing.
+        let watermark_ms = u64::try_from(incoming.complete_micros / 1_000).unwrap_or(0);
+        let (rpo_ms, complete_through_ms) = match (incoming.rpo_exact, watermark_ms) {
+            (false, 0) => (None, 0),
+            (false, _) => (Some(incoming.rpo_ms.min(age_ms(watermark_ms, started_ms))), watermark_ms),
+            (true, 0) => (Some(incoming.rpo_ms), started_ms.saturating_sub(incoming.rpo_ms)),
+            (true, _) => (Some(incoming.rpo_ms), watermark_ms),
+        };
+        LinkFacts {
+            peer: peer.clone(),
+            rpo_ms,
+            complete_through_ms,
+            lag_ms: (streams && link.outgoing.lag_exact).then_some(link.outgoing.lag_ms),
+            stalled,
+            problems,
+        }
+    }
+}
+
+/// A watermark in the future, after the clock was set back, bounds nothing.
+fn age_ms(watermark_ms: u64, now_ms: u64) -> u64 {
+    now_ms.checked_sub(watermark_ms).unwrap_or(u64::MAX)
+}

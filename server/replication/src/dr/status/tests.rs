@@ -1,0 +1,138 @@
+//! Tests of the decision. East owns the table in epoch 5.
+
+use super::*;
+use crate::status::report::{IncomingTotals, LinkReport, OutgoingReport, StreamState};
+
+const NOW_MS: u64 = 1_000_000;
+
+fn link(peer: &str) -> LinkReport {
+    LinkReport {
+        table: "t".into(),
+        peer: peer.into(),
+        state: StreamState::Streaming,
+        cause: String::new(),
+        action: String::new(),
+        warning: String::new(),
+        sync: None,
+        salvaged_cells: 0,
+        incomplete: false,
+        broken: false,
+        schema_pending: Vec::new(),
+        outgoing: OutgoingReport::default(),
+        incoming: IncomingTotals {
+            rpo_ms: 300,
+            rpo_exact: true,
+            ..IncomingTotals::default()
+        },
+        streams: Vec::new(),
+    }
+}
+
+fn facts(here: &str, links: &[LinkReport]) -> TableFacts {
+    TableFacts {
+        epoch: 5,
+        links: links.iter().map(|link| LinkFacts::of(here, link, NOW_MS)).collect(),
+        ..TableFacts::default()
+    }
+}
+
+fn decide(max_rpo_ms: Option<u64>, responses: &[(&str, Response<'_>)]) -> DrStatus {
+    let ownership = Ownership {
+        owner_name: "east".into(),
+        epoch: 5,
+        ..Ownership::default()
+    };
+    let survey = Survey {
+        table: "t",
+        ownership: &ownership,
+        max_rpo_ms,
+        lag_warn_ms: 10_000,
+        elapsed_ms: 50,
+        responses: responses.iter().cloned().collect(),
+    };
+    survey.status()
+}
+
+fn west(east: &TableFacts, west: &TableFacts, max_rpo_ms: Option<u64>) -> Candidate {
+    let responses = [("east", Response::Facts(east)), ("west", Response::Facts(west))];
+    decide(max_rpo_ms, &responses).candidates.remove(0)
+}
+
+#[test]
+fn any_defect_on_either_side_of_the_link_is_unsafe() {
+    let (owner, standby) = (facts("east", &[link("west")]), facts("west", &[link("east")]));
+    assert_eq!(west(&owner, &standby, None).problems, [""; 0]);
+    let defects: [fn(&mut LinkReport); 4] = [
+        |link| link.broken = true,
+        |link| link.state = StreamState::Paused,
+        |link| link.incoming.rows_quarantined = 1,
+        |link| link.schema_pending.push("family m in west".into()),
+    ];
+    for (index, defect) in defects.into_iter().enumerate() {
+        let (mut to_west, mut to_east) = (link("west"), link("east"));
+        defect(&mut to_west);
+        defect(&mut to_east);
+        assert!(!west(&facts("east", &[to_west]), &standby, None).safe, "{index}");
+        assert!(!west(&owner, &facts("west", &[to_east]), None).safe, "{index}");
+    }
+    let changes: [fn(&mut TableFacts); 4] = [
+        |facts| facts.epoch = 4,
+        |facts| facts.epoch = 6,
+        |facts| facts.links.clear(),
+        |facts| facts.problems.push("no leader".into()),
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut changed = standby.clone();
+        change(&mut changed);
+        assert!(!west(&owner, &changed, None).safe, "{index}");
+    }
+}
+
+#[test]
+fn the_rpo_must_be_known_and_within_the_limit() {
+    let owner = facts("east", &[link("west")]);
+    let is_safe = |rpo_ms, rpo_exact, max_rpo_ms| {
+        let mut to_east = link("east");
+        (to_east.incoming.rpo_ms, to_east.incoming.rpo_exact) = (rpo_ms, rpo_exact);
+        west(&owner, &facts("west", &[to_east]), max_rpo_ms).safe
+    };
+    assert!(is_safe(10_000, true, None) && !is_safe(10_001, true, None));
+    assert!(is_safe(20_000, true, Some(20_000)) && !is_safe(300, true, Some(299)));
+    assert!(!is_safe(1, false, None));
+}
+
+#[test]
+fn a_region_that_was_not_asked_or_did_not_respond_is_unsafe() {
+    let owner = facts("east", &[link("north"), link("south"), link("west")]);
+    let standby = facts("west", &[link("east"), link("south")]);
+    let responses = [
+        ("east", Response::Facts(&owner)),
+        ("south", Response::Failed("timeout")),
+        ("west", Response::Facts(&standby)),
+    ];
+    let status = decide(None, &responses);
+    let verdicts = Vec::from_iter(status.candidates.iter().map(|c| (&c.region[..], c.safe, c.rpo_ms)));
+    assert_eq!(
+        verdicts,
+        [("north", false, None), ("south", false, None), ("west", true, Some(300))]
+    );
+}
+
+#[test]
+fn a_restarted_standby_of_a_lost_owner_shows_its_durable_watermark() {
+    let mut to_east = link("east");
+    to_east.state = StreamState::Blocked;
+    to_east.incoming = IncomingTotals {
+        rpo_ms: 900_000,
+        rpo_exact: false,
+        complete_micros: (NOW_MS as i64 - 4_000) * 1_000,
+        ..IncomingTotals::default()
+    };
+    let standby = facts("west", &[to_east]);
+    let responses = [("east", Response::Failed("refused")), ("west", Response::Facts(&standby))];
+    let status = decide(None, &responses);
+    let candidate = &status.candidates[0];
+    assert!(!status.owner_reachable && candidate.safe, "{status:?}");
+    assert_eq!((candidate.rpo_ms, candidate.complete_through_ms), (Some(4_050), NOW_MS - 4_000));
+    assert!(!decide(Some(4_000), &responses).candidates[0].safe);
+}

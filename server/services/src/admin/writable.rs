@@ -1,0 +1,48 @@
+//! Decides whether a load balancer should send a table's writes to this node. It uses only this node's memory.
+
+use crate::context::ServiceContext;
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
+use tidemark_catalog::{RolledBack, TableRecord};
+
+/// Succeeds if this region takes the table's writes of this kind now. A region that takes conditional writes takes all.
+///
+/// The caller is not authenticated, so the error for an unknown table (`NOT_FOUND`) suggests no other names.
+pub fn check(context: &ServiceContext, table: &str, kind: WriteKind) -> Result<()> {
+    let view = context.catalog.view();
+    let unknown = || Error::new(ErrorKind::NotFound, Reason::TableNotFound, "there is no such table");
+    let record = view.table(table).ok_or_else(unknown)?;
+    check_role(record, &view.region_name, kind)?;
+    context.replicator.check_writer(record, kind)?;
+    context.admission.check_disk()?;
+    context.check_clock()?;
+    // The tablets learn of a promotion after the catalog.
+    let replicas = view.tablets_of(record.id).filter_map(|tablet| context.tablets.get(tablet.id));
+    let mut schemas = replicas.filter(|tablet| tablet.is_leader()).map(|tablet| tablet.schema());
+    match schemas.all(|schema| schema.is_some_and(|schema| schema.allows(kind))) {
+        true => Ok(()),
+        false => refuse(Reason::WritesFenced, "the tablets do not take these writes yet"),
+    }
+}
+
+fn check_role(table: &TableRecord, here: &str, kind: WriteKind) -> Result<()> {
+    let mut links = table.links.values();
+    if links.any(|link| link.rolled_back == Some(RolledBack::Here)) {
+        return refuse(Reason::LinkBroken, "this region was rolled back and needs a resync");
+    }
+    let Some(ownership) = table.owner() else { return Ok(()) };
+    let (owner, is_owner) = (&ownership.owner_name, ownership.owner_name == here);
+    if ownership.restoring || (!is_owner && table.is_incomplete() && !ownership.mode.restricts(kind)) {
+        return refuse(Reason::SyncPending, "this region's copy is incomplete");
+    }
+    match (is_owner, ownership.mode, &ownership.switchover) {
+        _ if !ownership.mode.restricts(kind) => Ok(()),
+        (false, ReplicationMode::ActivePassive, _) => refuse(Reason::NotPrimary, &format!("the primary is {owner}")),
+        (false, ReplicationMode::ActiveActive, _) => refuse(Reason::NotHome, &format!("the home region is {owner}")),
+        (true, _, Some(switchover)) => refuse(Reason::WritesFenced, &format!("switching over to {}", switchover.to)),
+        (true, _, None) => Ok(()),
+    }
+}
+
+fn refuse(reason: Reason, message: &str) -> Result<()> {
+    Err(Error::new(ErrorKind::Unavailable, reason, message.to_owned()))
+}
