@@ -31,6 +31,7 @@ pub(crate) const ASSETS: &[Asset] = &[
     asset!("icon.svg", "image/svg+xml"),
     asset!("api.js", SCRIPT),
     asset!("dom.js", SCRIPT),
+    asset!("failover.js", SCRIPT),
     asset!("format.js", SCRIPT),
     asset!("main.js", SCRIPT),
     asset!("nodes.js", SCRIPT),

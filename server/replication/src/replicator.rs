@@ -381,9 +381,9 @@ impl Inner {
             salvage: salvage::reports(&*self.tablets),
             backlogs: self.backlogs.reports(),
             writable: match self.can_write.load(Ordering::Relaxed) {
-true => leaders.writable(),
-false => Vec::new(),
-},
+                true => leaders.writable(),
+                false => Vec::new(),
+            },
         }
     }
 

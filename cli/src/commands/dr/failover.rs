@@ -121,7 +121,9 @@ fn describe(table: &str, plan: &FailoverOutcome) -> Vec<String> {
         return vec![format!("{table}: {from} is the owner already")];
     }
     let missing = match (complete_through(candidate), candidate.rpo) {
-        (Some(time), Some(rpo)) => format!("writes that {from} took since {time} may be missing (an RPO of up to {rpo:.1?})"),
+        (Some(time), Some(rpo)) => {
+            format!("writes that {from} took since {time} may be missing (an RPO of up to {rpo:.1?})")
+        }
         _ => format!("an unknown amount of the writes that {from} took may be missing"),
     };
     let live = plan

@@ -186,7 +186,8 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
     let on_max_rpo = table
         .max_rpo
         .map(|_| if table.rpo_throttle { "throttle" } else { "alert" });
-    let fields: [(&str, Value); 9] = [
+    let ownership = table.ownership.as_ref();
+    let fields: &[(&str, Value)] = &[
         ("table", table.name.as_str().into()),
         ("families", families.into()),
         ("tablets", table.tablets.into()),

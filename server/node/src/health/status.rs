@@ -136,6 +136,11 @@ impl NodeStatus {
         &self.disk
     }
 
+    /// Whether the wall clock may be used for commit timestamps (R8).
+    pub(crate) fn is_clock_trusted(&self) -> bool {
+        self.clock_verdict.distrust_reason(MAX_SKEW_MS).is_none()
+    }
+
     /// The status page.
     pub fn status(&self) -> serde_json::Value {
         let tablets: Vec<serde_json::Value> = self

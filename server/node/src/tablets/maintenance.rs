@@ -53,6 +53,7 @@ pub(crate) async fn monitor_disk(
             used_bytes: disk.used_bytes(),
             reserve_bytes: disk.reserve_bytes(),
         });
+        replicator.set_can_write(!disk.is_low() && status.is_clock_trusted());
         host.set_spare_disk_bytes(disk.free_bytes().saturating_sub(disk.resume_bytes()));
         tokio::select! {
             () = shutdown.cancelled() => return,

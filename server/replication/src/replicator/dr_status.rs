@@ -106,7 +106,9 @@ impl Replicator {
         let latest = self.inner.catalog.view();
         let records = records.iter().filter_map(|record| latest.table(&record.name));
         let tables = records.map(|record| TableFacts::of(&latest, record, observed.as_ref()));
-        Ok(to_body(&RegionFacts { tables: tables.collect() }))
+        Ok(to_body(&RegionFacts {
+            tables: tables.collect(),
+        }))
     }
 
     /// INV-65: a peer learns nothing about a table that it is not granted.

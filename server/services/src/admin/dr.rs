@@ -53,7 +53,11 @@ impl DisasterRecovery for DrService {
         let work = |_| async move {
             self.context.refresh_catalog(0).await?;
             let replicator = self.context.replicator.clone();
-            let promote = async move { replicator.failover(&message.table, message.dry_run, message.force).await };
+            let promote = async move {
+                replicator
+                    .failover(&message.table, message.dry_run, message.force)
+                    .await
+            };
             let outcome = run_to_end(promote).await?;
             Ok(v1::FailoverResponse {
                 from: outcome.from,
@@ -63,7 +67,14 @@ impl DisasterRecovery for DrService {
                 notes: outcome.notes,
             })
         };
-        handle(&self.context, "DisasterRecovery.Failover", &metadata, ADMIN_TIMEOUT, work).await
+        handle(
+            &self.context,
+            "DisasterRecovery.Failover",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
     }
 
     async fn set_mode(&self, request: Request<v1::SetModeRequest>) -> RpcResult<v1::SetModeResponse> {
@@ -78,7 +89,14 @@ impl DisasterRecovery for DrService {
                 ownership: Some(convert::dr::ownership(&ownership)),
             })
         };
-        handle(&self.context, "DisasterRecovery.SetMode", &metadata, ADMIN_TIMEOUT, work).await
+        handle(
+            &self.context,
+            "DisasterRecovery.SetMode",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
     }
 
     async fn dr_status(&self, request: Request<v1::DrStatusRequest>) -> RpcResult<v1::DrStatusResponse> {
@@ -99,13 +117,20 @@ impl DisasterRecovery for DrService {
                 tables: tables.into_iter().map(convert::dr::status).collect(),
             })
         };
-        handle(&self.context, "DisasterRecovery.DrStatus", &metadata, ADMIN_TIMEOUT, work).await
+        handle(
+            &self.context,
+            "DisasterRecovery.DrStatus",
+            &metadata,
+            ADMIN_TIMEOUT,
+            work,
+        )
+        .await
     }
 }
 
 fn drain_timeout(ms: u64) -> Result<Duration> {
     match Duration::from_millis(ms) {
-        Duration::ZERO => Ok(DRAIN_TIMEOUT),
+        _ if ms == 0 => Ok(DRAIN_TIMEOUT),
         timeout if timeout <= DRAIN_TIMEOUT_MAX => Ok(timeout),
         _ => Err(Error::invalid(
             Reason::RequestRejected,

@@ -16,8 +16,12 @@ pub fn check(context: &ServiceContext, table: &str, kind: WriteKind) -> Result<(
     context.admission.check_disk()?;
     context.check_clock()?;
     // The tablets learn of a promotion after the catalog.
-    let replicas = view.tablets_of(record.id).filter_map(|tablet| context.tablets.get(tablet.id));
-    let mut schemas = replicas.filter(|tablet| tablet.is_leader()).map(|tablet| tablet.schema());
+    let replicas = view
+        .tablets_of(record.id)
+        .filter_map(|tablet| context.tablets.get(tablet.id));
+    let mut schemas = replicas
+        .filter(|tablet| tablet.is_leader())
+        .map(|tablet| tablet.schema());
     match schemas.all(|schema| schema.is_some_and(|schema| schema.allows(kind))) {
         true => Ok(()),
         false => refuse(Reason::WritesFenced, "the tablets do not take these writes yet"),

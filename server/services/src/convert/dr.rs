@@ -11,7 +11,10 @@ pub(crate) fn mode(code: i32) -> Result<Option<ReplicationMode>> {
         Ok(v1::ReplicationMode::Unspecified) => Ok(None),
         Ok(v1::ReplicationMode::ActiveActive) => Ok(Some(ReplicationMode::ActiveActive)),
         Ok(v1::ReplicationMode::ActivePassive) => Ok(Some(ReplicationMode::ActivePassive)),
-        Err(_) => Err(Error::invalid(Reason::RequestRejected, format!("unknown replication mode {code}"))),
+        Err(_) => Err(Error::invalid(
+            Reason::RequestRejected,
+            format!("unknown replication mode {code}"),
+        )),
     }
 }
 

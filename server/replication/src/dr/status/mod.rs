@@ -202,6 +202,8 @@ impl Survey<'_> {
             }
             Some(_) => return None,
         };
-        Some(format!("{problem}; run in {region}: tidemark replication status {table}"))
+        Some(format!(
+            "{problem}; run in {region}: tidemark replication status {table}"
+        ))
     }
 }

@@ -92,7 +92,9 @@ impl TableFacts {
                     problems.push(unhealthy(format!("the catalog of {here} is unavailable")));
                 }
                 let tablets = view.tablets_of(table.id);
-                let count = tablets.filter(|tablet| !observed.writable.contains(&tablet.id.0)).count();
+                let count = tablets
+                    .filter(|tablet| !observed.writable.contains(&tablet.id.0))
+                    .count();
                 if count > 0 {
                     problems.push(unhealthy(format!(
                         "{count} of the tablets in {here} have no leader that can write"
@@ -138,7 +140,10 @@ impl LinkFacts {
         let watermark_ms = u64::try_from(incoming.complete_micros / 1_000).unwrap_or(0);
         let (rpo_ms, complete_through_ms) = match (incoming.rpo_exact, watermark_ms) {
             (false, 0) => (None, 0),
-            (false, _) => (Some(incoming.rpo_ms.min(age_ms(watermark_ms, started_ms))), watermark_ms),
+            (false, _) => (
+                Some(incoming.rpo_ms.min(age_ms(watermark_ms, started_ms))),
+                watermark_ms,
+            ),
             (true, 0) => (Some(incoming.rpo_ms), started_ms.saturating_sub(incoming.rpo_ms)),
             (true, _) => (Some(incoming.rpo_ms), watermark_ms),
         };

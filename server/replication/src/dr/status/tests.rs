@@ -114,7 +114,11 @@ fn a_region_that_was_not_asked_or_did_not_respond_is_unsafe() {
     let verdicts = Vec::from_iter(status.candidates.iter().map(|c| (&c.region[..], c.safe, c.rpo_ms)));
     assert_eq!(
         verdicts,
-        [("north", false, None), ("south", false, None), ("west", true, Some(300))]
+        [
+            ("north", false, None),
+            ("south", false, None),
+            ("west", true, Some(300))
+        ]
     );
 }
 
@@ -129,10 +133,16 @@ fn a_restarted_standby_of_a_lost_owner_shows_its_durable_watermark() {
         ..IncomingTotals::default()
     };
     let standby = facts("west", &[to_east]);
-    let responses = [("east", Response::Failed("refused")), ("west", Response::Facts(&standby))];
+    let responses = [
+        ("east", Response::Failed("refused")),
+        ("west", Response::Facts(&standby)),
+    ];
     let status = decide(None, &responses);
     let candidate = &status.candidates[0];
     assert!(!status.owner_reachable && candidate.safe, "{status:?}");
-    assert_eq!((candidate.rpo_ms, candidate.complete_through_ms), (Some(4_050), NOW_MS - 4_000));
+    assert_eq!(
+        (candidate.rpo_ms, candidate.complete_through_ms),
+        (Some(4_050), NOW_MS - 4_000)
+    );
     assert!(!decide(Some(4_000), &responses).candidates[0].safe);
 }

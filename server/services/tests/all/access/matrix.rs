@@ -169,7 +169,9 @@ impl Protos {
         for field in &self.messages[message].field {
             let tag = field.number() as u32;
             match (field.name(), field.r#type(), service) {
-                ("table", Type::String, _) | ("tables", Type::String, "DisasterRecovery") | ("name", Type::String, "Tables") => {
+                ("table", Type::String, _)
+                | ("tables", Type::String, "DisasterRecovery")
+                | ("name", Type::String, "Tables") => {
                     string::encode(tag, &"t".to_owned(), &mut out);
                 }
                 ("name", Type::String, "Region") => string::encode(tag, &region.to_owned(), &mut out),
