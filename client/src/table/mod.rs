@@ -408,6 +408,7 @@ impl Table {
             token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
             commit_deadline_ms: 0,
+            wait_for_peer_ms: None,
         };
         let attempt = |target: Target| {
             let request = request.clone();
@@ -471,6 +472,7 @@ impl Table {
             token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
             commit_deadline_ms: 0,
+            wait_for_peer_ms: None,
         };
         let attempt = |target: Target| {
             let request = request.clone();

@@ -116,6 +116,10 @@ methods! {
         LateWrites = 111,
         /// Empties that list.
         ClearLateWrites = 112,
+
+        // RPO controls: 115 to 119.
+        /// Waits until the tablet's peers have every write that it has acknowledged.
+        WaitForPeers = 115,
     }
 }
 

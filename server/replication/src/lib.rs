@@ -27,6 +27,7 @@
 //! | [`verify`] | comparing a table with a peer, and repairing it |
 //! | `late` | reads and clears a table's list of late writes |
 //! | `grants` | keeps a table from a peer that is not granted it |
+//! | `peer_wait` | waits until the peers have a write |
 //! | `backlog` | the disk budget of each link |
 //! | [`status`] | lag, RPO, causes and metrics |
 //! | [`memory`] | memory budgets for batches, on both sides |
@@ -48,6 +49,7 @@ mod late;
 pub mod link;
 pub mod memory;
 mod mutants;
+mod peer_wait;
 pub mod protocol;
 pub mod receive;
 mod replicator;
@@ -63,6 +65,7 @@ pub use copy::{SalvagedCells, ShipCopy};
 pub use dr::status::{Candidate, DrStatus};
 pub use late::{LateEntry, LateTotals, LateWrites};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
+pub use peer_wait::{PEER_WAIT_MAX, PeerPending, Receipt};
 pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, ShipCodec,
     Shipped, TabletAccess,

@@ -183,6 +183,8 @@ pub struct Shipped {
     pub cause: String,
     /// When the response was sent, in milliseconds on the target's clock.
     pub responded_at_ms: u64,
+    /// The target was promoted by a forced failover, and files rows with a lower commit epoch as late writes (R21).
+    pub late_below: u32,
 }
 
 /// RPCs to a peer region. Any call may fail, and every call is safe to retry.

@@ -15,6 +15,7 @@ use crate::link::admin::LinkAdmin;
 use crate::link::home::Location;
 use crate::link::monitor::{Monitor, notes_for};
 use crate::link::round::driver::Driver;
+use crate::peer_wait::{PeerPending, PeerWaiter, Receipt};
 use crate::protocol::TabletAccess;
 use crate::protocol::{FamilyQuery, PeerConnector, PeerIdentity, RegionIdentity, ReleaseTable, Ship, Shipped};
 use crate::receive::receiver::{Receiver, check_peer};
@@ -83,6 +84,7 @@ struct Inner {
     copier: Arc<Copier>,
     copy_target: CopyTarget,
     receiver: Receiver,
+    peer_waiter: PeerWaiter,
     admin: Arc<LinkAdmin>,
     rounds: Arc<Driver>,
     location: Location,
@@ -156,6 +158,7 @@ impl Replicator {
             || options.tablets.clone(),
             || options.clock.clone(),
         );
+        let peer_waiter = PeerWaiter::new(catalog(), tablets(), clock());
         let leaders = Arc::new(Leaders::new(catalog(), tablets(), clock()));
         let backlogs = BacklogGuard::new(catalog(), tablets(), clock(), settings.clone(), &options.metrics);
         let heartbeats = Heartbeats::new(options.peers.clone(), grants.clone(), clock());
@@ -179,6 +182,7 @@ impl Replicator {
             copier,
             copy_target,
             receiver,
+            peer_waiter,
             admin,
             rounds,
             location,
@@ -338,6 +342,12 @@ impl Replicator {
     pub async fn on_admitted_ship(&self, ship: Ship, memory: Permit) -> Result<Shipped> {
         self.check_home()?;
         self.inner.receiver.on_ship(ship, memory).await
+    }
+
+    /// Waits until every peer with a live link has the writes of `receipt`, and then returns `None`. Takes at most
+    /// 100 ms longer than `timeout` or [`crate::PEER_WAIT_MAX`].
+    pub async fn wait_for_peers(&self, receipt: &Receipt, timeout: Duration) -> Option<PeerPending> {
+        self.inner.peer_waiter.wait(receipt, timeout).await
     }
 
     /// Compares a table with a peer, and repairs it if requested, for a few seconds. Safe to retry.

@@ -20,6 +20,7 @@ pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result
         TabletMethod::LateTotals => late::serve_totals(tablet).await,
         TabletMethod::LateWrites => late::serve_page(tablet, body).await,
         TabletMethod::ClearLateWrites => late::serve_clear(tablet, body).await,
+        TabletMethod::WaitForPeers => crate::peer_wait::serve(tablet, body).await,
         TabletMethod::Verify => crate::verify::tablet::serve(tablet, body).await,
         TabletMethod::Repair => crate::verify::tablet::repair(tablet, body).await,
     }

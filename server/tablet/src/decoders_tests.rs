@@ -186,6 +186,7 @@ fn replication_messages() {
         rows_applied: 9,
         rows_quarantined_now: 10,
         duplicate: true,
+        late_below: 11,
     };
     corpus::holds(&[
         example("feed-entry", "write-with-offsets", written.encode()),

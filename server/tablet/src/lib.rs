@@ -89,6 +89,7 @@ pub use peer::cursor::{AHEAD_MAX, StreamId, StreamState};
 pub use peer::feed::FeedEntry;
 pub use peer::history::StreamHistory;
 pub use peer::late::LateTotals;
+pub use peer::progress::{PeerProgress, Unconfirmed};
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};

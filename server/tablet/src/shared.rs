@@ -4,6 +4,7 @@
 use crate::apply::log_clock::log_micros;
 use crate::apply::state::{ApplyState, KEY_APPLY_STATE, TabletState};
 use crate::descriptor::TabletDescriptor;
+use crate::peer::progress::Progress;
 use crate::peer::reports::PeerReports;
 use crate::peer::status::ReplicationState;
 use crate::settings::TabletSettings;
@@ -33,6 +34,8 @@ pub(crate) struct Shared {
     /// The sync state and the purged deletes.
     sync: RwLock<(Arc<SyncState>, Arc<Deletes>)>,
     replication: watch::Sender<Arc<ReplicationState>>,
+    /// What this node's streams have reported about the peers.
+    pub(crate) progress: watch::Sender<Progress>,
     sealed: AtomicBool,
     pub(crate) sampler: Mutex<WriteSampler>,
     /// Wakes the flusher task.
@@ -80,6 +83,7 @@ pub(crate) struct Counters {
     pub(crate) remote_duplicates: HeldCounter,
     pub(crate) garbage_collections: HeldCounter,
     pub(crate) head_seals: HeldCounter,
+    pub(crate) rpo_rejections: HeldCounter,
 }
 
 impl Counters {
@@ -95,6 +99,10 @@ impl Counters {
             remote_duplicates: counter(
                 "tidemark_tablet_remote_duplicates",
                 "Duplicate messages received from peer regions, by table.",
+            ),
+            rpo_rejections: counter(
+                "tidemark_tablet_rpo_rejections",
+                "Write requests rejected by a throttling max-rpo, by table.",
             ),
             head_seals: counter(
                 "tidemark_series_seals",
@@ -139,6 +147,7 @@ impl Shared {
             schema: RwLock::new(None),
             reports: RwLock::default(),
             replication: watch::Sender::new(Arc::default()),
+            progress: watch::Sender::new(Progress::default()),
             sealed: AtomicBool::new(false),
             sampler: Mutex::default(),
             flush_requested: Notify::new(),

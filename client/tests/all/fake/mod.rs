@@ -469,7 +469,12 @@ impl v1::data_server::Data for Node {
             rows_written: (batch.rows_len() - failures.len()) as u32,
             failures,
             redirect,
+            peer: None,
         }))
+    }
+
+    async fn wait_for_peer(&self, _: Request<v1::WaitForPeerRequest>) -> Result<Response<v1::PeerStatus>, Status> {
+        Err(Status::unimplemented("the fake has no peers"))
     }
 
     type WriteStreamStream = futures::stream::BoxStream<'static, Result<v1::WriteStreamResponse, Status>>;

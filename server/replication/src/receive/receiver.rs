@@ -134,6 +134,8 @@ impl Receiver {
                 rows => format!("{rows} row mutations of this stream are quarantined"),
             },
             responded_at_ms: self.clock.now_ms(),
+            // INV-82: from the tablets, because this node's catalog may be behind their schemas.
+            late_below: outcomes.iter().map(|outcome| outcome.late_below).max().unwrap_or(0),
         })
     }
 

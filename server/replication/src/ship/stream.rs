@@ -24,7 +24,7 @@ use std::time::Duration;
 use tidemark_base::{RegionId, Result, TableId};
 use tidemark_catalog::{Catalog, RolledBack};
 use tidemark_runtime::{CancellationToken, ClockAnchor, Permit, RngSource, SharedClock};
-use tidemark_tablet::{ReplicationState, Tablet};
+use tidemark_tablet::{PeerProgress, ReplicationState, Tablet};
 use tokio::sync::watch;
 
 /// The parameters and dependencies of a stream.
@@ -119,6 +119,7 @@ pub async fn run(deps: StreamDeps) {
         }
         let wait = start_steps(&deps, &mut core, &mut running);
         publish_view(&deps, &core, &feed);
+        report_progress(&deps, &core);
         let tick = until_refresh(&deps, &core);
         let sleep = wait.map_or(tick, |wait| wait.clamp(Duration::from_millis(1), tick));
         tokio::select! {
@@ -411,6 +412,9 @@ fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, re
     };
     match response {
         Ok(shipped) => {
+            // INV-82: before the acknowledgement, which would otherwise confirm a late write.
+            deps.tablet
+                .report_late_below(deps.peer_region, deps.link_number, shipped.late_below);
             let advance = core.on_response(first_seq, &shipped, now);
             deps.metrics.record_shipped(&deps.table, &deps.peer, advance.rows);
         }
@@ -424,6 +428,23 @@ fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, re
             core.on_send_failed(first_seq, cause, now + deps.rng_source.jitter(delay));
         }
     }
+}
+
+/// Tells the tablet what the peer has, for `max-rpo` and for writes that wait for it.
+fn report_progress(deps: &StreamDeps, core: &StreamCore) {
+    let (view, lag) = (deps.catalog.view(), core.lag_state());
+    let table = view.table_by_id(deps.tablet.descriptor().table);
+    let copying = table.and_then(|table| Some(table.links.get(&deps.peer)?.is_bootstrapping(table)));
+    let quarantined = lag.rows_quarantined > 0;
+    let is_known = core.has_response() && !lag.acked_in_doubt && !quarantined;
+    let progress = PeerProgress {
+        confirmed_seq: is_known.then(|| core.window().acked_seq()),
+        lag: Duration::from_millis(lag.lag(deps.clock.now_ms(), deps.clock.monotonic()).ms),
+        copying: copying.unwrap_or(false),
+        quarantined,
+    };
+    deps.tablet
+        .report_progress(deps.peer_region, deps.link_number, progress);
 }
 
 fn publish_view(deps: &StreamDeps, core: &StreamCore, feed: &watch::Receiver<Arc<ReplicationState>>) {

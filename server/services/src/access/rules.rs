@@ -76,7 +76,7 @@ macro_rules! rules {
 
 rules! {
     "tidemark.v1" Data {
-        Write => on_table(&[WRITE]),
+        Write | WaitForPeer => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
         Read => on_table(&[READ]),
         Scan | Aggregate | Count | Digest => watched(on_table(&[READ])),

@@ -213,6 +213,7 @@ pub fn wire_shipped(shipped: Shipped) -> wire::ShipResponse {
         cause: shipped.cause,
         complete_hlc: shipped.complete_hlc,
         responded_at_ms: shipped.responded_at_ms,
+        late_below: shipped.late_below,
     }
 }
 
@@ -225,6 +226,7 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
         clock_quarantine: response.clock_ahead,
         cause: response.cause,
         responded_at_ms: response.responded_at_ms,
+        late_below: response.late_below,
     }
 }
 
@@ -306,6 +308,7 @@ mod tests {
             clock_quarantine: true,
             cause: "c".into(),
             responded_at_ms: 4,
+            late_below: 5,
         };
         assert_eq!(shipped(wire_shipped(response.clone())), response);
     }

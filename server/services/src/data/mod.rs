@@ -5,6 +5,7 @@ pub mod count;
 pub mod digest;
 pub mod inline_reads;
 pub mod partition;
+pub mod peer_wait;
 mod query;
 pub mod read;
 pub mod scan;
@@ -85,6 +86,12 @@ impl Data for DataService {
         let (metadata, message) = authorize(request).await?;
         let work = |call| async move { single_row::read_modify_write(&self.context, &call, message).await };
         handle(&self.context, "Data.ReadModifyWrite", &metadata, DATA_TIMEOUT, work).await
+    }
+
+    async fn wait_for_peer(&self, request: Request<v1::WaitForPeerRequest>) -> RpcResult<v1::PeerStatus> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |call| async move { peer_wait::wait_for_peer(&self.context, &call, message).await };
+        handle(&self.context, "Data.WaitForPeer", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn aggregate(&self, request: Request<v1::AggregateRequest>) -> RpcResult<Self::AggregateStream> {

@@ -5,12 +5,13 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token, wire_cell};
+use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::read::FamilyNames;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader_of_row, forwarded_request};
 use prost::Message;
-use tidemark_base::{Error, Reason, limits};
+use tidemark_base::{Error, Reason, WriteKind, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, Tablet};
 
@@ -27,7 +28,9 @@ pub async fn check_and_mutate(
     call: &Call,
     mut request: v1::CheckAndMutateRequest,
 ) -> Result<v1::CheckAndMutateResponse, Failure> {
-    let _bytes = context.admission.write(request.encoded_len())?;
+    let budget = context.admission.write(request.encoded_len())?;
+    // This node waits, not the one that the request is forwarded to.
+    let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
     let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
     request.token = token.to_vec().into();
@@ -52,10 +55,12 @@ pub async fn check_and_mutate(
         Ok((table.clone(), operation))
     };
     let (table, operation) = context.with_table(&request.table, prepare).await?;
+    let wait = PeerWait::prepare_row(&table, wait_ms, &request.row)?;
     let local = |tablet: Tablet| {
         let operation = operation.clone();
         async move {
             context.admission.check_disk()?;
+            tablet.throttle(WriteKind::Conditional).await?;
             tablet.check_and_mutate(operation).await
         }
     };
@@ -70,7 +75,13 @@ pub async fn check_and_mutate(
         }
     };
     let (matched, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
-    Ok(v1::CheckAndMutateResponse { matched, redirect })
+    drop(budget);
+    let peer = confirm(context, call, wait).await;
+    Ok(v1::CheckAndMutateResponse {
+        matched,
+        redirect,
+        peer,
+    })
 }
 
 /// Handles `ReadModifyWrite`.
@@ -79,7 +90,9 @@ pub async fn read_modify_write(
     call: &Call,
     mut request: v1::ReadModifyWriteRequest,
 ) -> Result<v1::ReadModifyWriteResponse, Failure> {
-    let _bytes = context.admission.write(request.encoded_len())?;
+    let budget = context.admission.write(request.encoded_len())?;
+    // This node waits, not the one that the request is forwarded to.
+    let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
     let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
     request.token = token.to_vec().into();
@@ -107,12 +120,14 @@ pub async fn read_modify_write(
         Ok((table.clone(), operation))
     };
     let (table, operation) = context.with_table(&request.table, prepare).await?;
+    let wait = PeerWait::prepare_row(&table, wait_ms, &request.row)?;
     let names = FamilyNames::of(&table.schema);
     let local = |tablet: Tablet| {
         let operation = operation.clone();
         let names = &names;
         async move {
             context.admission.check_disk()?;
+            tablet.throttle(WriteKind::Conditional).await?;
             let written = tablet.read_modify_write(operation).await?;
             let cells = written.into_iter().filter_map(|cell| {
                 let family = names.settings(cell.family)?;
@@ -132,11 +147,14 @@ pub async fn read_modify_write(
         }
     };
     let (mut cells, redirect) = at_leader_of_row(context, call, (table, &request.row), POLICY, local, remote).await?;
+    drop(budget);
+    let peer = confirm(context, call, wait).await;
     cells.sort_by(|a, b| (&a.family, &a.qualifier).cmp(&(&b.family, &b.qualifier)));
     let key = request.row.clone();
     Ok(v1::ReadModifyWriteResponse {
         row: Some(v1::Row { key, cells }),
         redirect,
+        peer,
     })
 }
 

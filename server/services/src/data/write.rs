@@ -14,6 +14,7 @@
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
 use crate::convert::{check_range_deletes, commit_deadline, token};
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
+use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{Call, record_leader_time};
@@ -23,7 +24,7 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::BTreeMap;
-use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, limits};
+use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, WriteKind, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::{Tablet, WriteOptions};
 use tokio::sync::oneshot;
@@ -36,6 +37,8 @@ pub struct Plan {
     /// The tablet that the sender expected to hold the rows, if it no longer exists.
     outdated: Option<TabletId>,
     expanded_bytes: usize,
+    /// The caller of [`execute`] takes this, and waits once it has released what the write holds.
+    pub peer_wait: Option<PeerWait>,
 }
 
 impl Plan {
@@ -58,15 +61,19 @@ pub async fn write(
     request: v1::WriteRequest,
 ) -> Result<v1::WriteResponse, Failure> {
     let bytes = request.encoded_len();
-    let _bytes = context.admission.write(bytes)?;
-    let plan = plan(context, &request).await?;
+    let budget = context.admission.write(bytes)?;
+    let mut plan = plan(context, &request).await?;
     let expansion = context
         .admission
         .write_charge(plan.budget_bytes_min())
         .checked_sub(bytes);
-    let _expansion = expansion.map(|bytes| context.admission.write(bytes)).transpose()?;
+    let expansion = expansion.map(|bytes| context.admission.write(bytes)).transpose()?;
     drop(request);
-    execute(context, call, plan, None).await
+    let wait = plan.peer_wait.take();
+    let mut response = execute(context, call, plan, None).await?;
+    drop((budget, expansion));
+    response.peer = confirm(context, call, wait).await;
+    Ok(response)
 }
 
 /// Validates a request and partitions it by tablet.
@@ -114,7 +121,17 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             Some(batch) => batch.expanded_bytes(),
             None => parts.map(|part| part.batch.expanded_bytes()).sum(),
         };
+        let written = partitioned
+            .tablets
+            .keys()
+            .filter_map(|tablet| table.view.tablets.get(tablet));
+        let peer_wait = PeerWait::prepare(
+            table,
+            request.wait_for_peer_ms,
+            written.map(|tablet| tablet.range.clone()),
+        )?;
         Ok(Plan {
+            peer_wait,
             expanded_bytes,
             table: table.clone(),
             partitioned,
@@ -273,6 +290,7 @@ impl TabletWrite<'_> {
             let plan = Plan {
                 // The request has been admitted already.
                 expanded_bytes: 0,
+                peer_wait: None,
                 partitioned: partition_packed(sub_batch.batch.clone(), &table)?,
                 table,
                 options: self.options,
@@ -300,6 +318,7 @@ impl TabletWrite<'_> {
             let signal = signal.and_then(|signal| signal.lock().take());
             async move {
                 self.context.admission.check_disk()?;
+                tablet.throttle(WriteKind::Plain).await?;
                 self.context
                     .admission
                     .pace(&self.context.clock, batch.bytes().len())
@@ -318,6 +337,7 @@ impl TabletWrite<'_> {
                 tablet: self.tablet.0,
                 // This node has checked the client's request.
                 all_rows: true,
+                wait_for_peer_ms: None,
                 epoch: self.options.epoch,
                 partial_retries: self.options.partial_retries,
                 commit_deadline_ms: self.options.commit_deadline_ms.unwrap_or(0),
@@ -399,6 +419,7 @@ fn merge(partitioned: &Partitioned, parts: Vec<TabletResult>) -> Result<v1::Writ
         rows_written: partitioned.rows.saturating_sub(failed),
         failures: row_failures(&failures),
         redirect,
+        peer: None,
     })
 }
 

@@ -13,6 +13,7 @@
 
 use crate::access::Authorization;
 use crate::context::ServiceContext;
+use crate::data::peer_wait::confirm;
 use crate::data::write::{execute, plan};
 use crate::data::write_order::StreamOrder;
 use crate::rpc::call::{Call, DATA_TIMEOUT, reported_time_ms, spawn_stream};
@@ -143,11 +144,16 @@ impl<'a> WriteStream<'a> {
         Box::pin(async move {
             let timeout = call.remaining();
             let work = async {
-                let ((turn, slots), plan) = planned?;
+                let ((turn, slots), mut plan) = planned?;
+                let wait = plan.peer_wait.take();
                 turn.wait_for_fence().await;
                 let budget = bytes.max(plan.budget_bytes_min());
-                let _bytes = context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?;
-                execute(context, &call, plan, Some((&turn, slots))).await
+                let permit = context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?;
+                let mut response = execute(context, &call, plan, Some((&turn, slots))).await?;
+                // Later requests do not wait for the peers of this one.
+                drop((turn, permit));
+                response.peer = confirm(context, &call, wait).await;
+                Ok::<_, Failure>(response)
             };
             let outcome = tokio::time::timeout(timeout, work).await;
             Completed {

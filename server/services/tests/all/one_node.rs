@@ -259,6 +259,7 @@ async fn single_row_operations_apply_once_per_token() {
         token: vec![1; 16].into(),
         epoch: 0,
         commit_deadline_ms: 0,
+        wait_for_peer_ms: None,
     };
     let matched = async |request: &v1::CheckAndMutateRequest| {
         node.data()
@@ -290,6 +291,7 @@ async fn single_row_operations_apply_once_per_token() {
         token: vec![2; 16].into(),
         epoch: 0,
         commit_deadline_ms: 0,
+        wait_for_peer_ms: None,
     };
     for _ in 0..2 {
         let row = node

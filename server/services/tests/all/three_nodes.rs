@@ -135,6 +135,7 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
         token: vec![token; 16].into(),
         epoch: 0,
         commit_deadline_ms: 0,
+        wait_for_peer_ms: None,
     };
     for (at, node) in world.nodes.iter().enumerate() {
         // Send the same token twice, as after a lost response.

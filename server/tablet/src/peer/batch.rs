@@ -10,7 +10,7 @@
 //!                 | token kind u8 | [write token (peer/write_token.rs)] | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
-//!                 | duplicate u8
+//!                 | duplicate u8 | late_below u32
 //! ```
 //! `first_seq..=last_seq` is the range of feed records that the message covers, even if none has rows for this tablet,
 //! so that the cursors of all tablets under a stream advance. The first message starts at 1 (or after the last
@@ -104,6 +104,8 @@ pub struct RemoteOutcome {
     pub rows_quarantined_now: u64,
     /// True if every covered record had already been accepted.
     pub duplicate: bool,
+    /// The tablet files rows with a lower commit epoch as late writes (R21).
+    pub late_below: u32,
 }
 
 impl RemotePart {
@@ -291,6 +293,7 @@ impl RemoteOutcome {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out.push(u8::from(self.duplicate));
+        out.extend_from_slice(&self.late_below.to_le_bytes());
         out.into()
     }
 
@@ -306,6 +309,7 @@ impl RemoteOutcome {
             rows_applied: r.u64()?,
             rows_quarantined_now: r.u64()?,
             duplicate: r.u8()? != 0,
+            late_below: r.u32()?,
         };
         expect_end(&r)?;
         Ok(outcome)
@@ -403,6 +407,7 @@ mod tests {
             rows_applied: 9,
             rows_quarantined_now: 10,
             duplicate: true,
+            late_below: 11,
         };
         assert_eq!(RemoteOutcome::decode(&outcome.encode()).unwrap(), outcome);
     }

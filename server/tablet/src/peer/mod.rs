@@ -7,6 +7,7 @@ pub(crate) mod history;
 pub(crate) mod inherit;
 pub(crate) mod late;
 pub(crate) mod lineage;
+pub(crate) mod progress;
 pub mod quarantine;
 pub(crate) mod reports;
 pub mod retention;

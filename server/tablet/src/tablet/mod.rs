@@ -1,13 +1,14 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `drained.rs`, `split.rs`, `sync.rs` and `late.rs`.
+//! `replication.rs`, `drained.rs`, `rpo.rs`, `split.rs`, `sync.rs` and `late.rs`.
 
 mod drained;
 mod late;
 mod local_read;
 mod reads;
 mod replication;
+mod rpo;
 mod split;
 mod sync;
 mod writes;

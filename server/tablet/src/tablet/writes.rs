@@ -184,6 +184,7 @@ impl Tablet {
             return Err(error::not_leader(&shared.descriptor, leadership.leader));
         }
         let schema = shared.schema().ok_or_else(error::schema_pending)?;
+        self.check_not_superseded(&schema)?;
         fence::admit(&schema, shared.replication().greatest_epoch, kind, epoch)?;
         // Before the rows: against a time that is in doubt, a correct cell timestamp could be rejected for good.
         shared.check_clock()?;

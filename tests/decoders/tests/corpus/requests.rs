@@ -184,6 +184,7 @@ fn changes_that_read() {
         token: vec![7; 16].into(),
         epoch: 1,
         commit_deadline_ms: 0,
+        wait_for_peer_ms: None,
     };
     let rules = [Rule::Append("xy".into()), Rule::Increment(-1)];
     let rules = rules.map(|rule| v1::ReadModifyWriteRule {
@@ -198,6 +199,7 @@ fn changes_that_read() {
         token: vec![7; 16].into(),
         epoch: 1,
         commit_deadline_ms: 0,
+        wait_for_peer_ms: None,
     };
     corpus::holds(&[
         example("data-request", "check-and-mutate", &check),

@@ -50,7 +50,7 @@ const PEERS: &[Role] = &[GrantedPeer, OtherTablePeer, Impostor];
 const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     (
         "Data",
-        "Write WriteStream",
+        "Write WriteStream WaitForPeer",
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count Digest", READERS),

@@ -233,12 +233,14 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
 /// The response, once the stream's cursor is stored.
 fn outcome(ctx: &ApplyContext<'_>, stream: StreamId, rows: u64, duplicate: bool) -> Bytes {
     let state = &*ctx.state;
+    let writer = state.schema.as_ref().and_then(|schema| schema.writer.as_ref());
     let outcome = RemoteOutcome {
         contiguous_seq: state.cursors.get(&stream).map_or(0, |cursor| cursor.contiguous_seq),
         complete_hlc: state.complete_hlc(stream),
         rows_applied: rows,
         rows_quarantined_now: state.quarantines_of(stream).map(|id| state.pins.rows(id)).sum(),
         duplicate,
+        late_below: writer.map_or(0, |writer| writer.late_below),
     };
     response::ok(&outcome.encode())
 }

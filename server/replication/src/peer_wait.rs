@@ -1,0 +1,183 @@
+//! Waits until the peers have the writes that some tablets have acknowledged (INV-82, ADR 53).
+//!
+//! The wait is separate from the write and has no side effects. So it can be repeated at a new leader or at the
+//! children of a split, and none of its failures can make a completed write look failed.
+
+use crate::call::{TabletMethod, from_body, to_body};
+use crate::protocol::TabletAccess;
+use crate::status::lag::millis;
+use bytes::Bytes;
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_catalog::{Catalog, CatalogView};
+use tidemark_runtime::SharedClock;
+use tidemark_tablet::{Tablet, Unconfirmed};
+use tokio::sync::Semaphore;
+
+/// The longest wait of one request. It is below the timeout of a call between nodes.
+pub const PEER_WAIT_MAX: Duration = Duration::from_secs(20);
+/// How long after the timeout a tablet may still report why the write is unconfirmed.
+const RESPONSE_GRACE: Duration = Duration::from_millis(100);
+/// Pause before a tablet is asked again, after a leader change or a split.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The most calls that one node has waiting at tablets. They share connections with replication itself.
+const CALLS_MAX: usize = 1 << 14;
+
+/// Acknowledged writes of this region.
+#[derive(Clone, Debug)]
+pub struct Receipt {
+    /// The table.
+    pub table: TableId,
+    /// Its commit epoch before the writes.
+    pub epoch: u32,
+    /// Row ranges that cover the writes.
+    pub ranges: Vec<RowRange>,
+}
+
+/// Why writes are not known to be in every peer region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerPending {
+    /// The cause, for people.
+    pub cause: String,
+    /// Waiting longer cannot help.
+    pub permanent: bool,
+}
+
+/// The request of [`TabletMethod::WaitForPeers`].
+#[derive(Clone, PartialEq, prost::Message)]
+struct WaitRequest {
+    #[prost(uint32, tag = "1")]
+    epoch: u32,
+    #[prost(uint64, tag = "2")]
+    timeout_ms: u64,
+}
+
+/// Its response. The default is not a confirmation.
+#[derive(Clone, PartialEq, prost::Message)]
+struct WaitResponse {
+    #[prost(bool, tag = "1")]
+    confirmed: bool,
+    #[prost(bool, tag = "2")]
+    permanent: bool,
+    /// The region that `cause` is about.
+    #[prost(uint32, optional, tag = "3")]
+    peer: Option<u32>,
+    #[prost(string, tag = "4")]
+    cause: String,
+}
+
+impl WaitResponse {
+    fn pending(&self, view: &CatalogView) -> PeerPending {
+        let mut peers = view.peers.iter();
+        let name = peers.find(|(_, peer)| Some(u32::from(peer.region.0)) == self.peer);
+        let cause = match (name, self.peer) {
+            (Some((name, _)), _) => format!("region {name} {}", self.cause),
+            (None, Some(_)) => format!("a peer {}", self.cause),
+            (None, None) => self.cause.clone(),
+        };
+        PeerPending {
+            cause,
+            permanent: self.permanent,
+        }
+    }
+}
+
+/// Serves [`TabletMethod::WaitForPeers`].
+pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let request: WaitRequest = from_body(body)?;
+    let timeout = Duration::from_millis(request.timeout_ms).min(PEER_WAIT_MAX);
+    let unconfirmed = tablet.wait_for_peers(request.epoch, timeout).await?;
+    let (peer, cause): (Option<RegionId>, &str) = match unconfirmed {
+        None => (None, ""),
+        Some(Unconfirmed::NoPeers) => (None, "the table has no live link"),
+        Some(Unconfirmed::Superseded(peer)) => (
+            Some(peer),
+            "has taken over by a failover, and files the write as a late write",
+        ),
+        Some(Unconfirmed::Copying(peer)) => (Some(peer), "is still receiving its initial copy"),
+        Some(Unconfirmed::Quarantined(peer)) => (Some(peer), "has rows of the tablet in quarantine"),
+        Some(Unconfirmed::Behind(peer)) => (Some(peer), "has not acknowledged the write yet"),
+    };
+    Ok(to_body(&WaitResponse {
+        confirmed: unconfirmed.is_none(),
+        permanent: unconfirmed.is_some_and(Unconfirmed::is_permanent),
+        peer: peer.map(|peer| peer.0.into()),
+        cause: cause.to_owned(),
+    }))
+}
+
+/// Runs the waits of one node.
+pub(crate) struct PeerWaiter {
+    catalog: Catalog,
+    tablets: Arc<dyn TabletAccess>,
+    clock: SharedClock,
+    calls: Semaphore,
+}
+
+impl PeerWaiter {
+    pub(crate) fn new(catalog: Catalog, tablets: Arc<dyn TabletAccess>, clock: SharedClock) -> PeerWaiter {
+        PeerWaiter {
+            catalog,
+            tablets,
+            clock,
+            calls: Semaphore::new(CALLS_MAX),
+        }
+    }
+
+    /// Returns `None` once every peer has the writes.
+    pub(crate) async fn wait(&self, receipt: &Receipt, timeout: Duration) -> Option<PeerPending> {
+        let deadline = self.clock.monotonic() + timeout.min(PEER_WAIT_MAX);
+        let mut confirmed: BTreeSet<TabletId> = BTreeSet::new();
+        loop {
+            let view = self.catalog.view();
+            let is_written = |range: &RowRange| receipt.ranges.iter().any(|written| written.overlaps(range));
+            let written = view
+                .tablets_of(receipt.table)
+                .filter(|tablet| is_written(&tablet.range));
+            let mut tablets: Vec<TabletId> = written.map(|tablet| tablet.id).collect();
+            if tablets.is_empty() {
+                let cause = "the table no longer exists".to_owned();
+                return Some(PeerPending { cause, permanent: true });
+            }
+            tablets.retain(|tablet| !confirmed.contains(tablet));
+            let responses = join_all(tablets.iter().map(|tablet| self.ask(*tablet, receipt.epoch, deadline))).await;
+            let mut unconfirmed = Vec::new();
+            for (tablet, response) in tablets.into_iter().zip(responses) {
+                if response.confirmed {
+                    confirmed.insert(tablet);
+                } else {
+                    unconfirmed.push(response);
+                }
+            }
+            let worst = unconfirmed
+                .into_iter()
+                .max_by_key(|response| (response.permanent, response.peer.is_some()))?;
+            if worst.permanent || self.clock.monotonic() + RETRY_INTERVAL >= deadline {
+                return Some(worst.pending(&view));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn ask(&self, tablet: TabletId, epoch: u32, deadline: Duration) -> WaitResponse {
+        let remaining = || deadline.saturating_sub(self.clock.monotonic());
+        let call = async {
+            let _permit = self.calls.acquire().await;
+            let timeout_ms = millis(remaining());
+            let body = to_body(&WaitRequest { epoch, timeout_ms });
+            from_body::<WaitResponse>(self.tablets.call(tablet, TabletMethod::WaitForPeers, body).await?)
+        };
+        let cause = match tokio::time::timeout(remaining() + RESPONSE_GRACE, call).await {
+            Ok(Ok(response)) => return response,
+            Ok(Err(error)) => format!("{tablet} cannot be asked: {}", error.message()),
+            Err(_) => format!("{tablet} did not respond in time"),
+        };
+        WaitResponse {
+            cause,
+            ..WaitResponse::default()
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! `wait_for_peer_ms` and `WaitForPeer`: acknowledging a write only when the peer regions have it (INV-82).
+//!
+//! The node that the client called waits after the write has completed, and has released the write budget and its
+//! place in a stream by then. The wait never fails the write: its result is a `PeerStatus` in the response.
+
+use crate::context::{ServiceContext, TableView};
+use crate::convert::{row_ranges, wire_range};
+use crate::rpc::call::Call;
+use crate::rpc::errors::Failure;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, RowRange, TableId};
+use tidemark_proto::v1;
+use tidemark_replication::Receipt;
+
+/// A wait ends this long before the call's deadline, so that the client gets the write's result instead of a timeout.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
+
+/// A write's request to wait for the peers.
+pub struct PeerWait {
+    receipt: Receipt,
+    timeout: Duration,
+}
+
+impl PeerWait {
+    /// Prepares the wait that a request asks for, if any, for a write within `ranges`. Fails with `NOT_REPLICATED` if
+    /// the table has no live link.
+    pub fn prepare(
+        table: &TableView,
+        timeout_ms: Option<u32>,
+        ranges: impl Iterator<Item = RowRange>,
+    ) -> Result<Option<PeerWait>, Failure> {
+        let Some(timeout_ms) = timeout_ms else { return Ok(None) };
+        if table.schema.peers.is_empty() {
+            let name = &table.name;
+            let message =
+                format!("table {name} has no live link, so no peer can confirm the write; nothing was written");
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::NotReplicated, message)
+                .object(format!("table {name}"))
+                .action(format!(
+                    "write without waiting for a peer, or see: tidemark replication status {name}"
+                ));
+            return Err(error.into());
+        }
+        let receipt = Receipt {
+            table: table.id,
+            epoch: table.schema.epoch,
+            ranges: ranges.collect(),
+        };
+        let timeout = Duration::from_millis(timeout_ms.into());
+        Ok(Some(PeerWait { receipt, timeout }))
+    }
+
+    /// Like [`PeerWait::prepare`], for one row.
+    pub fn prepare_row(table: &TableView, timeout_ms: Option<u32>, row: &[u8]) -> Result<Option<PeerWait>, Failure> {
+        let tablet = timeout_ms.and_then(|_| table.view.route(table.id, row));
+        PeerWait::prepare(table, timeout_ms, tablet.into_iter().map(|tablet| tablet.range.clone()))
+    }
+}
+
+/// Waits as the request asked. Call it once the write has completed.
+pub async fn confirm(context: &ServiceContext, call: &Call, wait: Option<PeerWait>) -> Option<v1::PeerStatus> {
+    // Boxed to keep the future of every write small.
+    Some(Box::pin(status(context, call, wait?)).await)
+}
+
+async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> v1::PeerStatus {
+    let PeerWait { receipt, timeout } = wait;
+    let timeout = timeout.min(call.remaining().saturating_sub(DEADLINE_MARGIN));
+    // No row reached a tablet.
+    if receipt.ranges.is_empty() {
+        return v1::PeerStatus {
+            cause: "nothing was written".to_owned(),
+            permanent: true,
+            ..Default::default()
+        };
+    }
+    let (cause, permanent) = match timeout.is_zero() {
+        true => ("the request left no time to wait".to_owned(), false),
+        false => match context.replicator.wait_for_peers(&receipt, timeout).await {
+            None => {
+                return v1::PeerStatus {
+                    confirmed: true,
+                    ..Default::default()
+                };
+            }
+            Some(pending) => (pending.cause, pending.permanent),
+        },
+    };
+    let receipt = v1::WriteReceipt {
+        region: context.catalog.view().region.0.into(),
+        table_id: receipt.table.0,
+        epoch: receipt.epoch,
+        ranges: receipt.ranges.iter().map(wire_range).collect(),
+    };
+    v1::PeerStatus {
+        confirmed: false,
+        cause,
+        permanent,
+        receipt: Some(receipt),
+    }
+}
+
+/// Handles `WaitForPeer`.
+pub async fn wait_for_peer(
+    context: &ServiceContext,
+    call: &Call,
+    request: v1::WaitForPeerRequest,
+) -> Result<v1::PeerStatus, Failure> {
+    let receipt = request.receipt.unwrap_or_default();
+    let ranges = row_ranges(&receipt.ranges)?;
+    let table = context.with_table(&request.table, |table| Ok(table.clone())).await?;
+    if ranges.is_empty() || (u32::from(table.view.region.0), table.id) != (receipt.region, TableId(receipt.table_id)) {
+        let error = Error::invalid(
+            Reason::RequestInvalid,
+            "the receipt is not from this table in this region",
+        );
+        return Err(error
+            .action("send the unchanged receipt to the region that took the write")
+            .into());
+    }
+    let wait = PeerWait {
+        receipt: Receipt {
+            table: table.id,
+            epoch: receipt.epoch,
+            ranges,
+        },
+        timeout: Duration::from_millis(request.timeout_ms.into()),
+    };
+    Ok(status(context, call, wait).await)
+}
