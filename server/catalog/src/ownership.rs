@@ -87,7 +87,7 @@ pub enum OwnershipChange {
         #[serde(with = "serde_adapter")]
         mode: ReplicationMode,
     },
-    /// Makes this region the owner without the owner's consent (R21).
+    /// Makes this region the owner without the owner's consent (R21). A throttling max-rpo only alerts afterwards.
     Failover {
         /// The expected [`Ownership::epoch`].
         epoch: u32,

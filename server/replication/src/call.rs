@@ -4,6 +4,7 @@
 //! method needs no change to the gRPC services. Every method must be safe to retry.
 
 use crate::copy::CopyScope;
+use crate::dr::peer::OwnerRequest;
 use crate::link::round::{JoinRequest, StatusRequest};
 use crate::protocol::{PeerLink, RegionIdentity, TabletAccess};
 use crate::status::sync::ProgressRequest;
@@ -78,6 +79,18 @@ methods! {
         /// Reports the streams that have nothing to ship.
         Heartbeat = 80,
 
+        // Ownership: 100 to 104.
+        /// Makes the peer fetch the caller's ownership epoch and give it to its tablets.
+        SyncOwner = 100,
+        /// Like `SyncOwner`, but fails if the peer cannot take writes.
+        CheckTarget = 101,
+        /// Makes a former owner wait until the target of a switchover has its writes.
+        DrainOwner = 102,
+        /// Runs a switchover in the owner.
+        Switchover = 103,
+        /// Changes the mode in the owner.
+        SetMode = 104,
+
         // Disaster recovery status: 105 to 109.
         /// Asks whether the peer could take over some tables.
         DrStatus = 105,
@@ -109,6 +122,10 @@ methods! {
         /// Writes the entries of a repair.
         Repair = 41,
 
+        // Ownership: 100 to 104.
+        /// Waits until a peer has the tablet's rows.
+        Drain = 100,
+
         // Late writes: 110 to 114.
         /// Asks for the size of the list of late writes.
         LateTotals = 110,
@@ -133,6 +150,11 @@ impl PeerMethod {
             PeerMethod::CopyFilter | PeerMethod::FinishCopy => from_body::<CopyScope>(body)?.table,
             PeerMethod::CopyProgress => from_body::<ProgressRequest>(body)?.table,
             PeerMethod::Verify => from_body::<RegionRequest>(body)?.table,
+            PeerMethod::SyncOwner
+            | PeerMethod::CheckTarget
+            | PeerMethod::DrainOwner
+            | PeerMethod::Switchover
+            | PeerMethod::SetMode => from_body::<OwnerRequest>(body)?.table,
             PeerMethod::DrStatus | PeerMethod::SchemaChanged | PeerMethod::Heartbeat => return Ok(None),
         }))
     }

@@ -26,6 +26,7 @@
 //! | [`link`] | enabling, resyncing, disabling and pausing links; sync rounds, moves, rollbacks and the mesh |
 //! | [`verify`] | comparing a table with a peer, and repairing it |
 //! | `late` | reads and clears a table's list of late writes |
+//! | `dr` | switchover, failover and changes of mode |
 //! | `grants` | keeps a table from a peer that is not granted it |
 //! | `peer_wait` | waits until the peers have a write |
 //! | `backlog` | the disk budget of each link |
@@ -62,6 +63,7 @@ pub mod verify;
 pub use backlog::DiskSpace;
 pub use call::{PeerMethod, TabletMethod};
 pub use copy::{SalvagedCells, ShipCopy};
+pub use dr::SwitchoverOutcome;
 pub use dr::status::{Candidate, DrStatus};
 pub use late::{LateEntry, LateTotals, LateWrites};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
@@ -70,7 +72,7 @@ pub use protocol::{
     FamilyQuery, LinkNote, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, ShipCodec,
     Shipped, TabletAccess,
 };
-pub use replicator::{Replicator, ReplicatorOptions};
+pub use replicator::{FailoverOutcome, Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;
 pub use status::lag::Lag;
 pub use status::report::{

@@ -4,12 +4,16 @@
 mod copies;
 mod dr_status;
 mod links;
+mod owners;
+
+pub use owners::FailoverOutcome;
 
 use crate::backlog::{BacklogGuard, DiskSpace};
 use crate::call::{PeerMethod, from_body, to_body};
 use crate::copy::copier::Copier;
 use crate::copy::salvage;
 use crate::copy::target::CopyTarget;
+use crate::dr::Owners;
 use crate::grants::Grants;
 use crate::link::admin::LinkAdmin;
 use crate::link::home::Location;
@@ -87,6 +91,7 @@ struct Inner {
     peer_waiter: PeerWaiter,
     admin: Arc<LinkAdmin>,
     rounds: Arc<Driver>,
+    owners: Arc<Owners>,
     location: Location,
     verifier: Verifier,
     monitor: Arc<Monitor>,
@@ -172,6 +177,13 @@ impl Replicator {
             timeout: Duration::from_millis(settings.admin_timeout_ms),
         });
         let rounds = Driver::spawn(admin.clone(), location.clone(), &options.tasks, stop.clone());
+        let owners = Owners::spawn(
+            admin.clone(),
+            monitor.clone(),
+            location.clone(),
+            &options.tasks,
+            stop.clone(),
+        );
         let inner = Arc::new(Inner {
             catalog: options.catalog.clone(),
             tablets: options.tablets.clone(),
@@ -185,6 +197,7 @@ impl Replicator {
             peer_waiter,
             admin,
             rounds,
+            owners,
             location,
             verifier,
             monitor,
@@ -314,6 +327,11 @@ impl Replicator {
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
             PeerMethod::DrStatus => self.on_dr_status(&from, body).await,
             PeerMethod::Verify => self.inner.verifier.on_call(&from, body).await,
+            PeerMethod::SyncOwner
+            | PeerMethod::CheckTarget
+            | PeerMethod::DrainOwner
+            | PeerMethod::Switchover
+            | PeerMethod::SetMode => Box::pin(self.inner.owners.on_call(&from, method, body)).await,
             PeerMethod::Heartbeat => {
                 let (receiver, grants) = (&self.inner.receiver, &self.inner.admin.grants);
                 Ok(to_body(&receiver.on_heartbeat(&from, grants, &from_body(body)?)?))

@@ -21,6 +21,7 @@ pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result
         TabletMethod::LateWrites => late::serve_page(tablet, body).await,
         TabletMethod::ClearLateWrites => late::serve_clear(tablet, body).await,
         TabletMethod::WaitForPeers => crate::peer_wait::serve(tablet, body).await,
+        TabletMethod::Drain => crate::dr::drain::serve(tablet, body).await,
         TabletMethod::Verify => crate::verify::tablet::serve(tablet, body).await,
         TabletMethod::Repair => crate::verify::tablet::repair(tablet, body).await,
     }

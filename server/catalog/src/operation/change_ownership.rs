@@ -17,6 +17,13 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, change: &OwnershipCha
         None if matches!(change, OwnershipChange::Merge(_)) => return Ok(Outcome::unchanged(CommandOutput::Done)),
         None => return Err(conflict(table, "the table has no owner")),
     };
+    if let (OwnershipChange::Failover { .. }, Some(limit)) = (change, &mut table.max_rpo)
+        && limit.throttle
+    {
+        // The old owner is presumably lost, so its lag would stop all writes.
+        limit.throttle = false;
+        table.max_rpo_stamp = now.above(table.max_rpo_stamp);
+    }
     let (changed, output) = (store(table, next), CommandOutput::Done);
     Ok(Outcome { changed, output })
 }

@@ -1,3 +1,142 @@
 //! Disaster recovery: changes of a table's owner and mode (R20 to R22, ADR 49).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `learn` | takes ownership from the responses of peers |
+//! | `peer` | the calls between regions |
+//! | `switchover`, `drain` | the planned change of owner, and its recovery after a crash |
+//! | `mode` | the change of mode |
+//! | `hold` | keeps a restarted or thawed owner from writing before it has asked its peers |
+//! | `status` | whether a failover is safe |
+//!
+//! The catalog decides every change with a conditional command, so any number of nodes may drive the same one.
 
+pub(crate) mod drain;
+mod hold;
+pub(crate) mod learn;
+mod mode;
+pub(crate) mod peer;
 pub(crate) mod status;
+mod switchover;
+
+pub use switchover::SwitchoverOutcome;
+
+use crate::link::admin::LinkAdmin;
+use crate::link::home::Location;
+use crate::link::monitor::Monitor;
+use hold::Hold;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_catalog::{CatalogView, Command, Ownership, OwnershipChange, TableRecord};
+use tidemark_runtime::{CancellationToken, Tasks};
+
+/// How long a region waits to hear of newer epochs. A dead peer must not delay it for longer.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a region's tablets may take to apply a schema. It allows for an election.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed call. The path without failures has no delays.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// This node's part in the ownership of tables.
+pub(crate) struct Owners {
+    admin: Arc<LinkAdmin>,
+    monitor: Arc<Monitor>,
+    location: Location,
+    hold: Hold,
+}
+
+impl Owners {
+    /// Starts the background work, which runs until `stop`.
+    pub(crate) fn spawn(
+        admin: Arc<LinkAdmin>,
+        monitor: Arc<Monitor>,
+        location: Location,
+        tasks: &Tasks,
+        stop: CancellationToken,
+    ) -> Arc<Owners> {
+        let owners = Arc::new(Owners {
+            hold: Hold::new(&admin.clock),
+            admin,
+            monitor,
+            location,
+        });
+        let running = owners.clone();
+        tasks.spawn("table-owners", async move {
+            let work = futures::future::join3(running.tick(), running.release_holds(), running.resume_switchovers());
+            stop.run_until_cancelled(work).await;
+        });
+        owners
+    }
+
+    /// Brings this node's view of a table's ownership up to date with the catalog and with the peers that respond,
+    /// and returns those peers.
+    pub(crate) async fn refresh(&self, table: &str) -> Result<BTreeSet<String>> {
+        self.admin.catalog.read_barrier().await?;
+        let view = self.admin.catalog.view();
+        let peers = owned(&view, table)?.0.links.keys().collect();
+        Ok(self.monitor.ask_all(&view, peers, true, REFRESH_TIMEOUT).await)
+    }
+
+    pub(crate) async fn change(&self, table: TableId, change: OwnershipChange) -> Result<()> {
+        let command = Command::ChangeOwnership { table, change };
+        self.admin.catalog.execute(command).await.map(|_| ())
+    }
+
+    /// Returns once the table's tablets in this region have its current ownership.
+    pub(crate) async fn push(&self, table: TableId) -> Result<()> {
+        let pushed = tokio::time::timeout(PUSH_TIMEOUT, self.admin.push_schema(table, PUSH_TIMEOUT)).await;
+        pushed.unwrap_or_else(|_| {
+            let message = "not all tablets of the table have a leader that commits";
+            Err(Error::unavailable(Reason::NoLeader, message, RETRY_DELAY).action("check: tidemark cluster health"))
+        })
+    }
+
+    /// Repeats `attempt` after transient errors, and returns the last of them after `timeout`.
+    async fn retry<T, F>(&self, timeout: Duration, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let (clock, mut last) = (&self.admin.clock, None);
+        let deadline = clock.monotonic() + timeout;
+        loop {
+            let left = deadline.saturating_sub(clock.monotonic());
+            match tokio::time::timeout(left, attempt()).await {
+                Ok(Err(error)) if is_transient(&error) && left > RETRY_DELAY => last = Some(error),
+                Ok(result) => return result,
+                Err(_) => {
+                    let message = format!("no response within {timeout:?}");
+                    return Err(
+                        last.unwrap_or_else(|| Error::unavailable(Reason::PeerUnreachable, message, RETRY_DELAY))
+                    );
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// A table and its ownership. Fails with `NOT_REPLICATED` if it has none.
+pub(crate) fn owned<'a>(view: &'a CatalogView, table: &str) -> Result<(&'a TableRecord, &'a Ownership)> {
+    let record = view.table_or_error(table)?;
+    let ownership = record.owner().ok_or_else(|| {
+        let message = format!("table {table} is not replicated, so it has no primary or home region");
+        Error::new(ErrorKind::FailedPrecondition, Reason::NotReplicated, message)
+            .object(format!("table {table}"))
+            .action(format!("replicate it: tidemark replication enable {table} --peer NAME"))
+    })?;
+    Ok((record, ownership))
+}
+
+fn is_transient(error: &Error) -> bool {
+    let is_unknown = matches!(error.kind(), ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded);
+    (error.kind().is_retryable() || is_unknown) && error.reason() != Reason::SwitchoverPending
+}
+
+/// The error of a command that another change of the ownership prevents.
+fn conflict(table: &str, message: String) -> Error {
+    Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message)
+        .object(format!("table {table}"))
+        .action(format!("check its state: tidemark dr status {table}"))
+}

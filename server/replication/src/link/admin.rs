@@ -72,7 +72,7 @@ pub(crate) struct LinkAdmin {
 impl LinkAdmin {
     /// Links the table with `peer` and with all regions that either is linked with, unless those links exist.
     pub(crate) async fn enable(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
-        let proposal = self.start(table, peer, false, None).await?;
+        let proposal = self.start(table, peer, false, None, options.mode).await?;
         self.set_options(table, peer, options).await?;
         let is_done = self.await_round(table, peer).await?;
         let mut enabled = proposal.enabled;
@@ -94,8 +94,8 @@ impl LinkAdmin {
     ) -> Result<ResyncPlan> {
         let view = self.catalog.view();
         let mut plan = match dry_run {
-            true => self.propose(table, peer, true).await?.resync,
-            false => self.start(table, peer, true, request).await?.resync,
+            true => self.propose(table, peer, true, None).await?.resync,
+            false => self.start(table, peer, true, request, None).await?.resync,
         };
         let is_linked = |other: &&TableRecord| other.name != table && other.links.contains_key(peer);
         if plan.new_cluster {
@@ -110,10 +110,17 @@ impl LinkAdmin {
     }
 
     /// Plans a round and joins it, unless `enable` has nothing to do or `request` has already started one.
-    async fn start(&self, table: &str, peer: &str, resync: bool, request: Option<u64>) -> Result<Proposal> {
+    async fn start(
+        &self,
+        table: &str,
+        peer: &str,
+        resync: bool,
+        request: Option<u64>,
+        mode: Option<ReplicationMode>,
+    ) -> Result<Proposal> {
         let mut attempts = 0;
         loop {
-            let mut proposal = self.propose(table, peer, resync).await?;
+            let mut proposal = self.propose(table, peer, resync, mode).await?;
             let latest = proposal
                 .survey
                 .coordinator()

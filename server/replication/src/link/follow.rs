@@ -11,6 +11,7 @@
 //! nudge only saves time: if it is lost, the monitor's next poll does the same.
 
 use crate::call::PeerMethod;
+use crate::dr::learn;
 use crate::link::drift;
 use crate::link::monitor::{Monitor, POLL_TIMEOUT};
 use crate::protocol::RegionIdentity;
@@ -131,10 +132,13 @@ impl Monitor {
     }
 }
 
-/// For each peer, the fingerprints of the tables whose families it may merge.
+/// For each peer, the fingerprints of the families and ownerships that it may merge.
 fn offers(view: &CatalogView) -> BTreeMap<String, Vec<u64>> {
     let mut all: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for table in view.tables.values() {
+        for peer in table.links.keys() {
+            all.entry(peer.clone()).or_default().extend(learn::fingerprint(table));
+        }
         for (peer, _) in table.links.iter().filter(|(_, link)| drift::sends_schema(link)) {
             let fingerprint = drift::fingerprint(&table.name, &TableFamilies::of(table));
             all.entry(peer.clone()).or_default().push(fingerprint);

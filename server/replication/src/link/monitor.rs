@@ -1,8 +1,9 @@
-//! Asks each linked peer about its side of the links: copies its rollback and expiry marks, merges its families, and
-//! learns its part of the mesh.
+//! Asks each linked peer about its side of the links: copies its rollback and expiry marks, merges its ownership and
+//! families, and learns its part of the mesh.
 //!
 //! Only responses count, never requests, so a copy of the peer at other addresses has no influence.
 
+use crate::dr::learn::{self, Reported};
 use crate::grants::Grants;
 use crate::link::drift::{Drift, PeerFamilies};
 use crate::link::follow::{self, Nudges};
@@ -19,7 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::TableId;
-use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, LinkRecord, PeerRecord, TableFamilies, TableRecord};
+use tidemark_catalog::{
+    Catalog, CatalogView, Command, LinkChange, LinkRecord, Ownership, PeerRecord, TableFamilies, TableRecord,
+};
 
 /// Delay between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +47,7 @@ pub(crate) struct Monitor {
     grants: Grants,
     pub(super) location: Location,
     pub(super) nudges: Nudges,
+    pub(crate) reported: Reported,
     /// The number of requests so far.
     requests: AtomicU64,
     /// Each linked peer's response to the latest request that it has answered.
@@ -58,6 +62,7 @@ impl Monitor {
             grants,
             location,
             nudges: Nudges::default(),
+            reported: Reported::default(),
             requests: AtomicU64::new(0),
             responses: Mutex::default(),
         }
@@ -174,7 +179,7 @@ impl Monitor {
     }
 
     /// Returns the peers that responded in time.
-    pub(super) async fn ask_all(
+    pub(crate) async fn ask_all(
         &self,
         view: &CatalogView,
         peers: BTreeSet<&String>,
@@ -206,6 +211,7 @@ impl Monitor {
         let fingerprints = linked
             .iter()
             .map(|(table, _, ours)| drift::fingerprint(&table.name, ours))
+            .chain(linked.iter().filter_map(|(table, ..)| learn::fingerprint(table)))
             .collect();
         let query = FamilyQuery {
             fingerprints,
@@ -240,6 +246,8 @@ impl Monitor {
                 all.insert(peer.name.clone(), latest);
             }
         }
+        let links = linked.iter().map(|(table, link, _)| (*table, *link)).collect();
+        self.reported.merge(&self.catalog, links, &response.links).await;
         for (table, link, _) in &linked {
             if let Some(note) = note_of(link, &response.links) {
                 self.copy_marks(&table.name, &peer.name, link, note).await;
@@ -284,12 +292,27 @@ fn note_of<'a>(link: &LinkRecord, notes: &'a [LinkNote]) -> Option<&'a LinkNote>
 pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerprints: &[u64]) -> Vec<LinkNote> {
     let theirs: BTreeSet<u64> = fingerprints.iter().copied().collect();
     let note = |table: &TableRecord| {
-        let link = table.links.get(peer).filter(|_| grants.allow(peer, &table.name))?;
+        let differs = learn::fingerprint(table).is_some_and(|ours| !theirs.is_empty() && !theirs.contains(&ours));
+        let ownership = table.ownership.as_ref().filter(|_| differs);
+        let Some(link) = table.links.get(peer) else {
+            // The link with a lost primary may have been removed. It must still learn of its successor if it returns.
+            let ownership = ownership.filter(|ours| ours.former_owners.contains(peer))?;
+            return Some(LinkNote {
+                table_id: table.id,
+                token: 0,
+                expired: false,
+                rolled_back: None,
+                other_peers: Vec::new(),
+                families: None,
+                schema_held: true,
+                ownership: Some(ownership.shared()),
+            });
+        };
         let (rolled_back, schema_held) = (link.rolled_back, !drift::sends_schema(link));
         let differs =
             |ours: &TableFamilies| !theirs.is_empty() && !theirs.contains(&drift::fingerprint(&table.name, ours));
         let families = Some(TableFamilies::of(table)).filter(differs);
-        (schema_held || families.is_some() || table.links.len() > 1).then(|| LinkNote {
+        (schema_held || families.is_some() || ownership.is_some() || table.links.len() > 1).then(|| LinkNote {
             table_id: table.id,
             token: link.token,
             expired: link.has_given_up(),
@@ -301,8 +324,9 @@ pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerp
                 .collect(),
             families,
             schema_held,
-            ownership: None,
+            ownership: ownership.map(Ownership::shared),
         })
     };
-    view.tables.values().filter_map(note).collect()
+    let granted = view.tables.values().filter(|table| grants.allow(peer, &table.name));
+    granted.filter_map(note).collect()
 }

@@ -18,6 +18,9 @@ impl Replicator {
         self.check_home()?;
         let enabled = self.inner.admin.enable(table, peer, options).await?;
         self.inner.monitor.refresh(table).await;
+        if let Some(mode) = options.mode {
+            Box::pin(self.enable_mode(table, mode)).await?;
+        }
         Ok(enabled)
     }
 

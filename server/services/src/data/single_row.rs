@@ -61,6 +61,9 @@ pub async fn check_and_mutate(
         async move {
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
+            context
+                .replicator
+                .check_tablet_writer(&tablet, WriteKind::Conditional)?;
             tablet.check_and_mutate(operation).await
         }
     };
@@ -128,6 +131,9 @@ pub async fn read_modify_write(
         async move {
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
+            context
+                .replicator
+                .check_tablet_writer(&tablet, WriteKind::Conditional)?;
             let written = tablet.read_modify_write(operation).await?;
             let cells = written.into_iter().filter_map(|cell| {
                 let family = names.settings(cell.family)?;

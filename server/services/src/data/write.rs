@@ -323,6 +323,7 @@ impl TabletWrite<'_> {
                     .admission
                     .pace(&self.context.clock, batch.bytes().len())
                     .await?;
+                self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
                 let failures = submit(tablet.clone(), batch, self.options, signal).await?.into_iter();
                 Ok(failures
                     .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))

@@ -226,6 +226,12 @@ impl Region for RegionService {
                 // A freeze needs the time. The status is the first call, so a round that would stall never starts.
                 self.context.check_clock()?;
             }
+            if method == PeerMethod::CheckTarget {
+                self.context.check_clock()?;
+                self.context.admission.check_disk()?;
+            }
+            // These change the catalog themselves, and a switchover that was rolled back must not start again.
+            let is_command = matches!(method, PeerMethod::Switchover | PeerMethod::SetMode);
             let revision = self.context.catalog.view().revision;
             let attempt = || {
                 self.context
@@ -234,7 +240,9 @@ impl Region for RegionService {
             };
             let body = match attempt().await {
                 // A rejection counts only if it is based on an up-to-date view.
-                Err(error) if is_link_gone(&error) && self.is_stale(revision).await? => attempt().await?,
+                Err(error) if !is_command && is_link_gone(&error) && self.is_stale(revision).await? => {
+                    attempt().await?
+                }
                 response => response?,
             };
             Ok(wire::CallResponse { body })

@@ -191,7 +191,7 @@ impl LinkAdmin {
                 let Some((peer, _)) = table.live_links().next() else {
                     return Ok(None);
                 };
-                let proposal = self.propose(&table.name, peer, round.plan.resync).await?;
+                let proposal = self.propose(&table.name, peer, round.plan.resync, None).await?;
                 return self.begin(&proposal).await.map(|()| None);
             }
             peers => peers?,

@@ -18,6 +18,7 @@ pub(crate) mod families;
 #[cfg(test)]
 mod fixture;
 pub(crate) mod member;
+mod owner;
 pub(crate) mod plan;
 pub(crate) mod progress;
 pub(crate) mod start;

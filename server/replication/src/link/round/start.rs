@@ -6,7 +6,7 @@ use super::{MemberState, StatusRequest};
 use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan, known_peer};
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
 use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies};
 
 /// A round that has been planned. Nothing has changed yet.
@@ -22,7 +22,7 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    fn of(survey: Survey, peer: &str, now: Stamp) -> Result<Proposal> {
+    fn of(survey: Survey, peer: &str, now: Stamp, mode: Option<ReplicationMode>) -> Result<Proposal> {
         survey.check()?;
         let here = survey.coordinator();
         let table = here.table.as_ref();
@@ -60,7 +60,10 @@ impl Proposal {
         }
         Ok(Proposal {
             table: table.id,
-            plan: survey.plan(&unlinking),
+            plan: RoundPlan {
+                ownership: Some(survey.ownership(mode)?),
+                ..survey.plan(&unlinking)
+            },
             survey,
             families,
             enabled,
@@ -71,7 +74,13 @@ impl Proposal {
 
 impl LinkAdmin {
     /// Plans a round with `peer` and all regions that are linked with a member. All of them must respond.
-    pub(crate) async fn propose(&self, table: &str, peer: &str, resync: bool) -> Result<Proposal> {
+    pub(crate) async fn propose(
+        &self,
+        table: &str,
+        peer: &str,
+        resync: bool,
+        mode: Option<ReplicationMode>,
+    ) -> Result<Proposal> {
         self.catalog.read_barrier().await?;
         let view = self.catalog.view();
         view.table_or_error(table)?;
@@ -96,7 +105,7 @@ impl LinkAdmin {
         }
         let table = table.to_owned();
         let now = Stamp::new(self.clock.now_ms(), view.region);
-        Proposal::of(Survey { table, members, resync }, peer, now)
+        Proposal::of(Survey { table, members, resync }, peer, now, mode)
     }
 
     /// Joins the planned round. From then on it continues in the background, also after a crash.

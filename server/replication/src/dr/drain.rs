@@ -1,0 +1,68 @@
+//! Waits until a peer has the rows that this region's tablets have written.
+
+use super::Owners;
+use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{Error, Reason, RegionId, Result, TableId, TabletId};
+use tidemark_catalog::CatalogView;
+use tidemark_tablet::Tablet;
+
+/// The longest that a tablet's leader waits in one call; below the timeout of calls between nodes.
+const CALL_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The request of [`TabletMethod::Drain`]. The response is a `bool`: false if the wait timed out.
+#[derive(Clone, PartialEq, prost::Message)]
+struct DrainRequest {
+    #[prost(uint32, tag = "1")]
+    peer: u32,
+    /// The schema revision that the tablet must have applied.
+    #[prost(uint64, tag = "2")]
+    revision: u64,
+}
+
+/// Serves [`TabletMethod::Drain`].
+pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+    let request: DrainRequest = from_body(body)?;
+    let invalid = |_| Error::invalid(Reason::RegionInvalid, "the region ID is out of range");
+    let peer = RegionId(u16::try_from(request.peer).map_err(invalid)?);
+    let drained = tokio::time::timeout(CALL_WAIT_MAX, tablet.wait_drained(peer, request.revision)).await;
+    Ok(to_body(&drained.ok().transpose()?.is_some()))
+}
+
+impl Owners {
+    /// Returns true once every tablet has applied `revision` and `peer` has applied its rows up to then, and false
+    /// after `timeout`.
+    pub(super) async fn drain(&self, table: TableId, peer: RegionId, revision: u64, timeout: Duration) -> Result<bool> {
+        let request = &DrainRequest {
+            peer: u32::from(peer.0),
+            revision,
+        };
+        let all = |view: Arc<CatalogView>| {
+            let tablets: Vec<TabletId> = view.tablets_of(table).map(|tablet| tablet.id).collect();
+            try_join_all(
+                tablets
+                    .into_iter()
+                    .map(move |tablet| self.drain_tablet(tablet, request)),
+            )
+        };
+        let drained = tokio::time::timeout(timeout, across_splits(&self.admin.catalog, all)).await;
+        Ok(drained.ok().transpose()?.is_some())
+    }
+
+    /// Waits out leader changes. The caller bounds it.
+    async fn drain_tablet(&self, tablet: TabletId, request: &DrainRequest) -> Result<()> {
+        let (tablets, clock) = (&*self.admin.tablets, &self.admin.clock);
+        loop {
+            match call_tablet::<bool>(tablets, clock, tablet, TabletMethod::Drain, request).await {
+                Ok(true) => return Ok(()),
+                Err(error) if error.reason() == Reason::TabletSplit || !super::is_transient(&error) => {
+                    return Err(error);
+                }
+                Ok(false) | Err(_) => tokio::time::sleep(super::RETRY_DELAY).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Holds the restricted writes of a node that has started or was paused, until it has asked its peers (R21).
+//!
+//! Another region may have been promoted meanwhile. The hold ends after one attempt even if that fails, because a dead
+//! peer must not stop the primary.
+
+use super::{Owners, REFRESH_TIMEOUT, RETRY_DELAY};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tidemark_base::{Error, Reason, Result, WriteKind};
+use tidemark_catalog::TableRecord;
+use tidemark_runtime::SharedClock;
+use tidemark_runtime::clock::next_tick;
+use tidemark_tablet::Tablet;
+use tokio::sync::Notify;
+
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// A gap of this length between two signs of life counts as a pause of the process.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// How often a peer is asked within one attempt. The first request after a pause may find a dead connection.
+const REQUESTS_MAX: usize = 3;
+
+/// A reading of both clocks. The monotonic clock may stand still while a machine is suspended.
+#[derive(Clone, Copy)]
+struct Now {
+    monotonic: Duration,
+    wall: Duration,
+}
+
+impl Now {
+    fn of(clock: &SharedClock) -> Now {
+        Now {
+            monotonic: clock.monotonic(),
+            wall: Duration::from_millis(clock.now_ms()),
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Phase {
+    Open,
+    /// The peers must be asked. `again` is set if a pause has spoiled the first attempt.
+    Due {
+        again: bool,
+    },
+    Asking {
+        again: bool,
+    },
+}
+
+struct State {
+    seen: Now,
+    phase: Phase,
+}
+
+impl State {
+    /// Records that the process runs.
+    fn observe(&mut self, now: Now) {
+        let monotonic = now.monotonic.saturating_sub(self.seen.monotonic);
+        let gap = monotonic.max(now.wall.saturating_sub(self.seen.wall));
+        self.seen = now;
+        match self.phase {
+            Phase::Open if gap >= PAUSE_MIN => self.phase = Phase::Due { again: false },
+            // Only once, or a process that is starved of CPU would never write.
+            Phase::Asking { again: false } if gap >= PAUSE_MIN => self.phase = Phase::Due { again: true },
+            _ => {}
+        }
+    }
+
+    /// Ends the running attempt, if there is one. Returns true if another one starts.
+    fn advance(&mut self, now: Now) -> bool {
+        self.observe(now);
+        self.phase = match self.phase {
+            Phase::Due { again } => Phase::Asking { again },
+            Phase::Open | Phase::Asking { .. } => Phase::Open,
+        };
+        self.phase != Phase::Open
+    }
+}
+
+/// Whether this node may have missed a failover.
+pub(super) struct Hold {
+    state: Mutex<State>,
+    due: Notify,
+}
+
+impl Hold {
+    pub(super) fn new(clock: &SharedClock) -> Hold {
+        let (seen, phase) = (Now::of(clock), Phase::Due { again: false });
+        Hold {
+            state: Mutex::new(State { seen, phase }),
+            due: Notify::new(),
+        }
+    }
+
+    /// The write path detects a pause itself, because it may run before the next tick.
+    fn is_held(&self, clock: &SharedClock) -> bool {
+        let mut state = self.state.lock();
+        state.observe(Now::of(clock));
+        if matches!(state.phase, Phase::Due { .. }) {
+            self.due.notify_one();
+        }
+        state.phase != Phase::Open
+    }
+
+    fn advance(&self, clock: &SharedClock) -> bool {
+        self.state.lock().advance(Now::of(clock))
+    }
+}
+
+impl Owners {
+    /// See [`crate::Replicator::check_writer`].
+    pub(crate) fn check_writer(&self, table: &TableRecord, kind: WriteKind) -> Result<()> {
+        let Some(ours) = table.owner().filter(|_| !table.links.is_empty()) else {
+            return Ok(());
+        };
+        let is_outdated = self
+            .monitor
+            .reported
+            .newer(table)
+            .is_some_and(|newer| newer.mode.restricts(kind));
+        let is_owner = ours.mode.restricts(kind) && ours.owner == self.admin.catalog.view().region;
+        match is_outdated || (is_owner && self.hold.is_held(&self.admin.clock)) {
+            true => Err(held(table)),
+            false => Ok(()),
+        }
+    }
+
+    /// See [`crate::Replicator::check_tablet_writer`].
+    pub(crate) fn check_tablet_writer(&self, tablet: &Tablet, kind: WriteKind) -> Result<()> {
+        let view = self.admin.catalog.view();
+        let Some(table) = view.table_by_id(tablet.descriptor().table) else {
+            return Ok(());
+        };
+        self.check_writer(table, kind)?;
+        let is_foreign = table
+            .owner()
+            .is_some_and(|ours| ours.mode.restricts(kind) && ours.owner != view.region);
+        // If the tablet disagrees, either it or this node's view is behind.
+        match is_foreign && tablet.schema().is_some_and(|schema| schema.allows(kind)) {
+            true => Err(held(table)),
+            false => Ok(()),
+        }
+    }
+
+    /// Shows that the process runs. Never returns.
+    pub(super) async fn tick(&self) {
+        loop {
+            next_tick(&self.admin.clock, TICK_INTERVAL).await;
+            self.hold.is_held(&self.admin.clock);
+        }
+    }
+
+    /// Asks the peers whenever writes are held. Never returns.
+    pub(super) async fn release_holds(&self) {
+        loop {
+            while self.hold.advance(&self.admin.clock) {
+                if tokio::time::timeout(REFRESH_TIMEOUT, self.ask_peers()).await != Ok(true) {
+                    tracing::info!("not all peers have confirmed the owners of their tables; writes continue");
+                }
+            }
+            self.hold.due.notified().await;
+        }
+    }
+
+    /// Returns whether all peers responded.
+    async fn ask_peers(&self) -> bool {
+        let view = self.admin.catalog.view();
+        let mut peers: BTreeSet<&String> = view.tables.values().flat_map(|table| table.links.keys()).collect();
+        for _ in 0..REQUESTS_MAX {
+            let responded = self.monitor.ask_all(&view, peers.clone(), true, REFRESH_TIMEOUT).await;
+            peers.retain(|peer| !responded.contains(*peer));
+            if peers.is_empty() {
+                return true;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        false
+    }
+}
+
+fn held(table: &TableRecord) -> Error {
+    let message = format!("this node is confirming which region owns table {}", table.name);
+    Error::unavailable(Reason::WritesFenced, message, Duration::from_millis(20))
+        .object(format!("table {}", table.name))
+        .action("retry")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Now {
+        let time = Duration::from_millis(ms);
+        Now {
+            monotonic: time,
+            wall: time,
+        }
+    }
+
+    fn open() -> State {
+        State {
+            seen: at(0),
+            phase: Phase::Open,
+        }
+    }
+
+    #[test]
+    fn only_a_gap_starts_a_hold() {
+        let mut state = open();
+        (1..10).for_each(|tick| state.observe(at(tick * 999)));
+        assert_eq!(state.phase, Phase::Open);
+        state.observe(at(10_000));
+        assert!(state.advance(at(10_001)));
+        assert!(!state.advance(at(10_100)));
+    }
+
+    #[test]
+    fn a_suspended_machine_is_noticed_on_the_wall_clock() {
+        let mut state = open();
+        state.observe(Now {
+            wall: Duration::from_secs(60),
+            ..at(100)
+        });
+        assert_eq!(state.phase, Phase::Due { again: false });
+    }
+
+    #[test]
+    fn a_pause_during_the_attempt_repeats_it_once() {
+        let mut state = open();
+        let attempts = (1..10).take_while(|step| state.advance(at(step * 5_000))).count();
+        assert_eq!((attempts, state.phase), (2, Phase::Open));
+    }
+}

@@ -1,0 +1,376 @@
+//! Moves a table's ownership without loss (R22).
+//!
+//! ```text
+//! owner                                              target
+//! check, and wait for the lag ── CheckTarget ──────> complete, and its tablets commit
+//! BeginSwitchover: fenced
+//! drain ──────────────────────── Ship, CheckTarget ─>
+//! CommitSwitchover: the decision
+//! confirm ────────────────────── SyncOwner ────────> fetches the new epoch, gives it to its tablets
+//! ```
+//!
+//! Writes pause for the drain (one or two round trips) and the confirmation (two).
+
+use super::peer::{OwnerRequest, check_epoch};
+use super::status::report::is_incomplete;
+use super::{Owners, conflict, owned};
+use crate::call::PeerMethod;
+use crate::link::round::MemberState;
+use futures::future::{join, try_join, try_join_all};
+use futures::stream::{FuturesUnordered, StreamExt};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_catalog::{LinkRecord, LinkState, Ownership, OwnershipChange, Switchover, TableRecord};
+
+const DRAIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// How long the target may take to respond, before the fence and after the decision.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(8);
+/// The catalog's leader joins a switchover that has been draining for this long, in case its driver has died.
+const RESUME_DELAY: Duration = Duration::from_millis(500);
+
+/// The result of a switchover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwitchoverOutcome {
+    /// The previous owner; the new one if it owned the table already.
+    pub from: String,
+    /// The ownership afterwards.
+    pub ownership: Ownership,
+    /// From the fence until the new owner's confirmation; zero if another call set the fence.
+    pub paused: Duration,
+}
+
+/// The drain timeout to use for a requested one.
+pub(super) fn clamp(timeout: Duration) -> Duration {
+    match timeout.is_zero() {
+        true => DRAIN_TIMEOUT_DEFAULT,
+        false => timeout.min(DRAIN_TIMEOUT_MAX),
+    }
+}
+
+impl Owners {
+    /// See [`crate::Replicator::switchover`].
+    pub(crate) async fn switchover(&self, table: &str, to: &str, timeout: Duration) -> Result<SwitchoverOutcome> {
+        let (responded, timeout) = (self.refresh(table).await?, clamp(timeout));
+        let view = self.admin.catalog.view();
+        let (record, ours) = owned(&view, table)?;
+        if to != view.region_name {
+            link_with(record, to)?;
+        }
+        let owner = &ours.owner_name;
+        if ours.owner == view.region || owner == to {
+            return self.switch_here(table, to, timeout).await;
+        }
+        if !responded.contains(owner) {
+            let message = format!("the switchover did not start: the owner {owner} does not respond or is not linked");
+            return Err(
+                Error::new(ErrorKind::FailedPrecondition, Reason::SwitchoverAborted, message)
+                    .object(format!("table {table}"))
+                    .action(format!(
+                        "if {owner} is lost, run in region {to}: tidemark dr failover {table}"
+                    )),
+            );
+        }
+        let request = OwnerRequest::new(table, ours.epoch).draining(to, timeout);
+        self.forward(owner, PeerMethod::Switchover, &request, (timeout + TARGET_TIMEOUT) * 2)
+            .await
+    }
+
+    /// Runs a switchover in the owner, or joins the running one, or confirms the one that was decided.
+    pub(super) async fn switch_here(&self, table: &str, to: &str, timeout: Duration) -> Result<SwitchoverOutcome> {
+        let before = self.admin.catalog.view();
+        let (record, ours) = owned(&before, table)?;
+        let mut fenced_at = None;
+        let attempt = match &ours.switchover {
+            Some(running) if running.to == to => self.decide(record.id, running).await,
+            Some(running) => {
+                return Err(conflict(
+                    table,
+                    format!("a switchover to {} is in progress", running.to),
+                ));
+            }
+            None if ours.owner_name == to => Ok(()),
+            None if ours.owner == before.region => self.hand_over(record, ours, to, timeout, &mut fenced_at).await,
+            None => return Err(conflict(table, format!("the table's owner is now {}", ours.owner_name))),
+        };
+        let view = self.admin.catalog.view();
+        let ownership = owned(&view, table)?.1.clone();
+        // Another driver may have decided, so the catalog counts and not this attempt.
+        if ownership.owner_name != to {
+            attempt?;
+            return Err(match ownership.owner == view.region {
+                true => aborted(table, "was rolled back", &lagging(table, to, timeout)),
+                false => conflict(table, format!("{} has taken over the table", ownership.owner_name)),
+            });
+        }
+        let confirmed = match ownership.owner == view.region {
+            true if ownership.restoring => return Err(conflict(table, format!("{to} is still receiving its copy"))),
+            true => self.push(record.id).await,
+            false => self.confirm(record, &ownership).await,
+        };
+        confirmed.map_err(|error| pending(table, to, &error))?;
+        let paused = fenced_at.map_or(Duration::ZERO, |at| self.admin.clock.monotonic().saturating_sub(at));
+        let from = ours.owner_name.clone();
+        tracing::info!(table, from, to, ?paused, "switchover complete");
+        Ok(SwitchoverOutcome {
+            from,
+            ownership,
+            paused,
+        })
+    }
+
+    /// Checks the target, fences and decides. `fenced_at` receives the monotonic time of the fence.
+    async fn hand_over(
+        &self,
+        table: &TableRecord,
+        ours: &Ownership,
+        to: &str,
+        timeout: Duration,
+        fenced_at: &mut Option<Duration>,
+    ) -> Result<()> {
+        let (name, epoch) = (&table.name[..], ours.epoch);
+        let ready = async {
+            self.check_target(table, to, epoch, TARGET_TIMEOUT).await?;
+            try_join(
+                self.catch_up(name, to, timeout),
+                self.drain_former_owners(table, ours, to, timeout),
+            )
+            .await
+        };
+        ready.await.map_err(|error| aborted(name, "did not start", &error))?;
+        *fenced_at = Some(self.admin.clock.monotonic());
+        let begin = OwnershipChange::BeginSwitchover {
+            epoch,
+            to: to.to_owned(),
+            timeout_ms: timeout.as_millis() as u64,
+        };
+        self.change(table.id, begin).await?;
+        match self.running(table.id).filter(|running| running.to == to) {
+            Some(running) => self.decide(table.id, &running).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits, without a fence, until `to` has what this region has written so far.
+    pub(super) async fn catch_up(&self, table: &str, to: &str, timeout: Duration) -> Result<()> {
+        let view = self.admin.catalog.view();
+        let record = view.table_or_error(table)?;
+        let link = link_with(record, to)?;
+        check_link(table, &view.region_name, to, link)?;
+        match self.drain(record.id, link.peer, record.revision, timeout).await? {
+            true => Ok(()),
+            false => Err(lagging(table, to, timeout)),
+        }
+    }
+
+    /// Writes are never forwarded (R14), so the target must get those of earlier owners from them.
+    async fn drain_former_owners(
+        &self,
+        table: &TableRecord,
+        ours: &Ownership,
+        to: &str,
+        timeout: Duration,
+    ) -> Result<()> {
+        let (name, request) = (
+            &table.name,
+            &OwnerRequest::new(&table.name, ours.epoch).draining(to, timeout),
+        );
+        let mut calls = Vec::new();
+        for (peer, _) in table.live_links() {
+            if peer == to || !ours.former_owners.contains(peer) {
+                continue;
+            }
+            calls.push(async move {
+                let call = move || self.call::<()>(peer, PeerMethod::DrainOwner, request);
+                self.retry(timeout + TARGET_TIMEOUT, call).await.map_err(|error| {
+                    let message = format!("{to} may lack writes of the former owner {peer}: {}", error.message());
+                    Error::new(error.kind(), error.reason(), message).action(format!(
+                        "if {peer} is lost, run in the other regions: tidemark replication disable {name} --peer \
+                         {peer} --local-only; then resync them"
+                    ))
+                })
+            });
+        }
+        try_join_all(calls).await.map(|_| ())
+    }
+
+    /// Fails unless the target responds, knows `epoch`, has a complete copy and can commit in every tablet.
+    async fn check_target(&self, table: &TableRecord, to: &str, epoch: u32, timeout: Duration) -> Result<()> {
+        let check = || self.sync(to, PeerMethod::CheckTarget, &table.name, epoch);
+        let state = self.retry(timeout, check).await.map_err(|error| {
+            let message = format!("{to} is not ready: {}", error.message());
+            Error::new(error.kind(), error.reason(), message).action(error.next_action())
+        })?;
+        check_epoch(&state, &table.name, epoch)?;
+        check_copy(&state, &table.name, &self.admin.catalog.view().region_name)
+    }
+
+    /// Drains, and commits or aborts. Fails with `SWITCHOVER_ABORTED` only after the abort has been applied.
+    async fn decide(&self, id: TableId, running: &Switchover) -> Result<()> {
+        let view = self.admin.catalog.view();
+        let Some((table, ours)) = view.table_by_id(id).and_then(|table| Some((table, table.owner()?))) else {
+            return Ok(());
+        };
+        let (to, revision) = (&running.to[..], running.revision);
+        let elapsed_ms = self.admin.clock.now_ms().saturating_sub(running.started_ms);
+        let left = Duration::from_millis(running.timeout_ms.saturating_sub(elapsed_ms));
+        let drain = async {
+            match self.drain(id, link_with(table, to)?.peer, revision, left).await? {
+                true => Ok(()),
+                false => Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms))),
+            }
+        };
+        // An idle table drains without a message, and must not be given to a region that has just died.
+        let ready = try_join(drain, self.check_target(table, to, ours.epoch, left));
+        let ready = tokio::select! {
+            biased;
+            () = self.until_ended(id, revision) => return Ok(()),
+            ready = ready => ready,
+        };
+        match ready {
+            Ok(_) => self.change(id, OwnershipChange::CommitSwitchover { revision }).await,
+            Err(error) => {
+                tracing::warn!(table = table.name, to, %error, "rolling back the switchover");
+                self.change(id, OwnershipChange::AbortSwitchover { revision }).await?;
+                // The background delivery of schemas reaches the tablets that this misses.
+                let _ = self.push(id).await;
+                Err(aborted(&table.name, "was rolled back", &error))
+            }
+        }
+    }
+
+    /// Returns once the tablets of the new owner have its epoch.
+    async fn confirm(&self, table: &TableRecord, ours: &Ownership) -> Result<()> {
+        let sync = || self.sync(&ours.owner_name, PeerMethod::SyncOwner, &table.name, ours.epoch);
+        // The tablets here are fenced already; the push only makes them name the new owner.
+        let (confirmed, _) = join(self.retry(TARGET_TIMEOUT, sync), self.push(table.id)).await;
+        confirmed.map(|_| ())
+    }
+
+    fn running(&self, table: TableId) -> Option<Switchover> {
+        self.admin
+            .catalog
+            .view()
+            .table_by_id(table)?
+            .ownership
+            .as_ref()?
+            .switchover
+            .clone()
+    }
+
+    async fn until_ended(&self, table: TableId, revision: u64) {
+        let mut changes = self.admin.catalog.watch();
+        while self.running(table).is_some_and(|running| running.revision == revision) {
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Has the catalog's leader finish every switchover, so that no fence outlives its driver. After the decision the
+    /// link monitor informs the target. Returns when the catalog stops.
+    pub(super) async fn resume_switchovers(&self) {
+        let mut changes = self.admin.catalog.watch();
+        let (mut watched, mut resumptions) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            for table in self.admin.catalog.view().tables.values() {
+                if table.ownership.as_ref().is_some_and(|ours| ours.switchover.is_some()) && watched.insert(table.id) {
+                    resumptions.push(self.resume(table.id));
+                }
+            }
+            tokio::select! {
+                biased;
+                Some(table) = resumptions.next() => {
+                    watched.remove(&table);
+                }
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    async fn resume(&self, table: TableId) -> TableId {
+        tokio::time::sleep(RESUME_DELAY).await;
+        if self.admin.catalog.group().leadership().is_leader()
+            && let Some(running) = self.running(table)
+            && let Err(error) = self.decide(table, &running).await
+        {
+            tracing::info!(%table, %error, "a resumed switchover did not complete");
+        }
+        table
+    }
+}
+
+fn link_with<'a>(table: &'a TableRecord, peer: &str) -> Result<&'a LinkRecord> {
+    table.links.get(peer).ok_or_else(|| {
+        let message = format!("table {} is not replicated with a region of that name", table.name);
+        Error::new(ErrorKind::NotFound, Reason::LinkNotFound, message)
+            .object(format!("table {}", table.name))
+            .action(format!("list its regions: tidemark dr status {}", table.name))
+    })
+}
+
+/// Fails unless region `at` ships to `peer` over `link`.
+fn check_link(table: &str, at: &str, peer: &str, link: &LinkRecord) -> Result<()> {
+    let status = format!("see in region {at}: tidemark replication status {table}");
+    let (what, action) = match link {
+        LinkRecord { expired: true, .. } => ("has expired", status),
+        LinkRecord {
+            rolled_back: Some(_), ..
+        } => ("is blocked after a rollback", status),
+        LinkRecord {
+            state: LinkState::Preparing,
+            ..
+        } => ("is not established yet", status),
+        LinkRecord { paused: true, .. } => (
+            "is paused",
+            format!("run in region {at}: tidemark replication resume {table} --peer {peer}"),
+        ),
+        _ => return Ok(()),
+    };
+    let message = format!("the link from {at} to {peer} {what}");
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message).action(action))
+}
+
+/// Fails unless the target's copy is complete and continues the history of region `here`.
+fn check_copy(target: &MemberState, table: &str, here: &str) -> Result<()> {
+    let lacks_data = target.table.as_ref().is_none_or(is_incomplete);
+    if !lacks_data && target.link(here).is_some_and(LinkRecord::carries_schema) {
+        return Ok(());
+    }
+    let name = &target.name;
+    let message = format!("the copy in {name} is incomplete");
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message)
+        .action(format!("see in region {name}: tidemark replication status {table}")))
+}
+
+fn lagging(table: &str, to: &str, timeout: Duration) -> Error {
+    let message = format!("{to} did not catch up within {timeout:?}");
+    Error::new(ErrorKind::FailedPrecondition, Reason::SwitchoverAborted, message).action(format!(
+        "find the cause of the lag (tidemark replication status {table}), or raise --drain-timeout"
+    ))
+}
+
+fn aborted(table: &str, what: &str, cause: &Error) -> Error {
+    let message = format!("the switchover {what}: {}", cause.message());
+    let action = match cause.next_action() {
+        "" => format!("check the regions: tidemark dr status {table}"),
+        action => action.to_owned(),
+    };
+    Error::new(ErrorKind::FailedPrecondition, Reason::SwitchoverAborted, message)
+        .object(format!("table {table}"))
+        .action(action)
+}
+
+fn pending(table: &str, to: &str, cause: &Error) -> Error {
+    let message = format!(
+        "{to} owns the table, but has not confirmed that it takes writes: {}",
+        cause.message()
+    );
+    Error::new(ErrorKind::UnknownOutcome, Reason::SwitchoverPending, message)
+        .object(format!("table {table}"))
+        .action(format!(
+            "run the command again; if {to} is lost, run in another region: tidemark dr failover {table}"
+        ))
+}

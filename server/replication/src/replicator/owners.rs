@@ -1,0 +1,138 @@
+//! The operator's commands on a table's owner, and the check of the write path.
+
+use super::Replicator;
+use crate::dr::status::{Assessment, Candidate};
+use crate::dr::{SwitchoverOutcome, owned};
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
+use tidemark_catalog::{Ownership, OwnershipChange, TableRecord};
+use tidemark_tablet::Tablet;
+
+/// The result of a failover, or of its dry run.
+#[derive(Clone, Debug)]
+pub struct FailoverOutcome {
+    /// The previous owner; this region if it owned the table already.
+    pub from: String,
+    /// The ownership afterwards; in a dry run, the current one.
+    pub ownership: Ownership,
+    /// What this region may lack.
+    pub candidate: Candidate,
+    /// The previous owner responded.
+    pub owner_reachable: bool,
+    /// Side effects, for the operator.
+    pub notes: Vec<String>,
+}
+
+impl Replicator {
+    /// Makes this region the table's owner without the owner's consent (R21). No effect if it is the owner, or with
+    /// `dry_run`. It waits a few seconds at most for peers that do not respond.
+    ///
+    /// Errors: FAILOVER_UNSAFE (unless `force`), OWNERSHIP_CHANGED, NOT_REPLICATED.
+    pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
+        self.check_home()?;
+        let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
+        let assessed_epoch = owned(&catalog.view(), table)?.1.epoch;
+        let both = futures::future::try_join(owners.refresh(table), self.assess_failover(table));
+        let (_, mut assessment) = both.await?;
+        let view = catalog.view();
+        let (record, ours) = owned(&view, table)?;
+        if ours.epoch != assessed_epoch {
+            assessment = self.assess_failover(table).await?;
+        }
+        let is_needed = ours.owner != view.region || ours.restoring;
+        let mut notes = Vec::new();
+        if is_needed && record.max_rpo.is_some_and(|limit| limit.throttle) {
+            notes.push(format!(
+                "max-rpo changes from throttle to alert, or the lag of the lost region would stop all writes; to \
+                 change it back later: tidemark table alter {table} --max-rpo DURATION --on-max-rpo throttle"
+            ));
+        }
+        if is_needed && !dry_run {
+            if !force {
+                check_safe(table, &view.region_name, ours, &assessment)?;
+            }
+            owners
+                .change(record.id, OwnershipChange::Failover { epoch: ours.epoch })
+                .await?;
+            tracing::warn!(
+                table,
+                from = ours.owner_name,
+                "this region has taken over the table by failover"
+            );
+        }
+        if !dry_run && let Err(error) = owners.push(record.id).await {
+            notes.push(format!("some tablets take no writes yet: {error}"));
+        }
+        Ok(FailoverOutcome {
+            from: ours.owner_name.clone(),
+            ownership: owned(&catalog.view(), table)?.1.clone(),
+            candidate: assessment.candidate,
+            owner_reachable: assessment.owner_reachable,
+            notes,
+        })
+    }
+
+    /// Makes region `to` the table's owner without loss, and returns once it takes writes (R22). Works in any region
+    /// of the table. A retry joins the running switchover, and a dropped call does not leave the table fenced.
+    ///
+    /// `drain_timeout` bounds the wait for the lag, and then the pause of writes; zero selects 10 s, and the limit is
+    /// 10 minutes. Errors: SWITCHOVER_ABORTED, SWITCHOVER_PENDING, OWNERSHIP_CHANGED, NOT_REPLICATED, LINK_NOT_FOUND.
+    pub async fn switchover(&self, table: &str, to: &str, drain_timeout: Duration) -> Result<SwitchoverOutcome> {
+        self.check_home()?;
+        self.inner.owners.switchover(table, to, drain_timeout).await
+    }
+
+    /// Changes the table's mode and keeps its owner. Returns once all its regions enforce the mode. Safe to retry.
+    ///
+    /// Errors: PEER_UNREACHABLE (nothing has changed), SWITCHOVER_PENDING, OWNERSHIP_CHANGED, NOT_REPLICATED.
+    pub async fn set_mode(&self, table: &str, mode: ReplicationMode) -> Result<Ownership> {
+        self.check_home()?;
+        self.inner.owners.set_mode(table, mode).await
+    }
+
+    /// Fails with `WRITES_FENCED` while this node may have missed a change of the table's owner: for up to a few
+    /// seconds after its start or a pause, and while the catalog lacks an epoch that a peer has reported (R21).
+    pub fn check_writer(&self, table: &TableRecord, kind: WriteKind) -> Result<()> {
+        self.inner.owners.check_writer(table, kind)
+    }
+
+    /// Like [`Replicator::check_writer`], before a write to a tablet that this node leads. Also fails while the tablet
+    /// would take a write that the catalog gives to another region.
+    pub fn check_tablet_writer(&self, tablet: &Tablet, kind: WriteKind) -> Result<()> {
+        self.inner.owners.check_tablet_writer(tablet, kind)
+    }
+
+    /// Applies the mode of an `enable` whose round has kept the table's earlier ownership.
+    pub(super) async fn enable_mode(&self, table: &str, mode: ReplicationMode) -> Result<()> {
+        let view = self.inner.catalog.view();
+        let ours = owned(&view, table)?.1;
+        if mode == ReplicationMode::ActivePassive && ours.owner != view.region {
+            self.switchover(table, &view.region_name, Duration::ZERO).await?;
+        }
+        if ours.mode != mode {
+            self.set_mode(table, mode).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Rejects a failover that would lose more than it must.
+fn check_safe(table: &str, here: &str, ours: &Ownership, assessment: &Assessment) -> Result<()> {
+    let (message, action) = if assessment.incomplete || (ours.restoring && ours.owner_name == here) {
+        let action = "fail over in a region with a complete copy, or accept the missing rows with --force";
+        (
+            format!("the copy of table {table} in {here} is incomplete"),
+            action.to_owned(),
+        )
+    } else if assessment.owner_reachable {
+        let action = format!("move it without loss: tidemark dr switchover {table} --to {here}; or use --force");
+        (
+            format!("{}, the owner of table {table}, still responds", ours.owner_name),
+            action,
+        )
+    } else {
+        return Ok(());
+    };
+    let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, message);
+    Err(error.object(format!("table {table}")).action(action))
+}
