@@ -56,7 +56,7 @@ Develop
 
 Test for longer
   interop [NAME]
-           install other programs and check Tidemark against them; NAME: prometheus, console, helm, systemd
+           install other programs and check Tidemark against them; NAME: prometheus, console, haproxy, helm, systemd
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -328,14 +328,15 @@ install_helm() {
 run_interop() {
     (($# <= 1)) || die "usage: ./x interop [NAME]"
     local name names=("$@") packages=()
-    (($#)) || names=(prometheus console helm systemd)
+    (($#)) || names=(prometheus console haproxy helm systemd)
     for name in "${names[@]}"; do
         case "$name" in
             prometheus) packages+=(prometheus) ;;
+            haproxy) packages+=(haproxy) ;;
             systemd) packages+=(systemd strace) ;;
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
             helm) packages+=(curl jq openssl iproute2 util-linux) && install_helm ;;
-            *) die "unknown check '$name'; choose one of: prometheus console helm systemd" ;;
+            *) die "unknown check '$name'; choose one of: prometheus console haproxy helm systemd" ;;
         esac
     done
     setup "${packages[@]}"

@@ -50,7 +50,10 @@ async fn tidemark(address: &str, arguments: &str) -> Result<()> {
     let program = binary("tidemark")?;
     wait_for(arguments, TIMEOUT, || async {
         let mut command = tokio::process::Command::new(&program);
-        command.env_clear().args(["--address", address]).args(arguments.split(' '));
+        command
+            .env_clear()
+            .args(["--address", address])
+            .args(arguments.split(' '));
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(Some(()))
@@ -62,8 +65,16 @@ async fn replicate(world: &World) -> Result<()> {
     let [east, west] = [0, 1].map(|region| world.regions[region].addresses().join(","));
     tidemark(&east, &format!("peer add west --addresses {west}")).await?;
     tidemark(&west, &format!("peer add east --addresses {east}")).await?;
-    tidemark(&east, &format!("table create {TABLE} --family m:type=int64 --if-not-exists")).await?;
-    tidemark(&east, &format!("replication enable {TABLE} --peer west --mode active-passive")).await
+    tidemark(
+        &east,
+        &format!("table create {TABLE} --family m:type=int64 --if-not-exists"),
+    )
+    .await?;
+    tidemark(
+        &east,
+        &format!("replication enable {TABLE} --peer west --mode active-passive"),
+    )
+    .await
 }
 
 /// Increments a counter over one channel until `stop`. Each result must be one more than the last.
@@ -86,11 +97,16 @@ async fn count(address: &str, acknowledged: &AtomicI64, stop: &AtomicBool) -> Re
             ..v1::ReadModifyWriteRequest::default()
         };
         let response = wait_for("an increment", TIMEOUT, || async {
-            Ok(Some(client.clone().read_modify_write(request.clone()).await?.into_inner()))
+            Ok(Some(
+                client.clone().read_modify_write(request.clone()).await?.into_inner(),
+            ))
         })
         .await?;
         let value = response.row.and_then(|mut row| row.cells.pop()?.data);
-        ensure!(value == Some(v1::cell::Data::Int64Value(next)), "increment {next} gave {value:?}");
+        ensure!(
+            value == Some(v1::cell::Data::Int64Value(next)),
+            "increment {next} gave {value:?}"
+        );
         acknowledged.store(next, Ordering::SeqCst);
     }
     Ok(())

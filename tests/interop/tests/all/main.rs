@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod console;
+mod haproxy;
 mod helm;
 mod prometheus;
 mod systemd;

@@ -8,6 +8,7 @@ mod failover;
 mod freeze;
 mod identity;
 mod lifecycle;
+mod one_address;
 mod promotion;
 mod recovery;
 mod schema;

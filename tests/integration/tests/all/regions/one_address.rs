@@ -31,7 +31,8 @@ async fn forward(client: TcpStream, east_admin: String, regions: [String; 2]) ->
     let has_moved = || async { anyhow::Ok(http_get(&east_admin, &path).await?.1.contains("NOT_PRIMARY")) };
     let is_west = has_moved().await?;
     let server = TcpStream::connect(&regions[usize::from(is_west)]).await?;
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (client.into_split(), server.into_split());
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+        (client.into_split(), server.into_split());
     let responses = async {
         let mut buffer = vec![0; 16 << 10];
         loop {
@@ -88,7 +89,10 @@ async fn status_is_safe_only_for_a_region_that_responds() {
         let status = ["dr", "status", TABLE];
         for cli in [&east, &west] {
             let safe: Value = serde_json::from_str(&eventually(cli, &status).await?)?;
-            ensure!(safe["owner"] == "east" && safe["candidate"] == "west" && safe["safe"] == true, "{safe}");
+            ensure!(
+                safe["owner"] == "east" && safe["candidate"] == "west" && safe["safe"] == true,
+                "{safe}"
+            );
         }
         let (_, console) = http_get(&admin(&cluster, WEST), "/api/dr").await?;
         let console: Value = serde_json::from_str(&console)?;
@@ -97,7 +101,10 @@ async fn status_is_safe_only_for_a_region_that_responds() {
         let [primary, standby] = [EAST, WEST].map(|region| &cluster.world.regions[region].nodes[0]);
         standby.freeze()?;
         let output = east.run(&status).await?;
-        ensure!(output.code == 1 && output.stdout.contains("west did not respond"), "{output:?}");
+        ensure!(
+            output.code == 1 && output.stdout.contains("west did not respond"),
+            "{output:?}"
+        );
         standby.thaw()?;
         eventually(&west, &status).await?;
 
