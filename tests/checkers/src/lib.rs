@@ -10,7 +10,8 @@
 //! writes         an index of writes by row, and their known commit order
 //! checks/        well_formed, linearizable, commit_ts (O4), converged (O5), acknowledged and decided (O6),
 //!                watermark (O7), causality (O8), atomic (O12), exactly_once (O13), liveness (O14), logs,
-//!                conflicts, vacuity; resync (INV-51) replaces them for a table that is not always linked
+//!                conflicts, vacuity; resync (INV-51) replaces them for a table that is not always linked, and
+//!                ownership (O9) for one whose owner changes
 //! ```
 //! Every checker is sound: it reports only behaviour that no correct system can show, however the unknown outcomes are
 //! resolved. Each counts what it checked, and [`checks::vacuity`] fails a run that gave them too little.

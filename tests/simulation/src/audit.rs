@@ -5,7 +5,7 @@ use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
 use crate::site::{NODES, REGIONS, Site, address};
 use crate::sync::{self, Story};
 use crate::workload::{COUNTER, FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
-use crate::{failover, rng, time, topology};
+use crate::{dr, failover, rng, time, topology};
 use futures::future::try_join_all;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +16,15 @@ use tidemark_checkers::history::{
     Action, Family as FamilyRecord, FinalState, LinkCount, Mutation, Operation, Outcome, SeenRow, Table as TableRecord,
     TableState,
 };
-use tidemark_client::{Client, ClientError, Digest, ErrorKind, Family, LinkStatus, Peer, TableChange, TableSpec};
+use tidemark_client::{
+    Client, ClientError, Digest, ErrorKind, Family, LinkOptions, LinkStatus, Peer, TableChange, TableSpec,
+};
 use tidemark_tablet::ReplicationState;
 
 /// Delay between retries.
 pub(crate) const PAUSE: Duration = Duration::from_millis(200);
+/// The region that links the tables without a story of ownership, and so is their home.
+pub(crate) const HOME: usize = 0;
 /// Split keys of the shared table. They differ by region, as they do for tables that were created independently.
 const SPLITS: [&[&str]; 3] = [&["r-06"], &["r-04"], &["gone", "r-08"]];
 /// Number of polls after which unequal link counts or digests are reported to the checkers.
@@ -73,7 +77,12 @@ fn table_specs(region: usize) -> [TableSpec; 2] {
 }
 
 /// Creates the tables and links, and waits until their sync rounds have ended.
-pub(crate) async fn setup(seed: u64, regions: usize, story: Option<&Story>) -> turmoil::Result {
+pub(crate) async fn setup(
+    seed: u64,
+    regions: usize,
+    story: Option<&Story>,
+    owned: Option<&dr::Story>,
+) -> turmoil::Result {
     let clients = connect_all("setup", regions).await;
     let create = async |(region, client): (usize, &Client)| {
         let admin = client.admin();
@@ -83,6 +92,7 @@ pub(crate) async fn setup(seed: u64, regions: usize, story: Option<&Story>) -> t
             .into_iter()
             .chain([failover::table_spec()])
             .chain(synced)
+            .chain(owned.map(|_| dr::table_spec(seed, region)))
         {
             let spec = TableSpec {
                 if_not_exists: true,
@@ -93,16 +103,25 @@ pub(crate) async fn setup(seed: u64, regions: usize, story: Option<&Story>) -> t
         turmoil::Result::Ok(())
     };
     try_join_all(clients.iter().enumerate().map(create)).await?;
-    let admin = clients[0].admin();
     // The round in which the third region joins also links it with the second.
-    let link = async |table: &str| {
-        for peer in &REGIONS[1..regions] {
-            until_done("replication enable", || admin.enable_replication(table, peer)).await?;
+    let link = async |(table, owner, mode): (&str, usize, _)| {
+        let admin = clients[owner].admin();
+        let options = LinkOptions {
+            mode,
+            ..LinkOptions::default()
+        };
+        for peer in (1..regions).map(|n| REGIONS[(owner + n) % regions]) {
+            until_done("replication enable", || {
+                admin.enable_replication_with(table, peer, options)
+            })
+            .await?;
         }
         turmoil::Result::Ok(())
     };
     let synced = story.filter(|story| story.starts_linked).map(|_| sync::TABLE);
-    try_join_all([SHARED, failover::TABLE].into_iter().chain(synced).map(link)).await?;
+    let tables = [SHARED, failover::TABLE].into_iter().chain(synced);
+    let owned = owned.map(|story| (dr::TABLE, story.owner, Some(story.mode)));
+    try_join_all(tables.map(|table| (table, HOME, None)).chain(owned).map(link)).await?;
     for client in &clients {
         let is_linked = |links: Vec<LinkStatus>| links.iter().all(|link| link.sync.is_none() && !link.incomplete);
         while !client

@@ -10,6 +10,7 @@
 //! retention   an operator who changes TTLs and version limits, one region at a time
 //! failover    a client of all regions, with its own liveness and durability checks
 //! sync        a table that an operator links late, unlinks, lets expire and resyncs
+//! dr          a table whose owner and mode an operator changes, by switchover and by force
 //! topology    lost disks, joins, drains, splits and damaged replicas, and the state in which a region must end
 //! epilogue    wiping, rollback and cloning of a region, after the audit
 //! site        a simulated node, which can crash, restart from its durable state and be inspected
@@ -31,6 +32,7 @@ pub mod audit;
 pub mod conflicts;
 pub mod control;
 pub mod disk;
+pub mod dr;
 pub mod epilogue;
 pub mod failover;
 pub mod faults;

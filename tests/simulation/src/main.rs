@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_simulation::run::{Options, Outcome, marks, run};
 use tidemark_simulation::watchdog::Watchdog;
-use tidemark_simulation::{epilogue, logs, panics, plan, rng, sync, topology};
+use tidemark_simulation::{dr, epilogue, logs, panics, plan, rng, sync, topology};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
@@ -46,7 +46,7 @@ struct Args {
     /// Inject no faults.
     #[arg(long)]
     calm: bool,
-    /// Write the history of a single seed to this file, and that of the synced table to FILE.synced.
+    /// Write the history of a single seed to this file, and that of its story's table to FILE.synced or FILE.owned.
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
     /// Print the nodes' logs at this level or filter; `turmoil=info` adds the node's name to each line.
@@ -270,6 +270,7 @@ impl Runner {
                 .into_iter()
                 .chain(epilogue::NAMES)
                 .chain(sync::NAMES)
+                .chain(dr::NAMES)
                 .chain(topology::NAMES),
             &totals.kinds,
         );

@@ -9,7 +9,7 @@ use crate::site::{NODES, REGIONS, SPARE, Shape, Site};
 use crate::sync::Ledger;
 use crate::topology::{self, Topology};
 use crate::trace::Trace;
-use crate::{audit, conflicts, epilogue, failover, lag, logs, retention, rng, sync, verify, workload};
+use crate::{audit, conflicts, dr, epilogue, failover, lag, logs, retention, rng, sync, verify, workload};
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -109,6 +109,7 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
         .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
         .chain(retention::MARKS)
         .chain(sync::MARKS)
+        .chain(dr::marks())
         .chain(invariants::MARKS)
         .chain(topology::MARKS)
 }
@@ -153,17 +154,20 @@ pub fn run(options: &Options) -> Outcome {
         ..Outcome::default()
     };
     let ledger = Ledger::of(options.seed, verify::clock_margin(&shape, &plan), &trace);
+    let owned = dr::Ledger::of(options.seed, &plan, &trace);
     let driven = drive(
         options,
         &shape,
         (&plan, &topology),
         &control,
-        ledger.clone(),
+        (ledger.clone(), owned.clone()),
         &mut outcome,
     );
-    outcome
-        .kinds
-        .extend(topology.names.iter().map(|name| ((*name).to_owned(), 1)));
+    let stories = topology
+        .names
+        .iter()
+        .chain(owned.as_ref().map(|owned| &owned.story.name));
+    outcome.kinds.extend(stories.map(|name| ((*name).to_owned(), 1)));
     control
         .marks()
         .into_iter()
@@ -199,6 +203,9 @@ pub fn run(options: &Options) -> Outcome {
         save(path, &buffer.bytes());
         if let Some(ledger) = &ledger {
             save(Path::new(&format!("{}.synced", path.display())), &ledger.history());
+        }
+        if let Some(owned) = &owned {
+            save(Path::new(&format!("{}.owned", path.display())), &owned.history());
         }
     }
     outcome
@@ -245,6 +252,9 @@ fn build_simulation<'a>(shape: &Shape, sites: &[Arc<Site>]) -> Sim<'a> {
     sim
 }
 
+/// The records of the tables that only some seeds have.
+type Ledgers = (Option<Ledger>, Option<dr::Ledger>);
+
 /// A task of a host.
 type Task = Pin<Box<dyn Future<Output = turmoil::Result>>>;
 
@@ -273,12 +283,14 @@ async fn admin_tasks(
     regions: usize,
     control: Control,
     sites: Vec<Arc<Site>>,
-    ledger: Option<Ledger>,
+    (ledger, owned): Ledgers,
     topology: Topology,
 ) -> turmoil::Result {
-    audit::setup(seed, regions, ledger.as_ref().map(|ledger| &*ledger.story)).await?;
+    let story = ledger.as_ref().map(|ledger| &*ledger.story);
+    audit::setup(seed, regions, story, owned.as_ref().map(|owned| &*owned.story)).await?;
     control.enter(Stage::Begin);
     let changes = topology::run(topology, regions, control.clone(), sites.clone());
+    let owners = owned.map(|owned| Box::pin(dr::run(owned, control.clone(), sites.clone())) as Task);
     let end = control.clone();
     let audit = async move {
         end.reached(Stage::Quiet).await;
@@ -289,6 +301,7 @@ async fn admin_tasks(
     let schema = audit::change_schema(seed, regions, control.clone());
     let mut tasks: Vec<Task> = vec![Box::pin(schema), Box::pin(retention), Box::pin(client), Box::pin(audit)];
     tasks.push(Box::pin(changes));
+    tasks.extend(owners);
     tasks.extend(ledger.map(|ledger| Box::pin(sync::run(ledger, control)) as Task));
     join_tasks(tasks).await
 }
@@ -299,7 +312,7 @@ fn drive(
     shape: &Shape,
     (plan, topology): (&[Planned], &Topology),
     control: &Control,
-    ledger: Option<Ledger>,
+    (ledger, owned): Ledgers,
     outcome: &mut Outcome,
 ) -> Result<Vec<NodeLog>> {
     let (seed, regions) = (options.seed, shape.regions);
@@ -327,7 +340,7 @@ fn drive(
             regions,
             control.clone(),
             sites.clone(),
-            ledger.clone(),
+            (ledger.clone(), owned.clone()),
             topology.clone(),
         ),
     );
@@ -339,7 +352,7 @@ fn drive(
         sim,
         control,
         faults: Faults::new(sites.clone(), shape, plan.to_vec(), control.trace.clone()),
-        invariants: Invariants::new(sites.clone(), control.clone()),
+        invariants: Invariants::new(sites.clone(), control.clone(), owned),
         sites,
         regions,
         steps: 0,

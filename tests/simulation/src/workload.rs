@@ -1,5 +1,6 @@
 //! The random client workload. It runs every kind of operation on a few contended rows and records each in the history.
 
+mod owned;
 mod synced;
 mod versions;
 
@@ -79,15 +80,24 @@ pub(crate) async fn connect_patient(region: usize) -> Result<Client, ClientError
 /// Connects a client that never retries. A retried put is a second write with a greater commit timestamp. It can
 /// overwrite a write that had observed the first attempt, which no serial order explains (O8).
 async fn connect_once(who: &str, region: usize, connect_timeout: Duration) -> Result<Client, ClientError> {
+    connect_with(who, region, connect_timeout, REQUEST_TIMEOUT, no_retry(REQUEST_TIMEOUT)).await
+}
+
+/// Connects an operator's client that never retries, and waits long enough for a failover.
+pub(crate) async fn connect_single_attempt(region: usize) -> Result<Client, ClientError> {
+    let timeout = 4 * REQUEST_TIMEOUT;
+    connect_with(ADMIN_HOST, region, REQUEST_TIMEOUT, timeout, no_retry(timeout)).await
+}
+
+fn no_retry(deadline: Duration) -> RetryPolicy {
     // A backoff longer than the deadline disables retries.
     let never = Duration::from_secs(60);
-    let retry = RetryPolicy {
+    RetryPolicy {
         initial: never,
         max: never,
         multiplier: 1.0,
-        deadline: Duration::from_secs(2),
-    };
-    connect_with(who, region, connect_timeout, REQUEST_TIMEOUT, retry).await
+        deadline,
+    }
 }
 
 async fn connect_with(
@@ -138,7 +148,8 @@ pub(crate) struct Worker {
     own: Option<Table>,
     /// The regional table with retries, for operations with an idempotency token; each must apply once (O11).
     own_retrying: Option<Table>,
-    synced: Option<Table>,
+    /// The table of the seed's story, for the clients of that story.
+    story_table: Option<Table>,
     recorder: Recorder,
     control: Control,
 }
@@ -154,7 +165,7 @@ impl Worker {
             shared: None,
             own: None,
             own_retrying: None,
-            synced: None,
+            story_table: None,
             recorder: control.recorder.clone(),
             control,
         }
@@ -196,7 +207,9 @@ impl Worker {
             };
         }
         match self.rng.random_range(0..100) {
-            0..20 if !is_shared => self.increment(&retrying, &row).await,
+            0..20 if !is_shared => {
+                self.increment(&retrying, &row).await;
+            }
             20..30 if !is_shared => self.compare(&retrying, &row).await,
             0..65 => self.put(&table, &row).await,
             65..71 => self.delete_column(&table, &row).await,
@@ -338,7 +351,8 @@ impl Worker {
         self.end(asked, &response, |rows| Some(Seen::Rows(rows.clone())));
     }
 
-    async fn increment(&mut self, table: &Table, row: &str) {
+    /// Returns whether the increment was acknowledged.
+    async fn increment(&mut self, table: &Table, row: &str) -> bool {
         let id = self.recorder.next_id();
         let by = self.rng.random_range(1..=9);
         let column = Column {
@@ -353,6 +367,7 @@ impl Worker {
         };
         let response = table.read_modify_write(row, vec![rule]).await;
         self.end(asked, &response, |row| Some(Seen::Cells(cells(row))));
+        response.is_ok()
     }
 
     /// Runs a check-and-mutate whose value depends on whether the row exists.

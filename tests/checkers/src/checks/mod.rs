@@ -11,6 +11,7 @@ pub mod exactly_once;
 pub mod linearizable;
 pub mod liveness;
 pub mod logs;
+pub mod ownership;
 pub mod resync;
 pub mod vacuity;
 pub mod watermark;

@@ -1,18 +1,18 @@
 //! Wipes a region, and brings a wiped or rolled-back region back by a resync under faults and live writes (INV-51).
 
 use super::Epilogue;
-use crate::audit::register_peers;
+use crate::audit::{HOME, register_peers, until_done};
 use crate::faults::Faults;
 use crate::invariants::Invariants;
 use crate::site::{REGIONS, Shape};
 use crate::sync::{self, Ledger, Step};
 use crate::workload::SHARED;
-use crate::{failover, plan, topology};
+use crate::{dr, failover, plan, topology};
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_client::{ClientError, Digest};
+use tidemark_client::{ClientError, Digest, FailoverOptions};
 
 const TABLES: [&str; 3] = [sync::TABLE, SHARED, failover::TABLE];
 /// Long enough for deletes to reach the peers and to fall below the purge horizon.
@@ -81,7 +81,17 @@ impl Epilogue<'_> {
         self.step("resyncing the region", &[], async move |operator| {
             let operator = sync::Operator::connect(&ledger, operator.control).await;
             let expected = content(&operator, survivor).await;
+            // A lost home keeps its tables unless the operator fails over.
+            let fails_over = region == HOME && (ledger.seed / 14).is_multiple_of(2);
             let resync = async {
+                if fails_over {
+                    let admin = operator.clients[survivor].admin();
+                    let (dry_run, force) = (false, true);
+                    until_done("failover", || {
+                        admin.failover(SHARED, FailoverOptions { dry_run, force })
+                    })
+                    .await?;
+                }
                 let steps = [Step::Resync(survivor, region)];
                 try_join_all(TABLES.map(|table| operator.play(table, &steps))).await?;
                 ledger.await_linked(&operator).await;
@@ -90,6 +100,14 @@ impl Epilogue<'_> {
             ledger.with_clients(resync).await?;
             ledger.audit(&operator).await?;
             check_other_tables(&operator, expected, restored).await?;
+            for table in TABLES {
+                let owner = dr::await_owner(&operator, &sites, table).await;
+                let expected = if fails_over && table == SHARED { survivor } else { HOME };
+                // The story of the synced table decides its first owner.
+                if owner != expected && table != sync::TABLE {
+                    return Err(format!("after the resync {} owns {table}", REGIONS[owner]).into());
+                }
+            }
             topology::await_settled(ledger.seed, &sites, &control).await;
             Ok(())
         })

@@ -6,10 +6,10 @@
 
 use super::{GroupKey, Invariant, Replica};
 use crate::control::Control;
-use crate::failover;
 use crate::retention::{BACKFILL, EXPIRING, VERSIONS};
 use crate::site::REGIONS;
 use crate::workload::{FAMILY, LATER_FAMILY, SHARED};
+use crate::{dr, failover};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) struct CommitTsMonotonic {
     control: Control,
+    owned: Option<dr::Ledger>,
     feeds: BTreeMap<GroupKey, Feed>,
     /// The region, sequence number and hash of each record in the history. Both children have their parent's records.
     recorded: BTreeSet<(usize, u64, u64)>,
@@ -39,9 +40,10 @@ struct Feed {
 const CHECK_BYTES: usize = 256 << 10;
 
 impl CommitTsMonotonic {
-    pub(super) fn new(control: Control) -> CommitTsMonotonic {
+    pub(super) fn new(control: Control, owned: Option<dr::Ledger>) -> CommitTsMonotonic {
         CommitTsMonotonic {
             control,
+            owned,
             feeds: BTreeMap::new(),
             recorded: BTreeSet::new(),
             next: BTreeMap::new(),
@@ -119,13 +121,15 @@ impl CommitTsMonotonic {
         );
         records.insert(seq, last);
         let region = group_key.0;
+        let owned = self.owned.as_ref().filter(|_| table == dr::TABLE);
+        let recorder = owned.map_or(&self.control.recorder, dr::Ledger::recorder);
         if table != failover::TABLE && self.recorded.insert((region, seq, xxh3_64(bytes))) {
             for decided in decided(REGIONS[region], table, &entry)? {
                 self.control.note_originated(region, u64::from(table == SHARED));
-                self.control.recorder.write(&Record::Decided(decided));
+                recorder.write(&Record::Decided(decided));
             }
             for retention in retention(table, &entry)? {
-                self.control.recorder.write(&Record::Retention(retention));
+                recorder.write(&Record::Retention(retention));
             }
         }
         Ok(())

@@ -9,6 +9,7 @@ mod committed_quorum;
 mod election_safety;
 #[cfg(test)]
 mod fake;
+mod owners;
 mod placement;
 mod state_hash;
 mod watermark_truth;
@@ -16,6 +17,7 @@ mod watermark_truth;
 pub use placement::MARKS;
 
 use crate::control::Control;
+use crate::dr;
 use crate::site::Site;
 use anyhow::{Context, Result, anyhow, ensure};
 use std::collections::BTreeMap;
@@ -122,15 +124,21 @@ pub struct Invariants {
 }
 
 impl Invariants {
-    /// Creates the invariants. Committed writes are recorded in the history.
-    pub fn new(sites: Vec<Arc<Site>>, control: Control) -> Invariants {
+    /// Creates the invariants. Committed writes are recorded in the history, or in that of the `owned` table.
+    pub(crate) fn new(sites: Vec<Arc<Site>>, control: Control, owned: Option<dr::Ledger>) -> Invariants {
         let mut invariants = Invariants::within_regions(sites);
         let across: [Box<dyn Invariant>; 3] = [
-            Box::new(commit_ts_monotonic::CommitTsMonotonic::new(control.clone())),
+            Box::new(commit_ts_monotonic::CommitTsMonotonic::new(
+                control.clone(),
+                owned.clone(),
+            )),
             Box::new(watermark_truth::WatermarkTruth::default()),
             Box::new(placement::Placement::new(control)),
         ];
         invariants.all.extend(across);
+        if let Some(ledger) = owned {
+            invariants.all.push(Box::new(owners::Owners(ledger)));
+        }
         invariants
     }
 
@@ -284,7 +292,7 @@ mod tests {
     #[test]
     fn a_run_without_replicas_proves_none_of_them() {
         let recorder = tidemark_checkers::Recorder::new(std::io::sink());
-        let mut invariants = Invariants::new(Vec::new(), Control::new(recorder, crate::trace::Trace::new()));
+        let mut invariants = Invariants::new(Vec::new(), Control::new(recorder, crate::trace::Trace::new()), None);
         invariants.check(50).unwrap();
         let error = invariants.final_check().unwrap_err().to_string();
         for invariant in &invariants.all {

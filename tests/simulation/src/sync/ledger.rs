@@ -7,14 +7,14 @@ use crate::run::Buffer;
 use crate::site::{self, REGIONS};
 use crate::time;
 use crate::trace::Trace;
-use crate::workload::{ADMIN_HOST, FAMILY, Worker, connect, recorded_cell, rows};
+use crate::workload::{ADMIN_HOST, FAMILY, Worker, connect, recorded_cell};
 use futures::future::{join_all, join3};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tidemark_checkers::checks::resync::{self, Loss, Recovery};
-use tidemark_checkers::history::{FORMAT, Family, FinalState, Nanos, Record, Run, Table, TableState, Watermark};
+use tidemark_checkers::history::{FORMAT, Family, Nanos, Record, Run, Table, Watermark};
 use tidemark_checkers::{History, Plan, Recorder};
 use tidemark_client::{Client, ClientError, LinkStatus};
 
@@ -31,8 +31,6 @@ const CLIENT: u64 = 300;
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the clients go on after the last round, while garbage collection resumes.
 const AFTERMATH: Duration = Duration::from_millis(800);
-/// Number of scans after which regions that still differ are reported to the checker.
-const SCAN_TRIES: u32 = 50;
 
 /// The record of everything that happened to the table. Clones share it.
 #[derive(Clone)]
@@ -102,7 +100,7 @@ impl Ledger {
         self.state.borrow().marks.clone()
     }
 
-    pub(super) fn mark(&self, name: &'static str, count: u64) {
+    fn mark(&self, name: &'static str, count: u64) {
         *self.state.borrow_mut().marks.entry(name).or_default() += count;
     }
 
@@ -186,17 +184,12 @@ impl Ledger {
     /// Checks the history so far against each region's content and salvage list. The clients must have stopped.
     pub(crate) async fn audit(&self, operator: &Operator) -> turmoil::Result {
         operator.await_healthy(TABLE).await;
-        let mut tries = 0;
-        let finals = loop {
-            match self.read_regions(&operator.clients).await {
-                Ok(all) if tries >= SCAN_TRIES || all.windows(2).all(|two| two[0].tables == two[1].tables) => {
-                    break all;
-                }
-                Ok(_) => tries += 1,
-                Err(error) => tracing::debug!(%error, "retrying"),
+        let finals = operator.read_converged(TABLE).await;
+        for client in &operator.clients {
+            while let Err(error) = self.read_salvage(client).await {
+                operator.pause(format!("the salvage list is unreadable: {error}")).await;
             }
-            operator.pause(format!("{TABLE} is unreadable or differs")).await;
-        };
+        }
         self.control.recorder.close()?;
         let plan = Plan {
             clock_margin: self.clock_margin.as_nanos() as u64,
@@ -211,29 +204,6 @@ impl Ledger {
             .into_iter()
             .for_each(|name| self.mark(name, report.counted(name)));
         operator.verify(TABLE).await
-    }
-
-    async fn read_regions(&self, clients: &[Client]) -> Result<Vec<FinalState>, ClientError> {
-        let now_micros = time::wall_micros();
-        let mut finals = Vec::new();
-        for (client, region) in clients.iter().zip(REGIONS) {
-            self.read_salvage(client).await?;
-            let table = client.table(TABLE);
-            let digest = table.digest(Vec::new(), Some(now_micros)).await?;
-            let hex = |hash| Some(format!("{:032x}", u128::from_be_bytes(hash)));
-            finals.push(FinalState {
-                region: region.to_owned(),
-                now_micros,
-                tables: vec![TableState {
-                    table: TABLE.to_owned(),
-                    rows: rows(&table).await?,
-                    content_hash: hex(digest.content_hash),
-                    commit_ts_hash: hex(digest.commit_ts_hash),
-                }],
-                links: Vec::new(),
-            });
-        }
-        Ok(finals)
     }
 
     async fn read_salvage(&self, client: &Client) -> Result<(), ClientError> {

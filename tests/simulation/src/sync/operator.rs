@@ -4,8 +4,10 @@ use super::{Ledger, Step, expiring};
 use crate::audit::{PAUSE, connect_all};
 use crate::control::{Control, Stage};
 use crate::site::REGIONS;
-use crate::workload::{ADMIN_HOST, connect_patient};
+use crate::time;
+use crate::workload::{ADMIN_HOST, connect_patient, rows};
 use std::time::Duration;
+use tidemark_checkers::history::{FinalState, TableState};
 use tidemark_client::{
     Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, TableChange, Verification,
 };
@@ -18,21 +20,32 @@ const AMPLE_BUDGET: u64 = 1 << 30;
 const LAG_MAX: Duration = Duration::from_secs(1);
 /// Time between two comparisons of the regions.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(1_500);
+/// Number of scans after which regions that still differ are reported to the checker.
+const SCAN_TRIES: u32 = 50;
 
 /// An operator with a client for each region.
 pub(crate) struct Operator {
     pub(crate) clients: Vec<Client>,
-    ledger: Ledger,
+    /// The rate of a copy of [`super::TABLE`], in bytes per second.
+    copy_rate: Option<u64>,
     /// The run's control, which learns what the operator is waiting for.
     control: Control,
 }
 
 impl Operator {
+    pub(crate) async fn new(regions: usize, control: Control) -> Operator {
+        Operator {
+            clients: connect_all(ADMIN_HOST, regions).await,
+            copy_rate: None,
+            control,
+        }
+    }
+
+    /// The operator of a ledger's story.
     pub(crate) async fn connect(ledger: &Ledger, control: Control) -> Operator {
         Operator {
-            clients: connect_all(ADMIN_HOST, ledger.regions).await,
-            ledger: ledger.clone(),
-            control,
+            copy_rate: ledger.story.copy_rate,
+            ..Operator::new(ledger.regions, control).await
         }
     }
 
@@ -49,7 +62,7 @@ impl Operator {
 
     async fn execute(&self, table: &str, step: Step) -> Result<(), ClientError> {
         let options = LinkOptions {
-            copy_rate: self.ledger.story.copy_rate.filter(|_| table == super::TABLE),
+            copy_rate: self.copy_rate.filter(|_| table == super::TABLE),
             backlog_budget: None,
         };
         match step {
@@ -125,6 +138,43 @@ impl Operator {
         Ok(())
     }
 
+    /// Reads the table in every region until all are equal, or have differed for too long.
+    pub(crate) async fn read_converged(&self, table: &str) -> Vec<FinalState> {
+        let mut tries = 0;
+        loop {
+            match self.read_regions(table).await {
+                Ok(all) if tries >= SCAN_TRIES || all.windows(2).all(|two| two[0].tables == two[1].tables) => {
+                    return all;
+                }
+                Ok(_) => tries += 1,
+                Err(error) => tracing::debug!(%error, "retrying"),
+            }
+            self.pause(format!("{table} is unreadable or differs")).await;
+        }
+    }
+
+    async fn read_regions(&self, name: &str) -> Result<Vec<FinalState>, ClientError> {
+        let now_micros = time::wall_micros();
+        let mut finals = Vec::new();
+        for (client, region) in self.clients.iter().zip(REGIONS) {
+            let table = client.table(name);
+            let digest = table.digest(Vec::new(), Some(now_micros)).await?;
+            let hex = |hash| Some(format!("{:032x}", u128::from_be_bytes(hash)));
+            finals.push(FinalState {
+                region: region.to_owned(),
+                now_micros,
+                tables: vec![TableState {
+                    table: name.to_owned(),
+                    rows: rows(&table).await?,
+                    content_hash: hex(digest.content_hash),
+                    commit_ts_hash: hex(digest.commit_ts_hash),
+                }],
+                links: Vec::new(),
+            });
+        }
+        Ok(finals)
+    }
+
     /// Compares the regions again and again. A comparison may fail, but never reports a difference (INV-52).
     pub(crate) async fn verify_until(&self, table: &str, stage: Stage) -> turmoil::Result {
         let mut region = 0;
@@ -132,7 +182,7 @@ impl Operator {
             tokio::time::sleep(VERIFY_INTERVAL).await;
             region = (region + 1) % self.clients.len();
             if self.try_verify(table, region).await? {
-                self.ledger.mark(super::ledger::VERIFIED_LIVE, 1);
+                self.control.mark(super::ledger::VERIFIED_LIVE, true);
             }
         }
         Ok(())

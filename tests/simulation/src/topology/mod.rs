@@ -32,7 +32,7 @@ const SPLIT_BY_ITSELF: &str = "tablet split automatically";
 /// The coverage marks that the operator counts.
 pub const MARKS: [&str; 2] = [FENCED, SPLIT_BY_ITSELF];
 
-/// Time between two looks for a sync round, which can be short.
+/// Time between two looks for a sync round or a switchover, which can be short.
 const ROUND_POLL: Duration = Duration::from_millis(50);
 
 /// Plays the steps of all regions and the splits at the same time.
@@ -66,14 +66,19 @@ pub(crate) async fn run(
 
 /// Requests the split when it is due, and repeats that until it has succeeded.
 async fn split(wanted: &Split, began: Duration, client: &Client, sites: &[Arc<Site>], control: &Control) {
-    let is_syncing = || {
+    let is_changing = || {
         let view = newest_view(sites, wanted.region);
         view.is_some_and(|view| {
-            view.table(&wanted.table)
-                .is_some_and(|table| table.unfinished_round().is_some())
+            view.table(&wanted.table).is_some_and(|table| {
+                let is_switching = table
+                    .ownership
+                    .as_ref()
+                    .is_some_and(|ownership| ownership.switchover.is_some());
+                is_switching || table.unfinished_round().is_some()
+            })
         })
     };
-    while time::elapsed() < began + wanted.after && !(wanted.awaits_round && is_syncing()) {
+    while time::elapsed() < began + wanted.after && !(wanted.awaits_change && is_changing()) {
         tokio::time::sleep(ROUND_POLL).await;
     }
     tracing::info!(?wanted, "operator");

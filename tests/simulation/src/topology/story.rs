@@ -7,7 +7,7 @@ use crate::plan::{Failing, Kind, Planned};
 use crate::site::{self, NODES, SPARE, name};
 use crate::sync::{self, Story};
 use crate::workload::{SHARED, own_table};
-use crate::{failover, rng};
+use crate::{dr, failover, rng};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -58,8 +58,8 @@ pub(crate) struct Split {
     pub(crate) at: &'static str,
     /// When it is requested, relative to the start of the plan.
     pub(crate) after: Duration,
-    /// A sync round of the table makes it due earlier.
-    pub(crate) awaits_round: bool,
+    /// A sync round or a switchover of the table makes it due earlier.
+    pub(crate) awaits_change: bool,
 }
 
 /// What changes in a run.
@@ -182,7 +182,7 @@ fn spare_faults(rng: &mut ChaCha8Rng, region: usize, start: Duration) -> Vec<Pla
     (1..=2).map(fault).collect()
 }
 
-/// A few splits: at random times, on both sides of a fault between regions, and during a sync round.
+/// A few splits: at random times, on both sides of a fault between regions, and during a sync round or a switchover.
 fn splits(seed: u64, plan: &[Planned]) -> Vec<Split> {
     let (mut rng, regions) = (rng::stream(seed, "splits"), site::regions(seed));
     let mut wanted = Vec::new();
@@ -204,10 +204,14 @@ fn splits(seed: u64, plan: &[Planned]) -> Vec<Split> {
         let synced = |region| (region, sync::TABLE.to_owned(), millis(&mut rng, 3_000..8_000));
         wanted.extend((0..2).map(synced));
     }
+    if dr::is_played(seed) {
+        let rng = &mut rng::stream(seed, "owned splits");
+        wanted.extend((0..2).map(|region| (region, dr::TABLE.to_owned(), millis(rng, 3_000..8_000))));
+    }
     let split = |(region, table, after): (usize, String, Duration)| Split {
         region,
         at: keys(&table).choose(&mut rng).copied().unwrap_or_default(),
-        awaits_round: table == sync::TABLE,
+        awaits_change: table == sync::TABLE || table == dr::TABLE,
         table,
         after,
     };
@@ -219,6 +223,7 @@ fn keys(table: &str) -> &'static [&'static str] {
     match table {
         failover::TABLE => &["f-0005", "f-0020", "f-0040"],
         sync::TABLE => &["kept/01", "kept/02", "mixed/03", "mixed/05", "own-", "own-west"],
+        dr::TABLE => &dr::SPLITS,
         SHARED => &["gone-0030", "r-01", "r-02x", "r-04", "r-06", "r-09", "tie"],
         _ => &["r-01", "r-05", "r-08x"],
     }

@@ -22,11 +22,11 @@ const ROWS_MAX: u64 = 16;
 impl Worker {
     /// One operation and a pause.
     pub(crate) async fn step_synced(&mut self) {
-        match self.synced.clone() {
+        match self.story_table.clone() {
             Some(table) => self.use_synced(&table).await,
             None => {
                 let client = connect_once(super::ADMIN_HOST, self.region, Duration::from_secs(2)).await;
-                self.synced = client.ok().map(|client| client.table(sync::TABLE));
+                self.story_table = client.ok().map(|client| client.table(sync::TABLE));
             }
         }
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(10..70))).await;

@@ -1,0 +1,80 @@
+//! A table whose owner and mode an operator changes while clients write, delete and increment (R20 to R22).
+//!
+//! ```text
+//! story       the switchovers, mode changes and the forced failover, from the seed and its fault plan
+//! operator    executes them through the admin API, and waits until all regions agree on the owner
+//! ledger      the table's own clients and history, and the audit that checks them (O9)
+//! ```
+//!
+//! The seeds that have this table are those without the table of [`crate::sync`], so they cost about the same.
+
+mod ledger;
+mod operator;
+mod story;
+
+pub(crate) use ledger::Ledger;
+pub(crate) use operator::await_owner;
+pub use story::NAMES;
+pub(crate) use story::{Story, is_played};
+
+use crate::control::{Control, Stage};
+use crate::retention::{FIRST_LIMIT, VERSIONS};
+use crate::rng;
+use crate::site::Site;
+use crate::workload::{COUNTER, FAMILY};
+use futures::future::try_join3;
+use operator::Operator;
+use rand::seq::IndexedRandom;
+use std::sync::Arc;
+use tidemark_base::value::ValueType;
+use tidemark_client::{Family, TableSpec};
+
+/// The table.
+pub const TABLE: &str = "owned";
+/// The keys at which it may be split.
+pub(crate) const SPLITS: [&str; 4] = ["count/b", "lock", "r-02", "r-04"];
+
+/// The coverage marks of this table.
+pub fn marks() -> impl Iterator<Item = &'static str> {
+    operator::MARKS.into_iter().chain(ledger::MARKS)
+}
+
+/// A region's table. It has two tablets, so that a switchover must fence and drain several.
+pub(crate) fn table_spec(seed: u64, region: usize) -> TableSpec {
+    let mut plain = Family::new(FAMILY);
+    plain.types.overrides.insert(COUNTER.into(), ValueType::Int64);
+    let versions = Family {
+        max_versions: Some(FIRST_LIMIT),
+        ..Family::new(VERSIONS)
+    };
+    let split = SPLITS
+        .choose(&mut rng::stream(seed, &format!("owned table {region}")))
+        .copied();
+    TableSpec {
+        split_at: split.into_iter().map(|row| row.as_bytes().to_vec()).collect(),
+        ..TableSpec::new(TABLE, [plain, versions])
+    }
+}
+
+/// Plays the story until the faults end, requires one more switchover to succeed, and checks the table.
+pub(crate) async fn run(ledger: Ledger, control: Control, sites: Vec<Arc<Site>>) -> turmoil::Result {
+    control.join();
+    let operator = Operator::connect(&ledger, &control, &sites).await;
+    let play = async {
+        operator.play().await?;
+        control.reached(Stage::Healed).await;
+        operator.switch_over_when_healed().await?;
+        ledger.await_writes(&operator.links).await;
+        turmoil::Result::Ok(())
+    };
+    let watch = async {
+        operator.close_forced_period().await;
+        turmoil::Result::Ok(())
+    };
+    let verify = operator.links.verify_until(TABLE, Stage::Healed);
+    try_join3(ledger.with_clients(play), watch, verify).await?;
+    await_owner(&operator.links, &sites, TABLE).await;
+    ledger.audit(&operator.links, &control).await?;
+    control.leave();
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! Derives from the seed how the operator changes the owner and the mode of the table [`super::TABLE`].
+//!
+//! A story adds no faults. For a forced failover, it gives the table to a region that the fault plan takes away.
+
+use crate::plan::{DisasterKind, Kind, Planned};
+use crate::{rng, site, sync};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+use std::ops::Range;
+use std::time::Duration;
+use tidemark_client::ReplicationMode;
+
+/// The names of the stories. A large batch of seeds must cover each.
+pub const NAMES: [&str; 4] = [
+    "switchovers",
+    "failover-from-crashed-owner",
+    "failover-from-frozen-owner",
+    "failover-from-partitioned-owner",
+];
+
+/// More steps than fit into the faults of an ordinary run.
+const STEPS: usize = 40;
+
+/// What the operator does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Wait(Duration),
+    /// Waits until this time after the start of the plan.
+    Until(Duration),
+    /// Asks region `via` to move the table to the region that is `by` places after the owner.
+    Switchover {
+        via: usize,
+        by: usize,
+        drain_timeout: Duration,
+        /// The operator abandons the request after this long.
+        timeout: Duration,
+    },
+    /// Asks this region to change to the other mode.
+    ChangeMode(usize),
+    /// Forces a failover to this region.
+    Failover(usize),
+}
+
+/// The operator's plan. It ends with the faults.
+#[derive(Clone, Debug)]
+pub(crate) struct Story {
+    pub(crate) name: &'static str,
+    /// The region that links the table, and so owns it first.
+    pub(crate) owner: usize,
+    pub(crate) mode: ReplicationMode,
+    pub(crate) steps: Vec<Step>,
+}
+
+/// A planned fault that separates one region from another.
+struct Outage {
+    name: &'static str,
+    lost: usize,
+    survivor: usize,
+    from: Duration,
+    lasts: Duration,
+    is_disaster: bool,
+}
+
+/// Whether the seed has a story. Three seeds in seven do.
+pub(crate) fn is_played(seed: u64) -> bool {
+    sync::Story::of(seed).is_none()
+}
+
+impl Story {
+    /// The story of a seed with this fault plan.
+    pub(crate) fn of(seed: u64, plan: &[Planned]) -> Option<Story> {
+        let (rng, regions) = (&mut rng::stream(seed, "dr story"), site::regions(seed));
+        let mut story = Story {
+            name: NAMES[0],
+            owner: rng.random_range(0..regions),
+            mode: match rng.random_ratio(2, 3) {
+                true => ReplicationMode::ActivePassive,
+                false => ReplicationMode::ActiveActive,
+            },
+            steps: Vec::new(),
+        };
+        let outages = plan.iter().filter_map(|planned| outage(planned, regions));
+        let outage = outages.max_by_key(|outage| (outage.is_disaster, outage.lasts));
+        if let Some(outage) = outage.filter(|outage| outage.is_disaster || rng.random_bool(0.5)) {
+            (story.name, story.owner) = (outage.name, outage.lost);
+            story.steps = fail_over(rng, &outage, regions);
+        }
+        for _ in 0..STEPS {
+            let via = rng.random_range(0..regions);
+            let step = match rng.random_ratio(1, 5) {
+                true => Step::ChangeMode(via),
+                false => Step::Switchover {
+                    via,
+                    by: rng.random_range(1..regions),
+                    drain_timeout: millis(rng, 200..1_500),
+                    timeout: millis(rng, 300..4_000),
+                },
+            };
+            story.steps.extend([Step::Wait(millis(rng, 50..700)), step]);
+        }
+        is_played(seed).then_some(story)
+    }
+
+    pub(crate) fn forces_a_failover(&self) -> bool {
+        self.name != NAMES[0]
+    }
+}
+
+fn millis(rng: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
+    Duration::from_millis(rng.random_range(range))
+}
+
+fn outage(planned: &Planned, regions: usize) -> Option<Outage> {
+    let next = |region: usize| (region + 1) % regions;
+    let (name, lost, survivor) = match &planned.kind {
+        Kind::CrashRegion(region) => (NAMES[1], *region, next(*region)),
+        Kind::CutWan(a, b) | Kind::CutWanOneWay(a, b) | Kind::HoldWan(a, b) => (NAMES[3], *a, *b),
+        Kind::Disaster(disaster) => match disaster.kind {
+            DisasterKind::QuorumLoss { .. } => (NAMES[1], disaster.region, next(disaster.region)),
+            DisasterKind::FreezeRegion { .. } => (NAMES[2], disaster.region, next(disaster.region)),
+            DisasterKind::ClockJump { wan_cut: true, .. } => (NAMES[3], disaster.region, next(disaster.region)),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    Some(Outage {
+        name,
+        lost,
+        survivor,
+        from: planned.from,
+        lasts: planned.until - planned.from,
+        is_disaster: matches!(planned.kind, Kind::Disaster(_)),
+    })
+}
+
+/// Sometimes the outage interrupts a switchover, before or after its decision, and its target may be a third region.
+fn fail_over(rng: &mut ChaCha8Rng, outage: &Outage, regions: usize) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if rng.random_ratio(1, 3) {
+        let switchover = Step::Switchover {
+            via: outage.lost,
+            by: rng.random_range(1..regions),
+            drain_timeout: millis(rng, 500..3_000),
+            timeout: Duration::from_millis(600),
+        };
+        steps.extend([Step::Until(outage.from.saturating_sub(millis(rng, 0..300))), switchover]);
+    }
+    steps.extend([
+        Step::Until(outage.from + millis(rng, 300..800)),
+        Step::Failover(outage.survivor),
+    ]);
+    steps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn the_pinned_seeds_cover_every_story_and_both_modes() {
+        let story = |seed| Story::of(seed, &crate::plan::plan(seed, Duration::from_secs(8)));
+        let stories: Vec<Story> = (1..=40).filter_map(story).collect();
+        let names: BTreeSet<&str> = stories.iter().map(|story| story.name).collect();
+        assert_eq!(names, BTreeSet::from(NAMES));
+        let kind = |story: &Story| (story.forces_a_failover(), story.mode.to_string());
+        assert_eq!(stories.iter().map(kind).collect::<BTreeSet<_>>().len(), 4);
+    }
+}
