@@ -90,6 +90,7 @@ pub use admin::{
 };
 pub use admin::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus};
 pub use admin::{Finding, Health};
+pub use admin::{LateChange, LatePage, LateTotals, LateWrite};
 pub use client::Client;
 pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};

@@ -16,6 +16,7 @@ mod access;
 mod convert;
 mod dr;
 mod health;
+mod late;
 mod nodes;
 mod quarantine;
 mod recover;
@@ -30,6 +31,7 @@ pub use access::{
 };
 pub use dr::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus};
 pub use health::{Finding, Health};
+pub use late::{LateChange, LatePage, LateTotals, LateWrite};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use recover::{RecoveredTablet, Recovery};

@@ -279,6 +279,7 @@ fn state_records() {
         state("acknowledgement", ack.encode()),
         state("seal", sealed.encode()),
         state("sync-state", SyncState::default().encode()),
+        state("late-list", LateList::default().encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),
         state("quarantine-rows", rows.encode()),

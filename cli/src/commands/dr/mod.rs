@@ -2,6 +2,7 @@
 
 mod drill;
 mod failover;
+mod late_writes;
 mod mode;
 mod status;
 mod switchover;
@@ -19,6 +20,7 @@ pub(crate) enum Command {
     Status(status::Status),
     Switchover(switchover::Switchover),
     Failover(failover::Failover),
+    LateWrites(late_writes::LateWrites),
     Drill(drill::Drill),
     Mode(mode::SetMode),
 }
@@ -28,6 +30,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Status(status) => status::run(status, context).await,
         Command::Switchover(switchover) => switchover::run(switchover, context).await,
         Command::Failover(failover) => failover::run(failover, context).await,
+        Command::LateWrites(late) => late_writes::run(late, context).await,
         Command::Drill(drill) => drill::run(drill, context).await,
         Command::Mode(mode) => mode::run(mode, context).await,
     }

@@ -110,9 +110,9 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
 }
 
 /// True if garbage collection cannot have removed anything that a read at the cut returns. Expiry follows the log's
-/// clock, which is never ahead of the greatest HLC value.
+/// clock, which is never ahead of the greatest HLC value. The read must also have skipped no entry of a later epoch.
 fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
-    state.purge_horizon < cut.read_ts() && hlc_ms(state.hlc_max) < cut.expiry_ms()
+    state.greatest_epoch <= cut.epoch && state.purge_horizon < cut.read_ts() && hlc_ms(state.hlc_max) < cut.expiry_ms()
 }
 
 type Reduce = fn(&mut Reading<'_>, &mut dyn CellCursor) -> std::result::Result<(), EngineError>;
@@ -151,7 +151,10 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
     schema_at(tablet, task.revision)?;
     match is_intact(&tablet.replication_state(), cut) {
         true => Ok(scanned),
-        false => Err(stale_cut(tablet, "garbage collection may have passed the cut")),
+        false => Err(stale_cut(
+            tablet,
+            "garbage collection or a change of owner may have passed the cut",
+        )),
     }
 }
 
@@ -316,6 +319,19 @@ mod tests {
         assert_eq!(blocker(&state), Some(3));
         set_stream(&mut state, 3, ("", None), CUT.hlc);
         assert_eq!(blocker(&state), None);
+    }
+
+    /// INV-52.
+    #[test]
+    fn a_cut_covers_earlier_epochs_and_is_void_in_a_later_one() {
+        let mut state = ReplicationState::default();
+        let mut write = CUT.read_ts();
+        (write.epoch, write.hlc) = (3, CUT.hlc - 1);
+        assert!(write < CUT.read_ts() && write < CUT.repair_ts());
+        state.greatest_epoch = 3;
+        assert!(is_intact(&state, CUT));
+        state.greatest_epoch = 4;
+        assert!(!is_intact(&state, CUT));
     }
 
     #[test]

@@ -99,7 +99,8 @@ rules! {
         DiscardQuarantine | ClearSalvage => TABLE_ADMIN,
     }
     "tidemark.v1" DisasterRecovery {
-        Switchover | Failover | SetMode => TABLE_ADMIN,
+        Switchover | Failover | SetMode | ClearLateWrites => TABLE_ADMIN,
+        ListLateWrites => on_table(&[READ]),
         DrStatus => inspected(Need::AnyGrant, &[Need::Describe]),
     }
     "tidemark.v1" Cluster {

@@ -4,6 +4,7 @@ pub mod access;
 pub mod cluster;
 pub mod dr;
 pub mod health;
+mod late;
 pub(crate) mod nodes;
 mod probe;
 pub mod quarantine;

@@ -44,7 +44,7 @@ pub(super) async fn read(context: &ServiceContext, request: v1::ReadSalvageReque
     })
 }
 
-fn region_name(view: &CatalogView, region: RegionId) -> String {
+pub(super) fn region_name(view: &CatalogView, region: RegionId) -> String {
     match view.peers.values().find(|peer| peer.region == region) {
         Some(peer) => peer.name.clone(),
         None if region == view.region => view.region_name.clone(),

@@ -80,7 +80,12 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         TABLE_ADMINS,
     ),
     ("Replication", "ListQuarantine ReadSalvage", READERS),
-    ("DisasterRecovery", "Switchover Failover SetMode", TABLE_ADMINS),
+    (
+        "DisasterRecovery",
+        "Switchover Failover SetMode ClearLateWrites",
+        TABLE_ADMINS,
+    ),
+    ("DisasterRecovery", "ListLateWrites", READERS),
     ("DisasterRecovery", "DrStatus", &[ADMINS, TABLE_USERS]),
     ("Cluster", "Probe", AUTHENTICATED),
     ("Cluster", "ListNodes ClusterStatus ClusterHealth", MONITORS),
