@@ -17,7 +17,8 @@ Exit codes:
   2  usage error
   3  unavailable or timed out
   4  unknown outcome: the write may have been applied
-  5  partial success";
+  5  partial success
+  6  written here, but not confirmed by a peer region (--wait-for-peer)";
 
 const EXAMPLES: &str = "\
 Examples:

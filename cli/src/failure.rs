@@ -12,6 +12,7 @@ pub(crate) enum ExitStatus {
     Unavailable = 3,
     UnknownOutcome = 4,
     Partial = 5,
+    PeerPending = 6,
 }
 
 /// A failed command.
@@ -128,6 +129,7 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         let code = match error.kind() {
             _ if error.reason() == Reason::OptionsInvalid => ExitStatus::Usage,
+            _ if error.reason() == Reason::PeerPending => ExitStatus::PeerPending,
             ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::NotLeader | ErrorKind::DeadlineExceeded => {
                 ExitStatus::Unavailable
             }

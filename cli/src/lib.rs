@@ -11,6 +11,7 @@
 //! | `output` | Table, JSON and CSV output |
 //! | `listing` | Streaming cells to the output of `get`, `scan` and `export` |
 //! | `wide` | Reading rows by timestamp in bounded memory |
+//! | `peer_wait` | The `--wait-for-peer` flag |
 //! | `failure` | Error reports and exit codes |
 //!
 //! The crate reaches servers only through `tidemark-client`, never through gRPC directly. Data goes to stdout; progress
@@ -27,6 +28,7 @@ mod context;
 mod failure;
 mod listing;
 mod output;
+mod peer_wait;
 mod profiles;
 #[cfg(test)]
 mod reference;

@@ -102,6 +102,7 @@ pub use secret::Secret;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 pub use table::count::Count;
 pub use table::digest::Digest;
+pub use table::peer_wait::Durable;
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
 pub use table::{Rule, Table};

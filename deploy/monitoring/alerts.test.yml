@@ -178,6 +178,26 @@ tests:
               summary: If p is lost now, east may lack its last 1m 30s of writes to t.
               runbook_url: docs/operations/monitor-replication.md#causes
 
+  - name: TidemarkMaxRpoExceeded
+    interval: 1m
+    input_series:
+      - series: 'tidemark_replication_max_rpo_exceeded{region="east",instance="1",table="t",peer="p"}'
+        values: '0x4 1x35'
+      - {series: 'tidemark_replication_max_rpo_exceeded{region="west",instance="1",table="t",peer="p"}', values: '0x40'}
+    promql_expr_test:
+      - {eval_time: 4m, expr: 'ALERTS{alertname="TidemarkMaxRpoExceeded",alertstate="firing"}'}
+      - eval_time: 7m
+        expr: count by (region) (ALERTS{alertname="TidemarkMaxRpoExceeded",alertstate="firing"})
+        exp_samples: [{labels: '{region="east"}', value: 1}]
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: TidemarkMaxRpoExceeded
+        exp_alerts:
+          - exp_labels: {severity: critical, region: east, table: t, peer: p}
+            exp_annotations:
+              summary: Replication of t between east and p lags by more than the table's max-rpo.
+              runbook_url: docs/operations/control-rpo.md#when-the-limit-is-exceeded
+
   - name: TidemarkReplicationLagging
     interval: 1m
     input_series:

@@ -138,6 +138,17 @@ groups:
             of writes to {{ $labels.table }}.
           runbook_url: docs/operations/monitor-replication.md#causes
 
+      # The threshold is the table's own: tidemark table alter TABLE --max-rpo 30s.
+      - alert: TidemarkMaxRpoExceeded
+        expr: max by (cluster, region, table, peer) (tidemark_replication_max_rpo_exceeded) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Replication of {{ $labels.table }} between {{ $labels.region }} and {{ $labels.peer }} lags by more than
+            the table's max-rpo.
+          runbook_url: docs/operations/control-rpo.md#when-the-limit-is-exceeded
+
       - alert: TidemarkReplicationLagging
         expr: max by (cluster, region, table, peer) (tidemark_replication_lag_seconds) > 30
         for: 5m

@@ -3,6 +3,7 @@
 use super::put::{assignments, mutation};
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::peer_wait::PeerWait;
 use crate::syntax::bytes::{column, unescape};
 use crate::syntax::value::{Assignment, TableTypes};
 use clap::{ArgGroup, Args};
@@ -36,6 +37,8 @@ pub(crate) struct CheckPut {
     /// Require the family or column to have no cells
     #[arg(long, value_name = "FAMILY[:QUALIFIER]")]
     if_absent: Option<String>,
+    #[command(flatten)]
+    peer_wait: PeerWait,
 }
 
 pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
@@ -59,15 +62,18 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
         (None, None) => return Err(Failure::usage("a condition is required")),
     };
     let (on_match, on_mismatch) = if absent { (nothing, put) } else { (put, nothing) };
-    let matched = table
-        .check_and_mutate(&row, Some(predicate), on_match, on_mismatch)
-        .await?;
-    if matched == absent {
+    let write = check.peer_wait.run(table, |table| async move {
+        table
+            .check_and_mutate(&row, Some(predicate), on_match, on_mismatch)
+            .await
+    });
+    let matched = write.await?;
+    if matched.value == absent {
         let message = format!("nothing was written: the condition does not hold for row {}", check.row);
         let next = format!("tidemark get {} {}", check.table, check.row);
         return Err(Failure::new(ExitStatus::Rejected, message).hint(next));
     }
-    Ok(())
+    Ok(matched.peer?)
 }
 
 /// Uses server timestamps. Only those are certain to make the new cells the newest of their columns.

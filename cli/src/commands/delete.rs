@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::peer_wait::PeerWait;
 use crate::syntax::bytes::{column, unescape};
 use crate::syntax::selection::{CellSelection, Selection};
 use crate::syntax::time;
@@ -52,6 +53,8 @@ pub(crate) struct Delete {
     /// Confirm deleting a range of rows or all rows
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    peer_wait: PeerWait,
 }
 
 pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
@@ -70,8 +73,10 @@ pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
         };
     }
     let table = context.table(&delete.table).await?;
-    table.mutate_row(mutation).await?;
-    Ok(())
+    let write = delete
+        .peer_wait
+        .run(table, |table| async move { table.mutate_row(mutation).await });
+    Ok(write.await?.peer?)
 }
 
 fn timestamps(delete: &Delete) -> Result<TimestampRange> {
@@ -113,10 +118,12 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
         );
     }
     let table = context.table(&delete.table).await?;
-    if delete.all_rows {
-        table.delete_all_rows(timestamps).await?;
-    } else {
-        table.delete_range(range, timestamps).await?;
-    }
-    Ok(())
+    let all_rows = delete.all_rows;
+    let write = delete.peer_wait.run(table, |table| async move {
+        match all_rows {
+            true => table.delete_all_rows(timestamps).await,
+            false => table.delete_range(range, timestamps).await,
+        }
+    });
+    Ok(write.await?.peer?)
 }

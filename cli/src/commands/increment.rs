@@ -3,15 +3,18 @@
 use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::output::print_record;
+use crate::peer_wait::PeerWait;
 use crate::syntax::bytes::{column, escape, unescape};
 use clap::Args;
+use tidemark_client::Table;
 
 /// Atomically add to a counter and print the new value; the column is int64, or untyped with decimal text
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
   tidemark increment telemetry device-17 meta:restarts
-  tidemark increment telemetry device-17 meta:credit -5")]
+  tidemark increment telemetry device-17 meta:credit -5
+  tidemark increment telemetry device-17 meta:credit 20 --wait-for-peer")]
 pub(crate) struct Increment {
     /// Table name
     table: String,
@@ -23,6 +26,8 @@ pub(crate) struct Increment {
     /// Amount to add; may be negative
     #[arg(default_value_t = 1, allow_hyphen_values = true)]
     by: i64,
+    #[command(flatten)]
+    peer_wait: PeerWait,
 }
 
 pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
@@ -34,13 +39,16 @@ pub(crate) async fn run(increment: Increment, context: &Context) -> Result<()> {
     };
     let row = unescape(&increment.row)?;
     let table = context.table(&increment.table).await?;
-    let count = table.increment(&row, &family, qualifier, increment.by).await?;
+    let (key, by) = (&row, increment.by);
+    let add = |table: Table| async move { table.increment(key, &family, qualifier, by).await };
+    let count = increment.peer_wait.run(table, add).await?;
     print_record(
         context.format,
         &[
             ("row", escape(&row).into()),
             ("column", increment.column.into()),
-            ("value", count.into()),
+            ("value", count.value.into()),
         ],
-    )
+    )?;
+    Ok(count.peer?)
 }

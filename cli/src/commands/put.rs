@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::peer_wait::PeerWait;
 use crate::syntax::bytes::unescape;
 use crate::syntax::time;
 use crate::syntax::value::{Assignment, TableTypes};
@@ -26,6 +27,8 @@ pub(crate) struct Put {
     /// Timestamp of the cells: a time, or `server` to use the leader's clock [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     timestamp: Option<String>,
+    #[command(flatten)]
+    peer_wait: PeerWait,
 }
 
 pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
@@ -39,12 +42,13 @@ pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
     let table = context.table(&put.table).await?;
     let failed = |error: ClientError| Failure::from(error).context(&format!("put into {}", put.table));
     let types = table.column_types().await.map_err(failed)?;
-    let written = table
-        .mutate_row(mutation(&row, &cells, &types, timestamp)?)
-        .await
-        .map_err(failed)?;
-    context.verbose(&format!("written in region {}", written.region));
-    Ok(())
+    let mutation = mutation(&row, &cells, &types, timestamp)?;
+    let write = put
+        .peer_wait
+        .run(table, |table| async move { table.mutate_row(mutation).await });
+    let written = write.await.map_err(failed)?;
+    context.verbose(&format!("written in region {}", written.value.region));
+    written.peer.map_err(failed)
 }
 
 /// Parses `FAMILY:QUALIFIER=VALUE` arguments.

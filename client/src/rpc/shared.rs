@@ -212,6 +212,10 @@ impl Shared {
                 match failure.error.kind() {
                     // A scan of a tablet that has just split shows only that the routing is stale.
                     _ if failure.error.reason() == Reason::TabletSplit && idempotency == Idempotency::ReadOnly => {}
+                    // The region works, and it is its peer that lags.
+                    _ if failure.error.reason() == Reason::RpoExceeded => {
+                        self.record_event(target.region, Event::Served)
+                    }
                     ErrorKind::Unavailable | ErrorKind::NotLeader | ErrorKind::StorageFull => {
                         self.record_stall(target.region)
                     }

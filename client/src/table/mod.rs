@@ -3,6 +3,7 @@
 pub(crate) mod aggregate;
 pub(crate) mod count;
 pub(crate) mod digest;
+pub(crate) mod peer_wait;
 mod query;
 pub(crate) mod scan;
 pub(crate) mod scan_stream;
@@ -45,6 +46,8 @@ pub struct Table {
     /// The index of a pinned region, or `None` to follow the active region.
     pub(crate) region: Option<usize>,
     consistency: scan::Consistency,
+    /// Collects the receipts of this handle's writes, if the caller waits for the peers.
+    receipts: Option<Arc<parking_lot::Mutex<peer_wait::Receipts>>>,
 }
 
 /// One operation of [`Table::read_modify_write`].
@@ -77,6 +80,7 @@ impl Table {
             name: name.into(),
             region: None,
             consistency: scan::Consistency::default(),
+            receipts: None,
         }
     }
 
@@ -408,7 +412,7 @@ impl Table {
             token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
             commit_deadline_ms: 0,
-            wait_for_peer_ms: None,
+            wait_for_peer_ms: self.wait_for_peer_ms(),
         };
         let attempt = |target: Target| {
             let request = request.clone();
@@ -422,6 +426,7 @@ impl Table {
                 };
                 let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
                 target.apply_redirect(response.redirect);
+                self.record_receipt(&target, response.peer);
                 Ok(response.matched)
             }
         };
@@ -472,7 +477,7 @@ impl Table {
             token: Bytes::copy_from_slice(&new_token()),
             epoch: 0,
             commit_deadline_ms: 0,
-            wait_for_peer_ms: None,
+            wait_for_peer_ms: self.wait_for_peer_ms(),
         };
         let attempt = |target: Target| {
             let request = request.clone();
@@ -486,6 +491,7 @@ impl Table {
                 };
                 let response = target.commit_deadline.send(target.timeout, rpc, |_| true).await?;
                 target.apply_redirect(response.redirect);
+                self.record_receipt(&target, response.peer);
                 Ok(response.row.unwrap_or_default())
             }
         };
@@ -533,7 +539,7 @@ impl Table {
         batch: PackedBatch,
         token: Option<[u8; limits::TOKEN_BYTES]>,
     ) -> std::result::Result<Written, Failure> {
-        let response = write(target, outbox, &self.name, tablet, &batch, token).await?;
+        let response = write(target, outbox, self, tablet, &batch, token).await?;
         match response.failures.into_iter().next().and_then(|failure| failure.error) {
             Some(error) => Err(Failure {
                 error: ClientError::from_wire(error),
@@ -562,14 +568,15 @@ pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
 pub(crate) async fn write(
     target: &Target,
     outbox: Option<&Outbox>,
-    table: &str,
+    table: &Table,
     tablet: u64,
     batch: &PackedBatch,
     token: Option<[u8; limits::TOKEN_BYTES]>,
 ) -> std::result::Result<v1::WriteResponse, Failure> {
     let rpc = |commit_deadline_ms| async move {
         let request = v1::WriteRequest {
-            table: table.to_owned(),
+            table: table.name.to_string(),
+            wait_for_peer_ms: table.wait_for_peer_ms(),
             packed: batch.bytes().clone(),
             tablet,
             commit_deadline_ms,
@@ -591,6 +598,9 @@ pub(crate) async fn write(
     };
     let mut response = target.commit_deadline.run(target.timeout, rpc, is_final).await?;
     target.apply_redirect(response.redirect.take());
+    if response.rows_written > 0 {
+        table.record_receipt(target, response.peer.take());
+    }
     Ok(response)
 }
 

@@ -29,6 +29,7 @@ use crate::rpc::retry::{Idempotency, RetryDecision, backoff_after, decide_retry,
 use crate::rpc::routing::RoutingView;
 use crate::table::new_token;
 use crate::writer::pending::{Batch, BatchResult, Flush, PendingWrite, Token};
+use crate::writer::unconfirmed::DurableWrite;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,6 +70,8 @@ pub(crate) struct Batcher {
     in_flight: BTreeMap<(usize, u64), InFlight>,
     linger: Linger,
     flushes: Flushes,
+    /// With `wait_for_peer`: the written rows that the task has not taken yet.
+    durable: Vec<DurableWrite>,
     /// No batch is due before this time.
     send_at: Option<Instant>,
     /// When to scan for expired writes.
@@ -89,6 +92,7 @@ impl Batcher {
             due_retries: Vec::new(),
             in_flight: BTreeMap::new(),
             flushes: Flushes::default(),
+            durable: Vec::new(),
             send_at: None,
             expire_at: None,
             stale: false,
@@ -244,7 +248,14 @@ impl Batcher {
                 }
             };
             self.rows.release(&pending, now);
-            finished.push((pending, outcome));
+            match outcome {
+                Ok(region) if self.options.wait_for_peer.is_some() => {
+                    // It has been applied, whatever its earlier attempts did.
+                    pending.uncertain = false;
+                    self.durable.push((pending, region));
+                }
+                outcome => finished.push((pending, outcome)),
+            }
         }
         if !rows.is_empty() {
             let moved = result.region != self.region;
@@ -252,6 +263,11 @@ impl Batcher {
             self.retries.push(Retry { at, token, rows });
         }
         self.finish(finished);
+    }
+
+    /// Takes the writes that wait for the peers. Each must be passed to [`Batcher::finish`].
+    pub(super) fn take_durable(&mut self) -> Vec<DurableWrite> {
+        std::mem::take(&mut self.durable)
     }
 
     /// Decides what follows a row's failure. `view` is the region and generation of the routing view that it used.
@@ -416,7 +432,7 @@ impl Batcher {
 
     /// Completes writes: releases their memory, resolves their tickets and completes any flushes that waited for them.
     /// If an attempt may have been applied, any error becomes an unknown outcome.
-    fn finish(&mut self, mut writes: Vec<(PendingWrite, Result<Arc<str>>)>) {
+    pub(super) fn finish(&mut self, mut writes: Vec<(PendingWrite, Result<Arc<str>>)>) {
         // Released one by one, the permits would wake a blocked producer for every write.
         let permits = writes.iter_mut().filter_map(|(pending, _)| pending.memory.take());
         drop(permits.reduce(|mut all, permit| {

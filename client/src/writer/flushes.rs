@@ -6,6 +6,7 @@
 use crate::error::ClientError;
 use crate::writer::pending::{Flush, FlushResult};
 use std::collections::{BTreeMap, VecDeque};
+use tidemark_base::Reason;
 
 /// The pending flushes of one writer. They are numbered from 1.
 #[derive(Debug, Default)]
@@ -30,7 +31,14 @@ impl Flushes {
     /// Records the completion of a write that flush `number` covers.
     pub(super) fn complete_write(&mut self, number: u64, error: Option<ClientError>) {
         if let Some(error) = error {
-            self.errors.entry(number).or_insert(error);
+            // A write that failed matters more than one that the peers have not confirmed.
+            if self
+                .errors
+                .get(&number)
+                .is_none_or(|first| first.reason() == Reason::PeerPending)
+            {
+                self.errors.insert(number, error);
+            }
         }
         match self.pending.get_mut((number - self.completed - 1) as usize) {
             Some((_, incomplete)) => *incomplete -= 1,
@@ -60,7 +68,8 @@ impl Flushes {
         {
             self.completed += 1;
             let number = self.completed;
-            let unseen = self.errors.range(..=number).find(|(at, _)| **at > flush.acknowledged);
+            let unseen = self.errors.range(..=number).filter(|(at, _)| **at > flush.acknowledged);
+            let unseen = unseen.min_by_key(|(_, error)| error.reason() == Reason::PeerPending);
             let result = unseen.map_or(Ok(()), |(_, error)| Err(error.clone()));
             // The caller may have stopped waiting.
             let _ = flush.done.send(FlushResult { number, result });

@@ -6,6 +6,7 @@
 //!     └── ticket: one result per write ◀─────────────┘  failed writes are retried, failed over or reported
 //! ```
 //! `batcher`, with `rows`, `linger` and `flushes`, is a state machine without I/O. `task` owns it and sends the RPCs.
+//! `unconfirmed` holds the written rows that wait for the peer regions.
 
 mod batcher;
 #[cfg(test)]
@@ -17,6 +18,7 @@ mod pending;
 mod random_tests;
 mod rows;
 mod task;
+mod unconfirmed;
 
 use crate::error::{ClientError, Result};
 use crate::model::mutation::{RowMutation, Written};
@@ -52,6 +54,12 @@ pub struct WriterOptions {
     pub linger: Duration,
     /// The maximum number of in-flight batches per tablet. They never share a row. Default: 4; range: 1 to 64.
     pub in_flight_max: usize,
+    /// Completes a write only when every peer region has it, and waits this long for that. Default: `None`.
+    ///
+    /// The wait does not delay later batches, but the write stays in the buffer. If it ends without a confirmation, the
+    /// ticket and the next flush fail with the reason `PEER_PENDING`: the write is durable in its region and is still
+    /// being replicated. On a table without a live link, writes fail with `NOT_REPLICATED` and have no effect.
+    pub wait_for_peer: Option<Duration>,
 }
 
 impl Default for WriterOptions {
@@ -62,6 +70,7 @@ impl Default for WriterOptions {
             batch_rows: 1_000,
             linger: Duration::from_millis(5),
             in_flight_max: 4,
+            wait_for_peer: None,
         }
     }
 }
@@ -74,6 +83,7 @@ impl WriterOptions {
             batch_rows: self.batch_rows.clamp(1, limits::BATCH_ROWS_MAX),
             linger: self.linger.min(Duration::from_secs(10)),
             in_flight_max: self.in_flight_max.clamp(1, 64),
+            wait_for_peer: self.wait_for_peer,
         }
     }
 }

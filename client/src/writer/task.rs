@@ -1,11 +1,13 @@
 //! The writer's background task: drives the batcher, sends its batches and looks up routing.
 
 use super::batcher::Batcher;
+use super::unconfirmed::Unconfirmed;
 use super::{Message, WriterOptions};
 use crate::error::{ClientError, Delivery, Failure};
 use crate::rpc::outbox::Outbox;
 use crate::rpc::retry::{Idempotency, jitter};
 use crate::rpc::routing::RoutingView;
+use crate::table::peer_wait::Receipts;
 use crate::table::{Table, encode_failure, write};
 use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
 use futures::StreamExt;
@@ -26,11 +28,12 @@ const ROUTING_BACKOFF: Duration = Duration::from_millis(50);
 pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::Receiver<Message>) {
     let shared = table.shared.clone();
     let current_region = || table.region.unwrap_or_else(|| shared.active());
+    let (peer_timeout, mut unconfirmed) = (options.wait_for_peer, Unconfirmed::default());
     let mut batcher = Batcher::new(options, shared.options.retry.clone(), current_region());
     let mut region = table.shared.watch_active();
     let mut sends: JoinSet<()> = JoinSet::new();
     let (completions, mut completed) = mpsc::channel(MESSAGES_MAX);
-    let mut results = Vec::new();
+    let mut results: Vec<(BatchResult, Receipts)> = Vec::new();
     let mut lookups: JoinSet<std::result::Result<Arc<RoutingView>, Failure>> = JoinSet::new();
     let mut messages = Vec::new();
     let mut open = true;
@@ -45,7 +48,15 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
         }
         let batches = batcher.poll(now);
         if !batches.is_empty() {
-            sends.spawn(send_all(table.clone(), batches, completions.clone()));
+            sends.spawn(send_all(
+                table.clone(),
+                batches,
+                peer_timeout.is_some(),
+                completions.clone(),
+            ));
+        }
+        if let Some(timeout) = peer_timeout {
+            unconfirmed.start(&table, timeout);
         }
         if let Some(stale) = batcher.needs_view().filter(|_| lookups.is_empty()) {
             lookups.spawn(lookup_routing(table.clone(), batcher.region(), stale));
@@ -66,10 +77,12 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
                 }
             }
             _ = completed.recv_many(&mut results, MESSAGES_MAX) => {
-                for result in results.drain(..) {
+                for (result, receipts) in results.drain(..) {
                     batcher.complete_batch(result, Instant::now(), jitter());
+                    unconfirmed.push(batcher.take_durable(), receipts);
                 }
             }
+            Some(outcomes) = unconfirmed.next() => batcher.finish(outcomes),
             Some(sent) = sends.join_next() => {
                 if sent.is_err() {
                     // Per-row order cannot be preserved without the batch's outcome, so stop. Tickets report it.
@@ -162,9 +175,25 @@ pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
 }
 
 /// Sends batches with about one request per node, and reports each one as soon as it completes.
-async fn send_all(table: Table, batches: Vec<Batch>, completions: mpsc::Sender<BatchResult>) {
+async fn send_all(
+    table: Table,
+    batches: Vec<Batch>,
+    wants_receipts: bool,
+    completions: mpsc::Sender<(BatchResult, Receipts)>,
+) {
     let outbox = Outbox::default();
-    let mut sends: FuturesUnordered<_> = batches.into_iter().map(|batch| send(&table, &outbox, batch)).collect();
+    let send_one = |batch: Batch| {
+        let (table, outbox) = (&table, &outbox);
+        async move {
+            if !wants_receipts {
+                return (send(table, outbox, batch).await, Receipts::default());
+            }
+            let table = table.collecting_receipts();
+            let result = send(&table, outbox, batch).await;
+            (result, table.take_receipts())
+        }
+    };
+    let mut sends: FuturesUnordered<_> = batches.into_iter().map(send_one).collect();
     let report = async {
         while let Some(result) = sends.next().await {
             // The writer's task may have stopped.
@@ -197,7 +226,7 @@ async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
         let timeout = table.shared.options.request_timeout.min(remaining);
         let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
             Ok(target) => {
-                let rpc = write(&target, Some(outbox), &table.name, tablet_id, &packed, request_token);
+                let rpc = write(&target, Some(outbox), table, tablet_id, &packed, request_token);
                 let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
                 let idempotency = if is_idempotent {
                     Idempotency::Idempotent

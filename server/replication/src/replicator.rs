@@ -279,6 +279,7 @@ impl Replicator {
         let mut links = status::merge(&all, table, &reports, &mut inner.lag_cache.lock(), now, with_tablets);
         self.add_rounds(&view, &mut links, &reports, now.ms).await;
         links.iter_mut().for_each(|link| inner.rounds.annotate(&view, link));
+        links.iter_mut().for_each(|link| status::max_rpo::annotate(&view, link));
         Ok(links)
     }
 

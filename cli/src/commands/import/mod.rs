@@ -40,6 +40,7 @@ use self::source::Source;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::print_record;
+use crate::peer_wait::PeerWait;
 use crate::syntax::family;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -116,6 +117,8 @@ pub(crate) struct Import {
     on_duplicate: OnDuplicate,
     #[command(flatten)]
     read: ReadOptions,
+    #[command(flatten)]
+    peer_wait: PeerWait,
 }
 
 impl Import {
@@ -250,7 +253,10 @@ fn stopped(failure: Failure, totals: &Totals, inputs: &[Input]) -> Failure {
     }
     let (records, cells) = (counted(totals.records, "record"), counted(totals.cells, "cell"));
     eprintln!("imported {records} ({cells}) and stopped; {again} to continue");
-    failure.hint(next).partial()
+    match failure.code() {
+        ExitStatus::PeerPending => failure.replace_hint(format!("check tidemark replication status, and {again}")),
+        _ => failure.hint(next).partial(),
+    }
 }
 
 /// Prints the counters of an import that read all its files.

@@ -16,6 +16,8 @@ pub(super) struct Gauges {
     clock_offset: GaugeFamily,
     link_state: GaugeFamily,
     rpo: GaugeFamily,
+    max_rpo: GaugeFamily,
+    max_rpo_exceeded: GaugeFamily,
 }
 
 impl Gauges {
@@ -59,6 +61,17 @@ impl Gauges {
                 "1 for the link's state over all tablets, and 0 for the others: healthy, syncing, degraded, lagging, \
                  paused, unknown, blocked, broken",
                 &["table", "peer", "state"],
+            ),
+            max_rpo: metrics.gauge(
+                "tidemark_replication_max_rpo_seconds",
+                "The table's max-rpo; absent if it has none",
+                &["table"],
+            ),
+            max_rpo_exceeded: metrics.gauge(
+                "tidemark_replication_max_rpo_exceeded",
+                "1 if the table has a max-rpo, and the link exceeds it in either direction or its status cannot be \
+                 determined",
+                &["table", "peer"],
             ),
             rpo: metrics.gauge(
                 "tidemark_replication_rpo_seconds",
@@ -109,19 +122,25 @@ impl Gauges {
     fn set_links(&self, inputs: &Inputs<'_>) {
         let reports = inputs.links.iter().map(|link| ((&link.table, &link.peer), link));
         let reports: BTreeMap<_, &LinkHealth> = reports.collect();
-        let (mut states, mut rpos) = (Vec::new(), Vec::new());
+        let (mut states, mut rpos, mut exceeded) = (Vec::new(), Vec::new(), Vec::new());
         for table in inputs.view.tables.values() {
             for peer in table.links.keys() {
                 let report = reports.get(&(&table.name, peer));
+                let is_exceeded = table.max_rpo.is_some() && report.is_none_or(|link| link.rpo_exceeded);
                 let (table, peer) = (table.name.as_str(), peer.as_str());
                 let current = report.map_or(LinkCondition::Unknown, |link| link.condition);
                 for (condition, label) in LinkCondition::LABELS {
                     states.push(([table, peer, label], f64::from(u8::from(condition == current))));
                 }
                 rpos.extend(report.map(|link| ([table, peer], link.rpo_ms as f64 / 1e3)));
+                exceeded.push(([table, peer], f64::from(u8::from(is_exceeded))));
             }
         }
         self.link_state.replace(states);
         self.rpo.replace(rpos);
+        self.max_rpo_exceeded.replace(exceeded);
+        let tables = inputs.view.tables.values();
+        self.max_rpo
+            .replace(tables.filter_map(|table| Some(([table.name.as_str()], table.max_rpo?.ms as f64 / 1e3))));
     }
 }

@@ -36,6 +36,35 @@ fn a_link_without_a_report_is_unknown_and_a_removed_one_has_no_series() {
 }
 
 #[test]
+fn max_rpo_is_met_only_by_a_link_whose_status_is_known() {
+    let (export, mut region) = (exporter(), Region::of("abc", 2));
+    let exceeded = |region: &Region| {
+        let text = export(region);
+        let line = text
+            .lines()
+            .find(|line| line.starts_with("tidemark_replication_max_rpo_exceeded{"));
+        line.map(|line| !line.contains("} 0"))
+    };
+    region.link(None);
+    assert_eq!(exceeded(&region), Some(false));
+    region.link(Some(LinkCondition::Healthy));
+    let limit = tidemark_catalog::MaxRpo {
+        ms: 30_000,
+        throttle: false,
+    };
+    region
+        .view
+        .tables
+        .values_mut()
+        .for_each(|table| table.max_rpo = Some(limit));
+    assert_eq!(exceeded(&region), Some(false));
+    region.links[0].rpo_exceeded = true;
+    assert_eq!(exceeded(&region), Some(true));
+    region.link(None);
+    assert_eq!(exceeded(&region), Some(true));
+}
+
+#[test]
 fn what_a_node_cannot_know_has_no_series() {
     let (export, mut region) = (exporter(), Region::of("abc", 2));
     let text = export(&region);

@@ -50,6 +50,8 @@ pub struct LinkHealth {
     pub condition: LinkCondition,
     /// The age of the oldest write that would be lost if the peer failed, or an upper bound.
     pub rpo_ms: u64,
+    /// The lag in either direction is beyond the table's `max-rpo`.
+    pub rpo_exceeded: bool,
     /// The reason for the condition.
     pub cause: String,
     /// The operator's next step, if the cause has one.
@@ -65,6 +67,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
             let link = known.get(&(&table.name, peer));
             if let Some(kind) = kind(link.map_or(LinkCondition::Unknown, |link| link.condition)) {
                 by_cause.entry((kind, peer)).or_default().push(&table.name);
+            }
+            if link.is_some_and(|link| link.rpo_exceeded) {
+                by_cause.entry((Kind::RpoExceeded, peer)).or_default().push(&table.name);
             }
         }
     }

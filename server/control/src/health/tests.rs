@@ -113,6 +113,7 @@ impl Region {
             peer: "west".into(),
             condition,
             rpo_ms: 1_500,
+            rpo_exceeded: false,
             cause: "the cause".into(),
             action: String::new(),
         };
@@ -448,6 +449,14 @@ fn every_link_of_the_catalog_must_be_known_and_healthy() {
         region.link(condition);
         assert_eq!(region.kinds(), expected, "{condition:?}");
     }
+}
+
+#[test]
+fn a_link_beyond_max_rpo_is_a_problem_of_its_own() {
+    let mut region = Region::of("abc", 1);
+    region.link(Some(LinkCondition::Paused));
+    region.links[0].rpo_exceeded = true;
+    assert_eq!(region.kinds(), [Kind::RpoExceeded, Kind::LinkPaused]);
 }
 
 #[test]

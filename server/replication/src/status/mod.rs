@@ -5,12 +5,14 @@
 //! since, or else by the age of the link.
 //!
 //! [`report`] defines the reports, [`lag`] computes a stream's lag, [`watermark`] dates the watermarks, [`cause`]
-//! explains a blocked stream, `sync` adds the sync round, and [`metrics`] exports the gauges and counters.
+//! explains a blocked stream, `sync` adds the sync round, `max_rpo` checks the table's limit, and [`metrics`] exports
+//! the gauges and counters.
 
 mod backlog;
 pub mod cause;
 pub mod lag;
 pub(crate) mod leaders;
+pub(crate) mod max_rpo;
 pub mod metrics;
 pub mod report;
 pub(crate) mod sync;
@@ -207,6 +209,7 @@ fn merge_link(
         outgoing,
         incoming: merge_incoming(link, reports, duplicates, now),
         streams: if with_tablets { streams } else { Vec::new() },
+        rpo_exceeded: false,
     }
 }
 

@@ -344,6 +344,8 @@ pub struct LinkReport {
     pub incomplete: bool,
     /// The link needs a resync if its cause persists.
     pub broken: bool,
+    /// The lag in either direction is beyond the table's `max-rpo`, or may be.
+    pub rpo_exceeded: bool,
     /// The schema changes that one side has and the other lacks, each with the region that lacks it (INV-53).
     pub schema_pending: Vec<String>,
     /// To the peer.

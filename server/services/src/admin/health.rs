@@ -140,6 +140,7 @@ pub(crate) fn link_health(link: LinkReport) -> LinkHealth {
         peer: link.peer,
         condition,
         rpo_ms: link.incoming.rpo_ms,
+        rpo_exceeded: link.rpo_exceeded,
         cause: parts.join("; "),
         action: link.action,
     }
@@ -175,6 +176,7 @@ mod tests {
             outgoing: Default::default(),
             incoming: Default::default(),
             streams: Vec::new(),
+            rpo_exceeded: false,
         };
         change(&mut link);
         link_health(link).condition

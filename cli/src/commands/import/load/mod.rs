@@ -66,6 +66,7 @@ impl Loader {
         Loader {
             writer: client.table(import.table()).writer(WriterOptions {
                 linger: LINGER,
+                wait_for_peer: import.peer_wait.wait_for_peer,
                 ..WriterOptions::default()
             }),
             schema,
@@ -258,6 +259,7 @@ impl Loader {
 fn cause(error: &ClientError) -> String {
     match error.reason() {
         Reason::CellExpired => "older than the TTL (CELL_EXPIRED)".to_owned(),
+        Reason::PeerPending => "in a peer region yet, only in this one (PEER_PENDING)".to_owned(),
         reason if error.is_unknown_outcome() => format!("whose outcome is unknown ({reason})"),
         reason => format!("that failed with {reason}"),
     }

@@ -25,6 +25,7 @@ fn link(peer: &str) -> LinkReport {
             ..IncomingTotals::default()
         },
         streams: Vec::new(),
+        rpo_exceeded: false,
     }
 }
 

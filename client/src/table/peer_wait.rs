@@ -1,0 +1,206 @@
+//! Waiting until the peer regions have a write.
+//!
+//! A write only asks for a receipt, and the wait is a separate read-only call. So a slow peer can neither make a write
+//! time out and be retried, nor make the client fail over.
+
+use crate::error::{ClientError, Result};
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
+use crate::table::Table;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::{ErrorKind, Reason};
+use tidemark_proto::v1;
+use tokio::time::Instant;
+
+/// The longest wait.
+const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The longest wait that a server grants per request.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(20);
+/// How much longer than its wait a request may take.
+const REQUEST_MARGIN: Duration = Duration::from_secs(1);
+/// Pause between two requests of one wait.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The result of writes that are durable in the region that took them; see [`Table::wait_for_peer`].
+#[derive(Clone, Debug)]
+#[must_use = "the peers may not have the write"]
+pub struct Durable<T> {
+    /// The result of the operation, which holds whatever `peer` says.
+    pub value: T,
+    /// `Ok` if every peer region has the writes. Otherwise an error with the reason `PEER_PENDING`: they are still
+    /// being replicated, and must not be repeated unless they are idempotent.
+    pub peer: Result<()>,
+}
+
+/// The receipts that can share a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Origin {
+    /// The position in the client's list of regions.
+    region_index: usize,
+    region: u32,
+    table_id: u64,
+    epoch: u32,
+}
+
+/// The receipts of completed writes. Their size depends on the number of tablets, not of writes.
+#[derive(Debug, Default)]
+pub(crate) struct Receipts {
+    ranges: BTreeMap<Origin, BTreeSet<(Bytes, Option<Bytes>)>>,
+    /// A server acknowledged a write without a receipt.
+    is_incomplete: bool,
+}
+
+impl Receipts {
+    pub(crate) fn merge(&mut self, other: Receipts) {
+        self.is_incomplete |= other.is_incomplete;
+        for (origin, ranges) in other.ranges {
+            self.ranges.entry(origin).or_default().extend(ranges);
+        }
+    }
+}
+
+impl Table {
+    /// Runs `write`, and then waits up to `timeout` (at most a day) until every peer region has the writes that it has
+    /// completed through the given handle. That takes about one round trip between the regions.
+    ///
+    /// For continuous ingest, use [`WriterOptions::wait_for_peer`](crate::WriterOptions::wait_for_peer).
+    ///
+    /// ```no_run
+    /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
+    /// let timeout = std::time::Duration::from_secs(5);
+    /// let add = |table: tidemark_client::Table| async move { table.increment("account-7", "m", "credit", 20).await };
+    /// let credit = table.wait_for_peer(timeout, add).await?;
+    /// match credit.peer {
+    ///     Ok(()) => println!("{} in every region", credit.value),
+    ///     Err(pending) => println!("{} in this region: {pending}", credit.value),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Only those of `write`. On a table without a live link, its writes fail with `NOT_REPLICATED` and have no effect.
+    pub async fn wait_for_peer<T, F>(&self, timeout: Duration, write: impl FnOnce(Table) -> F) -> Result<Durable<T>>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let table = self.collecting_receipts();
+        let value = write(table.clone()).await?;
+        let peer = self.confirm(table.take_receipts(), timeout).await;
+        Ok(Durable { value, peer })
+    }
+
+    /// A handle whose writes ask for receipts.
+    pub(crate) fn collecting_receipts(&self) -> Table {
+        Table {
+            receipts: Some(Arc::new(Mutex::default())),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn take_receipts(&self) -> Receipts {
+        let receipts = self.receipts.as_ref();
+        receipts
+            .map(|receipts| std::mem::take(&mut *receipts.lock()))
+            .unwrap_or_default()
+    }
+
+    /// The request field `wait_for_peer_ms`.
+    pub(crate) fn wait_for_peer_ms(&self) -> Option<u32> {
+        self.receipts.is_some().then_some(0)
+    }
+
+    /// Keeps the receipt of a write that `target` has acknowledged.
+    pub(crate) fn record_receipt(&self, target: &Target, status: Option<v1::PeerStatus>) {
+        let Some(receipts) = &self.receipts else { return };
+        let mut receipts = receipts.lock();
+        let Some(receipt) = status.and_then(|status| status.receipt) else {
+            receipts.is_incomplete = true;
+            return;
+        };
+        let origin = Origin {
+            region_index: target.region,
+            region: receipt.region,
+            table_id: receipt.table_id,
+            epoch: receipt.epoch,
+        };
+        let ranges = receipt.ranges.into_iter().map(|range| (range.start, range.end));
+        receipts.ranges.entry(origin).or_default().extend(ranges);
+    }
+
+    /// Waits until the peers have the writes. Every error is `PEER_PENDING`.
+    pub(crate) async fn confirm(&self, receipts: Receipts, timeout: Duration) -> Result<()> {
+        if receipts.is_incomplete {
+            return Err(self.pending("the server returned no receipt"));
+        }
+        let deadline = Instant::now() + timeout.min(WAIT_MAX);
+        for (origin, ranges) in receipts.ranges {
+            let receipt = v1::WriteReceipt {
+                region: origin.region,
+                table_id: origin.table_id,
+                epoch: origin.epoch,
+                ranges: ranges
+                    .into_iter()
+                    .map(|(start, end)| v1::RowRange { start, end })
+                    .collect(),
+            };
+            let confirmed = self.confirm_in(origin.region_index, &receipt, deadline).await;
+            confirmed.map_err(|cause| {
+                self.pending(&cause)
+                    .at(&self.shared.regions[origin.region_index].name(), "")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Asks the region that took the writes, until the deadline. Fails with the cause.
+    async fn confirm_in(
+        &self,
+        region: usize,
+        receipt: &v1::WriteReceipt,
+        deadline: Instant,
+    ) -> std::result::Result<(), String> {
+        loop {
+            let until = deadline.min(Instant::now() + REQUEST_WAIT_MAX);
+            let attempt = |target: Target| async move {
+                let request = v1::WaitForPeerRequest {
+                    table: self.name.to_string(),
+                    receipt: Some(receipt.clone()),
+                    timeout_ms: until.saturating_duration_since(Instant::now()).as_millis().max(1) as u32,
+                };
+                Ok(target.data().wait_for_peer(target.request(request)).await?.into_inner())
+            };
+            let call = Call {
+                region: Some(region),
+                timeout: REQUEST_WAIT_MAX + REQUEST_MARGIN,
+                deadline: until + REQUEST_MARGIN,
+                ..self.call(None, Idempotency::ReadOnly)
+            };
+            let (cause, is_permanent) = match self.shared.call(call, attempt).await {
+                Ok(status) if status.confirmed => return Ok(()),
+                Ok(status) => (status.cause, status.permanent),
+                Err(error) => {
+                    let may_pass = error.kind().is_retryable() || error.kind() == ErrorKind::DeadlineExceeded;
+                    (format!("the region cannot be asked: {}", error.message()), !may_pass)
+                }
+            };
+            if is_permanent || Instant::now() + PAUSE >= deadline {
+                return Err(cause);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    fn pending(&self, cause: &str) -> ClientError {
+        let message = format!("the write is durable in this region, but not confirmed in its peers: {cause}");
+        ClientError::new(ErrorKind::DeadlineExceeded, Reason::PeerPending, message).with_action(format!(
+            "do not repeat the write; check: tidemark replication status {}",
+            self.name
+        ))
+    }
+}
