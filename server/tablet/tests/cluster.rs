@@ -821,13 +821,20 @@ async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
     leader.write(put("a", 1, "v"), 1).await.unwrap();
     let ahead = leader.write(put("a", 1, "v"), 2).await.unwrap_err();
     assert_eq!(ahead.reason(), Reason::EpochAhead);
-    assert_eq!(leader.expedited_seq(&leader.replication_state()), 0);
+
+    let first_seq = leader.replication_state().last_rows_seq;
+    let mut caught_up = Box::pin(leader.wait_drained(WEST, 1));
+    assert!(futures::poll!(&mut caught_up).is_pending());
+    assert_eq!(leader.expedited_seq(), first_seq);
+    leader.write(put("later", 1, "v"), 1).await.unwrap();
+    let acknowledged = leader.acknowledge_feed(WEST, 0, first_seq, PeerQuarantine::default());
+    acknowledged.await.unwrap();
+    tokio::time::timeout(TIMEOUT, caught_up).await.unwrap().unwrap();
 
     leader.set_schema(Arc::new(owned(2, EAST, 1, true))).await.unwrap();
     let fenced = leader.write(put("b", 1, "v"), 1).await.unwrap_err();
     assert_eq!(fenced.reason(), Reason::WritesFenced);
     let state = leader.replication_state();
-    assert_eq!(leader.expedited_seq(&state), state.last_rows_seq);
     let follower = cluster.nodes[&cluster.follower()].tablet.clone();
     assert_eq!(
         follower.wait_drained(WEST, 2).await.unwrap_err().reason(),

@@ -228,7 +228,7 @@ fn refresh_inputs(
     core.set_schema_known(schema_has_link(&deps.tablet, deps.peer_region, deps.link_number));
     let stretch = pace.stretch(state.rows_applied, now);
     core.set_stretch(stretch);
-    core.set_expedited(deps.tablet.expedited_seq(&state));
+    core.set_expedited(deps.tablet.expedited_seq());
     deps.tablet.stretch_closed_timestamp_interval(stretch);
     core.set_paused(*paused.borrow_and_update());
     core.on_feed_end(feed_end(&state, deps.peer_region), now);

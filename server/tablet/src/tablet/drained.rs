@@ -2,7 +2,6 @@
 
 use super::Tablet;
 use crate::error;
-use crate::peer::status::ReplicationState;
 use std::sync::atomic::Ordering;
 use tidemark_base::{RegionId, Result};
 
@@ -14,13 +13,16 @@ impl Tablet {
         self.replication_state().is_drained(peer, revision) && !self.is_sealed()
     }
 
-    /// Waits until [`Tablet::is_drained`]. Leader only. It has no timeout, so the caller must bound it.
+    /// Waits until schema `revision` is applied, and then until `peer` has acknowledged the writes made by then with
+    /// nothing in quarantine. Later writes do not prolong the wait: an active-active table takes puts while it is
+    /// fenced. Leader only. It has no timeout, so the caller must bound it.
     ///
     /// Fails with `NOT_LEADER`, `TABLET_SPLIT` or `TABLET_STOPPED`; continue at the next leader or at the children.
     pub async fn wait_drained(&self, peer: RegionId, revision: u64) -> Result<()> {
         let shared = &self.inner.shared;
         let (mut states, mut leader) = (shared.watch_replication(), self.inner.group.watch_leader());
         let stopped = || error::stopped("the tablet is no longer running on this node");
+        let mut target = None;
         loop {
             let state = states.borrow_and_update().clone();
             drop(leader.borrow_and_update());
@@ -29,10 +31,13 @@ impl Tablet {
             if !leadership.is_leader() {
                 return Err(error::not_leader(&shared.descriptor, leadership.leader));
             }
-            if state.is_drained(peer, revision) {
-                return Ok(());
+            if state.schema_revision >= revision {
+                let seq = *target.get_or_insert(state.last_rows_seq);
+                if state.is_applied_by(peer, seq) {
+                    return Ok(());
+                }
+                self.expedite(seq);
             }
-            self.expedite(state.last_rows_seq);
             tokio::select! {
                 biased;
                 _ = self.inner.shutdown.cancelled() => return Err(stopped()),
@@ -51,14 +56,8 @@ impl Tablet {
         }
     }
 
-    /// The last feed record that streams must not delay: see [`Tablet::expedite`]. While the table is fenced, that is
-    /// every write in `state`, since clients wait for the drain.
-    pub fn expedited_seq(&self, state: &ReplicationState) -> u64 {
-        let requested = self.inner.shared.expedited_seq.load(Ordering::SeqCst);
-        let schema = self.schema();
-        match schema.is_some_and(|schema| schema.writer.as_ref().is_some_and(|writer| writer.fenced)) {
-            true => requested.max(state.last_rows_seq),
-            false => requested,
-        }
+    /// The last feed record that streams must not delay: see [`Tablet::expedite`].
+    pub fn expedited_seq(&self) -> u64 {
+        self.inner.shared.expedited_seq.load(Ordering::SeqCst)
     }
 }
