@@ -3,6 +3,7 @@
 mod families;
 mod identity;
 mod joining;
+mod ownership;
 mod rounds;
 mod types;
 

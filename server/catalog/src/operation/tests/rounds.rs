@@ -24,11 +24,11 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
     }
 }
 
-fn with_west(role: MemberRole) -> RoundPlan {
+pub(super) fn with_west(role: MemberRole) -> RoundPlan {
     plan(role, &[("west", 2)])
 }
 
-fn join(table: &str, round: u64, plan: RoundPlan) -> Command {
+pub(super) fn join(table: &str, round: u64, plan: RoundPlan) -> Command {
     let create = Some(NewTable {
         families: Default::default(),
         split_at: vec!["k".into()],
@@ -42,7 +42,7 @@ fn join(table: &str, round: u64, plan: RoundPlan) -> Command {
     }
 }
 
-fn copy(had_rows: bool) -> RoundStep {
+pub(super) fn copy(had_rows: bool) -> RoundStep {
     let table = TableId(5);
     RoundStep::Copy([("west".to_owned(), FrozenTable { table, had_rows })].into())
 }
@@ -54,7 +54,7 @@ impl Fixture {
         self.advance(1, [copy(false), RoundStep::Copied, RoundStep::Done]);
     }
 
-    fn advance<const N: usize>(&mut self, round: u64, steps: [RoundStep; N]) {
+    pub(super) fn advance<const N: usize>(&mut self, round: u64, steps: [RoundStep; N]) {
         for step in steps {
             let table = self.table("t").id;
             self.run(Command::AdvanceRound { table, round, step }).unwrap();

@@ -1,0 +1,190 @@
+//! Tests of a table's ownership: its merge, its commands, and what rounds and links do to it.
+
+use super::rounds::{copy, join, with_west};
+use super::*;
+use crate::{MaxRpo, MemberRole, Ownership, OwnershipChange, RoundPlan, RoundStep};
+use proptest::prelude::*;
+use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
+use tidemark_base::{ReplicationMode, WriteKind};
+
+const EAST: (RegionId, &str) = (RegionId(1), "east");
+const WEST: (RegionId, &str) = (RegionId(2), "west");
+
+fn first(mode: ReplicationMode, owner: (RegionId, &str)) -> Ownership {
+    Ownership::default().next(owner.0, mode, owner, false).unwrap()
+}
+
+fn change(change: OwnershipChange) -> Command {
+    Command::ChangeOwnership {
+        table: TableId(1),
+        change,
+    }
+}
+
+impl Fixture {
+    /// Table `t` in a round with west that is copying.
+    fn copying(ownership: Ownership) -> Fixture {
+        let mut fixture = Fixture::ready();
+        let plan = RoundPlan {
+            ownership: Some(ownership),
+            ..with_west(MemberRole::Joining)
+        };
+        fixture.run(join("t", 1, plan)).unwrap();
+        fixture.advance(1, [copy(true)]);
+        fixture
+    }
+
+    fn ownership(&self) -> Ownership {
+        self.table("t").ownership.clone().unwrap()
+    }
+
+    /// From the cached schema, which follows only if the revision has changed.
+    fn allows(&self, kind: WriteKind) -> bool {
+        self.state.view.schema(TableId(1)).unwrap().allows(kind)
+    }
+
+    fn fence(&mut self) -> u64 {
+        let (epoch, to) = (self.ownership().epoch, "west".to_owned());
+        self.run(change(OwnershipChange::BeginSwitchover {
+            epoch,
+            to,
+            timeout_ms: 1,
+        }))
+        .unwrap();
+        assert!(!self.allows(WriteKind::Conditional));
+        self.ownership().switchover.unwrap().revision
+    }
+}
+
+/// The state after any decisions of any regions, so that different states may share an epoch.
+fn any_ownership() -> impl Strategy<Value = Ownership> {
+    let region = || prop_oneof![Just(EAST), Just(WEST)];
+    let step = (
+        region(),
+        prop_oneof![Just(ActiveActive), Just(ActivePassive)],
+        region(),
+        any::<bool>(),
+    );
+    proptest::collection::vec(step, 1..4).prop_map(|steps| {
+        let mut state = Ownership::default();
+        for (by, mode, owner, forced) in steps {
+            state = state.next(by.0, mode, owner, forced).unwrap().shared();
+        }
+        state
+    })
+}
+
+proptest! {
+    /// INV-79.
+    #[test]
+    fn merges_converge_in_any_order(a in any_ownership(), b in any_ownership(), c in any_ownership()) {
+        let merged = a.merge(&b);
+        prop_assert_eq!(merged.shared(), b.merge(&a).shared());
+        prop_assert_eq!(merged.merge(&c).shared(), a.merge(&b.merge(&c)).shared());
+        prop_assert_eq!(&merged.merge(&a).merge(&b), &merged);
+        prop_assert!(merged.check().is_ok() && merged.epoch >= a.epoch && merged.commit_epoch >= a.commit_epoch);
+    }
+}
+
+/// INV-80.
+#[test]
+fn the_first_of_commit_and_abort_decides() {
+    let mut fixture = Fixture::copying(first(ActivePassive, EAST));
+    let aborted = fixture.fence();
+    assert_eq!(fixture.fence(), aborted, "a retry joins");
+    let epoch = fixture.ownership().epoch;
+    fixture.rejected(
+        change(OwnershipChange::SetMode {
+            epoch,
+            mode: ActiveActive,
+        }),
+        Reason::OwnershipChanged,
+    );
+    fixture
+        .run(change(OwnershipChange::AbortSwitchover { revision: aborted }))
+        .unwrap();
+    assert!(fixture.allows(WriteKind::Plain));
+
+    let revision = fixture.fence();
+    fixture
+        .run(change(OwnershipChange::CommitSwitchover { revision: aborted }))
+        .unwrap();
+    assert_eq!(
+        fixture.ownership().owner_name,
+        "east",
+        "a drain counts only for its own fence"
+    );
+    fixture
+        .run(change(OwnershipChange::CommitSwitchover { revision }))
+        .unwrap();
+    fixture
+        .run(change(OwnershipChange::AbortSwitchover { revision }))
+        .unwrap();
+    assert!(fixture.ownership().owner_name == "west" && !fixture.allows(WriteKind::Plain));
+    fixture.rejected(change(OwnershipChange::Failover { epoch }), Reason::OwnershipChanged);
+}
+
+#[test]
+fn a_switchover_does_not_commit_after_a_failover_or_without_its_link() {
+    let ours = first(ActivePassive, EAST);
+    let theirs = ours.next(WEST.0, ActivePassive, WEST, true).unwrap().shared();
+    let cases = [
+        (change(OwnershipChange::Merge(theirs.clone())), theirs),
+        (link(LinkChange::Remove), ours.clone()),
+    ];
+    for (interruption, expected) in cases {
+        let mut fixture = Fixture::copying(ours.clone());
+        let revision = fixture.fence();
+        fixture.run(interruption).unwrap();
+        fixture
+            .run(change(OwnershipChange::CommitSwitchover { revision }))
+            .unwrap();
+        assert_eq!(
+            (fixture.ownership().shared(), fixture.ownership().switchover),
+            (expected, None)
+        );
+    }
+}
+
+#[test]
+fn only_a_standby_stays_restricted_without_links() {
+    for mode in [ActiveActive, ActivePassive] {
+        let mut fixture = Fixture::copying(first(mode, WEST));
+        fixture
+            .run(link(LinkChange::Expire {
+                link: fixture.table("t").links["west"].link,
+            }))
+            .unwrap();
+        assert!(!fixture.allows(WriteKind::Conditional));
+        fixture.run(link(LinkChange::Remove)).unwrap();
+        assert_eq!(fixture.allows(WriteKind::Conditional), mode == ActiveActive);
+        fixture
+            .run(Command::Detach {
+                cluster_id: "copy".into(),
+            })
+            .unwrap();
+        assert!(fixture.allows(WriteKind::Conditional));
+    }
+}
+
+#[test]
+fn a_rebuilt_owner_is_fenced_until_its_copy_is_complete() {
+    let mut fixture = Fixture::copying(Ownership {
+        restoring: true,
+        ..first(ActivePassive, EAST)
+    });
+    assert!(!fixture.allows(WriteKind::Plain));
+    fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
+    assert!(fixture.allows(WriteKind::Plain));
+}
+
+#[test]
+fn a_failover_stops_throttling() {
+    let mut fixture = Fixture::copying(first(ActivePassive, WEST));
+    let limit = |throttle| Some(MaxRpo { ms: 1_000, throttle });
+    fixture.state.view.tables.get_mut(&TableId(1)).unwrap().max_rpo = limit(true);
+    let (epoch, stamp) = (fixture.ownership().epoch, fixture.table("t").max_rpo_stamp);
+    fixture.run(change(OwnershipChange::Failover { epoch })).unwrap();
+    assert!(fixture.allows(WriteKind::Plain) && fixture.table("t").max_rpo_stamp > stamp);
+    assert_eq!(fixture.table("t").max_rpo, limit(false));
+}
