@@ -45,7 +45,7 @@ impl Client {
         Ok(Client { shared })
     }
 
-    /// The name of the active region, which receives requests.
+    /// The name of the active region, which receives the requests that no table's owner or weights send elsewhere.
     pub fn active_region(&self) -> String {
         self.shared.watch_active().borrow().clone()
     }

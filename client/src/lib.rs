@@ -32,6 +32,22 @@
 //! | Manage tables and replication | [`Admin`] |
 //! | Handle errors | [`ClientError`] |
 //!
+//! # Regions
+//!
+//! A replicated table has an *owner*: the primary of an active-passive table, or the home region of an active-active
+//! one. A client that knows several regions follows each table's owner through switchovers and failovers.
+//!
+//! | Request | Active-active table | Active-passive table |
+//! |---|---|---|
+//! | Put or delete | The active region, or by [weight](Table::set_region_weights) | The primary |
+//! | Increment, append, check-and-mutate | The home region | The primary |
+//! | Read | The active region; point reads by weight | The primary, or the active region while it is down |
+//!
+//! The client never promotes a region. While the owner is down, its writes fail at their deadline with
+//! [`Reason::RegionNotServing`], until someone runs `tidemark dr failover`. If the client does not know the owner's
+//! addresses, or the handle is [pinned](Table::in_region) elsewhere, they fail at once with [`Reason::NotPrimary`] or
+//! [`Reason::NotHome`].
+//!
 //! # Security
 //!
 //! ```no_run
@@ -62,7 +78,7 @@
 //! | `writer` | Write batching with bounded memory and per-row ordering |
 //! | `admin` | Table, replication and cluster administration |
 //! | `rpc` | Retry loop, routing cache, connection pool, credentials and the cluster check |
-//! | `failover` | Region selection, health probes and failback |
+//! | `failover` | Region selection, health probes, failback, table owners and weights |
 //!
 //! `rpc::retry` classifies failures for four retry loops: `rpc::call`, `table::scan`, `table::query` and
 //! `writer::batcher`. Check all four when you change it.

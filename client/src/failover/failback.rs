@@ -40,6 +40,7 @@ pub(crate) async fn run(client: Weak<Shared>) {
     let mut warned_at: Option<Instant> = None;
     while let Some(shared) = client.upgrade() {
         let blocker = try_failback(&shared).await;
+        let blocker = blocker.or(try_readmit(&shared).await);
         drop(shared);
         let next = match &blocker {
             None => POLL_INTERVAL,
@@ -77,6 +78,27 @@ async fn try_failback(shared: &Shared) -> Option<String> {
                 let too_slow = "this client's last writes were not replicated while it paused writing";
                 return switched.unwrap_or_else(|_| Err(too_slow.to_owned())).err();
             }
+            Err(behind) => blocker = Some(behind),
+        }
+    }
+    blocker
+}
+
+/// Returns their weighted share of rows to the regions that are healthy and have caught up. Returns the reason if a
+/// healthy one has not.
+async fn try_readmit(shared: &Shared) -> Option<String> {
+    let (active, recovered) = shared.read_failover(|failover, now| (failover.active(), failover.recovered(now)));
+    if recovered.is_empty() || !shared.has_weights() {
+        return None;
+    }
+    let links = match links(shared, active).await {
+        Ok(links) => links,
+        Err(blocker) => return Some(blocker),
+    };
+    let mut blocker = None;
+    for region in recovered {
+        match lag(shared, &links, region) {
+            Ok(_) => shared.update_failover(|failover, _| failover.readmit(region)),
             Err(behind) => blocker = Some(behind),
         }
     }

@@ -1,9 +1,11 @@
 //! Region failover and failback. `state` selects the active region; the `probe` and `failback` tasks feed it events,
-//! and `health` interprets the responses to a probe.
+//! and `health` interprets the responses to a probe. `owner` and `weights` choose other regions for single tables.
 
 pub(crate) mod failback;
 pub(crate) mod health;
+pub(crate) mod owner;
 pub(crate) mod probe;
 pub(crate) mod state;
 #[cfg(test)]
 mod state_tests;
+pub(crate) mod weights;

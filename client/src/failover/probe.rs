@@ -167,6 +167,7 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
     if let Some(newest) = newest(&responses) {
         *state.nodes.lock() = addresses(newest).collect();
     }
+    shared.observe_owners(region, &tables, &responses);
     let mut overloaded = false;
     for (node, _) in silent.iter().filter_map(|address| state.connections.node(address).ok()) {
         if node.responded_since(started) {

@@ -105,6 +105,10 @@ struct Region {
     stalled_at: Option<Instant>,
     /// The client left the region because of a failure, and has not returned.
     abandoned: bool,
+    /// The latest probes meet the condition for a failover.
+    failed: bool,
+    /// The region has been down, and gets no weighted share of rows until it has caught up.
+    recovering: bool,
     writes_in_flight: usize,
     last_write_at: Option<Instant>,
 }
@@ -224,6 +228,7 @@ impl Failover {
                 state.record_probe(started, report, now);
                 let failed = (was_unable && has_elapsed(state.unable_since, timeouts.failover_after, now))
                     || (was_unserved && has_elapsed(state.unserved_since, timeouts.stalled_after, now));
+                state.failed = failed;
                 let serving = self.can_serve(region, now);
                 let since = &mut self.regions[region].serving_since;
                 *since = serving.then(|| since.unwrap_or(now));
@@ -241,6 +246,55 @@ impl Failover {
                 }
             }
         }
+        if self.is_down(region, now) && !std::mem::replace(&mut self.regions[region].recovering, true) {
+            self.regions[region].serving_since = None;
+        }
+    }
+
+    /// Whether the client would leave the region if it were the active one.
+    pub(crate) fn is_down(&self, region: usize, now: Instant) -> bool {
+        let (state, wait) = (&self.regions[region], self.timeouts.stalled_after);
+        let is_stalled = |at| has_elapsed(state.stalled_since, wait, at) && !has_elapsed(Some(at), wait, now);
+        state.failed || state.stalled_at.is_some_and(is_stalled)
+    }
+
+    /// Whether the latest probe found tablets that the region does not serve.
+    pub(crate) fn is_failing(&self, region: usize) -> bool {
+        self.regions[region].unserved_since.is_some()
+    }
+
+    /// Whether the region is not down, and has a complete copy of the table.
+    pub(crate) fn is_up(&self, region: usize, table: &str, now: Instant) -> bool {
+        !self.is_down(region, now) && self.regions[region].presence(table) == Some(Presence::Complete)
+    }
+
+    /// Whether the region gets its weighted share of the table's rows.
+    pub(crate) fn takes_share(&self, region: usize, table: &str, now: Instant) -> bool {
+        self.is_up(region, table, now) && (region == self.active || !self.regions[region].recovering)
+    }
+
+    /// The regions that have been down, and have since been serving for `failback_after`. They may still lag.
+    pub(crate) fn recovered(&self, now: Instant) -> Vec<usize> {
+        let recovered = |at: &usize| {
+            let state = &self.regions[*at];
+            state.recovering && has_elapsed(state.serving_since, self.timeouts.failback_after, now)
+        };
+        (0..self.regions.len()).filter(recovered).collect()
+    }
+
+    /// Gives a recovered region its weighted share again.
+    pub(crate) fn readmit(&mut self, region: usize) {
+        self.regions[region].recovering = false;
+    }
+
+    /// Whether the latest probe shows that a write which is bound to the region should not be sent yet. It would hang,
+    /// or end as an unknown outcome.
+    pub(crate) fn cannot_take(&self, region: usize, table: &str, access: Access, now: Instant) -> bool {
+        self.regions[region].report(now).is_some_and(|report| {
+            report.health == Health::Lost
+                || report.tables.get(table) == Some(&Some(Presence::Missing))
+                || matches!(access, Access::SingleWrite(tablet) if report.unserved.contains(&tablet))
+        })
     }
 
     /// Decides whether a request may be sent to the region. An admitted write must end with [`Failover::end_write`].

@@ -4,12 +4,14 @@
 use crate::error::{ClientError, Delivery, Failure};
 use crate::failover::health::Presence;
 use crate::failover::state::{Access, Refusal};
+use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::schema::ReplicationMode;
 use tidemark_base::{ErrorKind, Reason};
 use tokio::time::Instant;
 
@@ -30,27 +32,24 @@ impl Drop for WritePermit<'_> {
 }
 
 impl Shared {
-    /// Like [`Shared::routing`]. With `may_fail_over`, the table counts as in use, its first request waits for a probe
-    /// that covers it, and the wait ends when the client fails over. If the region lacks the table or some of its data,
-    /// the request also waits until the client has looked for a better one.
+    /// Like [`Shared::routing`], but the wait ends when the route is lost. If the active region lacks the table or some
+    /// of its data, the request also waits until the client has looked for a better one.
     pub(crate) async fn request_routing(
         &self,
-        region: usize,
-        may_fail_over: bool,
+        route: Route,
         table: &str,
+        idempotency: Idempotency,
         stale: Option<u64>,
         deadline: Instant,
     ) -> Result<Arc<RoutingView>, Failure> {
-        if !may_fail_over || self.regions.len() == 1 {
+        let region = route.region;
+        if route.via == Via::Pinned || self.regions.len() == 1 {
             return self.routing(region, table, stale, deadline).await;
         }
-        self.use_table(table);
         let lookup = async {
-            let is_probed = || self.read_failover(|failover, _| failover.has_probed(region, table));
-            if !is_probed() {
-                // A probe without the table may have to finish first.
-                let until = deadline.min(Instant::now() + 2 * self.options.probe_timeout);
-                let _ = tokio::time::timeout_at(until, self.after_probes(is_probed)).await;
+            if route.via != Via::Active {
+                self.check_owner(route, table, Access::RepeatableWrite)?;
+                return self.routing(region, table, stale, deadline).await;
             }
             let check = || self.read_failover(|failover, now| failover.check_copy(table, now));
             if check().is_err() {
@@ -65,15 +64,21 @@ impl Shared {
                 _ => Err(self.refused(region, Refusal::Inactive)),
             }
         };
-        tokio::select! {
+        let view = tokio::select! {
             biased;
             view = lookup => view,
-            () = self.region_lost(region) => Err(self.refused(region, Refusal::Inactive)),
-        }
+            () = self.route_lost(route, table, idempotency) => Err(self.refused(region, Refusal::Inactive)),
+        };
+        view.map_err(|failure| self.follow_owner(table, route, failure))
     }
 
-    /// Admits an attempt that may fail over. A refusal has no effect and is retryable.
-    pub(crate) fn admit(&self, target: &Target, idempotency: Idempotency) -> Result<Option<WritePermit<'_>>, Failure> {
+    /// Admits an attempt. A refusal has no effect and is retryable.
+    pub(crate) fn admit(
+        &self,
+        target: &Target,
+        route: Route,
+        idempotency: Idempotency,
+    ) -> Result<Option<WritePermit<'_>>, Failure> {
         let Some(view) = target.view.as_ref().filter(|_| self.regions.len() > 1) else {
             return Ok(None);
         };
@@ -83,12 +88,33 @@ impl Shared {
             Idempotency::Token | Idempotency::None => Access::SingleWrite(target.tablet_id()),
         };
         let region = target.region;
+        self.check_owner(route, &view.table, access)?;
+        let affects_failback = match route.via {
+            Via::Active => true,
+            // Reads follow a primary, but not a home region.
+            Via::Owner { mode, .. } => mode == ReplicationMode::ActiveActive && region == self.active(),
+            Via::Pinned | Via::Preferred => false,
+        };
+        if !affects_failback {
+            return Ok(None);
+        }
         let admitted = self.update_failover(|failover, now| {
             failover.check_copy(&view.table, now)?;
             failover.admit(region, access, now)
         });
         admitted.map_err(|refusal| self.refused(region, refusal))?;
         Ok((access != Access::Read).then(|| WritePermit { shared: self, region }))
+    }
+
+    /// Holds back a write to an owner that cannot take it, so that it can still go to a successor.
+    fn check_owner(&self, route: Route, table: &str, access: Access) -> Result<(), Failure> {
+        if matches!(route.via, Via::Owner { .. })
+            && self.read_failover(|failover, now| failover.cannot_take(route.region, table, access, now))
+        {
+            self.regions[route.region].probe_trigger.notify_one();
+            return Err(self.refused(route.region, Refusal::NotServing));
+        }
+        Ok(())
     }
 
     fn refused(&self, region: usize, refusal: Refusal) -> Failure {
@@ -138,20 +164,29 @@ impl Shared {
         })
     }
 
-    /// Runs alongside an attempt that may fail over. Has the region probed if the attempt is slow, and resolves when
-    /// the client fails over.
-    pub(crate) async fn watch_attempt(&self, region: usize) {
-        if tokio::time::timeout(SLOW_REQUEST, self.region_lost(region))
-            .await
-            .is_ok()
-        {
+    /// Resolves when the route's region has failed, and such requests go elsewhere.
+    async fn route_lost(&self, route: Route, table: &str, idempotency: Idempotency) {
+        let is_down = || self.read_failover(|failover, now| failover.is_down(route.region, now));
+        let has_moved = || self.placement(table, None, idempotency).table.region != route.region;
+        match route.via {
+            Via::Pinned => std::future::pending().await,
+            Via::Active => self.region_lost(route.region).await,
+            Via::Preferred | Via::Owner { .. } => self.after_probes(|| is_down() && has_moved()).await,
+        }
+    }
+
+    /// Runs alongside an attempt that is not pinned. Has the region probed if the attempt is slow, and resolves when
+    /// the route is lost.
+    pub(crate) async fn watch_attempt(&self, route: Route, table: &str, idempotency: Idempotency) {
+        let mut lost = std::pin::pin!(self.route_lost(route, table, idempotency));
+        if tokio::time::timeout(SLOW_REQUEST, &mut lost).await.is_ok() {
             return;
         }
         // All requests to a busy region are slow, and must not add much to its load.
-        if !self.read_failover(|failover, now| failover.probed_within(region, SLOW_REQUEST, now)) {
-            self.regions[region].probe_trigger.notify_one();
+        if !self.read_failover(|failover, now| failover.probed_within(route.region, SLOW_REQUEST, now)) {
+            self.regions[route.region].probe_trigger.notify_one();
         }
-        self.region_lost(region).await;
+        lost.await;
     }
 
     /// Makes a rejection by a full disk retryable if there is another region: either the leadership or the client is

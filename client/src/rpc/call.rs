@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! until the deadline:
-//!   region  := the active or the pinned region       a token write that may have been applied elsewhere stops here
+//!   region  := see `placement`; a token write stops here if it may have been applied where its token stayed behind
 //!   routing := the table's cached view, refreshed if the last failure suggests that it is stale
 //!   node    := the tablet's leader, else a replica, else any node (which forwards and returns a redirect)
 //!   attempt := one RPC with its own timeout, abandoned on failover or when the leader changes
@@ -11,8 +11,10 @@
 //! ```
 
 use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::{
-    Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter, suggests_stale_routing,
+    Idempotency, OWNER_CHANGE_PAUSE, RejectedView, RetryDecision, decide_retry, jitter, pause_after,
+    suggests_stale_routing,
 };
 use crate::rpc::routing::TabletView;
 use crate::rpc::shared::Shared;
@@ -52,7 +54,7 @@ pub(crate) struct Call<'a> {
     /// The row key that selects the tablet leader, if any.
     pub(crate) row: Option<&'a [u8]>,
     pub(crate) idempotency: Idempotency,
-    /// The index of a pinned region. With `None`, each attempt goes to the active region.
+    /// The index of a pinned region. With `None`, the client chooses one for each attempt.
     pub(crate) region: Option<usize>,
     /// The timeout of one attempt.
     pub(crate) timeout: Duration,
@@ -68,21 +70,23 @@ impl Shared {
         Fut: Future<Output = std::result::Result<T, Failure>>,
     {
         let mut deadline = call.deadline;
-        let mut attempts = 0;
+        let (mut attempts, mut backoffs) = (0, 0);
         let mut maybe_applied_in = None;
-        let mut stale = None;
+        let mut stale: Option<(usize, u64)> = None;
         let mut previous: Option<ClientError> = None;
         let mut rejected_view = RejectedView::default();
+        let mut route = self.route(&call, deadline).await;
         loop {
-            let region = call.region.unwrap_or_else(|| self.active());
+            let region = route.region;
+            let generation = stale.filter(|(of, _)| *of == region).map(|(_, generation)| generation);
             attempts += 1;
             let started = Instant::now();
-            let failure = match self.attempt_once(&call, region, stale, deadline, &attempt).await {
+            let failure = match self.attempt_once(&call, route, generation, deadline, &attempt).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            stale = failure.view.filter(|_| suggests_stale_routing(&failure.failure));
             let view = failure.view.map(|generation| (region, generation));
+            stale = view.filter(|_| suggests_stale_routing(&failure.failure));
             // An attempt that the deadline cut short says less about the cause than the one before it.
             let timed_out = failure.failure.error.reason() == Reason::RpcTimeout;
             let cut_short = timed_out && started.elapsed() < call.timeout / 2;
@@ -92,12 +96,12 @@ impl Shared {
                 .with_attempts(attempts);
             if matches!(
                 error.reason(),
-                Reason::NodeUnreachable | Reason::DeadlineExceeded | Reason::RpcTimeout
+                Reason::NodeUnreachable | Reason::DeadlineExceeded | Reason::RpcTimeout | Reason::RegionNotServing
             ) {
                 previous = Some(error.clone());
             }
             if failure.failure.may_have_effect() {
-                maybe_applied_in = Some(region);
+                maybe_applied_in = Some(route);
                 if call.idempotency == Idempotency::Token {
                     deadline = deadline.min(started + TOKEN_RETRY_WINDOW);
                 }
@@ -109,28 +113,54 @@ impl Shared {
                 RetryDecision::Fail => return Err(error),
                 RetryDecision::Retry => {}
             }
-            let pause = backoff_after(attempts, &self.options.retry, error.retry_after(), jitter());
+            let pause = pause_after(&error, &mut backoffs, &self.options.retry, jitter());
             if Instant::now() + pause >= deadline {
                 if let Some(table) = call.table {
                     self.defer_refresh(table, view, &failure.failure);
                 }
                 return Err(if uncertain { error.into_unknown_outcome() } else { error });
             }
-            match call.region {
-                Some(_) => tokio::time::sleep(pause).await,
-                None => self.sleep_while_active(pause, region).await,
+            self.back_off(pause, route).await;
+            route = match maybe_applied_in.filter(|_| call.idempotency == Idempotency::Token) {
+                Some(sent) => {
+                    let route = self.route_with_token(&call, sent, deadline).await;
+                    route.ok_or_else(|| error.into_unknown_outcome())?
+                }
+                None => self.route(&call, deadline).await,
+            };
+        }
+    }
+
+    async fn route(&self, call: &Call<'_>, deadline: Instant) -> Route {
+        let Some(table) = call.table else {
+            return self.default_route(call.region);
+        };
+        let placement = self
+            .probed_placement(table, call.region, call.idempotency, deadline)
+            .await;
+        call.row.map_or(placement.table, |row| placement.of_row(row))
+    }
+
+    /// The route for the retry of a write that the attempt `sent` may have applied. `None` if a retry is unsafe.
+    async fn route_with_token(&self, call: &Call<'_>, sent: Route, deadline: Instant) -> Option<Route> {
+        loop {
+            let route = self.route(call, deadline).await;
+            if route.has_tokens_of(&sent) {
+                return Some(route);
             }
-            let failed_over = maybe_applied_in.is_some_and(|sent| sent != call.region.unwrap_or_else(|| self.active()));
-            if call.idempotency == Idempotency::Token && failed_over {
-                return Err(error.into_unknown_outcome());
+            // Only the epoch from a probe shows how the owner has changed.
+            let is_hint = matches!(route.via, Via::Owner { is_hint: true, .. });
+            if !is_hint || Instant::now() + OWNER_CHANGE_PAUSE >= deadline {
+                return None;
             }
+            tokio::time::sleep(OWNER_CHANGE_PAUSE).await;
         }
     }
 
     async fn attempt_once<T, F, Fut>(
         &self,
         call: &Call<'_>,
-        region: usize,
+        route: Route,
         stale: Option<u64>,
         deadline: Instant,
         attempt: &F,
@@ -139,10 +169,11 @@ impl Shared {
         F: Fn(Target) -> Fut,
         Fut: Future<Output = std::result::Result<T, Failure>>,
     {
+        let region = route.region;
         let without_view = |failure| FailedAttempt { failure, view: None };
         let view = match call.table {
             Some(table) => {
-                let view = self.request_routing(region, call.region.is_none(), table, stale, deadline);
+                let view = self.request_routing(route, table, call.idempotency, stale, deadline);
                 Some(view.await.map_err(without_view)?)
             }
             None => {
@@ -152,14 +183,10 @@ impl Shared {
             }
         };
         let timeout = call.timeout.min(deadline.saturating_duration_since(Instant::now()));
-        let target = self.target(region, view, call.row, timeout).map_err(without_view)?;
+        let mut target = self.target(region, view, call.row, timeout).map_err(without_view)?;
+        target.epoch = route.epoch;
         let outcome = self
-            .run_rpc(
-                &target,
-                call.region.is_none(),
-                call.idempotency,
-                attempt(target.clone()),
-            )
+            .run_rpc(&target, route, call.idempotency, attempt(target.clone()))
             .await;
         outcome.map_err(|failure| {
             let view = target.view.as_ref().map(|view| view.generation);
@@ -168,23 +195,27 @@ impl Shared {
     }
 
     /// Runs one RPC with its timeout and records the outcome. The RPC is abandoned if the target is replaced as leader
-    /// or, with `may_fail_over`, if its region is lost.
+    /// or its route is lost.
     pub(crate) async fn run_rpc<T, Fut>(
         &self,
         target: &Target,
-        may_fail_over: bool,
+        route: Route,
         idempotency: Idempotency,
         rpc: Fut,
     ) -> std::result::Result<T, Failure>
     where
         Fut: Future<Output = std::result::Result<T, Failure>>,
     {
-        let _permit = match may_fail_over {
-            true => self.admit(target, idempotency)?,
-            false => None,
-        };
+        let table = target.view.as_ref().map_or("", |view| view.table.as_str());
+        let has_alternative = matches!(route.via, Via::Active | Via::Preferred);
+        let may_change_region = has_alternative && idempotency != Idempotency::ReadOnly && self.regions.len() > 1;
+        if may_change_region {
+            self.await_handover(table, route).await;
+        }
+        let permit = self.admit(target, route, idempotency);
+        let _permit = permit.map_err(|failure| self.follow_owner(table, route, failure))?;
         let lost = async {
-            self.watch_attempt(target.region).await;
+            self.watch_attempt(route, table, idempotency).await;
             tokio::time::sleep(FAILOVER_GRACE).await;
         };
         let replaced = async {
@@ -196,16 +227,20 @@ impl Shared {
         let outcome = tokio::select! {
             biased;
             outcome = target.with_timeout(rpc) => outcome,
-            () = lost, if may_fail_over => Err(Failure::failed_over()),
+            () = lost, if route.via != Via::Pinned => Err(Failure::failed_over()),
             () = replaced, if target.is_leader => Err(Failure::leader_replaced()),
         };
-        let outcome = outcome.map_err(|failure| match may_fail_over {
+        let outcome = outcome.map_err(|failure| match has_alternative {
             true => self.retry_full_disk(failure),
             false => failure,
         });
         // Record first, so that a failover proceeds during the wait (INV-22).
         let outcome = self.record_outcome(target, idempotency, outcome);
+        let outcome = outcome.map_err(|failure| self.follow_owner(table, route, failure));
         target.commit_deadline.wait_if_pending().await;
+        if may_change_region {
+            self.extend_handover(table, route);
+        }
         outcome
     }
 
@@ -286,11 +321,11 @@ impl Shared {
         }
     }
 
-    /// Sleeps for `duration`, or until `region` is no longer active.
-    pub(crate) async fn sleep_while_active(&self, duration: Duration, region: usize) {
+    /// Sleeps for `duration`, or until the route's region is no longer the active one that it was chosen as.
+    pub(crate) async fn back_off(&self, duration: Duration, route: Route) {
         tokio::select! {
             () = tokio::time::sleep(duration) => {}
-            () = self.deactivated(region) => {}
+            () = self.deactivated(route.region), if route.via == Via::Active => {}
         }
     }
 }

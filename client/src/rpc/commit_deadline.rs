@@ -40,7 +40,7 @@ impl ServerTime {
     }
 
     /// A lower bound on the server's time at `at`, in milliseconds since the Unix epoch.
-    fn estimate(&self, at: Instant) -> Option<u64> {
+    pub(super) fn estimate(&self, at: Instant) -> Option<u64> {
         let (server_ms, received) = (*self.0.lock())?;
         let age = at.saturating_duration_since(received);
         Some(server_ms.saturating_add((age - age / DRIFT_DIVISOR).as_millis() as u64))

@@ -8,6 +8,7 @@ pub(crate) mod contact;
 pub(crate) mod credentials;
 pub(crate) mod expectation;
 pub(crate) mod outbox;
+pub(crate) mod placement;
 pub(crate) mod region;
 pub(crate) mod retry;
 pub(crate) mod routing;

@@ -1,6 +1,6 @@
 //! The retry policy: whether to retry a failed attempt, after what backoff, and whether to refresh the routing first.
 
-use crate::error::{Delivery, Failure};
+use crate::error::{ClientError, Delivery, Failure};
 use crate::options::RetryPolicy;
 use rand::Rng;
 use std::time::Duration;
@@ -8,6 +8,8 @@ use tidemark_base::{ErrorKind, Reason};
 
 /// Upper bound on a backoff that a server requests through its retry hint.
 const RETRY_HINT_MAX: Duration = Duration::from_secs(5);
+/// The longest pause between attempts while a table's owner changes. It adds to the pause of a switchover.
+pub(crate) const OWNER_CHANGE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether a request can safely be applied more than once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +18,7 @@ pub(crate) enum Idempotency {
     ReadOnly,
     /// Applying the write again has no further effect: it contains only puts with explicit timestamps.
     Idempotent,
-    /// An idempotency token deduplicates the write, but only within one region and while the token is retained.
+    /// An idempotency token deduplicates the write, in one region and across a switchover, while it is retained.
     Token,
     /// Applying the write again may change the result.
     None,
@@ -83,6 +85,21 @@ pub(crate) fn backoff_after(failed: u32, policy: &RetryPolicy, hint: Option<Dura
     pause.max(hint.unwrap_or_default().min(RETRY_HINT_MAX))
 }
 
+/// The pause before the retry of a write that failed with `error`. `backoffs` counts the pauses that have grown, which
+/// those during a change of owner do not.
+pub(crate) fn pause_after(error: &ClientError, backoffs: &mut u32, policy: &RetryPolicy, jitter: f64) -> Duration {
+    if is_owner_change(error) {
+        return OWNER_CHANGE_PAUSE.mul_f64(1.0 - jitter / 2.0);
+    }
+    *backoffs += 1;
+    backoff_after(*backoffs, policy, error.retry_after(), jitter)
+}
+
+/// Whether the write was rejected because the table's owner is changing. Region and routing are not at fault.
+pub(crate) fn is_owner_change(error: &ClientError) -> bool {
+    matches!(error.reason(), Reason::WritesFenced | Reason::EpochAhead)
+}
+
 /// A random number in `0.0..1.0`.
 pub(crate) fn jitter() -> f64 {
     rand::rng().random_range(0.0..1.0)
@@ -105,6 +122,7 @@ pub(crate) fn suggests_stale_schema(failure: &Failure) -> bool {
 /// Whether the target may not be the tablet's leader, and the failure names no other.
 pub(crate) fn suggests_wrong_leader(failure: &Failure) -> bool {
     match failure.delivery {
+        _ if is_owner_change(&failure.error) => false,
         Delivery::Unsent | Delivery::Lost => true,
         Delivery::Local | Delivery::Responded => {
             matches!(failure.error.kind(), ErrorKind::NotLeader | ErrorKind::Unavailable) && failure.leader.is_none()
@@ -122,7 +140,6 @@ fn names_missing_object(failure: &Failure) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ClientError;
 
     fn failure(delivery: Delivery, kind: ErrorKind) -> Failure {
         Failure {
@@ -193,6 +210,23 @@ mod tests {
             assert_eq!(at(Some((1, 3))), RetryDecision::Retry, "another region");
             assert_eq!(at(Some((1, 4))), RetryDecision::Fail);
         }
+    }
+
+    #[test]
+    fn a_change_of_owner_does_not_grow_the_backoff() {
+        let mut backoffs = 0;
+        let ms = |reason| {
+            let error = ClientError::new(ErrorKind::Unavailable, reason, "x");
+            pause_after(&error, &mut backoffs, &RetryPolicy::default(), 0.0).as_millis()
+        };
+        let reasons = [
+            Reason::WritesFenced,
+            Reason::EpochAhead,
+            Reason::Internal,
+            Reason::Internal,
+            Reason::WritesFenced,
+        ];
+        assert_eq!(reasons.map(ms), [20, 20, 20, 40, 20]);
     }
 
     #[test]

@@ -6,13 +6,14 @@ use crate::failover::state::{Event, Failover, FailoverTimeouts};
 use crate::options::ClientOptions;
 use crate::rpc::commit_deadline::CommitDeadline;
 use crate::rpc::credentials::Credentials;
+use crate::rpc::placement::TablePolicy;
 use crate::rpc::region::RegionState;
-use crate::rpc::retry::{Idempotency, suggests_stale_schema, suggests_wrong_leader};
+use crate::rpc::retry::{Idempotency, is_owner_change, suggests_stale_schema, suggests_wrong_leader};
 use crate::rpc::routing::RoutingView;
 use crate::rpc::target::Target;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Capacity of a region's routing cache and of the set of tables in use. Each is cleared when it is full.
-const TABLES_MAX: usize = 4_096;
+pub(super) const TABLES_MAX: usize = 4_096;
 /// How many nodes a routing refresh tries in turn before it fails.
 const ROUTING_NODES_MAX: usize = 3;
 /// The timeout of one routing request. It is short because writes wait for it.
@@ -60,6 +61,8 @@ pub(crate) struct Shared {
     probes: watch::Sender<()>,
     /// The tables that requests have used without being pinned to a region.
     in_use: Mutex<BTreeSet<String>>,
+    /// The tables that have an owner or weights. Never locked together with `failover`.
+    pub(super) policies: Mutex<BTreeMap<String, TablePolicy>>,
 }
 
 impl Shared {
@@ -77,6 +80,7 @@ impl Shared {
             active_name: watch::Sender::new(regions[0].name().to_string()),
             probes: watch::Sender::new(()),
             in_use: Mutex::default(),
+            policies: Mutex::default(),
             credentials,
             regions,
             options,
@@ -210,6 +214,8 @@ impl Shared {
             Delivery::Responded => {
                 target.node.record_response();
                 match failure.error.kind() {
+                    // The region is healthy, and the probes will show who owns the table.
+                    _ if is_owner_change(&failure.error) => {}
                     // A scan of a tablet that has just split shows only that the routing is stale.
                     _ if failure.error.reason() == Reason::TabletSplit && idempotency == Idempotency::ReadOnly => {}
                     // The region works, and it is its peer that lags.
@@ -278,8 +284,13 @@ impl Shared {
     /// block while routing is unavailable.
     pub(crate) fn defer_refresh(&self, table: &str, view: Option<(usize, u64)>, failure: &Failure) {
         if let Some((region, generation)) = view.filter(|_| suggests_stale_schema(failure)) {
-            *self.slot(region, table).deferred_refresh.lock() = Some(generation);
+            self.mark_stale(region, table, generation);
         }
+    }
+
+    /// Makes the next lookup refresh this generation of the table's routing.
+    pub(crate) fn mark_stale(&self, region: usize, table: &str, generation: u64) {
+        *self.slot(region, table).deferred_refresh.lock() = Some(generation);
     }
 
     /// Returns the table's routing view, waiting until `deadline` at most. If the cached generation is no greater than
@@ -430,6 +441,7 @@ impl Shared {
             view,
             tablet,
             timeout,
+            epoch: 0,
         })
     }
 }

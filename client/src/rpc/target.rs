@@ -27,6 +27,8 @@ pub(crate) struct Target {
     /// Whether the node was chosen because it leads the tablet.
     pub(crate) is_leader: bool,
     pub(crate) timeout: Duration,
+    /// The ownership epoch to send with a write.
+    pub(crate) epoch: u32,
     pub(crate) commit_deadline: CommitDeadline,
 }
 

@@ -5,6 +5,7 @@ use crate::failover::health::{Health, Report};
 use crate::failover::state::Event;
 use crate::options::{ClientOptions, RetryPolicy};
 use crate::rpc::call::{Call, TOKEN_RETRY_WINDOW};
+use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
@@ -106,7 +107,9 @@ async fn run_for(shared: &Shared, target: &Target, ms: u64) -> Result<(), Reason
         tokio::time::sleep(Duration::from_millis(ms)).await;
         Ok(())
     };
-    let outcome = shared.run_rpc(target, true, Idempotency::None, rpc).await;
+    let outcome = shared
+        .run_rpc(target, Route::new(0, Via::Active), Idempotency::None, rpc)
+        .await;
     outcome.map_err(|failure| failure.error.reason())
 }
 
@@ -152,7 +155,12 @@ async fn a_lost_write_is_not_reported_before_its_commit_deadline() {
         std::future::ready(Err(tonic::Status::unavailable("the connection broke")))
     };
     let rpc = target.commit_deadline.send(target.timeout, lost, |()| true);
-    assert!(shared.run_rpc(&target, false, Idempotency::None, rpc).await.is_err());
+    assert!(
+        shared
+            .run_rpc(&target, Route::new(0, Via::Pinned), Idempotency::None, rpc)
+            .await
+            .is_err()
+    );
     assert!(window_ms > 0 && started.elapsed() > Duration::from_millis(window_ms));
 }
 

@@ -71,7 +71,11 @@ impl Table {
         mut progress: impl FnMut(&Digest),
     ) -> Result<Digest> {
         // Pin the region: a sum of chunks from two regions would describe neither.
-        let region = self.region.unwrap_or_else(|| self.shared.active());
+        let region = self
+            .placement(Idempotency::ReadOnly, self.shared.deadline())
+            .await
+            .table
+            .region;
         let table = Table {
             region: Some(region),
             ..self.clone()

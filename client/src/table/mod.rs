@@ -1,8 +1,10 @@
 //! The [`Table`] handle: point reads, row mutations and conditional writes.
 
 pub(crate) mod aggregate;
+mod canary;
 pub(crate) mod count;
 pub(crate) mod digest;
+mod grouping;
 pub(crate) mod peer_wait;
 mod query;
 pub(crate) mod scan;
@@ -16,7 +18,6 @@ use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
 use crate::rpc::outbox::{self, Outbox};
 use crate::rpc::retry::Idempotency;
-use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
 use crate::table::scan::ScanRequest;
@@ -31,19 +32,20 @@ use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch, Reason, RowRange, limi
 use tidemark_proto::v1;
 use tokio::time::Instant;
 
-/// Maximum row keys per read request.
-const READ_KEYS_MAX: usize = 1_000;
 /// Maximum concurrent requests per multi-row read.
 const CONCURRENT_READS: usize = 8;
 
-/// A handle for reading and writing one table in the active region. Cheap to clone.
+/// A handle for reading and writing one table. Cheap to clone.
+///
+/// Requests go to the active region, unless the table's owner or [weights](Table::set_region_weights) choose another;
+/// see [Regions](crate#regions).
 ///
 /// For high write throughput, use [`Table::writer`].
 #[derive(Clone, Debug)]
 pub struct Table {
     pub(crate) shared: Arc<Shared>,
     pub(crate) name: Arc<str>,
-    /// The index of a pinned region, or `None` to follow the active region.
+    /// The index of a pinned region, or `None` to let the client choose.
     pub(crate) region: Option<usize>,
     consistency: scan::Consistency,
     /// Collects the receipts of this handle's writes, if the caller waits for the peers.
@@ -97,7 +99,7 @@ impl Table {
         scan.consistency.unwrap_or(self.consistency).to_wire()
     }
 
-    /// Returns a handle that is pinned to the named region and never fails over.
+    /// Returns a handle that is pinned to the named region. It never fails over, and ignores owners and weights.
     pub fn in_region(&self, region: &str) -> Result<Table> {
         self.in_region_at(self.shared.region_index(region)?)
     }
@@ -183,14 +185,14 @@ impl Table {
             return Err(error.with_action("use only puts with explicit timestamps, or use mutate_row or a Writer"));
         }
         let deadline = self.shared.deadline();
-        let view = self.try_routing(deadline).await;
-        let mut groups: BTreeMap<Option<usize>, Vec<&RowMutation>> = BTreeMap::new();
-        for row in rows {
-            let tablet = view.as_ref().and_then(|view| view.tablet_of(row.row()));
-            groups.entry(tablet).or_default().push(row);
-        }
+        let keys: Vec<&Bytes> = rows.iter().map(RowMutation::row).collect();
+        let groups = self.group_by_tablet(&keys, Idempotency::Idempotent, deadline).await;
+        let groups: Vec<Vec<&RowMutation>> = groups
+            .iter()
+            .map(|group| group.iter().map(|at| &rows[*at]).collect())
+            .collect();
         let outbox = Outbox::default();
-        let writes = groups.values().map(|group| self.mutate_group(&outbox, group, deadline));
+        let writes = groups.iter().map(|group| self.mutate_group(&outbox, group, deadline));
         // Finish every request even if one fails: a cancelled one could commit after this call has returned.
         let outcomes = outbox.run(futures::future::join_all(writes)).await;
         outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
@@ -313,37 +315,12 @@ impl Table {
                 let requests = groups.into_iter().map(|keys| read(keys, self.shared.deadline()));
                 let requests = futures::stream::iter(requests);
                 let responses: Vec<Vec<Row>> = requests.buffered(CONCURRENT_READS).try_collect().await?;
-                Ok(responses.into_iter().flatten().collect())
+                let mut rows: Vec<Row> = responses.into_iter().flatten().collect();
+                // Weights interleave the keys of different requests.
+                rows.sort_by(|a, b| a.key.cmp(&b.key));
+                Ok(rows)
             }
         }
-    }
-
-    /// The table's routing view, if it can be fetched before the deadline.
-    pub(crate) async fn try_routing(&self, deadline: Instant) -> Option<Arc<RoutingView>> {
-        loop {
-            let region = self.region.unwrap_or_else(|| self.shared.active());
-            let view = self
-                .shared
-                .request_routing(region, self.region.is_none(), &self.name, None, deadline);
-            match view.await {
-                Err(failure) if failure.error.reason() == Reason::FailedOver => {}
-                view => return view.ok(),
-            }
-        }
-    }
-
-    /// Groups sorted keys into requests, by tablet where the routing is known.
-    async fn read_groups(&self, keys: Vec<Bytes>, deadline: Instant) -> Vec<Vec<Bytes>> {
-        let view = self.try_routing(deadline).await;
-        let mut groups: Vec<(Option<usize>, Vec<Bytes>)> = Vec::new();
-        for key in keys {
-            let tablet = view.as_ref().and_then(|view| view.tablet_of(&key));
-            match groups.last_mut() {
-                Some((of, group)) if *of == tablet && group.len() < READ_KEYS_MAX => group.push(key),
-                _ => groups.push((tablet, vec![key])),
-            }
-        }
-        groups.into_iter().map(|(_, group)| group).collect()
     }
 
     /// Streams rows in key order. No request is sent until the stream is polled.
@@ -382,8 +359,8 @@ impl Table {
     /// Applies `on_match` if any cell of the row matches the predicate, and `on_mismatch` otherwise. Returns whether it
     /// matched. Without a predicate, any cell matches.
     ///
-    /// The operation is atomic and linearizable within the region. Both mutations must be for `row`, and either may be
-    /// empty. Retries work as for [`Table::read_modify_write`].
+    /// The operation is atomic and linearizable in the table's owner. Both mutations must be for `row`, and either may
+    /// be empty. Retries work as for [`Table::read_modify_write`].
     ///
     /// A put with [`SERVER_TIMESTAMP`](crate::SERVER_TIMESTAMP) always becomes its column's newest value. A put with an
     /// explicit timestamp below the newest version fails with `TIMESTAMP_NOT_NEWEST`.
@@ -420,6 +397,7 @@ impl Table {
                 let mut data = target.data();
                 let rpc = |commit_deadline_ms| {
                     data.check_and_mutate(target.request(v1::CheckAndMutateRequest {
+                        epoch: target.epoch,
                         commit_deadline_ms,
                         ..request
                     }))
@@ -457,12 +435,13 @@ impl Table {
     }
 
     /// Appends to or increments cells of one row, and returns the new cells. The operation is atomic and linearizable
-    /// within the region.
+    /// in the table's owner, which is the only region of a replicated table that runs it.
     ///
     /// # Retries
     ///
-    /// After a lost response, the client retries with the same idempotency token, so the write is applied once. It
-    /// returns an unknown outcome if it fails over in between, or five minutes after the first lost response.
+    /// After a lost response, the client retries with the same idempotency token, so the write is applied once, also
+    /// across a switchover. It returns an unknown outcome if a forced failover comes in between, because the new owner
+    /// may lack the token, or five minutes after the first lost response.
     ///
     /// A tablet retains the tokens of its last 100,000 conditional writes, for at most ten minutes. If a token is
     /// evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore 100,000
@@ -485,6 +464,7 @@ impl Table {
                 let mut data = target.data();
                 let rpc = |commit_deadline_ms| {
                     data.read_modify_write(target.request(v1::ReadModifyWriteRequest {
+                        epoch: target.epoch,
                         commit_deadline_ms,
                         ..request
                     }))
@@ -579,6 +559,7 @@ pub(crate) async fn write(
             wait_for_peer_ms: table.wait_for_peer_ms(),
             packed: batch.bytes().clone(),
             tablet,
+            epoch: target.epoch,
             commit_deadline_ms,
             // `delete_range` has checked its range; only `delete_all_rows` builds an unbounded one.
             all_rows: true,

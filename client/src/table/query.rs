@@ -5,6 +5,7 @@
 //! also sends them while it looks for a tablet's leader.
 
 use crate::error::{ClientError, Delivery, Failure, Result};
+use crate::rpc::placement::Route;
 use crate::rpc::retry::{Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter};
 use crate::rpc::target::Target;
 use crate::table::Table;
@@ -42,7 +43,7 @@ pub(super) struct Query<R: QueryRequest> {
     region: Option<usize>,
     /// Whether the query may continue in another region after it has received results.
     failover: bool,
-    open: Option<(Target, Streaming<R::Message>)>,
+    open: Option<(Route, Target, Streaming<R::Message>)>,
     complete: bool,
     /// The outcome of validating the scan's ranges, which the first call of `next` reports.
     valid: Result<()>,
@@ -97,20 +98,26 @@ impl<R: QueryRequest> Query<R> {
         stale: &mut Option<(usize, u64)>,
         deadline: Option<Instant>,
     ) -> std::result::Result<R::Message, Failure> {
-        let (shared, may_fail_over) = (self.table.shared.clone(), self.region.is_none());
+        let shared = self.table.shared.clone();
         let timeout = shared.options.request_timeout;
-        let (target, stream) = match self.open.take() {
-            Some((target, stream)) => (target, Some(stream)),
+        let (route, target, stream) = match self.open.take() {
+            Some((route, target, stream)) => (route, target, Some(stream)),
             None => {
-                let region = self.region.unwrap_or_else(|| shared.active());
-                let generation = stale.filter(|(of, _)| *of == region).map(|(_, generation)| generation);
                 let deadline = deadline.unwrap_or_else(|| shared.deadline());
-                let view = shared.request_routing(region, may_fail_over, &self.table.name, generation, deadline);
+                let placement = shared.probed_placement(&self.table.name, self.region, Idempotency::ReadOnly, deadline);
+                let route = placement.await.table;
+                let region = route.region;
+                let generation = stale.filter(|(of, _)| *of == region).map(|(_, generation)| generation);
+                let view = shared.request_routing(route, &self.table.name, Idempotency::ReadOnly, generation, deadline);
                 let view = view.await?;
                 *stale = Some((region, view.generation));
                 // After a failure any node will do: it finds the leaders itself.
                 let row = self.first_row.take();
-                (shared.target(region, Some(view), row.as_deref(), QUERY_TIMEOUT)?, None)
+                (
+                    route,
+                    shared.target(region, Some(view), row.as_deref(), QUERY_TIMEOUT)?,
+                    None,
+                )
             }
         };
         let opening = self.request.send(&target);
@@ -126,17 +133,16 @@ impl<R: QueryRequest> Query<R> {
                 }
             }
         };
-        let (mut stream, message) = shared
-            .run_rpc(&target, may_fail_over, Idempotency::ReadOnly, rpc)
-            .await?;
+        let (mut stream, message) = shared.run_rpc(&target, route, Idempotency::ReadOnly, rpc).await?;
         if !self.failover {
             self.region = Some(target.region);
         }
+        let route = self.region.map_or(route, |pinned| shared.default_route(Some(pinned)));
         self.complete = self.request.advance(&message);
         match self.complete {
             // Dropping an open stream would reset it, and servers limit resets.
             true => drop(within(timeout, stream.message()).await),
-            false => self.open = Some((target, stream)),
+            false => self.open = Some((route, target, stream)),
         }
         Ok(message)
     }

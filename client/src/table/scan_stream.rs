@@ -14,6 +14,7 @@ use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::model::filter::wire_range;
 use crate::model::row::{Row, unpack};
 use crate::rpc::call::no_tablet;
+use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::{
     Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter, suggests_stale_routing,
 };
@@ -115,6 +116,7 @@ impl std::fmt::Debug for ChunkScan {
 
 /// An open stream from one tablet.
 struct TabletStream {
+    route: Route,
     target: Target,
     view: Arc<RoutingView>,
     tablet: usize,
@@ -206,15 +208,17 @@ impl Scanner {
             return Ok(());
         };
         // The scan may fail over until it is pinned to a region.
-        let (region, may_fail_over) = (current.target.region, self.region.is_none());
+        let route = self
+            .region
+            .map_or(current.route, |region| Route::new(region, Via::Pinned));
         let rpc = async { Ok(current.stream.message().await?) };
         let message = self
             .table
             .shared
-            .run_rpc(&current.target, may_fail_over, Idempotency::ReadOnly, rpc)
+            .run_rpc(&current.target, route, Idempotency::ReadOnly, rpc)
             .await?;
         if !self.request.failover {
-            self.region = Some(region);
+            self.region = Some(route.region);
         }
         match message {
             Some(message) => self.handle_message(message)?,
@@ -234,10 +238,12 @@ impl Scanner {
     /// Opens a stream to the next tablet that overlaps the remaining ranges.
     async fn open_tablet(&mut self) -> std::result::Result<Option<TabletStream>, Failure> {
         let shared = &self.table.shared;
-        let region = self.region.unwrap_or_else(|| shared.active());
         let deadline = self.deadline.unwrap_or_else(|| shared.deadline());
+        let placement = shared.probed_placement(&self.table.name, self.region, Idempotency::ReadOnly, deadline);
+        let route = placement.await.table;
+        let region = route.region;
         let view = shared
-            .request_routing(region, self.region.is_none(), &self.table.name, self.stale, deadline)
+            .request_routing(route, &self.table.name, Idempotency::ReadOnly, self.stale, deadline)
             .await?;
         self.generation = Some((region, view.generation));
         let overlaps = |at: &usize| !view.ranges_in_tablet(*at, &self.ranges).is_empty();
@@ -268,10 +274,9 @@ impl Scanner {
         // Do not send a timeout with the request, because it would also end a healthy stream. The per-message timeout
         // detects a stalled one.
         let rpc = async { Ok(target.data().scan(request).await?.into_inner()) };
-        let stream = shared
-            .run_rpc(&target, self.region.is_none(), Idempotency::ReadOnly, rpc)
-            .await?;
+        let stream = shared.run_rpc(&target, route, Idempotency::ReadOnly, rpc).await?;
         Ok(Some(TabletStream {
+            route,
             target,
             view,
             tablet,

@@ -25,7 +25,7 @@ use super::linger::Linger;
 use super::rows::Rows;
 use crate::error::{ClientError, Failure, Result};
 use crate::options::RetryPolicy;
-use crate::rpc::retry::{Idempotency, RetryDecision, backoff_after, decide_retry, suggests_stale_routing};
+use crate::rpc::retry::{Idempotency, RetryDecision, decide_retry, pause_after, suggests_stale_routing};
 use crate::rpc::routing::RoutingView;
 use crate::table::new_token;
 use crate::writer::pending::{Batch, BatchResult, Flush, PendingWrite, Token};
@@ -78,6 +78,8 @@ pub(crate) struct Batcher {
     expire_at: Option<Instant>,
     /// Whether the routing view needs a refresh.
     stale: bool,
+    /// Why the table's owner is unavailable. It is the error of every write that expires in the meantime.
+    outage: Option<ClientError>,
 }
 
 impl Batcher {
@@ -96,6 +98,7 @@ impl Batcher {
             send_at: None,
             expire_at: None,
             stale: false,
+            outage: None,
         }
     }
 
@@ -142,6 +145,7 @@ impl Batcher {
     /// Switches to another region. Pending retries become due immediately.
     pub(crate) fn set_region(&mut self, region: usize, now: Instant) {
         self.region = region;
+        self.outage = None;
         for retry in &mut self.retries {
             retry.at = now;
         }
@@ -156,6 +160,12 @@ impl Batcher {
         self.rows.set_view(Some(view), now);
         self.stale = false;
         self.send_at = Some(now);
+    }
+
+    /// Notes why a batch or a routing lookup has failed.
+    pub(crate) fn record_obstacle(&mut self, error: &ClientError) {
+        let names_owner = error.reason() == Reason::RegionNotServing && !error.object().is_empty();
+        self.outage = names_owner.then(|| error.clone());
     }
 
     /// Fails every write that is not in flight, because the region lacks the table or refuses the client.
@@ -208,6 +218,7 @@ impl Batcher {
         let slot = (result.region, result.tablet_id);
         let written = result.rows.iter().find(|(_, outcome)| outcome.is_ok());
         if let Some((pending, _)) = written {
+            self.outage = None;
             self.rows
                 .record_progress(pending.mutation.row(), now + self.retry.deadline);
         }
@@ -237,8 +248,8 @@ impl Batcher {
                     let decision = self.decide_retry(&mut pending, &failure, view, overtaken.contains(&at));
                     let error = failure.error.with_attempts(pending.attempts);
                     if decision == RetryDecision::Retry {
-                        let hint = error.retry_after();
-                        backoff = backoff.max(backoff_after(pending.attempts, &self.retry, hint, jitter));
+                        backoff = backoff.max(pause_after(&error, &mut pending.backoffs, &self.retry, jitter));
+                        self.record_obstacle(&error);
                         self.expire_at = earliest(self.expire_at, Some(pending.deadline));
                         pending.last_error = Some(error);
                         rows.push(pending);
@@ -424,10 +435,15 @@ impl Batcher {
             )
         };
         let fail = |mut pending: PendingWrite| {
-            let error = pending.last_error.take().unwrap_or_else(not_sent);
+            let error = self
+                .outage
+                .clone()
+                .or(pending.last_error.take())
+                .unwrap_or_else(not_sent);
             (pending, Err(error))
         };
-        self.finish(expired.into_iter().map(fail).collect());
+        let failed = expired.into_iter().map(fail).collect();
+        self.finish(failed);
     }
 
     /// Completes writes: releases their memory, resolves their tickets and completes any flushes that waited for them.

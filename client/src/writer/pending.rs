@@ -25,6 +25,8 @@ pub(crate) struct PendingWrite {
     pub(super) deadline: Instant,
     pub(super) flush: u64,
     pub(super) attempts: u32,
+    /// How often its backoff has grown.
+    pub(super) backoffs: u32,
     /// Whether an attempt may have been applied.
     pub(super) uncertain: bool,
     /// The routing view with which the write was first rejected.
@@ -47,6 +49,7 @@ impl PendingWrite {
             deadline,
             flush: 0,
             attempts: 0,
+            backoffs: 0,
             uncertain: false,
             rejected_view: RejectedView::default(),
             last_error: None,

@@ -4,14 +4,19 @@ use super::batcher::Batcher;
 use super::unconfirmed::Unconfirmed;
 use super::{Message, WriterOptions};
 use crate::error::{ClientError, Delivery, Failure};
+use crate::failover::weights::mix;
+use crate::rpc::call::no_tablet;
 use crate::rpc::outbox::Outbox;
-use crate::rpc::retry::{Idempotency, jitter};
+use crate::rpc::placement::{Placement, Route};
+use crate::rpc::retry::{Idempotency, jitter, suggests_stale_routing};
 use crate::rpc::routing::RoutingView;
 use crate::table::peer_wait::Receipts;
 use crate::table::{Table, encode_failure, write};
 use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{BatchBuilder, ErrorKind, PackedBatch};
@@ -27,7 +32,12 @@ const ROUTING_BACKOFF: Duration = Duration::from_millis(50);
 /// Runs until the inbox is closed and all writes have completed.
 pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::Receiver<Message>) {
     let shared = table.shared.clone();
-    let current_region = || table.region.unwrap_or_else(|| shared.active());
+    let current_region = || {
+        shared
+            .placement(&table.name, table.region, Idempotency::Idempotent)
+            .table
+            .region
+    };
     let (peer_timeout, mut unconfirmed) = (options.wait_for_peer, Unconfirmed::default());
     let mut batcher = Batcher::new(options, shared.options.retry.clone(), current_region());
     let mut region = table.shared.watch_active();
@@ -96,7 +106,8 @@ pub(super) async fn run(table: Table, options: WriterOptions, mut inbox: mpsc::R
                     batcher.fail_waiting(&failure.error, Instant::now());
                 }
                 // The lookup has already backed off. Waiting writes fail at their deadlines.
-                Ok(Err(_)) | Err(_) => {}
+                Ok(Err(failure)) => batcher.record_obstacle(&failure.error),
+                Err(_) => {}
             },
             changed = region.changed() => {
                 if changed.is_err() {
@@ -130,15 +141,18 @@ async fn lookup_routing(
     stale: Option<u64>,
 ) -> std::result::Result<Arc<RoutingView>, Failure> {
     let shared = &table.shared;
+    let deadline = shared.deadline();
+    let route = table.placement(Idempotency::Idempotent, deadline).await.table;
+    let stale = stale.filter(|_| route.region == region);
     let found = shared
-        .request_routing(region, table.region.is_none(), &table.name, stale, shared.deadline())
+        .request_routing(route, &table.name, Idempotency::Idempotent, stale, deadline)
         .await;
     let no_newer = match &found {
         Ok(view) => stale.is_some_and(|stale| view.generation <= stale),
         Err(_) => true,
     };
     if no_newer {
-        shared.sleep_while_active(ROUTING_BACKOFF, region).await;
+        shared.back_off(ROUTING_BACKOFF, route).await;
     }
     found
 }
@@ -182,14 +196,15 @@ async fn send_all(
     completions: mpsc::Sender<(BatchResult, Receipts)>,
 ) {
     let outbox = Outbox::default();
+    let placement = table.placement(Idempotency::Idempotent, table.shared.deadline()).await;
     let send_one = |batch: Batch| {
-        let (table, outbox) = (&table, &outbox);
+        let (table, outbox, placement) = (&table, &outbox, &placement);
         async move {
             if !wants_receipts {
-                return (send(table, outbox, batch).await, Receipts::default());
+                return (send_batch(table, outbox, placement, batch).await, Receipts::default());
             }
             let table = table.collecting_receipts();
-            let result = send(&table, outbox, batch).await;
+            let result = send_batch(&table, outbox, placement, batch).await;
             (result, table.take_receipts())
         }
     };
@@ -203,21 +218,113 @@ async fn send_all(
     outbox.run(report).await;
 }
 
+/// Writes with the name of the region that acknowledged them, or their failure.
+type Outcomes = Vec<(PendingWrite, std::result::Result<Arc<str>, Failure>)>;
+
+/// Sends each row of a batch to its region. With weights, that divides the batch.
+async fn send_batch(table: &Table, outbox: &Outbox, placement: &Placement, batch: Batch) -> BatchResult {
+    let mut result = BatchResult {
+        region: batch.view.region,
+        tablet_id: batch.view.tablets[batch.tablet].id,
+        generation: batch.view.generation,
+        token: batch.token,
+        rows: Vec::new(),
+    };
+    if !placement.is_weighted() {
+        result.rows = send_to_region(table, outbox, placement.table, batch).await;
+        return result;
+    }
+    let mut parts: BTreeMap<usize, (Route, Batch)> = BTreeMap::new();
+    for pending in batch.rows {
+        let route = placement.of_row(pending.mutation.row());
+        let part = || Batch {
+            view: batch.view.clone(),
+            tablet: batch.tablet,
+            token: part_token(result.token, placement, route.region),
+            rows: Vec::new(),
+        };
+        let (_, part) = parts.entry(route.region).or_insert_with(|| (route, part()));
+        part.rows.push(pending);
+    }
+    let mut sends = Vec::new();
+    for (route, part) in parts.into_values() {
+        sends.push(send_to_region(table, outbox, route, part));
+    }
+    result.rows = join_all(sends).await.into_iter().flatten().collect();
+    result
+}
+
+/// The token of one region's part of a batch. It changes with the placement: a server skips all rows in the key
+/// interval of a token that it knows, which would include rows that have since moved to it.
+fn part_token(mut token: Token, placement: &Placement, region: usize) -> Token {
+    let salt = mix(placement.fingerprint() ^ region as u64).to_le_bytes();
+    token.iter_mut().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
+    token
+}
+
+/// Sends a batch to the route's region. If it was formed for another region, it is divided by this one's tablets.
+async fn send_to_region(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Outcomes {
+    if route.region == batch.view.region {
+        return send(table, outbox, route, batch).await;
+    }
+    let shared = &table.shared;
+    let deadline = batch.rows.iter().map(|pending| pending.deadline).max();
+    let deadline = deadline.unwrap_or_else(Instant::now);
+    let view = shared.request_routing(route, &table.name, Idempotency::Idempotent, None, deadline);
+    let fail = |rows: Vec<PendingWrite>, failure: Failure| -> Outcomes {
+        rows.into_iter()
+            .map(|pending| (pending, Err(failure.clone())))
+            .collect()
+    };
+    let view = match view.await {
+        Ok(view) => view,
+        Err(failure) => return fail(batch.rows, failure),
+    };
+    let tablets = batch.rows.iter().map(|pending| view.tablet_of(pending.mutation.row()));
+    let Some(tablets) = tablets.collect::<Option<Vec<usize>>>() else {
+        shared.mark_stale(route.region, &table.name, view.generation);
+        return fail(batch.rows, no_tablet(&table.name));
+    };
+    let mut parts: BTreeMap<usize, Vec<PendingWrite>> = BTreeMap::new();
+    for (tablet, pending) in tablets.into_iter().zip(batch.rows) {
+        parts.entry(tablet).or_default().push(pending);
+    }
+    let mut sends = Vec::new();
+    for (tablet, rows) in parts {
+        let (view, token) = (view.clone(), batch.token);
+        sends.push(send(
+            table,
+            outbox,
+            route,
+            Batch {
+                view,
+                tablet,
+                token,
+                rows,
+            },
+        ));
+    }
+    let outcomes: Outcomes = join_all(sends).await.into_iter().flatten().collect();
+    // The batcher refreshes only its own view.
+    if outcomes
+        .iter()
+        .any(|(_, outcome)| outcome.as_ref().is_err_and(suggests_stale_routing))
+    {
+        shared.mark_stale(route.region, &table.name, view.generation);
+    }
+    outcomes
+}
+
 /// Encodes and sends one batch, and maps the response to per-row outcomes.
-async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
+async fn send(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Outcomes {
     let Encoded {
         packed,
         sent,
         mut outcomes,
         request_token,
     } = encode(&table.name, &batch);
-    let Batch {
-        view,
-        tablet,
-        token,
-        rows,
-    } = batch;
-    let (region, generation, tablet_id) = (view.region, view.generation, view.tablets[tablet].id);
+    let Batch { view, tablet, rows, .. } = batch;
+    let (region, tablet_id) = (view.region, view.tablets[tablet].id);
     let name = table.shared.regions[region].name();
     if let Some(packed) = packed {
         // The request may run until the latest deadline of its rows.
@@ -225,7 +332,8 @@ async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
         let remaining = last.map_or(Duration::ZERO, |last| last.saturating_duration_since(Instant::now()));
         let timeout = table.shared.options.request_timeout.min(remaining);
         let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
-            Ok(target) => {
+            Ok(mut target) => {
+                target.epoch = route.epoch;
                 let rpc = write(&target, Some(outbox), table, tablet_id, &packed, request_token);
                 let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
                 let idempotency = if is_idempotent {
@@ -233,10 +341,7 @@ async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
                 } else {
                     Idempotency::None
                 };
-                table
-                    .shared
-                    .run_rpc(&target, table.region.is_none(), idempotency, rpc)
-                    .await
+                table.shared.run_rpc(&target, route, idempotency, rpc).await
             }
             Err(failure) => Err(failure),
         };
@@ -245,7 +350,7 @@ async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
                 for failure in response.failures {
                     let at = sent.get(failure.index as usize);
                     if let (Some(at), Some(error)) = (at, failure.error) {
-                        outcomes[*at] = Some(row_failure(error, &name));
+                        outcomes[*at] = Some(table.shared.follow_owner(&table.name, route, row_failure(error, &name)));
                     }
                 }
             }
@@ -258,13 +363,7 @@ async fn send(table: &Table, outbox: &Outbox, batch: Batch) -> BatchResult {
     }
     let outcome =
         |(pending, failure): (PendingWrite, Option<Failure>)| (pending, failure.map_or(Ok(name.clone()), Err));
-    BatchResult {
-        region,
-        tablet_id,
-        generation,
-        token,
-        rows: rows.into_iter().zip(outcomes).map(outcome).collect(),
-    }
+    rows.into_iter().zip(outcomes).map(outcome).collect()
 }
 
 fn row_failure(error: tidemark_proto::v1::Error, region: &str) -> Failure {
