@@ -63,7 +63,7 @@ impl Operator {
     async fn execute(&self, table: &str, step: Step) -> Result<(), ClientError> {
         let options = LinkOptions {
             copy_rate: self.copy_rate.filter(|_| table == super::TABLE),
-            backlog_budget: None,
+            ..LinkOptions::default()
         };
         match step {
             Step::Wait(time) => tokio::time::sleep(time).await,
