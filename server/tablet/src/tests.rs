@@ -5,6 +5,7 @@ mod conditional;
 mod dropped;
 mod epochs;
 mod golden;
+mod late;
 mod limits;
 mod lineage;
 mod links;

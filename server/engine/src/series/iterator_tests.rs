@@ -89,13 +89,21 @@ fn family(n: u8) -> FamilyId {
     FamilySettings::new(["a", "b", "c"][usize::from(n)], 0).id
 }
 
+/// The `n`th of five commit timestamps. Later epochs have earlier hlcs.
+fn nth_commit_ts(n: u64) -> CommitTs {
+    CommitTs {
+        epoch: (n / 2) as u32 * 0x1_0001,
+        hlc: n % 2 + 4 - n / 2 * 2,
+        ..CommitTs::MIN
+    }
+}
+
 fn any_write() -> impl Strategy<Value = Write> {
     let bytes = |n| proptest::collection::vec(0u8..3, 0..n);
     let cells = proptest::collection::btree_map(bytes(3), bytes(10), 1..4);
-    let commit_ts = (0u64..5, 1u16..3).prop_map(|(hlc, region)| CommitTs {
-        epoch: 0,
-        hlc,
+    let commit_ts = (0u64..5, 1u16..3).prop_map(|(n, region)| CommitTs {
         region: RegionId(region),
+        ..nth_commit_ts(n)
     });
     (
         proptest::collection::vec(0u8..3, 1..3),
@@ -551,7 +559,7 @@ proptest! {
             tombstones.insert(tombstone, vec![key::VALUE_TOMBSTONE]);
         }
         all.extend(tombstones.clone());
-        let horizon = CommitTs { hlc: horizon, ..CommitTs::MIN };
+        let horizon = nth_commit_ts(horizon);
         // Add the maximum clock offset.
         let context = context(&schema(), now + 10_000_000, horizon);
         sweep_series(&mut tombstones, &mut records, limits, context.clone());

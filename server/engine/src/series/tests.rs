@@ -237,6 +237,30 @@ fn commit_ts(hlc: u64) -> CommitTs {
 }
 
 #[test]
+fn an_epoch_costs_bytes_per_segment_and_none_per_point() {
+    let size = |epoch| {
+        let mut column_set = ColumnSet::new();
+        for i in 0..100i64 {
+            let commit_ts = CommitTs {
+                epoch,
+                ..commit_ts((i as u64) << 16)
+            };
+            column_set.push(
+                b"q",
+                Point {
+                    timestamp: i * 1_000,
+                    commit_ts,
+                },
+                &i.to_be_bytes(),
+            );
+        }
+        column_set.normalize();
+        Encoder::new().encode(&column_set).len()
+    };
+    assert!(size(0x3_0001) <= size(0) + 3);
+}
+
+#[test]
 fn long_blocks_are_split_into_segments_and_round_trip() {
     let mut column_set = ColumnSet::new();
     let n = limits::POINTS_MAX as i64 * 2 + 5;

@@ -51,10 +51,13 @@ pub fn new_family(index: usize) -> FamilySettings {
 }
 
 /// The `n`th commit timestamp. They start 20 s after the epoch, so applying one passes [`LATEST_NOW`].
+///
+/// The owner changes at 10, 20 and 30, and each has an earlier clock, so the order of hlcs alone is wrong.
 pub fn commit_ts(n: u64) -> CommitTs {
+    let changes = (n / 10).min(3);
     CommitTs {
-        epoch: 0,
-        hlc: (20_000 + n) << 16,
+        epoch: changes as u32 * 0x1_0001,
+        hlc: (20_000 + n + (3 - changes) * 40) << 16,
         region: RegionId(1),
     }
 }

@@ -26,6 +26,12 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     let task: Task = from_body(body)?;
     // Checked before the hold, so that the cut is above the entries that the schema's last change wrote.
     let schema = schema_at(tablet, task.revision)?;
+    if task.step != Some(Step::Hold(())) && schema.epoch != task.cut.epoch {
+        return Err(stale_cut(
+            tablet,
+            "the tablet commits in another epoch than the table's other tablets",
+        ));
+    }
     match &task.step {
         Some(Step::Hold(())) => Ok(to_body(&Held {
             hlc: tablet.hold_purge_horizon(task.cut.held_until_hlc).await?,

@@ -3,7 +3,8 @@
 use crate::support::{Region, cell, east_and_west, tablet_settings, until, until_equal};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tidemark_base::schema::Layout;
+use tidemark_base::row_entry::RowEntry;
+use tidemark_base::schema::{Layout, ReplicationMode};
 use tidemark_base::{
     BatchBuilder, CellRef, CommitTs, FamilyId, PackedBatch, Reason, RegionId, RowRange, Scope, TimestampRange,
 };
@@ -337,4 +338,67 @@ async fn what_cannot_be_compared_is_never_reported_as_equal() {
             "{page:?}"
         );
     }
+}
+
+/// INV-52, INV-81.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
+    let (wires, east, west) = east_and_west(81).await;
+    link_tables(&east, &west).await;
+    east.replicator
+        .set_mode(TABLE, ReplicationMode::ActivePassive)
+        .await
+        .unwrap();
+    east.put(TABLE, "shipped", "m", "east").await;
+    until_equal(TABLE, &[&east, &west]).await;
+    let partition = |on: bool| {
+        for (from, to) in [("east", "west"), ("west", "east")] {
+            wires.wire(from, to).partitioned.store(on, Ordering::Relaxed);
+        }
+    };
+    let follows_west = |region: &Region| {
+        let mut writers = region
+            .tablets(TABLE)
+            .into_iter()
+            .map(|tablet| tablet.schema().unwrap().writer.clone());
+        writers.all(|writer| writer.is_some_and(|writer| writer.owner_name == "west"))
+    };
+    partition(true);
+    west.replicator.failover(TABLE, false, true).await.unwrap();
+    until("west is the primary", || follows_west(&west)).await;
+    let newer = west.put(TABLE, "both", "m", "west").await;
+    east.put(TABLE, "both", "m", "east").await;
+    east.put(TABLE, "only", "m", "east").await;
+    partition(false);
+    until("east is a standby", || follows_west(&east)).await;
+    until_equal(TABLE, &[&east, &west]).await;
+
+    let (mut listed, mut token) = (Vec::new(), Some(Bytes::new()));
+    while let Some(at) = token {
+        let page = west.replicator.late_writes(TABLE, at).await.unwrap();
+        for late in page.entries {
+            let RowEntry::Cell { row, .. } = late.entry else {
+                panic!("not a put")
+            };
+            listed.push((row, late.visible));
+        }
+        token = page.next;
+    }
+    assert_eq!(listed, [(Bytes::from("both"), false), (Bytes::from("only"), true)]);
+    let warns = |link: &tidemark_replication::LinkReport| link.warning.contains("2 late writes");
+    west.until_status(TABLE, "the warning", warns).await;
+    let rejected = west.replicator.clear_late_writes(TABLE, 1).await.unwrap_err();
+    assert_eq!(rejected.reason(), Reason::LateWritesChanged);
+    west.replicator.clear_late_writes(TABLE, 2).await.unwrap();
+    let page = west.replicator.late_writes(TABLE, Bytes::new()).await.unwrap();
+    assert_eq!(page.totals.unwrap().count(), 0);
+
+    let page = run(&east, request(None)).await;
+    assert_eq!((page.is_equal(), page.totals.cells), (true, 3));
+    plant(&east, ("extra", "m", 1), "only here", newer);
+    assert_eq!(found(&run(&east, request(None)).await), [("extra", 1, Missing)]);
+    assert!(run(&east, request(Some("west"))).await.is_equal());
+    assert_eq!(value(&east, "extra"), None);
+    east.stop().await;
+    west.stop().await;
 }

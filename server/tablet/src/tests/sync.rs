@@ -1,5 +1,7 @@
 //! Sync rounds between two tablets: the freeze (INV-48), the differential copy, and salvage (INV-51).
 
+mod epochs;
+
 use super::remote_support::*;
 use super::support::*;
 use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
@@ -53,6 +55,7 @@ impl Pair {
     fn next(&mut self, side: usize) -> CommitTs {
         self.step += 1;
         CommitTs {
+            epoch: self.sides[side].state.epoch(),
             region: REGIONS[side],
             ..commit_ts(self.step)
         }
@@ -124,6 +127,7 @@ impl Pair {
                 link: theirs,
                 first_seq: if seq == start { 1 } else { seq },
                 closed_hlc: entry.last_commit_ts().hlc,
+                closed_epoch: entry.last_commit_ts().epoch,
                 ..message(seq, puts(&[("a", "f", "")]))
             };
             let part = batch.parts.remove(0);
