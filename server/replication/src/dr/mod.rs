@@ -9,7 +9,8 @@
 //! | `hold` | keeps a restarted or thawed owner from writing before it has asked its peers |
 //! | `status` | whether a failover is safe |
 //!
-//! The catalog decides every change with a conditional command, so any number of nodes may drive the same one.
+//! The catalog decides every change with a conditional command, so any number of nodes may drive the same one. A
+//! failover is a single such command; see [`crate::Replicator::failover`].
 
 pub(crate) mod drain;
 mod hold;

@@ -210,7 +210,10 @@ impl Owners {
     /// Drains, and commits or aborts. Fails with `SWITCHOVER_ABORTED` only after the abort has been applied.
     async fn decide(&self, id: TableId, running: &Switchover) -> Result<()> {
         let view = self.admin.catalog.view();
-        let Some((table, ours)) = view.table_by_id(id).and_then(|table| Some((table, table.owner()?))) else {
+        let Some((table, ours)) = view
+            .table_by_id(id)
+            .and_then(|table| Some((table, table.ownership.as_ref()?)))
+        else {
             return Ok(());
         };
         let (to, revision) = (&running.to[..], running.revision);

@@ -184,7 +184,11 @@ fn call(request: &region::CallRequest) -> Result<Subject<'_>> {
         ..Subject::default()
     };
     // It creates the table or replaces its links.
-    Ok(subject.action_if(method == PeerMethod::JoinRound, json!({"call": "JoinRound"})))
+    let is_change = matches!(
+        method,
+        PeerMethod::JoinRound | PeerMethod::Switchover | PeerMethod::SetMode
+    );
+    Ok(subject.action_if(is_change, json!({"call": format!("{method:?}")})))
 }
 
 /// The table of a copy is that of its scope, whatever the header says.
