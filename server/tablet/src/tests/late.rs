@@ -7,7 +7,9 @@ use crate::command::operation::{clear_late, seal};
 use crate::peer::late::PREFIX_LATE;
 use crate::{Chunk, LateTotals};
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{BatchBuilder, Reason, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange, Writer};
+use tidemark_base::{
+    BatchBuilder, Reason, RegionId, ReplicationMode, RowRange, Scope, TableSchema, TimestampRange, Writer,
+};
 use tidemark_engine::Engine;
 
 const EPOCH: u32 = 0x3_0002;
@@ -69,7 +71,11 @@ fn late_puts_and_deletes_are_listed_once_across_crashes_and_splits() {
     deletes.begin_row(b"b").unwrap();
     deletes.delete(Scope::Row, TimestampRange::ALL).unwrap();
     deletes.end_row().unwrap();
-    deletes.delete_range(b"k", Some(b"p"), TimestampRange::ALL).unwrap();
+    let rows = RowRange {
+        start: "k".into(),
+        end: Some("p".into()),
+    };
+    deletes.push_range_delete(&rows, TimestampRange::ALL).unwrap();
     deliver_batch(&mut replica, &message(3, deletes.finish().unwrap())).unwrap();
     let mut current = message(4, puts(&[("current", "f", "x")]));
     (current.closed_epoch, current.parts[0].first.epoch) = (EPOCH, EPOCH);
