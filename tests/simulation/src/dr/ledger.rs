@@ -1,5 +1,6 @@
 //! Runs the clients of [`TABLE`], keeps their history and the tablets' owners, and audits the table.
 
+use super::late::{self, Promotion};
 use super::{Story, TABLE};
 use crate::control::Control;
 use crate::plan::Planned;
@@ -21,9 +22,10 @@ use tidemark_client::ReplicationMode;
 use tidemark_tablet::Tablet;
 
 const NOT_PRIMARY: &str = "write rejected by a standby";
+const LATE_LISTED: &str = "late write listed";
 /// The checker's counters that are coverage marks.
 const COUNTED: [&str; 3] = [ownership::HANDED_OVER, ownership::MOVED_COUNTER, ownership::LATE];
-pub(super) const MARKS: [&str; 4] = [NOT_PRIMARY, COUNTED[0], COUNTED[1], COUNTED[2]];
+pub(super) const MARKS: [&str; 5] = [NOT_PRIMARY, LATE_LISTED, COUNTED[0], COUNTED[1], COUNTED[2]];
 /// The minimum of the checker's counters in every run.
 const NEEDED: [(&str, u64); 4] = [
     (ownership::RESTRICTED, 5),
@@ -56,6 +58,7 @@ struct State {
     /// By region, tablet and schema revision.
     tenures: BTreeMap<(usize, TabletId, u64), Tenure>,
     forced: Option<Forced>,
+    promotion: Option<Promotion>,
     /// The acknowledged writes of each follower, and then of all other clients.
     acknowledged: [u64; FOLLOWERS + 1],
 }
@@ -143,6 +146,10 @@ impl Ledger {
         self.state.borrow_mut().forced = Some(Forced { from, until });
     }
 
+    pub(super) fn note_promotion(&self, promotion: Promotion) {
+        self.state.borrow_mut().promotion = Some(promotion);
+    }
+
     pub(super) fn end_forced_period(&self) {
         if let Some(forced) = &mut self.state.borrow_mut().forced {
             forced.until = time::nanos();
@@ -214,6 +221,11 @@ impl Ledger {
         }
         let mut errors = history.operations.iter().filter_map(|op| op.error.as_ref());
         control.mark(NOT_PRIMARY, errors.any(|error| error.contains("NOT_PRIMARY")));
+        let promotion = self.state.borrow().promotion;
+        control.mark(
+            LATE_LISTED,
+            late::review(operator, &history, &finals, promotion).await? > 0,
+        );
         operator.verify(TABLE).await
     }
 }

@@ -4,10 +4,12 @@
 //! story       the switchovers, mode changes and the forced failover, from the seed and its fault plan
 //! operator    executes them through the admin API, and waits until all regions agree on the owner
 //! ledger      the table's own clients and history, and the audit that checks them (O9)
+//! late        checks the list of late writes against that history
 //! ```
 //!
 //! The seeds that have this table are those without the table of [`crate::sync`], so they cost about the same.
 
+mod late;
 mod ledger;
 mod operator;
 mod story;

@@ -1,5 +1,6 @@
 //! Runs an operator's disaster recovery commands through the admin API. During the faults, each may fail.
 
+use super::late::Promotion;
 use super::story::Step;
 use super::{Ledger, TABLE};
 use crate::audit::PAUSE;
@@ -126,6 +127,10 @@ impl<'a> Operator<'a> {
         tracing::info!(?outcome, "operator");
         self.control
             .mark(FORCED, outcome.from != REGIONS[region] && !outcome.owner_reachable);
+        if outcome.ownership.mode == ReplicationMode::ActivePassive {
+            let (region, epoch) = (REGIONS[region], outcome.ownership.epoch);
+            self.ledger.note_promotion(Promotion { region, epoch });
+        }
         self.failover.set(match is_tracked {
             true => Failover::Done(outcome.ownership.epoch),
             false => Failover::Untracked,
