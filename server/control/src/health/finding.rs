@@ -62,7 +62,7 @@ kinds! {
     /// A tablet has too few healthy replicas.
     TabletUnderReplicated = "TABLET_UNDER_REPLICATED",
     /// A link lags by more than its table's `max-rpo`.
-    RpoExceeded = "RPO_EXCEEDED",
+    LinkRpoExceeded = "LINK_RPO_EXCEEDED",
     /// A link has expired or was rolled back, and needs a resync.
     LinkBroken = "LINK_BROKEN",
     /// A link cannot ship.

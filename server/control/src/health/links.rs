@@ -69,7 +69,10 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
                 by_cause.entry((kind, peer)).or_default().push(&table.name);
             }
             if link.is_some_and(|link| link.rpo_exceeded) {
-                by_cause.entry((Kind::RpoExceeded, peer)).or_default().push(&table.name);
+                by_cause
+                    .entry((Kind::LinkRpoExceeded, peer))
+                    .or_default()
+                    .push(&table.name);
             }
         }
     }

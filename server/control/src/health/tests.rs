@@ -456,7 +456,7 @@ fn a_link_beyond_max_rpo_is_a_problem_of_its_own() {
     let mut region = Region::of("abc", 1);
     region.link(Some(LinkCondition::Paused));
     region.links[0].rpo_exceeded = true;
-    assert_eq!(region.kinds(), [Kind::RpoExceeded, Kind::LinkPaused]);
+    assert_eq!(region.kinds(), [Kind::LinkRpoExceeded, Kind::LinkPaused]);
 }
 
 #[test]

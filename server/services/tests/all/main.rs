@@ -13,6 +13,7 @@ mod metrics;
 mod one_node;
 mod partial_outage;
 mod ranges;
+mod rpo;
 mod splits;
 mod three_nodes;
 mod two_regions;

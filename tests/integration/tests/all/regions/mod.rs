@@ -11,6 +11,7 @@ mod lifecycle;
 mod one_address;
 mod promotion;
 mod recovery;
+mod rpo;
 mod schema;
 mod slow_link;
 mod splits;
