@@ -3,9 +3,11 @@
 #![allow(clippy::unwrap_used)] // Fixture functions unwrap too.
 
 mod aggregates;
+mod canary;
 mod credentials;
 mod fake;
 mod identity;
+mod owners;
 mod regions;
 mod scans;
 mod writes;

@@ -55,7 +55,7 @@ impl v1::cluster_server::Cluster for Node {
         let led = state.tablets.iter().filter(|t| can_write && t.leader == self.at);
         let table = v1::TableProbe {
             incomplete: state.incomplete,
-            ownership: None,
+            ownership: state.ownership.current.clone().filter(|_| !state.ownership.hidden),
             name: "t".into(),
             rolled_back: state.rolled_back,
             replica_sets: vec![v1::ReplicaSet {

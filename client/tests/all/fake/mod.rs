@@ -5,6 +5,7 @@
 #![allow(dead_code, clippy::unwrap_used)]
 
 mod cluster;
+mod ownership;
 mod security;
 
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_base::aggregate::{GroupKey, Stats, pack_groups};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
+use tidemark_base::schema::WriteKind;
 use tidemark_base::{FamilyId, MutationRef, PackedBatch, RowRange, RowRef};
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, Reason};
 use tidemark_proto::v1;
@@ -59,6 +61,7 @@ type Columns = BTreeMap<(FamilyId, Vec<u8>, i64), Vec<u8>>;
 pub struct State {
     pub region: String,
     pub security: security::Security,
+    pub ownership: ownership::Ownership,
     pub tablets: Vec<FakeTablet>,
     pub families: Vec<String>,
     /// How often the table was recreated. Family IDs are derived from it.
@@ -349,6 +352,7 @@ impl Node {
             Err(status) => match status.get_details_error_info() {
                 Some(info) => Outcome::Error(v1::Error {
                     kind: info.metadata["kind"].clone(),
+                    object: info.metadata.get("object").cloned().unwrap_or_default(),
                     reason: info.reason,
                     message: status.message().to_owned(),
                     ..v1::Error::default()
@@ -443,6 +447,7 @@ impl v1::data_server::Data for Node {
         let fault = {
             let mut state = self.state.lock();
             *state.writes.entry(self.at).or_default() += 1;
+            state.check_owner(WriteKind::Plain, request.epoch)?;
             state.batch_tokens.push(request.token.to_vec());
             state.bytes_in_flight += batch.bytes().len();
             state.bytes_peak = state.bytes_peak.max(state.bytes_in_flight);
@@ -555,6 +560,7 @@ impl v1::data_server::Data for Node {
     ) -> Result<Response<v1::ReadModifyWriteResponse>, Status> {
         let request = request.into_inner();
         let mut state = self.state.lock();
+        state.check_owner(WriteKind::Conditional, request.epoch)?;
         state.tokens.push(request.token.to_vec());
         match state.token_faults.pop_front().unwrap_or(Fault::None) {
             Fault::Reject(kind) => Err(rejection(kind, None)),

@@ -350,12 +350,14 @@ impl Load {
                     pacer(number(), 40),
                 )));
             }
-            tasks.push(tokio::spawn(registers::counters(
-                shared.clone(),
-                retrying.clone(),
-                region,
-                pacer(number(), 80),
-            )));
+            if region == registers::HOME {
+                tasks.push(tokio::spawn(registers::counters(
+                    shared.clone(),
+                    retrying.clone(),
+                    region,
+                    pacer(number(), 80),
+                )));
+            }
             let writer = retrying
                 .table(TELEMETRY)
                 .writer(tidemark_client::WriterOptions::default());

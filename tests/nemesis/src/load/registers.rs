@@ -1,4 +1,5 @@
 //! Linearizability workload: registers and counters whose rows are read and written in only one region.
+//! Conditional writes run only in the table's home region.
 //!
 //! Clients move to new rows every few seconds. That bounds the search per row, however many outcomes are unknown.
 
@@ -10,6 +11,8 @@ use std::sync::Arc;
 use tidemark_checkers::history::{Action, Column, Mutation, Nanos, Predicate, Seen};
 use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, TimestampRange};
 
+/// The home region of the table, which enables its replication.
+pub(super) const HOME: usize = 0;
 /// The column of a register.
 const VALUE: &str = "v";
 /// All puts use this timestamp, so a later put replaces an earlier one.
@@ -53,6 +56,7 @@ pub(super) async fn registers(shared: Arc<Shared>, client: Client, region: usize
         match pacer.rng.random_range(0..100) {
             0..40 => last = read(&shared, &caller, &table, &row, id).await,
             40..70 => write(&shared, &caller, &table, &row, id).await,
+            70..93 if region != HOME => write(&shared, &caller, &table, &row, id).await,
             70..93 => swap(&shared, &caller, &table, &row, id, last.clone()).await,
             _ => delete(&shared, &caller, &table, &row, id).await,
         }

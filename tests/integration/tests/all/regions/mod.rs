@@ -1,6 +1,7 @@
 //! Partial failures of a region: clients leave it, and it does not damage its peer. This module has the shared helpers.
 
 mod backlog;
+mod canary;
 mod clocks;
 mod credentials;
 mod drill;
