@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/admin.proto",
         "tidemark/v1/access.proto",
         "tidemark/v1/dr.proto",
+        "tidemark/v1/backup.proto",
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
     ];

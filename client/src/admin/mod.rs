@@ -478,6 +478,17 @@ impl Admin {
         self.execute(Idempotency::None, request, drop).await.map(|_| ())
     }
 
+    /// Renames the table with this [ID](TableInfo::id), which must never have been replicated. Grants stay with the
+    /// names. IDs belong to one region, so an unpinned handle uses the first.
+    pub async fn rename_table(&self, id: u64, name: &str) -> Result<TableInfo> {
+        let name = name.to_owned();
+        let rename = |t: Target, r| async move { Ok(t.tables().rename_table(t.request(r)).await?.into_inner()) };
+        self.pinned()
+            .execute(Idempotency::Idempotent, v1::RenameTableRequest { id, name }, rename)
+            .await
+            .map(TableInfo::from)
+    }
+
     /// Registers a peer region, or updates its addresses.
     pub async fn add_peer(&self, peer: Peer) -> Result<Peer> {
         let request = v1::AddPeerRequest {

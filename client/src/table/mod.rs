@@ -6,6 +6,7 @@ pub(crate) mod count;
 pub(crate) mod digest;
 mod grouping;
 pub(crate) mod peer_wait;
+pub(crate) mod export;
 mod query;
 pub(crate) mod scan;
 pub(crate) mod scan_stream;

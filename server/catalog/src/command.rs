@@ -321,6 +321,14 @@ pub enum Command {
         /// The table.
         name: String,
     },
+    /// Renames a table that has never been linked.
+    RenameTable {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// Its new name.
+        name: String,
+    },
     /// Registers a peer or changes its addresses.
     PutPeer(PeerRecord),
     /// Follows a change of a peer's nodes. No effect if the peer's record is no longer `old`.
@@ -430,6 +438,7 @@ impl Command {
             Command::AlterTable { .. } => "alter_table",
             Command::MergeFamilies { .. } => "merge_families",
             Command::DropTable { .. } => "drop_table",
+            Command::RenameTable { .. } => "rename_table",
             Command::PutPeer(_) => "put_peer",
             Command::UpdatePeerAddresses { .. } => "update_peer_addresses",
             Command::ConfirmMove => "confirm_move",

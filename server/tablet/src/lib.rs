@@ -100,6 +100,7 @@ pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::{CopyProgress, SyncStatus};
+pub use tablet::export::{ExportMark, ExportPage, ExportPosition, ExportRequest};
 pub use tablet::{
     CheckAndMutate, LatePage, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome,
 };

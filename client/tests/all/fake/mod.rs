@@ -628,6 +628,10 @@ impl v1::data_server::Data for Node {
     }
 
     /// Uses a simpler hash than real servers, but also sums over cells.
+    async fn export(&self, _: Request<v1::ExportRequest>) -> Result<Response<v1::ExportResponse>, Status> {
+        Err(Status::unimplemented("export"))
+    }
+
     async fn digest(&self, request: Request<v1::DigestRequest>) -> Result<Response<v1::DigestResponse>, Status> {
         let ranges = row_ranges(&request.into_inner().ranges);
         let (mut rows, mut cells, mut sum) = (0, 0, 0_u128);
@@ -742,6 +746,10 @@ impl v1::tables_server::Tables for Node {
     async fn split_table(&self, _: Request<v1::SplitTableRequest>) -> Result<Response<v1::Table>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
+    async fn rename_table(&self, _: Request<v1::RenameTableRequest>) -> Result<Response<v1::Table>, Status> {
+        Err(Status::unimplemented("rename_table"))
+    }
+
     async fn drop_table(&self, _: Request<v1::DropTableRequest>) -> Result<Response<v1::DropTableResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }

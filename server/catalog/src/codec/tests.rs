@@ -118,6 +118,13 @@ fn golden_of_tables() -> Vec<(Command, &'static str)> {
             Command::DropTable { name: "t".into() },
             r#"{"drop_table":{"name":"t"}}"#,
         ),
+        (
+            Command::RenameTable {
+                table: TableId(3),
+                name: "t".into(),
+            },
+            r#"{"rename_table":{"table":3,"name":"t"}}"#,
+        ),
     ]
 }
 

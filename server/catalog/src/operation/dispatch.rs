@@ -125,6 +125,7 @@ impl CatalogState {
                 merge_families::apply(self, *table, families, mode, now)
             }
             Command::DropTable { name } => drop_table::apply(self, name),
+            Command::RenameTable { table, name } => super::rename_table::apply(self, *table, name),
             Command::PutPeer(record) => put_peer::apply(self, record),
             Command::UpdatePeerAddresses { old, addresses } => put_peer::update_addresses(self, old, addresses),
             Command::ConfirmMove => Ok(relocate::confirm(self)),

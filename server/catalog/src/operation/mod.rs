@@ -15,6 +15,7 @@ pub(crate) mod recover;
 pub(crate) mod register_node;
 pub(crate) mod relocate;
 pub(crate) mod remove_peer;
+mod rename_table;
 pub(crate) mod set_link;
 pub(crate) mod sync_round;
 

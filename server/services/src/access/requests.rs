@@ -70,6 +70,7 @@ inspect! { m;
     v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
     v1::GetRoutingRequest | v1::ListQuarantineRequest | v1::ReadSalvageRequest => table(&m.table),
     v1::WaitForPeerRequest => table(&m.table),
+    v1::ExportRequest => table(&m.table),
     v1::GetTableRequest => table(&m.name),
     v1::ReplicationStatusRequest => if m.table.is_empty() { cluster() } else { table(&m.table) },
 
@@ -87,6 +88,7 @@ inspect! { m;
     })),
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
     v1::DropTableRequest => table(&m.name).action(json!({})),
+    v1::RenameTableRequest => cluster().action(json!({"id": m.id, "name": m.name})),
     v1::ClearSalvageRequest => table(&m.table).action(json!({})),
     // These two take thousands of calls. Those that only read are recorded once.
     v1::ScrubTableRequest => table(&m.name).action_if(m.position.is_none(), json!({})),

@@ -79,7 +79,7 @@ rules! {
         Write | WaitForPeer => on_table(&[WRITE]),
         WriteStream => watched(on_table(&[WRITE])),
         Read => on_table(&[READ]),
-        Scan | Aggregate | Count | Digest => watched(on_table(&[READ])),
+        Scan | Aggregate | Count | Digest | Export => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
     }
@@ -87,6 +87,8 @@ rules! {
         ListTables => only(Need::AnyGrant),
         GetTable | GetRouting => on_table(&[Need::Describe]),
         CreateTable | AlterTable | SplitTable | ScrubTable | DropTable => TABLE_ADMIN,
+        // It moves data from the grants of one name to those of another.
+        RenameTable => CLUSTER_ACTION,
     }
     "tidemark.v1" Replication {
         ListPeers => only(MONITOR),

@@ -264,6 +264,16 @@ impl Tables for TablesService {
         handle(&self.context, "Tables.DropTable", &metadata, ADMIN_TIMEOUT, work).await
     }
 
+    async fn rename_table(&self, request: Request<v1::RenameTableRequest>) -> RpcResult<v1::Table> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |_| async move {
+            let (table, name) = (TableId(message.id), message.name);
+            let table = self.execute(Command::RenameTable { table, name }).await?;
+            Ok(self.describe(table)?)
+        };
+        handle(&self.context, "Tables.RenameTable", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn get_routing(&self, request: Request<v1::GetRoutingRequest>) -> RpcResult<v1::Routing> {
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move { self.routing(&message.table).await };

@@ -3,6 +3,7 @@
 pub mod aggregate;
 pub mod count;
 pub mod digest;
+pub mod export;
 pub mod inline_reads;
 pub mod partition;
 pub mod peer_wait;
@@ -104,6 +105,13 @@ impl Data for DataService {
         let (metadata, message) = authorize(request).await?;
         let work = |call| async move { count::count(&self.context, &call, message).await };
         handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
+    }
+
+    async fn export(&self, request: Request<v1::ExportRequest>) -> RpcResult<v1::ExportResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |call| async move { export::export(&self.context, &call, message).await };
+        let timeout = full_scan_timeout(&metadata);
+        handle(&self.context, "Data.Export", &metadata, timeout, work).await
     }
 
     async fn digest(&self, request: Request<v1::DigestRequest>) -> RpcResult<v1::DigestResponse> {

@@ -21,7 +21,7 @@ use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_token::{ConditionalToken, WriteToken};
 use crate::sync::deletes::Part;
-use crate::sync::state::{KEY_PURGED, KEY_SYNC, SyncState, store_recent};
+use crate::sync::state::{KEY_BACKDATED, KEY_PURGED, KEY_SYNC, SyncState, store_recent};
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -219,6 +219,13 @@ impl<'a> ApplyContext<'a> {
             store_recent(&mut *self.batch, recent, part);
         }
         self.state.apply_state.rows_applied += 1;
+        self.record_backdated(self.state.schema.as_ref().map_or(0, |schema| schema.revision));
+    }
+
+    /// Records that entries may arrive below an earlier GC safe point, which invalidates the marks of backups.
+    pub(crate) fn record_backdated(&mut self, revision: u64) {
+        let words = [self.state.apply_state.rows_applied, revision].map(u64::to_le_bytes);
+        self.batch.put_state(KEY_BACKDATED, words.as_flattened());
     }
 
     /// Stores a stream's report, unless a later one has arrived.

@@ -16,7 +16,7 @@
 //! 'q' …                quarantine entries (peer/quarantine.rs)
 //! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
 //! 's'                  schema (tidemark_base::schema)
-//! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
+//! 'o', 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
 //! 't' …                idempotency tokens (idempotency.rs)
 //! 'u' …, 'w'           late writes (peer/late.rs)
 //! 'z'                  the seal of a tablet that has split (command/operation/seal.rs)

@@ -106,6 +106,7 @@ fn column_bit(family: FamilyId, qualifier: &[u8]) -> u64 {
     1 << (xxh3_64_with_seed(qualifier, u64::from(family.0)) % 64)
 }
 
+/// Backups store these numbers, so the function must not change.
 fn bucket_of(row: &[u8]) -> u16 {
     (xxh3_64(row) % BUCKETS as u64) as u16
 }
@@ -232,6 +233,12 @@ impl Deletes {
     /// False if no cell of the row can be affected.
     pub(crate) fn may_touch(&self, row: &[u8]) -> bool {
         self.buckets.contains_key(&bucket_of(row)) || self.ranges.iter().any(|item| item.rows.contains(row))
+    }
+
+    /// The parts of `rows` that entries over row ranges may affect.
+    pub(crate) fn ranges_within(&self, rows: &RowRange) -> Vec<RowRange> {
+        let clipped = self.ranges.iter().map(|item| item.rows.intersect(rows));
+        clipped.filter(|range| !range.is_empty()).collect()
     }
 
     /// The strongest kind of entry that may have been committed after the cell and removed it.

@@ -1,9 +1,10 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `drained.rs`, `rpo.rs`, `split.rs`, `sync.rs` and `late.rs`.
+//! `replication.rs`, `drained.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs` and `export.rs`.
 
 mod drained;
+pub(crate) mod export;
 mod late;
 mod local_read;
 mod reads;

@@ -53,7 +53,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         "Write WriteStream WaitForPeer",
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
-    ("Data", "Read Scan Aggregate Count Digest", READERS),
+    ("Data", "Read Scan Aggregate Count Digest Export", READERS),
     (
         "Data",
         "CheckAndMutate ReadModifyWrite",
@@ -66,6 +66,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         "CreateTable AlterTable SplitTable ScrubTable DropTable",
         TABLE_ADMINS,
     ),
+    ("Tables", "RenameTable", &[ADMINS]),
     ("Replication", "ListPeers", MONITORS),
     ("Replication", "AddPeer RemovePeer", &[ADMINS]),
     ("Replication", "ReplicationStatus", &[ADMINS, TABLE_USERS]),

@@ -1,0 +1,99 @@
+//! Reads a table, or its changes since an earlier export, for a backup: [`Table::export`].
+
+use crate::admin::{Family, TableInfo};
+use crate::error::Result;
+use crate::model::filter::wire_range;
+use crate::rpc::call::Call;
+use crate::rpc::retry::Idempotency;
+use crate::rpc::target::Target;
+use crate::table::Table;
+use bytes::Bytes;
+use tidemark_base::RowRange;
+use tidemark_proto::v1;
+
+/// Identifies the writes that an export has seen. Store the numbers as they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExportMark(pub [u64; 3]);
+
+/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `HOLD_EXPIRED`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ExportPosition(v1::ExportPosition);
+
+/// One page of an export. `backup.proto` describes how to apply it to an earlier export.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ExportPage {
+    /// The families when the page was read, with the IDs that `cells` uses.
+    pub families: Vec<(u32, Family)>,
+    /// The time at which TTLs were evaluated, in microseconds since the Unix epoch.
+    pub now_micros: i64,
+    /// The rows that the page covers.
+    pub range: RowRange,
+    /// Packed cells, in the order of a scan.
+    pub cells: Bytes,
+    /// The page has all cells of the rows in these ranges.
+    pub replaced_ranges: Vec<RowRange>,
+    /// The page has all cells of its rows whose XXH3-64 modulo 16,384 is listed here, ascending.
+    pub replaced_buckets: Vec<u32>,
+    /// The `since` for the next export of `mark_range`, valid for this page and all that are read after it.
+    pub mark: Option<ExportMark>,
+    /// The rows of the tablet that was read.
+    pub mark_range: RowRange,
+    /// Set if more pages of the page's only row follow. Pass it with the same range.
+    pub inside: Option<ExportPosition>,
+}
+
+impl Table {
+    /// Reads the first page of `range`: all cells, or the changes since a mark. Use a handle that is pinned to the
+    /// region in which `table` was read. Fails with `TABLE_NOT_FOUND` if the table has been dropped since.
+    pub async fn export(
+        &self,
+        table: &TableInfo,
+        range: &RowRange,
+        since: Option<ExportMark>,
+        inside: Option<ExportPosition>,
+    ) -> Result<ExportPage> {
+        let request = v1::ExportRequest {
+            table: self.name.to_string(),
+            table_id: table.id,
+            revision: table.revision,
+            range: Some(wire_range(range)),
+            since: since.map(|ExportMark([history, local_hlc, settled_hlc])| v1::ExportMark {
+                history,
+                local_hlc,
+                settled_hlc,
+            }),
+            inside: inside.map(|position| position.0),
+        };
+        let options = &self.shared.options;
+        let call = Call {
+            timeout: options.request_timeout.max(options.retry.deadline / 2),
+            ..self.call(Some(&range.start[..]), Idempotency::ReadOnly)
+        };
+        let attempt = |target: Target| {
+            let request = target.request(request.clone());
+            async move { Ok(target.data().export(request).await?.into_inner()) }
+        };
+        self.shared.call(call, attempt).await.map(page)
+    }
+}
+
+fn page(response: v1::ExportResponse) -> ExportPage {
+    let range = |wire: v1::RowRange| RowRange {
+        start: wire.start,
+        end: wire.end,
+    };
+    let families = response.families.into_iter();
+    ExportPage {
+        families: families.map(|family| (family.id, Family::from(family))).collect(),
+        now_micros: response.now_micros,
+        range: range(response.range.unwrap_or_default()),
+        cells: response.cells,
+        replaced_ranges: response.replaced_ranges.into_iter().map(range).collect(),
+        replaced_buckets: response.replaced_buckets,
+        mark: response
+            .mark
+            .map(|mark| ExportMark([mark.history, mark.local_hlc, mark.settled_hlc])),
+        mark_range: range(response.mark_range.unwrap_or_default()),
+        inside: response.inside.map(ExportPosition),
+    }
+}

@@ -1,0 +1,134 @@
+//! `Export`: one page of a backup, read by the leader of the tablet in which the requested range starts.
+
+use crate::context::{ServiceContext, TableView};
+use crate::convert::{row_ranges, wire_family, wire_range};
+use crate::rpc::admission::ScanPermit;
+use crate::rpc::call::Call;
+use crate::rpc::errors::Failure;
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
+use tidemark_base::resume::{CellPosition, ResumeToken};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange};
+use tidemark_catalog::TabletRecord;
+use tidemark_proto::v1;
+use tidemark_tablet::{ExportMark, ExportPage, ExportPosition, ExportRequest, Tablet};
+
+/// Handles `Export`.
+pub async fn export(
+    context: &ServiceContext,
+    call: &Call,
+    request: v1::ExportRequest,
+) -> Result<v1::ExportResponse, Failure> {
+    let rows = row_ranges(request.range.as_slice())?
+        .pop()
+        .unwrap_or_else(RowRange::all);
+    if rows.is_empty() {
+        return Err(Error::invalid(Reason::RangeEmpty, "the range to export is empty").into());
+    }
+    let resolve = |table: &TableView| -> Result<TableView, Failure> {
+        if table.id.0 == request.table_id {
+            return Ok(table.clone());
+        }
+        let message = format!("table {} was dropped and created again", table.name);
+        let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
+        Err(error.action("start the backup again").into())
+    };
+    let mut table = context.with_table(&request.table, resolve).await?;
+    loop {
+        let first = table.view.overlapping(table.id, &rows).into_iter().next().cloned();
+        let tablet = first.ok_or_else(|| Error::internal("no tablet holds the row"))?;
+        match page(context, call, &request, &tablet, &rows).await {
+            Ok(response) => return Ok(response),
+            Err(failure) => table = context.after_split(call, &table, tablet.id, failure)?,
+        }
+    }
+}
+
+async fn page(
+    context: &ServiceContext,
+    call: &Call,
+    request: &v1::ExportRequest,
+    tablet: &TabletRecord,
+    rows: &RowRange,
+) -> Result<v1::ExportResponse, Failure> {
+    let permit = &ScanPermit::default();
+    let local = |replica: Tablet| async move {
+        context.read_index_waiters.confirm(&replica).await?;
+        let permit = permit.take(&context.admission).await?;
+        let read = ExportRequest {
+            rows: rows.clone(),
+            revision: request.revision,
+            identity: identity(context, request.table_id),
+            since: request.since.as_ref().map(|mark| ExportMark {
+                history: mark.history,
+                local_hlc: mark.local_hlc,
+                settled_hlc: mark.settled_hlc,
+            }),
+            inside: request.inside.as_ref().map(position),
+        };
+        let page = replica.export_page(read, permit).await?;
+        Ok(wire_page(page, &replica.descriptor().range))
+    };
+    let remote = |mut client: v1::data_client::DataClient<_>, timeout| async move {
+        let request = forwarded_request(context, request.clone(), timeout);
+        Ok(client.export(request).await?.into_inner())
+    };
+    let policy = Forwarding::read(ReplicaChoice::Leader);
+    let (response, _) = at_leader(context, call, tablet, policy, local, remote).await?;
+    Ok(response)
+}
+
+/// An unsafe recovery can lose writes without leaving a tombstone. It always removes nodes, so those count too.
+fn identity(context: &ServiceContext, table: u64) -> u64 {
+    let view = context.catalog.view();
+    let mut bytes = table.to_le_bytes().to_vec();
+    bytes.extend(view.cluster_id.iter().flat_map(|id| id.bytes()));
+    bytes.extend(view.removed.iter().flat_map(|node| node.0.to_le_bytes()));
+    ResumeToken::fingerprint(&bytes)
+}
+
+fn position(wire: &v1::ExportPosition) -> ExportPosition {
+    ExportPosition {
+        cut: CommitTs {
+            epoch: wire.cut_epoch,
+            hlc: wire.cut_hlc,
+            region: RegionId(u16::MAX),
+        },
+        replaced: wire.replaced,
+        after: (!wire.family.is_empty()).then(|| CellPosition {
+            family: wire.family.clone(),
+            qualifier: wire.qualifier.clone(),
+            timestamp: wire.timestamp,
+            ..CellPosition::default()
+        }),
+    }
+}
+
+fn wire_position(position: ExportPosition) -> v1::ExportPosition {
+    let after = position.after.unwrap_or_default();
+    v1::ExportPosition {
+        cut_epoch: position.cut.epoch,
+        cut_hlc: position.cut.hlc,
+        replaced: position.replaced,
+        family: after.family,
+        qualifier: after.qualifier,
+        timestamp: after.timestamp,
+    }
+}
+
+fn wire_page(page: ExportPage, tablet: &RowRange) -> v1::ExportResponse {
+    v1::ExportResponse {
+        families: page.schema.families.iter().map(wire_family).collect(),
+        now_micros: page.now_micros,
+        range: Some(wire_range(&page.rows)),
+        cells: page.cells,
+        replaced_ranges: page.replaced_ranges.iter().map(wire_range).collect(),
+        replaced_buckets: page.replaced_buckets.into_iter().map(u32::from).collect(),
+        mark: page.mark.map(|mark| v1::ExportMark {
+            history: mark.history,
+            local_hlc: mark.local_hlc,
+            settled_hlc: mark.settled_hlc,
+        }),
+        mark_range: Some(wire_range(tablet)),
+        inside: page.inside.map(wire_position),
+    }
+}
