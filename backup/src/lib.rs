@@ -1,1 +1,83 @@
-//! Backup and restore of tables.
+//! # tidemark-backup: backup and restore of tables
+//!
+//! Copies a table to a directory or an object store through the public API, and restores it as a new table (ADR 54).
+//! docs/internals/formats/backup.md describes the files.
+//!
+//! **Must not depend on:** server internals.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `store` | the location: URLs, checksummed reads and writes |
+//! | `id`, `manifest`, `page` | the names and formats of the files |
+//! | `inventory` | which backups a location holds, and their state |
+//! | `create` | full and incremental backups |
+//! | `merge` | turns a chain of backups into the table's cells |
+//! | `restore` | writes them to a temporary table, and renames it |
+//! | `verify`, `prune` | checking and removing backups |
+
+mod create;
+mod error;
+mod id;
+mod inventory;
+mod manifest;
+mod merge;
+mod page;
+mod prune;
+mod restore;
+mod store;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use create::{CHAIN_DEFAULT, CreateOptions, Created, create};
+pub use error::{BackupError, Result};
+pub use id::BackupId;
+pub use inventory::{Backup, State, list, select};
+pub use manifest::{Manifest, Source};
+pub use prune::{PrunePlan, Retention, plan_prune, prune};
+pub use restore::{RestoreOptions, Restored, restore};
+pub use store::Store;
+pub use verify::{Verified, verify};
+
+/// How many tablets are copied, or files checked, at a time by default.
+pub const PARALLEL_DEFAULT: usize = 4;
+
+/// How far an operation has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Finished parts. A part is a tablet of one backup.
+    pub parts_done: usize,
+    /// All parts.
+    pub parts: usize,
+    /// Cells copied or checked.
+    pub cells: u64,
+}
+
+/// Accumulates the progress of concurrent parts and reports each change.
+pub(crate) struct Meter<'a> {
+    progress: std::cell::Cell<Progress>,
+    report: &'a dyn Fn(Progress),
+}
+
+impl<'a> Meter<'a> {
+    pub(crate) fn new(parts: usize, report: &'a dyn Fn(Progress)) -> Meter<'a> {
+        let progress = std::cell::Cell::new(Progress {
+            parts,
+            ..Progress::default()
+        });
+        Meter { progress, report }
+    }
+
+    pub(crate) fn add(&self, parts: usize, cells: u64) {
+        let mut progress = self.progress.get();
+        progress.parts_done += parts;
+        progress.cells += cells;
+        self.progress.set(progress);
+        (self.report)(progress);
+    }
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> i64 {
+    tidemark_client::now_micros() / 1_000
+}

@@ -1,8 +1,8 @@
 //! The top-level clap definition: global flags and the list of commands. Each command defines its own arguments.
 
 use crate::commands::{
-    access, aggregate, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get, import,
-    increment, node, peer, profile, put, replication, scan, table, token,
+    access, aggregate, backup, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get,
+    import, increment, node, peer, profile, put, replication, scan, table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -78,6 +78,15 @@ Examples:
   tidemark dr switchover telemetry --to west"
     )]
     Dr(dr::Command),
+    /// Back up tables to a directory or an object store, and restore them
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark backup create telemetry --to s3://backups/tidemark
+  tidemark backup restore --from s3://backups/tidemark --table telemetry_restored"
+    )]
+    Backup(backup::Command),
     /// Add, list and remove peer regions
     #[command(
         subcommand,

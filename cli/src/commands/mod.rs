@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod aggregate;
+pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod check_put;
@@ -47,6 +48,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Export(command) => export::run(command, &context).await,
         Command::Replication(command) => replication::run(command, &context).await,
         Command::Dr(command) => dr::run(command, &context).await,
+        Command::Backup(command) => backup::run(command, &context).await,
         Command::Peer(command) => peer::run(command, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
         Command::Node(command) => node::run(command, &context).await,

@@ -1,0 +1,68 @@
+//! The errors of backup operations.
+
+use tidemark_client::ClientError;
+
+/// Why an operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// A request to the cluster failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// A file of a backup is missing or does not have the contents that were written.
+    #[error("backup file {file} {problem}")]
+    Damaged {
+        /// The file's URL or path.
+        file: String,
+        /// What is wrong, such as `is missing`.
+        problem: String,
+    },
+    /// The location could not be read or written. This says nothing about the backups in it.
+    #[error("cannot access {file}: {cause}")]
+    Store {
+        /// The URL or path.
+        file: String,
+        /// The store's error.
+        cause: String,
+    },
+    /// The operation is not possible as requested, or was interrupted.
+    #[error("{message}")]
+    Rejected {
+        /// What happened.
+        message: String,
+        /// The next step.
+        action: String,
+    },
+}
+
+/// The result of a backup operation.
+pub type Result<T> = std::result::Result<T, BackupError>;
+
+impl BackupError {
+    pub(crate) fn rejected(message: impl Into<String>, action: impl Into<String>) -> BackupError {
+        BackupError::Rejected {
+            message: message.into(),
+            action: action.into(),
+        }
+    }
+
+    /// The suggested next step; may be empty.
+    pub fn action(&self) -> &str {
+        match self {
+            BackupError::Client(error) => error.action(),
+            BackupError::Damaged { .. } => {
+                "replace the file from a copy, or use a backup that tidemark backup verify accepts; \
+                 take a new one with tidemark backup create --full"
+            }
+            BackupError::Store { .. } => {
+                "check the location, its free space, and the AWS_*, AZURE_* or GOOGLE_* environment variables"
+            }
+            BackupError::Rejected { action, .. } => action,
+        }
+    }
+}
+
+/// Runs compression or decompression off the async threads.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| BackupError::rejected(format!("a worker thread failed: {error}"), "report this as a bug"))
+}

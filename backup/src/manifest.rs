@@ -1,0 +1,271 @@
+//! The metadata files of a backup. They are JSON, and docs/internals/formats/backup.md describes them.
+//!
+//! The serde names define the format.
+
+use crate::error::{BackupError, Result};
+use crate::id::BackupId;
+use crate::store::{Store, checksum};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidemark_base::{ColumnTypes, RowRange, ValueType};
+use tidemark_client::{Compression, ExportMark, Family, Layout};
+
+pub(crate) const MANIFEST: &str = "manifest";
+pub(crate) const LEASE: &str = "lease";
+const FORMAT: u32 = 1;
+
+/// The table that a backup was taken from. Only backups with equal sources form a chain.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Source {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The region's name.
+    pub region: String,
+    /// The table's name.
+    pub table: String,
+    /// The table's ID, which changes if it is dropped and created again.
+    pub table_id: u64,
+}
+
+/// Describes a complete backup. It is written after all other files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The backup's ID.
+    pub id: BackupId,
+    /// The table.
+    pub source: Source,
+    /// The earlier backups that a restore needs, oldest first. Empty for a full backup.
+    pub chain: Vec<BackupId>,
+    /// When the backup ended, in milliseconds since the Unix epoch.
+    pub finished_ms: i64,
+    /// The cells in this backup's own files.
+    pub cells: u64,
+    /// The size of those files.
+    pub bytes: u64,
+    /// The number of those files.
+    pub files: u64,
+    /// Cells that had expired at this time are not part of the backup, although earlier files may hold them.
+    pub(crate) expiry_micros: i64,
+    pub(crate) max_future_ms: u64,
+    /// Sorted by name.
+    pub(crate) families: Vec<StoredFamily>,
+    /// The tablets at the start, in order.
+    pub(crate) parts: Vec<Part>,
+}
+
+/// Written first and renewed while a backup runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Lease {
+    /// The earlier backups that it builds on.
+    pub(crate) chain: Vec<BackupId>,
+    /// The backup has failed and writes no more.
+    pub(crate) released: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Part {
+    #[serde(with = "hex_range")]
+    pub(crate) rows: RowRange,
+    /// A list of the [`Piece`]s that partition the rows.
+    pub(crate) index: FileRef,
+    /// More than one if the tablet split during the backup.
+    pub(crate) spans: Vec<Span>,
+}
+
+/// Where the next backup of some rows continues.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Span {
+    #[serde(with = "hex_range")]
+    pub(crate) rows: RowRange,
+    pub(crate) mark: Option<[u64; 3]>,
+}
+
+/// Rows that were read at one point in time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    #[serde(with = "hex_range")]
+    pub(crate) rows: RowRange,
+    /// The piece replaces all its rows, so earlier backups are not needed for them.
+    pub(crate) full: bool,
+    /// Pages. Only a large row has more than one.
+    pub(crate) files: Vec<FileRef>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileRef {
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+    pub(crate) checksum: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredFamily {
+    /// Identifies the family in pages. A family that is dropped and created again gets a new one.
+    pub(crate) id: u32,
+    pub(crate) name: String,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) max_versions: Option<u32>,
+    compression: String,
+    /// Present for the series layout.
+    block_ms: Option<u64>,
+    value_type: String,
+    /// By qualifier, in hexadecimal.
+    column_types: BTreeMap<String, String>,
+}
+
+const COMPRESSIONS: [(Compression, &str); 3] = [
+    (Compression::Lz4, "lz4"),
+    (Compression::None, "none"),
+    (Compression::Zstd, "zstd"),
+];
+
+impl StoredFamily {
+    pub(crate) fn new(id: u32, family: &Family) -> StoredFamily {
+        let compression = COMPRESSIONS.iter().find(|(known, _)| *known == family.compression);
+        let overrides = family.types.overrides.iter();
+        StoredFamily {
+            id,
+            name: family.name.clone(),
+            ttl_ms: family.ttl.map(|ttl| ttl.as_millis() as u64),
+            max_versions: family.max_versions,
+            compression: compression.map_or("lz4", |(_, name)| *name).to_owned(),
+            block_ms: match family.layout {
+                Some(Layout::Series { block }) => Some(block.map_or(3_600_000, |block| block.as_millis() as u64)),
+                Some(Layout::Cells) | None => None,
+            },
+            value_type: family.types.default.to_string(),
+            column_types: overrides.map(|(name, kind)| (hex(name), kind.to_string())).collect(),
+        }
+    }
+
+    /// `None` if this release does not know one of the settings.
+    pub(crate) fn settings(&self) -> Option<Family> {
+        let mut types = ColumnTypes::all(self.value_type.parse::<ValueType>().ok()?);
+        for (qualifier, kind) in &self.column_types {
+            types.overrides.insert(unhex(qualifier)?, kind.parse().ok()?);
+        }
+        let block = self.block_ms.map(Duration::from_millis);
+        Some(Family {
+            name: self.name.clone(),
+            ttl: self.ttl_ms.map(Duration::from_millis),
+            max_versions: self.max_versions,
+            compression: COMPRESSIONS.iter().find(|(_, name)| *name == self.compression)?.0,
+            layout: Some(block.map_or(Layout::Cells, |_| Layout::Series { block })),
+            types,
+        })
+    }
+
+    /// R10.
+    pub(crate) fn is_expired(&self, timestamp: i64, now_micros: i64) -> bool {
+        self.ttl_ms
+            .is_some_and(|ttl| i128::from(timestamp) + i128::from(ttl) * 1_000 <= i128::from(now_micros))
+    }
+}
+
+impl Manifest {
+    /// The manifest of a backup, or `None` if it has none.
+    pub(crate) async fn load(store: &Store, id: &BackupId) -> Result<Option<Manifest>> {
+        let Some((bytes, _)) = store.get(id, MANIFEST).await? else {
+            return Ok(None);
+        };
+        let manifest: Manifest = open(&bytes).map_err(|problem| store.damaged(id, MANIFEST, problem))?;
+        if manifest.id != *id {
+            return Err(store.damaged(id, MANIFEST, format!("belongs to backup {}", manifest.id)));
+        }
+        Ok(Some(manifest))
+    }
+
+    /// This backup and those that it builds on, newest first.
+    pub(crate) async fn load_chain(&self, store: &Store) -> Result<Vec<Manifest>> {
+        let mut chain = vec![self.clone()];
+        for id in self.chain.iter().rev() {
+            let manifest = Manifest::load(store, id).await?;
+            chain.push(manifest.ok_or_else(|| store.damaged(id, MANIFEST, "is missing"))?);
+        }
+        Ok(chain)
+    }
+
+    /// Reads the index of one of this backup's parts.
+    pub(crate) async fn pieces(&self, store: &Store, part: &Part) -> Result<Vec<Piece>> {
+        let bytes = store.read(&self.id, &part.index).await?;
+        open(&bytes).map_err(|problem| store.damaged(&self.id, &part.index.name, problem))
+    }
+
+    /// Checks from a listing that this backup's own files exist and have their sizes.
+    pub(crate) async fn check_sizes(&self, store: &Store) -> Result<()> {
+        let mut sizes = store.sizes(&self.id).await?;
+        sizes.retain(|name, _| name != MANIFEST && name != LEASE);
+        if (sizes.len() as u64, sizes.values().sum::<u64>()) == (self.files, self.bytes) {
+            return Ok(());
+        }
+        for part in &self.parts {
+            for file in self.pieces(store, part).await?.iter().flat_map(|piece| &piece.files) {
+                store.check_size(&self.id, file, sizes.get(&file.name).copied())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The mark from which the next backup of `rows` continues, if one covers them all.
+    pub(crate) fn mark(&self, rows: &RowRange) -> Option<ExportMark> {
+        let mut spans = self.parts.iter().flat_map(|part| &part.spans);
+        spans.find(|span| span.rows.includes(rows))?.mark.map(ExportMark)
+    }
+}
+
+/// Encodes a metadata file: a header line with the format and a checksum, then JSON.
+pub(crate) fn seal(value: &impl Serialize) -> Result<Vec<u8>> {
+    let json = serde_json::to_vec(value);
+    let json = json.map_err(|error| BackupError::rejected(error.to_string(), "report this as a bug"))?;
+    let mut out = format!("tidemark-backup {FORMAT} {}\n", checksum(&json)).into_bytes();
+    out.extend(json);
+    Ok(out)
+}
+
+/// The inverse of [`seal`]. The error completes a sentence about the file.
+pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, String> {
+    let split = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
+    let (header, json) = split.unwrap_or_default();
+    match header.split(' ').collect::<Vec<_>>()[..] {
+        ["tidemark-backup", format, sum] if sum == checksum(json.as_bytes()) => match format == FORMAT.to_string() {
+            true => serde_json::from_str(json).map_err(|error| format!("is malformed: {error}")),
+            false => Err(format!("has format {format}, which this release cannot read")),
+        },
+        _ => Err("does not match its checksum".to_owned()),
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|&byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()
+}
+
+fn unhex(text: &str) -> Option<Bytes> {
+    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
+    bytes.map(Bytes::from)
+}
+
+/// A row range as `[start, end]` in hexadecimal, with `null` for no end.
+mod hex_range {
+    use super::{hex, unhex};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use tidemark_base::RowRange;
+
+    pub(super) fn serialize<S: Serializer>(range: &RowRange, serializer: S) -> Result<S::Ok, S::Error> {
+        (hex(&range.start), range.end.as_deref().map(hex)).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RowRange, D::Error> {
+        let (start, end) = <(String, Option<String>)>::deserialize(deserializer)?;
+        let key = |text: String| unhex(&text).ok_or_else(|| D::Error::custom("a row key is not hexadecimal"));
+        Ok(RowRange {
+            start: key(start)?,
+            end: end.map(key).transpose()?,
+        })
+    }
+}

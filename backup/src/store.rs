@@ -1,0 +1,205 @@
+//! The location of backups: a directory, or a prefix in S3, Azure Blob Storage or Google Cloud Storage.
+
+use crate::error::{BackupError, Result};
+use crate::id::BackupId;
+use crate::manifest::FileRef;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, ObjectStoreScheme};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+use url::Url;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// A location. Each backup is a directory in it, and other contents are ignored.
+#[derive(Clone, Debug)]
+pub struct Store {
+    objects: Arc<dyn ObjectStore>,
+    root: Path,
+    /// As the user wrote it, without a trailing slash.
+    url: String,
+    /// Set for a local location.
+    directory: Option<PathBuf>,
+}
+
+pub(crate) fn checksum(bytes: &[u8]) -> String {
+    format!("{:032x}", xxh3_128(bytes))
+}
+
+fn invalid_url(url: &str, cause: impl Display) -> BackupError {
+    BackupError::rejected(
+        format!("cannot use {url} as a backup location: {cause}"),
+        "use a directory, file:///PATH, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX",
+    )
+}
+
+impl Store {
+    /// Opens a URL or a directory path, with the credentials in the environment. Sends no request.
+    pub fn open(url: &str) -> Result<Store> {
+        if !url.contains("://") {
+            return Store::local(url, PathBuf::from(url));
+        }
+        let parsed = Url::parse(url).map_err(|error| invalid_url(url, error))?;
+        if parsed.scheme() == "file" {
+            let directory = parsed.to_file_path();
+            return Store::local(url, directory.map_err(|()| invalid_url(url, "it names a host"))?);
+        }
+        let (scheme, root) = ObjectStoreScheme::parse(&parsed).map_err(|error| invalid_url(url, error))?;
+        let failed = |error: object_store::Error| BackupError::Store {
+            file: url.to_owned(),
+            cause: error.to_string(),
+        };
+        let objects: Arc<dyn ObjectStore> = match scheme {
+            ObjectStoreScheme::AmazonS3 => Arc::new(AmazonS3Builder::from_env().with_url(url).build().map_err(failed)?),
+            ObjectStoreScheme::MicrosoftAzure => Arc::new(
+                MicrosoftAzureBuilder::from_env()
+                    .with_url(url)
+                    .build()
+                    .map_err(failed)?,
+            ),
+            ObjectStoreScheme::GoogleCloudStorage => Arc::new(
+                GoogleCloudStorageBuilder::from_env()
+                    .with_url(url)
+                    .build()
+                    .map_err(failed)?,
+            ),
+            _ => return Err(invalid_url(url, "the scheme is not supported")),
+        };
+        Ok(Store::new(objects, root, url))
+    }
+
+    fn local(url: &str, directory: PathBuf) -> Result<Store> {
+        let directory = directory.canonicalize().or_else(|_| std::path::absolute(&directory));
+        let directory = directory.map_err(|error| invalid_url(url, error))?;
+        let root = Path::from_absolute_path(&directory).map_err(|error| invalid_url(url, error))?;
+        Ok(Store {
+            directory: Some(directory),
+            ..Store::new(Arc::new(LocalFileSystem::new().with_fsync(true)), root, url)
+        })
+    }
+
+    pub(crate) fn new(objects: Arc<dyn ObjectStore>, root: Path, url: &str) -> Store {
+        Store {
+            objects,
+            root,
+            url: url.trim_end_matches('/').to_owned(),
+            directory: None,
+        }
+    }
+
+    /// The location as it was given.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    fn prefix(&self, id: &BackupId) -> Path {
+        self.root.clone().join(id.to_string())
+    }
+
+    pub(crate) fn damaged(&self, id: &BackupId, name: &str, problem: impl Into<String>) -> BackupError {
+        BackupError::Damaged {
+            file: format!("{}/{id}/{name}", self.url),
+            problem: problem.into(),
+        }
+    }
+
+    fn failed(&self, id: &BackupId, name: &str, cause: impl Display) -> BackupError {
+        BackupError::Store {
+            file: format!("{}/{id}/{name}", self.url),
+            cause: cause.to_string(),
+        }
+    }
+
+    /// Writes a file atomically and durably.
+    pub(crate) async fn put(&self, id: &BackupId, name: &str, bytes: Vec<u8>) -> Result<FileRef> {
+        let file = FileRef {
+            name: name.to_owned(),
+            bytes: bytes.len() as u64,
+            checksum: checksum(&bytes),
+        };
+        let written = self.objects.put(&self.prefix(id).join(name), bytes.into()).await;
+        written.map(|_| file).map_err(|error| self.failed(id, name, error))
+    }
+
+    /// A file and the time of its last change in milliseconds, or `None` if it does not exist.
+    pub(crate) async fn get(&self, id: &BackupId, name: &str) -> Result<Option<(Bytes, i64)>> {
+        let found = match self.objects.get(&self.prefix(id).join(name)).await {
+            Ok(found) => found,
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            Err(error) => return Err(self.failed(id, name, error)),
+        };
+        let modified_ms = found.meta.last_modified.timestamp_millis();
+        let bytes = found.bytes().await.map_err(|error| self.failed(id, name, error))?;
+        Ok(Some((bytes, modified_ms)))
+    }
+
+    /// Reads a file and compares it with its checksum.
+    pub(crate) async fn read(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
+        let found = self.get(id, &file.name).await?.map(|(bytes, _)| bytes);
+        self.check_size(id, file, found.as_ref().map(|bytes| bytes.len() as u64))?;
+        let intact = found.filter(|bytes| checksum(bytes) == file.checksum);
+        intact.ok_or_else(|| self.damaged(id, &file.name, "does not match its checksum"))
+    }
+
+    pub(crate) fn check_size(&self, id: &BackupId, file: &FileRef, found: Option<u64>) -> Result<()> {
+        match found {
+            Some(bytes) if bytes == file.bytes => Ok(()),
+            Some(bytes) => Err(self.damaged(id, &file.name, format!("has {bytes} bytes instead of {}", file.bytes))),
+            None => Err(self.damaged(id, &file.name, "is missing")),
+        }
+    }
+
+    /// The backups' directories, oldest first.
+    pub(crate) async fn ids(&self) -> Result<Vec<BackupId>> {
+        let listed = self.objects.list_with_delimiter(Some(&self.root)).await;
+        let listed = listed.map_err(|error| BackupError::Store {
+            file: self.url.clone(),
+            cause: error.to_string(),
+        })?;
+        let names = listed.common_prefixes.iter().filter_map(Path::filename);
+        let mut ids: Vec<BackupId> = names.filter_map(|name| name.parse().ok()).collect();
+        ids.sort();
+        Ok(ids)
+    }
+
+    /// The size of each file of a backup, by name.
+    pub(crate) async fn sizes(&self, id: &BackupId) -> Result<BTreeMap<String, u64>> {
+        let files = self.objects.list(Some(&self.prefix(id)));
+        let sizes = files.map_ok(|file| (file.location.filename().unwrap_or_default().to_owned(), file.size));
+        sizes.try_collect().await.map_err(|error| self.failed(id, "", error))
+    }
+
+    /// Deletes files. Missing ones are skipped.
+    pub(crate) async fn delete(&self, id: &BackupId, names: Vec<String>) -> Result<()> {
+        let prefix = self.prefix(id);
+        let paths = names.into_iter().map(move |name| Ok(prefix.clone().join(name)));
+        let mut results = self.objects.delete_stream(futures::stream::iter(paths).boxed());
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => return Err(self.failed(id, "", error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a backup's directory.
+    pub(crate) async fn delete_all(&self, id: &BackupId) -> Result<()> {
+        self.delete(id, self.sizes(id).await?.into_keys().collect()).await?;
+        // Listings omit the temporary files of an interrupted local write.
+        let Some(directory) = &self.directory else {
+            return Ok(());
+        };
+        match tokio::fs::remove_dir_all(directory.join(id.to_string())).await {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(self.failed(id, "", error)),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Reads every file of backups and compares it with its checksum.
+
+use crate::error::{BackupError, Result};
+use crate::id::BackupId;
+use crate::inventory::Backup;
+use crate::manifest::{FileRef, Manifest, Part};
+use crate::merge::open_page;
+use crate::store::Store;
+use crate::{Meter, Progress};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+use tidemark_base::codec::Malformed;
+
+/// The result of [`verify`] for one backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verified {
+    /// The backup.
+    pub id: BackupId,
+    /// One sentence for each damaged or missing file of the backup and its chain. Empty if it can be restored.
+    pub problems: Vec<String>,
+}
+
+/// Separates damage, which is a finding, from errors that prevent the check.
+fn finding<T>(result: Result<T>, problems: &mut Vec<String>) -> Result<Option<T>> {
+    match result {
+        Err(error @ BackupError::Damaged { .. }) => {
+            problems.push(error.to_string());
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}
+
+/// Verifies the `chosen` backups and their chains, reading each file once. `all` is the listing that they are from.
+/// Fails if one of them is unfinished.
+pub async fn verify(
+    store: &Store,
+    all: &[Backup],
+    chosen: &[&Backup],
+    parallel: usize,
+    progress: &dyn Fn(Progress),
+) -> Result<Vec<Verified>> {
+    let needs = |backup: &Backup, id: &BackupId| backup.id == *id || backup.chain.contains(id);
+    let needed = all
+        .iter()
+        .filter(|other| chosen.iter().any(|backup| needs(backup, &other.id)));
+    let manifests: Vec<&Manifest> = needed.filter_map(|backup| backup.manifest.as_ref()).collect();
+    let meter = Meter::new(manifests.iter().map(|manifest| manifest.parts.len()).sum(), progress);
+    let mut found: BTreeMap<&BackupId, Vec<String>> = BTreeMap::new();
+    for manifest in manifests {
+        let checks = stream::iter(&manifest.parts).map(|part| verify_part(store, manifest, part, &meter));
+        let problems: Vec<Vec<String>> = checks.buffer_unordered(parallel.max(1)).try_collect().await?;
+        found.insert(&manifest.id, problems.concat());
+    }
+    let mut results = Vec::new();
+    for backup in chosen {
+        let of_chain = found.iter().filter(|(id, _)| needs(backup, id));
+        let mut problems: Vec<String> = of_chain.flat_map(|(_, problems)| problems.clone()).collect();
+        finding(backup.complete(), &mut problems)?;
+        problems.sort();
+        problems.dedup();
+        let id = backup.id.clone();
+        results.push(Verified { id, problems });
+    }
+    Ok(results)
+}
+
+async fn verify_part(store: &Store, manifest: &Manifest, part: &Part, meter: &Meter<'_>) -> Result<Vec<String>> {
+    let mut problems = Vec::new();
+    let pieces = finding(manifest.pieces(store, part).await, &mut problems)?.unwrap_or_default();
+    for file in pieces.iter().flat_map(|piece| &piece.files) {
+        let cells = finding(count_cells(store, &manifest.id, file).await, &mut problems)?;
+        meter.add(0, cells.unwrap_or(0));
+    }
+    meter.add(1, 0);
+    Ok(problems)
+}
+
+async fn count_cells(store: &Store, id: &BackupId, file: &FileRef) -> Result<u64> {
+    let ((_, mut page), mut cells) = (open_page(store, id, file).await?, 0);
+    let malformed = |error: Malformed| store.damaged(id, &file.name, format!("has {error}"));
+    while page.advance().map_err(malformed)? {
+        cells += 1;
+    }
+    Ok(cells)
+}

@@ -1,0 +1,452 @@
+//! `tidemark backup`: creates, lists, verifies, prunes and restores backups.
+
+use crate::confirm::confirm;
+use crate::context::Context;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::{Printer, print_record};
+use crate::syntax::size::format_size;
+use crate::syntax::time::{duration_arg, format_time};
+use clap::{Args, Subcommand};
+use serde_json::Value;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+use tidemark_backup as backups;
+use tidemark_backup::{
+    Backup, BackupError, BackupId, CHAIN_DEFAULT, CreateOptions, Manifest, PARALLEL_DEFAULT, Progress, RestoreOptions,
+    Retention, State, Store,
+};
+use tidemark_client::now_micros;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The default for `--timeout`, which applies to each page or batch. It outlasts the loss of a node.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    Create(Create),
+    List(List),
+    Verify(Verify),
+    Prune(Prune),
+    Restore(Restore),
+}
+
+/// Back up a table while it is in use
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark backup create telemetry --to s3://backups/tidemark
+  tidemark backup create telemetry --to /mnt/backups --full",
+    after_help = "\
+If the location has a backup of this table, only the changes are uploaded. The backup has every write that this region \
+acknowledged before it started. Credentials come from the AWS_*, AZURE_* or GOOGLE_* environment variables. --timeout \
+applies to each page and defaults to 2m."
+)]
+pub(crate) struct Create {
+    /// Table name
+    table: String,
+    /// Location: a directory, or a file://, s3://, az:// or gs:// URL
+    #[arg(long, value_name = "URL")]
+    to: String,
+    /// Copy everything and start a new chain
+    #[arg(long, conflicts_with = "max_chain")]
+    full: bool,
+    /// Start a new chain once a restore would need more than this many backups
+    #[arg(long, value_name = "N", default_value_t = CHAIN_DEFAULT as u16)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+    max_chain: u16,
+    #[command(flatten)]
+    parallel: Parallel,
+}
+
+#[derive(Debug, Args)]
+struct Parallel {
+    /// How many tablets to work on at a time
+    #[arg(long = "parallel", value_name = "N", default_value_t = PARALLEL_DEFAULT as u16)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    tablets_at_a_time: u16,
+}
+
+impl Parallel {
+    fn get(&self) -> usize {
+        self.tablets_at_a_time.into()
+    }
+}
+
+#[derive(Debug, Args)]
+struct Location {
+    /// Location: a directory, or a file://, s3://, az:// or gs:// URL
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Only the backups of the table with this name
+    #[arg(long, value_name = "TABLE")]
+    source: Option<String>,
+}
+
+impl Location {
+    async fn list(&self) -> Result<(Store, Vec<Backup>)> {
+        let store = Store::open(&self.from)?;
+        let all = backups::list(&store, self.source.as_deref()).await?;
+        Ok((store, all))
+    }
+}
+
+/// List the backups in a location
+#[derive(Debug, Args)]
+#[command(
+    before_help = "Examples:\n  tidemark backup list --from s3://backups/tidemark",
+    after_help = "\
+A backup is complete, running, incomplete or damaged. This checks that files exist and have the right size; tidemark \
+backup verify reads them. It needs no cluster."
+)]
+pub(crate) struct List {
+    #[command(flatten)]
+    location: Location,
+}
+
+/// Read backups and compare every file with its checksum
+#[derive(Debug, Args)]
+#[command(
+    before_help = "Examples:\n  tidemark backup verify --from s3://backups/tidemark",
+    after_help = "Exits 1 if a file is damaged or missing, or if there is nothing to verify. It needs no cluster."
+)]
+pub(crate) struct Verify {
+    #[command(flatten)]
+    location: Location,
+    /// Only this backup and those that it builds on [default: all finished backups]
+    #[arg(long, value_name = "ID")]
+    backup: Option<BackupId>,
+    #[command(flatten)]
+    parallel: Parallel,
+}
+
+/// Remove old and incomplete backups
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark backup prune --from s3://backups/tidemark --keep 7
+  tidemark backup prune --from /mnt/backups --keep-within 30d --dry-run",
+    after_help = "\
+Keeps running backups, each table's newest complete backup, and all that a kept backup builds on. Without --keep, \
+--keep-within or --backup, it removes only incomplete backups. It first verifies the newest remaining backup of each \
+affected table, and removes nothing if that is damaged. It needs no cluster."
+)]
+pub(crate) struct Prune {
+    #[command(flatten)]
+    location: Location,
+    /// Keep this many of each table's newest complete backups
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    /// Keep the backups that started within this time
+    #[arg(long, value_name = "DURATION", value_parser = duration_arg)]
+    keep_within: Option<Duration>,
+    /// Remove exactly this backup, even if it is a table's last one; repeatable
+    #[arg(long, value_name = "ID", conflicts_with_all = ["keep", "keep_within"])]
+    backup: Vec<BackupId>,
+    /// Check only the sizes of the remaining backups' files, without downloading them
+    #[arg(long)]
+    no_verify: bool,
+    /// Show what would be removed
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Restore a backup as a new table
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark backup restore --from s3://backups/tidemark --table telemetry_restored
+  tidemark backup restore --from /mnt/backups --source telemetry --table archive --no-ttl",
+    after_help = "\
+The table is loaded under a temporary name and renamed when it is complete. It is not replicated. The cluster may have \
+any size. --timeout applies to each batch and defaults to 2m."
+)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    location: Location,
+    /// Name of the new table, which must not exist
+    #[arg(long, value_name = "NEW")]
+    table: String,
+    /// The backup to restore [default: the newest finished one]
+    #[arg(long, value_name = "ID")]
+    backup: Option<BackupId>,
+    /// Create the families without TTLs, which also restores the cells that have expired since the backup
+    #[arg(long)]
+    no_ttl: bool,
+    /// Create at most this many tablets [default: as many as the source had]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    tablets: Option<u16>,
+    #[command(flatten)]
+    parallel: Parallel,
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Failure {
+        let code = match error {
+            BackupError::Client(error) => return error.into(),
+            BackupError::Store { .. } => ExitStatus::Unavailable,
+            BackupError::Damaged { .. } | BackupError::Rejected { .. } => ExitStatus::Rejected,
+        };
+        Failure::new(code, error.to_string()).hint(error.action())
+    }
+}
+
+pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
+    match command {
+        Command::Create(command) => create(command, context).await,
+        Command::List(command) => list(command, context).await,
+        Command::Verify(command) => verify(command, context).await,
+        Command::Prune(command) => prune(command, context).await,
+        Command::Restore(command) => restore(command, context).await,
+    }
+}
+
+/// Prints a line every few seconds.
+fn show_progress(verb: &'static str) -> impl Fn(Progress) {
+    let shown_at = Cell::new(Instant::now());
+    move |progress| {
+        if shown_at.get().elapsed() >= PROGRESS_INTERVAL {
+            shown_at.set(Instant::now());
+            let Progress {
+                parts_done,
+                parts,
+                cells,
+            } = progress;
+            eprintln!("{verb} {cells} cells; {parts_done} of {parts} tablets done");
+        }
+    }
+}
+
+/// Completes at the first Ctrl-C or SIGTERM. A second one ends the process, so that cleaning up cannot delay that.
+fn interrupted() -> Result<impl Future<Output = ()>> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    tokio::spawn(async move {
+        let mut sender = Some(sender);
+        loop {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+            match sender.take() {
+                Some(sender) => _ = sender.send(()),
+                None => std::process::exit(ExitStatus::Rejected as i32),
+            }
+        }
+    });
+    Ok(async move { _ = receiver.await })
+}
+
+fn kind(manifest: &Manifest) -> &'static str {
+    if manifest.chain.is_empty() {
+        "full"
+    } else {
+        "incremental"
+    }
+}
+
+fn started(id: &BackupId) -> String {
+    format_time(id.started_ms() * 1_000)
+}
+
+async fn create(create: Create, context: &Context) -> Result<()> {
+    let store = Store::open(&create.to)?;
+    let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    let options = CreateOptions {
+        chain_max: if create.full { 1 } else { create.max_chain.into() },
+        parallel: create.parallel.get(),
+    };
+    let progress = show_progress("copied");
+    let created = backups::create(&client, &create.table, &store, options, &progress, interrupted()?).await?;
+    for note in &created.notes {
+        eprintln!("note: {note}");
+    }
+    let manifest = &created.manifest;
+    eprintln!("uploaded {} to {}", format_size(manifest.bytes), store.url());
+    let fields = [
+        ("backup", manifest.id.to_string().into()),
+        ("kind", kind(manifest).into()),
+        ("base", manifest.chain.last().map(BackupId::to_string).into()),
+        ("cells", manifest.cells.into()),
+        ("bytes", manifest.bytes.into()),
+    ];
+    print_record(context.format, &fields)
+}
+
+fn state_name(state: &State) -> &'static str {
+    match state {
+        State::Complete => "complete",
+        State::Running => "running",
+        State::Incomplete => "incomplete",
+        State::Damaged { .. } => "damaged",
+    }
+}
+
+async fn list(list: List, context: &Context) -> Result<()> {
+    let (store, all) = list.location.list().await?;
+    if all.is_empty() {
+        eprintln!("found no backups in {}", store.url());
+    }
+    let columns = [
+        "backup", "table", "region", "state", "started", "kind", "chain", "cells", "bytes",
+    ];
+    let mut printer = Printer::stdout(context.format, &columns)?;
+    for backup in &all {
+        if let State::Damaged { file, problem } = &backup.state {
+            eprintln!("warning: backup {} is damaged: {file} {problem}", backup.id);
+        }
+        let manifest = backup.manifest.as_ref();
+        printer.push(vec![
+            backup.id.to_string().into(),
+            backup.id.table().into(),
+            manifest.map(|manifest| manifest.source.region.as_str()).into(),
+            state_name(&backup.state).into(),
+            started(&backup.id).into(),
+            manifest.map(kind).into(),
+            manifest.map(|manifest| manifest.chain.len() + 1).into(),
+            manifest.map(|manifest| manifest.cells).into(),
+            manifest.map(|manifest| manifest.bytes).into(),
+        ])?;
+    }
+    printer.finish()
+}
+
+async fn verify(verify: Verify, context: &Context) -> Result<()> {
+    let (store, all) = verify.location.list().await?;
+    let is_finished = |backup: &&Backup| !matches!(backup.state, State::Running | State::Incomplete);
+    let chosen: Vec<&Backup> = match &verify.backup {
+        Some(id) => vec![backups::select(&store, &all, Some(id))?],
+        None => all.iter().filter(is_finished).collect(),
+    };
+    if chosen.is_empty() {
+        let message = format!("found no complete backup in {}", store.url());
+        let hint = format!("tidemark backup list --from {}", store.url());
+        return Err(Failure::new(ExitStatus::Rejected, message).hint(hint));
+    }
+    let progress = show_progress("verified");
+    let results = backups::verify(&store, &all, &chosen, verify.parallel.get(), &progress).await?;
+    let mut printer = Printer::stdout(context.format, &["backup", "result", "problem"])?;
+    for result in &results {
+        if result.problems.is_empty() {
+            printer.push(vec![result.id.to_string().into(), "intact".into(), Value::Null])?;
+        }
+        for problem in &result.problems {
+            printer.push(vec![
+                result.id.to_string().into(),
+                "damaged".into(),
+                problem.as_str().into(),
+            ])?;
+        }
+    }
+    printer.finish()?;
+    require_intact(&results)
+}
+
+fn require_intact(results: &[backups::Verified]) -> Result<()> {
+    let damaged = results
+        .iter()
+        .rev()
+        .find_map(|result| Some((&result.id, result.problems.first()?)));
+    let Some((id, problem)) = damaged else { return Ok(()) };
+    let message = format!("backup {id} cannot be restored: {problem}");
+    Err(Failure::new(ExitStatus::Rejected, message)
+        .hint("replace the file from a copy, or take a new backup with tidemark backup create --full"))
+}
+
+impl Prune {
+    fn retention(&self) -> Retention {
+        if !self.backup.is_empty() {
+            return Retention::AllExcept(self.backup.clone());
+        }
+        let within_ms = |within: Duration| i64::try_from(within.as_millis()).unwrap_or(i64::MAX);
+        Retention::Policy {
+            newest: match (self.keep, self.keep_within) {
+                (None, None) => usize::MAX,
+                (keep, _) => keep.unwrap_or(1) as usize,
+            },
+            since_ms: self.keep_within.map(|within| now_micros() / 1_000 - within_ms(within)),
+        }
+    }
+}
+
+async fn prune(prune: Prune, context: &Context) -> Result<()> {
+    let ((store, all), retention) = (prune.location.list().await?, prune.retention());
+    let plan = backups::plan_prune(&all, &retention)?;
+    let mut removed = plan.remove.clone();
+    if !prune.dry_run && !removed.is_empty() {
+        let doomed = all.iter().filter(|backup| removed.contains(&backup.id));
+        let describe = |backup: &Backup| format!("removes {} ({})", backup.id, state_name(&backup.state));
+        let mut consequences: Vec<String> = doomed.map(describe).collect();
+        for source in &plan.emptied {
+            let (table, region) = (&source.table, &source.region);
+            consequences.push(format!(
+                "leaves no complete backup of table {table} from region {region}"
+            ));
+        }
+        confirm(&format!("pruning {}", store.url()), &consequences, prune.yes)?;
+        if !prune.no_verify {
+            let kept: Vec<&Backup> = all
+                .iter()
+                .filter(|backup| plan.relies_on.contains(&backup.id))
+                .collect();
+            let results = backups::verify(&store, &all, &kept, PARALLEL_DEFAULT, &show_progress("verified")).await?;
+            require_intact(&results).map_err(|failure| failure.context("nothing was removed"))?;
+        }
+        removed = backups::prune(&store, prune.location.source.as_deref(), &retention, &plan).await?;
+    }
+    let verb = if prune.dry_run { "would remove" } else { "removed" };
+    eprintln!("{verb} {} of {} backups", removed.len(), all.len());
+    let mut printer = Printer::stdout(context.format, &["backup"])?;
+    for id in removed {
+        printer.push(vec![id.to_string().into()])?;
+    }
+    printer.finish()
+}
+
+async fn restore(restore: Restore, context: &Context) -> Result<()> {
+    let (store, all) = restore.location.list().await?;
+    let manifest = backups::select(&store, &all, restore.backup.as_ref())?.complete()?;
+    let (id, source) = (&manifest.id, &manifest.source);
+    let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    eprintln!(
+        "restoring {id}: table {} of region {} in cluster {}, as of {}",
+        source.table,
+        source.region,
+        source.cluster,
+        started(id)
+    );
+    for newer in all.iter().filter(|other| restore.backup.is_none() && other.id > *id) {
+        eprintln!("note: the newer backup {} is {}", newer.id, state_name(&newer.state));
+    }
+    let options = RestoreOptions {
+        table: restore.table.clone(),
+        without_ttl: restore.no_ttl,
+        tablets_max: restore.tablets.map(usize::from),
+        parallel: restore.parallel.get(),
+    };
+    let progress = show_progress("restored");
+    let restored = backups::restore(&client, &store, manifest, &options, &progress, interrupted()?).await?;
+    if restored.expired_cells > 0 && !restore.no_ttl {
+        eprintln!(
+            "warning: {} cells have expired since the backup and were left out; to get them, restore with --no-ttl",
+            restored.expired_cells
+        );
+    }
+    for table in &restored.leftovers {
+        eprintln!("note: unless another restore is running, drop its temporary table: tidemark table drop {table}");
+    }
+    let fields = [
+        ("table", restore.table.as_str().into()),
+        ("backup", id.to_string().into()),
+        ("rows", restored.rows.into()),
+        ("cells", restored.cells.into()),
+        ("expired_cells", restored.expired_cells.into()),
+    ];
+    print_record(context.format, &fields)
+}
