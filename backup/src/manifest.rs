@@ -240,7 +240,9 @@ pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, 
 
 fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|&byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()
+    digits
+        .filter_map(|digit| char::from_digit(u32::from(digit), 16))
+        .collect()
 }
 
 fn unhex(text: &str) -> Option<Bytes> {

@@ -184,6 +184,9 @@ impl TabletRegistry {
                 }
             })
             .await;
+        futures::stream::iter(self.all())
+            .for_each_concurrent(START_CONCURRENCY, |tablet| self.restart_if_renamed(&view, tablet))
+            .await;
         self.failures.write().retain(|id, _| placed.contains(id));
         self.vacated
             .lock()
@@ -319,6 +322,24 @@ impl TabletRegistry {
         } else {
             self.record_reopen(record.id);
         }
+    }
+
+    /// A running replica keeps the table's name in its metric labels and messages.
+    async fn restart_if_renamed(&self, view: &CatalogView, tablet: Tablet) {
+        let descriptor = tablet.descriptor();
+        let table = view.table_by_id(descriptor.table);
+        let is_renamed = table.is_some_and(|table| table.name != descriptor.table_name);
+        let record = view.tablets.get(&descriptor.tablet);
+        let Some(record) = record.filter(|record| is_renamed && record.is_on(self.deps.node)) else {
+            return;
+        };
+        self.running.write().remove(&record.id);
+        if tokio::time::timeout(TABLET_TIMEOUT, tablet.stop()).await.is_err() {
+            self.running.write().insert(record.id, tablet);
+            return;
+        }
+        drop(tablet);
+        self.start(view, record).await;
     }
 
     fn monotonic_ms(&self) -> u64 {
