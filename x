@@ -17,6 +17,8 @@ CARGO_CONFIG=.cargo/config.toml
 CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
 # For `./x interop helm`, unless helm is on the PATH.
 HELM_VERSION=4.2.0
+# For `./x interop s3`, unless weed is on the PATH.
+SEAWEEDFS_VERSION=4.18
 # For bindgen and the compression libraries.
 BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
 # For fault injection: network namespaces, partitions and power loss.
@@ -56,7 +58,7 @@ Develop
 
 Test for longer
   interop [NAME]
-           install other programs and check Tidemark against them; NAME: prometheus, console, haproxy, helm, systemd
+           install other programs and check Tidemark against them; NAME: prometheus, console, haproxy, helm, s3, systemd
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -324,11 +326,18 @@ install_helm() {
         die "Debian has no Helm; install helm or micromamba, and run this again"
 }
 
+install_seaweedfs() {
+    local prefix="$CACHE/seaweedfs-$SEAWEEDFS_VERSION"
+    export PATH="$PATH:$prefix/bin"
+    command -v weed >/dev/null || conda_install "seaweedfs=$SEAWEEDFS_VERSION" "$prefix" ||
+        die "Debian has no SeaweedFS; install weed or micromamba, and run this again"
+}
+
 # Runs the tests of tests/interop, whose module names are the NAMEs.
 run_interop() {
     (($# <= 1)) || die "usage: ./x interop [NAME]"
     local name names=("$@") packages=()
-    (($#)) || names=(prometheus console haproxy helm systemd)
+    (($#)) || names=(prometheus console haproxy helm s3 systemd)
     for name in "${names[@]}"; do
         case "$name" in
             prometheus) packages+=(prometheus) ;;
@@ -336,7 +345,8 @@ run_interop() {
             systemd) packages+=(systemd strace) ;;
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
             helm) packages+=(curl jq openssl iproute2 util-linux) && install_helm ;;
-            *) die "unknown check '$name'; choose one of: prometheus console haproxy helm systemd" ;;
+            s3) install_seaweedfs ;;
+            *) die "unknown check '$name'; choose one of: prometheus console haproxy helm s3 systemd" ;;
         esac
     done
     setup "${packages[@]}"

@@ -1,1 +1,435 @@
-//! Tests of the formats, the merge and pruning.
+//! Tests of the formats, the merge and pruning, over a location that the tests fill themselves.
+
+use crate::create::choose_base;
+use crate::manifest::{LEASE, Lease, MANIFEST, Part, Piece, StoredFamily, open, seal};
+use crate::merge::{Sink, merge};
+use crate::page::{PageReader, PageWriter, Replaced, bucket_of};
+use crate::restore::table_spec;
+use crate::{Backup, BackupId, Manifest, RestoreOptions, Result, Retention, Source, State, Store};
+use crate::{list, plan_prune, prune, select, verify};
+use bytes::Bytes;
+use object_store::memory::InMemory;
+use proptest::collection::{btree_set, vec};
+use proptest::prelude::{any, prop_assert_eq, proptest};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_base::cells::PackedCell;
+use tidemark_base::{ColumnTypes, FamilyId, RowRange, ValueType};
+use tidemark_client::{Compression, Family, Layout};
+
+/// Row, position of the family, qualifier and timestamp. Sorts in the order of a scan.
+type Coordinate = (u8, usize, u8, Reverse<i64>);
+type Cells = BTreeMap<Coordinate, u8>;
+
+/// Their order differs from that of the names. The last family is not in the manifests, as if it had been dropped.
+const FAMILY_IDS: [u32; 4] = [9, 3, 5, 1];
+const LIMITED: usize = 1;
+const EXPIRING: usize = 2;
+/// Cells of that family have expired up to this timestamp.
+const EXPIRED_THROUGH: i64 = 1;
+
+fn memory() -> Store {
+    Store::new(Arc::new(InMemory::new()), "root".into(), "memory:///root")
+}
+
+fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
+    let limited = Family {
+        max_versions: Some(2),
+        ..Family::new("b")
+    };
+    let expiring = Family {
+        ttl: Some(Duration::from_millis(1)),
+        ..Family::new("c")
+    };
+    let families = [Family::new("a"), limited, expiring];
+    let families = FAMILY_IDS.iter().zip(&families);
+    Manifest {
+        id: BackupId::new("t", started_ms),
+        source: Source {
+            cluster: "test".into(),
+            region: "east".into(),
+            table: "t".into(),
+            table_id: 1,
+        },
+        chain: chain.iter().map(|earlier| earlier.id.clone()).collect(),
+        finished_ms: started_ms,
+        cells: 0,
+        bytes: 0,
+        files: 0,
+        expiry_micros: 1_000 + EXPIRED_THROUGH,
+        max_future_ms: 0,
+        families: families.map(|(id, family)| StoredFamily::new(*id, family)).collect(),
+        parts: Vec::new(),
+    }
+}
+
+fn ranges(splits: &BTreeSet<u8>) -> Vec<RowRange> {
+    let keys = || splits.iter().map(|key| Bytes::from(vec![*key]));
+    let starts = [Bytes::new()].into_iter().chain(keys());
+    let bounds = starts.zip(keys().map(Some).chain([None]));
+    bounds.map(|(start, end)| RowRange { start, end }).collect()
+}
+
+/// Writes a backup with one part. Each piece has its rows, whether it is full, and its cells.
+async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, contents: Vec<(RowRange, bool, Cells)>) {
+    let mut pieces = Vec::new();
+    for (rows, full, cells) in contents {
+        let (cells, mut files) = (Vec::from_iter(cells), Vec::new());
+        // Small pages cut rows and columns, as the pages of a large row do.
+        for page in cells.chunks(3).chain([&[][..]]) {
+            let mut writer = PageWriter::default();
+            for &((row, family, qualifier, Reverse(timestamp)), value) in page {
+                writer.push(PackedCell {
+                    row: &[row],
+                    family: FamilyId(FAMILY_IDS[family]),
+                    qualifier: &[qualifier],
+                    timestamp,
+                    value: &[value],
+                });
+            }
+            let name = format!("{}-{}.cells", pieces.len(), files.len());
+            let file = store
+                .put(&manifest.id, &name, writer.finish(replaced).unwrap())
+                .await
+                .unwrap();
+            (manifest.files, manifest.bytes) = (manifest.files + 1, manifest.bytes + file.bytes);
+            files.push(file);
+        }
+        pieces.push(Piece { rows, full, files });
+    }
+    let index = store
+        .put(&manifest.id, "0.index", seal(&pieces).unwrap())
+        .await
+        .unwrap();
+    (manifest.files, manifest.bytes) = (manifest.files + 1, manifest.bytes + index.bytes);
+    manifest.parts = vec![Part {
+        rows: RowRange::all(),
+        index,
+        spans: Vec::new(),
+    }];
+    store
+        .put(&manifest.id, MANIFEST, seal(&*manifest).unwrap())
+        .await
+        .unwrap();
+}
+
+async fn small_backup(store: &Store, started_ms: i64, chain: &[&Manifest]) -> Manifest {
+    let mut manifest = manifest(started_ms, chain);
+    let piece = (
+        RowRange::all(),
+        chain.is_empty(),
+        Cells::from([((1, 0, 0, Reverse(5)), 7)]),
+    );
+    write(store, &mut manifest, &Replaced::default(), vec![piece]).await;
+    manifest
+}
+
+#[derive(Default)]
+struct Collector(Vec<(Coordinate, u8)>);
+
+impl Sink for Collector {
+    async fn push(&mut self, family: usize, cell: &PageReader) -> Result<()> {
+        let key = (cell.row[0], family, cell.qualifier[0], Reverse(cell.timestamp));
+        self.0.push((key, cell.value[0]));
+        Ok(())
+    }
+}
+
+/// A put of (row, family, qualifier, timestamp, value). A value below 20 deletes the coordinate instead.
+type Change = (u8, usize, u8, i64, u8);
+/// The changes before a backup, the borders of its pieces, and a bit for each piece that is copied in full.
+type Round = (Vec<Change>, BTreeSet<u8>, u8);
+
+/// Applies the changes, and returns the coordinates that were written and the rows that had a delete.
+fn apply(table: &mut Cells, changes: &[Change]) -> (Cells, BTreeSet<u8>) {
+    let (mut written, mut deleted) = (Cells::new(), BTreeSet::new());
+    for &(row, family, qualifier, timestamp, value) in changes {
+        let key = (row, family, qualifier, Reverse(timestamp));
+        if value < 20 {
+            table.remove(&key);
+            deleted.insert(row);
+            continue;
+        }
+        table.insert(key, value);
+        written.insert(key, value);
+        let column = table
+            .keys()
+            .filter(|other| (other.0, other.1, other.2) == (row, LIMITED, qualifier));
+        let evicted = column.copied().nth(2);
+        if let Some(evicted) = evicted {
+            table.remove(&evicted);
+        }
+    }
+    (written, deleted)
+}
+
+async fn merge_equals_the_table(rounds: Vec<Round>, tablets: BTreeSet<u8>) {
+    let (store, mut table, mut chain) = (memory(), Cells::new(), Vec::<Manifest>::new());
+    for (changes, borders, full_bits) in rounds {
+        let (written, deleted) = apply(&mut table, &changes);
+        let (even, odd): (Vec<u8>, Vec<u8>) = deleted.into_iter().partition(|row| row & 1 == 0);
+        let replaced = Replaced {
+            ranges: even.iter().map(|row| RowRange::row(&[*row])).collect(),
+            buckets: Vec::from_iter(odd.iter().map(|row| bucket_of(&[*row])).collect::<BTreeSet<_>>()),
+        };
+        let mut pieces = Vec::new();
+        for (at, rows) in ranges(&borders).into_iter().enumerate() {
+            let (full, mut cells) = (chain.is_empty() || (full_bits >> (2 * at)) & 3 == 3, table.clone());
+            cells.retain(|key, _| full || replaced.contains(&[key.0]) || written.contains_key(key));
+            cells.retain(|key, _| rows.contains(&[key.0]));
+            pieces.push((rows, full, cells));
+        }
+        let mut next = manifest(chain.len() as i64, &[]);
+        write(&store, &mut next, &replaced, pieces).await;
+        chain.insert(0, next);
+    }
+    let mut merged = Collector::default();
+    for rows in ranges(&tablets) {
+        merge(&store, &chain, &rows, &mut merged).await.unwrap();
+    }
+    table.retain(|key, _| key.1 < EXPIRING || (key.1 == EXPIRING && key.3.0 > EXPIRED_THROUGH));
+    assert_eq!(merged.0, Vec::from_iter(table));
+}
+
+proptest! {
+    /// INV-83.
+    #[test]
+    fn a_chain_merges_into_the_latest_state(
+        rounds in vec(
+            (vec((0..6u8, 0..4usize, 0..2u8, 0..5i64, any::<u8>()), 0..60), btree_set(1..6u8, 0..3), any::<u8>()),
+            1..5,
+        ),
+        tablets in btree_set(1..6u8, 0..3),
+    ) {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(merge_equals_the_table(rounds, tablets));
+    }
+
+    #[test]
+    fn pages_round_trip(
+        cells in vec((vec(0..2u8, 1..4), 0..3u32, vec(0..2u8, 0..2), any::<i64>(), vec(any::<u8>(), 0..9)), 0..30),
+    ) {
+        let mut writer = PageWriter::default();
+        for (row, family, qualifier, timestamp, value) in &cells {
+            writer.push(PackedCell { row, family: FamilyId(*family), qualifier, timestamp: *timestamp, value });
+        }
+        let (_, mut page) = PageReader::open(&writer.finish(&Replaced::default()).unwrap()).unwrap();
+        let mut read = Vec::new();
+        while page.advance().unwrap() {
+            read.push((page.row.clone(), page.family, page.qualifier.clone(), page.timestamp, page.value.to_vec()));
+        }
+        prop_assert_eq!(read, cells);
+    }
+
+    #[test]
+    fn arbitrary_bytes_cause_no_panic(streams in vec(vec(0..9u8, 0..20), 3), text in ".{0,60}") {
+        let mut bytes = vec![b'B', 1, 0, 0];
+        for stream in &streams {
+            tidemark_base::codec::put_slice(&mut bytes, stream);
+        }
+        let (_, mut page) = PageReader::open(&zstd::bulk::compress(&bytes, 1).unwrap()).unwrap();
+        while page.advance() == Ok(true) {}
+        assert!(PageReader::open(&bytes).is_err() && open::<Manifest>(&bytes).is_err());
+        assert!(format!("t-{text}-0").parse::<BackupId>().is_err());
+    }
+}
+
+#[test]
+fn golden() {
+    let mut writer = PageWriter::default();
+    for (timestamp, value) in [(5, b"x"), (3, b"y")] {
+        writer.push(PackedCell {
+            row: b"r",
+            family: FamilyId(7),
+            qualifier: b"q",
+            timestamp,
+            value,
+        });
+    }
+    let page = zstd::bulk::decompress(&writer.finish(&Replaced::default()).unwrap(), 100).unwrap();
+    let structure = [13, 7, 0, 1, b'r', 7, 0, 0, 0, 1, b'q', 1, 0, 1];
+    assert_eq!(
+        page,
+        [&[b'B', 1, 0, 0][..], &structure[..], &[2, 10, 3, 2, b'x', b'y'][..]].concat()
+    );
+
+    let json = concat!(
+        r#"{"id":"a-b-20260101T020000.007Z-00beef","source":{"cluster":"c","region":"r","table":"a-b","table_id":1},"#,
+        r#""chain":[],"finished_ms":1,"cells":2,"bytes":3,"files":4,"expiry_micros":5,"max_future_ms":6,"#,
+        r#""families":[{"id":7,"name":"m","ttl_ms":8,"max_versions":null,"compression":"zstd","block_ms":9,"#,
+        r#""value_type":"float64","column_types":{"ff":"bool"}}],"parts":[{"rows":["",null],"#,
+        r#""index":{"name":"i","bytes":1,"checksum":"0"},"spans":[{"rows":["","6d"],"mark":[1,2,3]}]}]}"#
+    );
+    let manifest: Manifest = serde_json::from_str(json).unwrap();
+    assert_eq!(serde_json::to_string(&manifest).unwrap(), json);
+    assert_eq!(
+        (manifest.id.table(), manifest.id.started_ms()),
+        ("a-b", 1_767_232_800_007)
+    );
+    let family = Family {
+        ttl: Some(Duration::from_millis(8)),
+        compression: Compression::Zstd,
+        layout: Some(Layout::Series {
+            block: Some(Duration::from_millis(9)),
+        }),
+        types: ColumnTypes::all(ValueType::Float64).with([0xff_u8], ValueType::Bool),
+        ..Family::new("m")
+    };
+    assert_eq!(manifest.families, [StoredFamily::new(7, &family)]);
+    assert_eq!(manifest.families[0].settings(), Some(family));
+    assert!(manifest.mark(&RowRange::row(b"a")).is_some() && manifest.mark(&RowRange::all()).is_none());
+}
+
+async fn states(store: &Store) -> Vec<State> {
+    let backups = list(store, None).await.unwrap();
+    backups.into_iter().map(|backup| backup.state).collect()
+}
+
+#[tokio::test]
+async fn every_damaged_or_missing_file_is_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path().to_str().unwrap()).unwrap();
+    let full = small_backup(&store, 1, &[]).await;
+    let newest = small_backup(&store, 2, &[&full]).await;
+    for name in ["0-0.cells", "0.index", MANIFEST] {
+        let path = directory.path().join(full.id.to_string()).join(name);
+        let intact = std::fs::read(&path).unwrap();
+        let mut flipped = intact.clone();
+        *flipped.last_mut().unwrap() ^= 1;
+        for damaged in [Some(flipped), Some(intact[1..].to_vec()), None] {
+            match damaged {
+                Some(bytes) => std::fs::write(&path, bytes).unwrap(),
+                None => std::fs::remove_file(&path).unwrap(),
+            }
+            let all = list(&store, None).await.unwrap();
+            let chosen = select(&store, &all, None).unwrap();
+            let verified = verify(&store, &all, &[chosen], 2, &|_| {}).await.unwrap();
+            assert_eq!(
+                (&verified[0].id, verified[0].problems.len()),
+                (&newest.id, 1),
+                "{verified:?}"
+            );
+            assert!(verified[0].problems[0].contains(path.to_str().unwrap()), "{verified:?}");
+        }
+        let all = list(&store, None).await.unwrap();
+        assert!(all[1].complete().is_err());
+        assert_eq!(choose_base(&all, &full.source, 9, &mut Vec::new()), None);
+        std::fs::write(&path, intact).unwrap();
+        assert_eq!(states(&store).await, [State::Complete, State::Complete]);
+    }
+}
+
+#[tokio::test]
+async fn a_chain_is_bounded_and_stays_with_one_table() {
+    let store = memory();
+    let full = small_backup(&store, 1, &[]).await;
+    let newest = small_backup(&store, 2, &[&full]).await;
+    let all = list(&store, Some("t")).await.unwrap();
+    let base = |source: &Source, chain_max| choose_base(&all, source, chain_max, &mut Vec::new());
+    let recreated = Source {
+        table_id: 2,
+        ..full.source.clone()
+    };
+    assert_eq!(base(&full.source, 3), Some(&newest));
+    assert_eq!((base(&full.source, 2), base(&recreated, 3)), (None, None));
+}
+
+#[tokio::test]
+async fn prune_keeps_chains_and_running_backups() {
+    let store = memory();
+    let unused = small_backup(&store, 1, &[]).await;
+    let base_of_running = small_backup(&store, 2, &[]).await;
+    let full = small_backup(&store, 3, &[]).await;
+    let newest = small_backup(&store, 4, &[&full]).await;
+    let [running, failed, abandoned] = [5, 6, 7].map(|started_ms| BackupId::new("t", started_ms));
+    for (id, base, released) in [(&running, &base_of_running, false), (&failed, &unused, true)] {
+        let chain = vec![base.id.clone()];
+        store
+            .put(id, LEASE, seal(&Lease { chain, released }).unwrap())
+            .await
+            .unwrap();
+    }
+    store.put(&abandoned, "0-0.cells", vec![0]).await.unwrap();
+    assert_eq!(
+        states(&store).await[4..],
+        [State::Running, State::Incomplete, State::Incomplete]
+    );
+
+    let all = list(&store, None).await.unwrap();
+    assert_eq!(select(&store, &all, None).unwrap().id, newest.id);
+    for id in [&running, &base_of_running.id, &full.id] {
+        assert!(
+            plan_prune(&all, &Retention::AllExcept(vec![id.clone()])).is_err(),
+            "{id}"
+        );
+    }
+    let retention = Retention::Policy {
+        newest: 0,
+        since_ms: Some(100),
+    };
+    let plan = plan_prune(&all, &retention).unwrap();
+    assert_eq!(
+        (&plan.relies_on[..], plan.emptied.len()),
+        (std::slice::from_ref(&newest.id), 0)
+    );
+    let removed = prune(&store, None, &retention, &plan).await.unwrap();
+    assert_eq!(removed, [abandoned, failed, unused.id]);
+    assert_eq!(
+        store.ids().await.unwrap(),
+        [base_of_running.id, full.id, newest.id, running]
+    );
+}
+
+#[test]
+fn neither_a_damaged_backup_nor_another_table_displaces_the_last_good_one() {
+    let backup = |started_ms, table_id, state| {
+        let mut manifest = manifest(started_ms, &[]);
+        manifest.source.table_id = table_id;
+        Backup {
+            id: manifest.id.clone(),
+            state,
+            manifest: Some(manifest),
+            chain: Vec::new(),
+        }
+    };
+    let damaged = State::Damaged {
+        file: "f".into(),
+        problem: "is missing".into(),
+    };
+    let all = [
+        backup(1, 1, State::Complete),
+        backup(2, 1, damaged),
+        backup(3, 2, State::Complete),
+    ];
+    let retention = Retention::Policy {
+        newest: 1,
+        since_ms: None,
+    };
+    assert!(plan_prune(&all, &retention).unwrap().remove.is_empty());
+    let named = plan_prune(&all, &Retention::AllExcept(vec![all[0].id.clone()])).unwrap();
+    assert_eq!((named.remove.len(), named.emptied.len()), (1, 1));
+    assert!(select(&memory(), &all[..2], None).unwrap().complete().is_err());
+}
+
+#[tokio::test]
+async fn a_restore_can_thin_out_the_splits_and_lift_the_ttl() {
+    let store = memory();
+    let mut manifest = small_backup(&store, 1, &[]).await;
+    let part = manifest.parts[0].clone();
+    let parts = ranges(&(1..6).collect()).into_iter();
+    manifest.parts = parts.map(|rows| Part { rows, ..part.clone() }).collect();
+    let spec = |tablets_max, without_ttl| {
+        let options = RestoreOptions {
+            table: "new".into(),
+            without_ttl,
+            tablets_max,
+            parallel: 1,
+        };
+        let spec = table_spec(&store, &manifest, &options, "new".into()).unwrap();
+        (spec.split_at.concat(), spec.families[EXPIRING].ttl.is_some())
+    };
+    assert_eq!(spec(None, false), (vec![1, 2, 3, 4, 5], true));
+    assert_eq!(spec(Some(3), true), (vec![2, 4], false));
+}

@@ -153,7 +153,7 @@ pub fn bans(repository: &Repository) -> Vec<Violation> {
 fn applies(scope: Scope, file: &File, source: &Source, at: usize) -> bool {
     let server = file.path.starts_with("server/");
     let shipped = server
-        || ["client/", "cli/", "proto/"]
+        || ["client/", "backup/", "cli/", "proto/"]
             .iter()
             .any(|part| file.path.starts_with(part));
     match scope {

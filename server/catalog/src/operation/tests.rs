@@ -535,6 +535,25 @@ fn altering_a_family_changes_its_settings() {
     assert_eq!(fixture.state.view.schema(TableId(1)).unwrap().max_future_micros, 5);
 }
 
+#[test]
+fn a_rename_needs_an_unused_name_and_can_be_repeated() {
+    let mut fixture = Fixture::ready();
+    for name in ["t", "u"] {
+        fixture.run(Create::new(name, &[]).command()).unwrap();
+    }
+    let rename = |id, name: &str| Command::RenameTable {
+        table: TableId(id),
+        name: name.into(),
+    };
+    fixture.rejected(rename(1, "u"), Reason::TableExists);
+    fixture.rejected(rename(3, "v"), Reason::TableNotFound);
+    for _ in 0..2 {
+        assert_eq!(fixture.run(rename(1, "v")), Ok(CommandOutput::Table(TableId(1))));
+    }
+    let id_of = |name: &str| fixture.state.view.table(name).map(|table| table.id);
+    assert_eq!((id_of("t"), id_of("v")), (None, Some(TableId(1))));
+}
+
 /// Checks INV-30.
 #[test]
 fn ids_are_never_reused() {

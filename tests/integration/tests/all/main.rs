@@ -2,6 +2,7 @@
 
 mod abuse;
 mod admin_pages;
+mod backup;
 mod bad_input;
 mod bench;
 mod cases;

@@ -6,4 +6,5 @@ mod console;
 mod haproxy;
 mod helm;
 mod prometheus;
+mod s3;
 mod systemd;

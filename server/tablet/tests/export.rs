@@ -1,0 +1,100 @@
+//! INV-83: the pages that backups are made of.
+// Tests fail by panicking.
+#![allow(clippy::unwrap_used)]
+
+mod support;
+
+use support::*;
+use tidemark_base::cells::for_each_cell;
+use tidemark_base::{BatchBuilder, Reason, RowRange, Scope, TimestampRange};
+use tidemark_tablet::{ExportPage, ExportRequest};
+
+fn request(start: &'static str) -> ExportRequest {
+    ExportRequest {
+        rows: RowRange {
+            start: start.into(),
+            end: None,
+        },
+        revision: 1,
+        identity: 1,
+        since: None,
+        inside: None,
+    }
+}
+
+/// The first bytes of the row and the value, with the timestamp.
+fn cells(page: &ExportPage) -> Vec<(u8, i64, u8)> {
+    let mut cells = Vec::new();
+    for_each_cell(&page.cells, |cell| {
+        cells.push((cell.row[0], cell.timestamp, cell.value[0]))
+    })
+    .unwrap();
+    cells
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_has_the_new_cells_and_the_whole_rows_that_had_a_delete() {
+    let mut cluster = Cluster::start_stable(1, schema(1, EAST, &[])).await;
+    for (row, timestamp) in [("a", 5), ("b", 5), ("b", 6), ("c", 5)] {
+        write_with_retry(&cluster, put(row, timestamp, "1")).await;
+    }
+    let tablet = cluster.leader().await;
+    tablet.read_index().await.unwrap();
+    let full = tablet.export_page(request(""), ()).await.unwrap();
+    assert_eq!((cells(&full).len(), full.replaced_ranges.len()), (4, 1));
+
+    let mut delete = BatchBuilder::new();
+    delete.begin_row(b"b").unwrap();
+    delete.delete(Scope::Row, TimestampRange::one(6)).unwrap();
+    delete.end_row().unwrap();
+    write_with_retry(&cluster, delete.finish().unwrap()).await;
+    write_with_retry(&cluster, put("a", 1, "2")).await;
+    let mut next = ExportRequest {
+        since: full.mark,
+        ..request("")
+    };
+    let changes = tablet.export_page(next.clone(), ()).await.unwrap();
+    assert_eq!(cells(&changes), [(b'a', 1, b'2'), (b'b', 5, b'1')]);
+    assert_eq!((changes.replaced_buckets.len(), changes.replaced_ranges.len()), (1, 0));
+
+    next.identity = 2;
+    let other = tablet.export_page(next.clone(), ()).await.unwrap();
+    assert_eq!((cells(&other).len(), other.replaced_ranges), (4, vec![RowRange::all()]));
+    next.revision = 2;
+    let early = tablet.export_page(next, ()).await;
+    assert_eq!(early.unwrap_err().reason(), Reason::SchemaPending);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_pages_of_a_large_row_show_one_moment() {
+    let mut cluster = Cluster::start_stable(1, schema(1, EAST, &[])).await;
+    write_with_retry(&cluster, put("a", 1, "1")).await;
+    for timestamp in 0..10 {
+        write_with_retry(&cluster, put("b", timestamp, &"1".repeat(1 << 20))).await;
+    }
+    let tablet = cluster.leader().await;
+    let first = tablet.export_page(request(""), ()).await.unwrap();
+    assert_eq!(
+        (cells(&first), first.rows.end),
+        (vec![(b'a', 1, b'1')], Some("b".into()))
+    );
+
+    let (mut next, mut read) = (request("b"), Vec::new());
+    loop {
+        let page = tablet.export_page(next.clone(), ()).await.unwrap();
+        assert_eq!(page.rows, RowRange::row(b"b"));
+        read.extend(cells(&page));
+        write_with_retry(&cluster, put("b", 0, "2")).await;
+        next.inside = page.inside;
+        if next.inside.is_none() {
+            assert_eq!(page.replaced_ranges, [RowRange::row(b"b")]);
+            break;
+        }
+    }
+    assert_eq!(
+        read,
+        Vec::from_iter((0..10).rev().map(|timestamp| (b'b', timestamp, b'1')))
+    );
+    cluster.stop().await;
+}

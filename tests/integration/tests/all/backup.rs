@@ -1,0 +1,331 @@
+//! Backup and restore through the CLI (INV-83).
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use serde_json::Value;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tidemark_client::{
+    Family, FamilyChange, Layout, RowMutation, RowRange, ScanRequest, Table, TableChange, TableSpec, ValueType,
+    now_micros,
+};
+use tidemark_harness::ready::wait_for;
+use tidemark_harness::world::binary;
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::command::Tidemark;
+
+const DEVICES: u32 = 300;
+const HOUR: i64 = 3_600_000_000;
+
+/// A directory of backups.
+struct Location(tempfile::TempDir);
+
+impl Location {
+    fn url(&self) -> String {
+        format!("file://{}", self.0.path().display())
+    }
+
+    async fn create(&self, cli: &Tidemark, kind: &str) -> Result<Value> {
+        let created = cli.ok(&["backup", "create", TABLE, "--to", &self.url()]).await?;
+        let created: Value = serde_json::from_str(&created)?;
+        ensure!(created["kind"] == kind, "{created}");
+        Ok(created)
+    }
+
+    async fn restore(&self, cli: &Tidemark, table: &str, flags: &[&str]) -> Result<Value> {
+        let url = self.url();
+        let command = [&["backup", "restore", "--from", &url, "--table", table][..], flags].concat();
+        Ok(serde_json::from_str(&cli.ok(&command).await?)?)
+    }
+
+    async fn states(&self, cli: &Tidemark) -> Result<Vec<String>> {
+        let mut states = Vec::new();
+        for line in cli.ok(&["backup", "list", "--from", &self.url()]).await?.lines() {
+            let backup: Value = serde_json::from_str(line)?;
+            states.push(backup["state"].as_str().context("no state")?.to_owned());
+        }
+        Ok(states)
+    }
+
+    fn directory(&self, created: &Value) -> PathBuf {
+        self.0.path().join(created["backup"].as_str().unwrap_or_default())
+    }
+}
+
+fn bytes_in(directory: &Path) -> Result<u64> {
+    let sizes = std::fs::read_dir(directory)?.map(|file| anyhow::Ok(file?.metadata()?.len()));
+    sizes.sum()
+}
+
+/// The cells with their families' names, because a restore changes the IDs.
+async fn contents(table: &Table) -> Result<Vec<(Bytes, String, Bytes, i64, Bytes)>> {
+    let (mut rows, mut cells) = (table.scan(ScanRequest::all()), Vec::new());
+    while let Some(row) = rows.try_next().await? {
+        for cell in row.cells {
+            cells.push((
+                row.key.clone(),
+                cell.family.to_string(),
+                cell.qualifier,
+                cell.timestamp,
+                cell.value,
+            ));
+        }
+    }
+    Ok(cells)
+}
+
+async fn ensure_equal(source: &Table, restored: &Table) -> Result<()> {
+    let (source, restored) = (contents(source).await?, contents(restored).await?);
+    let difference = source.iter().zip(&restored).find(|(a, b)| a != b);
+    let difference = difference.map(|(a, b)| ((&a.0, &a.1, a.3), (&b.0, &b.1, b.3)));
+    let counts = (source.len(), restored.len());
+    ensure!(
+        !source.is_empty() && source == restored,
+        "{counts:?} cells; first difference: {difference:?}"
+    );
+    Ok(())
+}
+
+/// Gives every device samples with values that do not compress, and a new latest state. Returns the bytes of the
+/// timestamps and values.
+async fn write_samples(table: &Table, start: i64, seconds: Range<i64>) -> Result<u64> {
+    let mut rows = Vec::new();
+    for device in 0..DEVICES {
+        let mut row = RowMutation::new(format!("d{device:03}"));
+        for second in seconds.clone() {
+            row = row.put(FAMILY, "v", start + second * 1_000_000, rand::random::<f64>());
+        }
+        rows.push(row.put(
+            "state",
+            "seen",
+            start + seconds.end * 1_000_000,
+            seconds.end.to_string(),
+        ));
+    }
+    table.mutate_rows(&rows).await?;
+    Ok(rows.iter().map(|row| 16 * row.len() as u64).sum())
+}
+
+async fn create_table(cluster: &TestCluster) -> Result<()> {
+    let samples = Family {
+        layout: Some(Layout::Series { block: None }),
+        ttl: Some(Duration::from_secs(30 * 86_400)),
+        ..Family::typed(FAMILY, ValueType::Float64)
+    };
+    let state = Family {
+        max_versions: Some(1),
+        ..Family::new("state")
+    };
+    let spec = TableSpec {
+        split_at: vec![b"d100".to_vec()],
+        if_not_exists: true,
+        ..TableSpec::new(TABLE, [samples, state, Family::new("notes"), Family::new("blobs")])
+    };
+    cluster.clients[0].admin().create_table(spec).await?;
+    Ok(())
+}
+
+/// Deletes of every kind, an overwrite, a lower TTL, and a family that is dropped and created again.
+async fn change_everything(cluster: &TestCluster, start: i64) -> Result<()> {
+    let (table, admin) = (cluster.table(0), cluster.clients[0].admin());
+    table.mutate_row(RowMutation::new("d001").delete_row(..)).await?;
+    table
+        .mutate_row(RowMutation::new("d002").delete_cell(FAMILY, "v", start))
+        .await?;
+    table
+        .mutate_row(RowMutation::new("d003").put(FAMILY, "v", start, 0.5))
+        .await?;
+    table.delete_range(RowRange::prefix(b"d25"), start..).await?;
+    let change = TableChange {
+        drop_families: vec!["notes".into()],
+        set_families: vec![FamilyChange {
+            ttl: Some(Some(Duration::from_secs(24 * 3_600))),
+            ..FamilyChange::new(FAMILY)
+        }],
+        ..TableChange::default()
+    };
+    admin.alter_table(TABLE, change).await?;
+    let change = TableChange {
+        add_families: vec![Family::new("notes")],
+        ..TableChange::default()
+    };
+    admin.alter_table(TABLE, change).await?;
+    table
+        .mutate_row(RowMutation::new("d005").put("notes", "n", 2, "new"))
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluster() {
+    run_serially(async {
+        let (mut source, target) = (TestCluster::one(3, "").await?, TestCluster::one(1, "").await?);
+        create_table(&source).await?;
+        let (table, cli, location) = (source.table(0), source.cli(0)?, Location(tempfile::tempdir()?));
+        let start = now_micros() - HOUR;
+        write_samples(&table, start, 0..100).await?;
+        table
+            .mutate_row(RowMutation::new("d004").put("notes", "n", 1, "old"))
+            .await?;
+        for timestamp in 0..10 {
+            let blob = RowMutation::new("d150").put("blobs", "", timestamp, vec![7u8; 1 << 20]);
+            table.mutate_row(blob).await?;
+        }
+        let full = location.create(&cli, "full").await?;
+
+        let mut new_bytes = write_samples(&table, start, 100..110).await?;
+        new_bytes += write_samples(&table, start - 48 * HOUR, 0..5).await?;
+        source.clients[0].admin().split_table(TABLE, ["d200"]).await?;
+        let leader = source.leader_of(0, b"d000").await?;
+        source.world.regions[0].node(leader)?.kill()?;
+        let incremental = location.create(&cli, "incremental").await?;
+        let uploaded = bytes_in(&location.directory(&incremental))?;
+        println!(
+            "uploaded {uploaded} bytes for {new_bytes} new ones: {:.2}x",
+            uploaded as f64 / new_bytes as f64
+        );
+        ensure!(
+            incremental["cells"] == DEVICES * 16 && uploaded <= 2 * new_bytes,
+            "{incremental}"
+        );
+
+        change_everything(&source, start).await?;
+        location.create(&cli, "incremental").await?;
+        let (target_cli, admin) = (target.cli(0)?, target.clients[0].admin());
+        location.restore(&target_cli, "copy", &[]).await?;
+        ensure_equal(&table, &target.clients[0].table("copy")).await?;
+        let (was, is) = (
+            source.clients[0].admin().get_table(TABLE).await?,
+            admin.get_table("copy").await?,
+        );
+        ensure!(
+            was.families.iter().all(|family| is.families.contains(family)),
+            "{was:?} {is:?}"
+        );
+        ensure!(
+            (&was.split_at, was.max_future) == (&is.split_at, is.max_future),
+            "{was:?} {is:?}"
+        );
+
+        reject_damage(&location, &target, &full).await?;
+        source.world.regions[0].node(leader % 3 + 1)?.kill()?;
+        interrupt_and_prune(&location, &source).await
+    })
+    .await;
+}
+
+async fn reject_damage(location: &Location, target: &TestCluster, full: &Value) -> Result<()> {
+    let (cli, url) = (target.cli(0)?, location.url());
+    let restore = |table| ["backup", "restore", "--from", &url, "--table", table];
+    let verify = ["backup", "verify", "--from", &url];
+    cli.rejected(&restore("copy"), 1, &["table copy exists"]).await?;
+
+    let name = "00001-000000-0.cells";
+    let file = location.directory(full).join(name);
+    let intact = std::fs::read(&file)?;
+    std::fs::write(&file, intact.iter().map(|byte| byte ^ 1).collect::<Vec<u8>>())?;
+    cli.rejected(&verify, 1, &[name, "checksum"]).await?;
+    cli.rejected(&restore("second"), 1, &[name, "checksum"]).await?;
+    std::fs::remove_file(&file)?;
+    cli.rejected(&restore("second"), 1, &[name, "missing"]).await?;
+    ensure!(location.states(&cli).await? == ["damaged"; 3]);
+    let tables = target.clients[0].admin().list_tables().await?;
+    ensure!(tables.len() == 1, "a failed restore left a table: {tables:?}");
+    std::fs::write(&file, intact)?;
+    cli.ok(&verify).await.map(drop)
+}
+
+/// The source has no quorum, so its backups wait until they are ended.
+async fn interrupt_and_prune(location: &Location, source: &TestCluster) -> Result<()> {
+    let (cli, url) = (source.cli(0)?, location.url());
+    let address = source.world.regions[0].running_addresses().join(",");
+    for (signal, count) in [("TERM", 4), ("KILL", 5)] {
+        let mut backup = tokio::process::Command::new(binary("tidemark")?)
+            .env_clear()
+            .args(["--address", &address, "backup", "create", TABLE, "--to", &url])
+            .kill_on_drop(true)
+            .spawn()?;
+        wait_for("the backup to start", TIMEOUT, || async {
+            Ok((location.states(&cli).await?.len() == count).then_some(()))
+        })
+        .await?;
+        let kill = format!("kill -{signal} {}", backup.id().context("the backup has ended")?);
+        tokio::process::Command::new("sh").args(["-c", &kill]).status().await?;
+        ensure!(!backup.wait().await?.success());
+    }
+    ensure!(location.states(&cli).await?[3..] == ["incomplete", "running"]);
+    let prune = ["backup", "prune", "--from", &url, "--keep", "1", "--yes"];
+    cli.rejected(&prune[..6], 2, &["requires confirmation"]).await?;
+    cli.ok(&prune).await?;
+    ensure!(location.states(&cli).await? == ["complete", "complete", "complete", "running"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
+    run_concurrently(async {
+        let cluster = TestCluster::two(1).await?;
+        cluster.create(&[]).await?;
+        let (east, west, cli) = (cluster.table(0), cluster.table(1), cluster.cli(0)?);
+        let (west_admin, location) = (cluster.clients[1].admin(), Location(tempfile::tempdir()?));
+        let put = |row: &str| RowMutation::new(row).put(FAMILY, "v", 1, row);
+        west_admin
+            .create_table(TableSpec::new(TABLE, [Family::new(FAMILY)]))
+            .await?;
+        west.mutate_row(put("copied")).await?;
+        east.mutate_rows(&[put("deleted"), put("kept")]).await?;
+        location.create(&cli, "full").await?;
+
+        cluster.add_peers().await?;
+        cli.ok(&["replication", "enable", TABLE, "--peer", "west"]).await?;
+        cluster.wait_equal().await?;
+        location.create(&cli, "full").await?;
+
+        west_admin.pause_replication(TABLE, "east").await?;
+        west.mutate_row(put("late")).await?;
+        west.mutate_row(RowMutation::new("deleted").delete_row(..)).await?;
+        east.mutate_row(put("newer")).await?;
+        location.create(&cli, "incremental").await?;
+        west_admin.resume_replication(TABLE, "east").await?;
+        cluster.wait_equal().await?;
+        location.create(&cli, "incremental").await?;
+        ensure!(location.restore(&cli, "copy", &[]).await?["rows"] == 4);
+        ensure!(cluster.clients[0].admin().get_table("copy").await?.peers.is_empty());
+        ensure_equal(&east, &cluster.clients[0].table("copy")).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_counts_the_cells_that_have_expired_and_can_keep_them() {
+    run_concurrently(async {
+        let cluster = TestCluster::one(1, "").await?;
+        create_table(&cluster).await?;
+        let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
+        // A slow machine may need several attempts to finish a backup before its cell expires.
+        let expiring = || async {
+            let timestamp = now_micros() - 30 * 24 * HOUR + 3_000_000;
+            table
+                .mutate_row(RowMutation::new("d").put(FAMILY, "v", timestamp, 0.5))
+                .await?;
+            let created = cli
+                .ok(&["backup", "create", TABLE, "--to", &location.url(), "--full"])
+                .await?;
+            Ok((serde_json::from_str::<Value>(&created)?["cells"] == 1).then_some(()))
+        };
+        wait_for("a backup of the cell", TIMEOUT, expiring).await?;
+        wait_for("the cell to expire", TIMEOUT, || async {
+            Ok(table.get("d").await?.is_none().then_some(()))
+        })
+        .await?;
+        for (name, flags, cells) in [("plain", &[][..], 0), ("archive", &["--no-ttl"][..], 1)] {
+            let restored = location.restore(&cli, name, flags).await?;
+            ensure!(restored["expired_cells"] == 1, "{restored}");
+            ensure!(contents(&cluster.clients[0].table(name)).await?.len() == cells);
+        }
+        Ok(())
+    })
+    .await;
+}

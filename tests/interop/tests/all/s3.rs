@@ -1,0 +1,144 @@
+//! Backs up to the S3 API of SeaweedFS, and restores from it.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use std::path::Path;
+use std::process::{Output, Stdio};
+use std::time::Duration;
+use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_harness::world::binary;
+use tidemark_harness::{LoopbackNet, World, WorldOptions};
+use tokio::process::{Child, Command};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const SECRET: &str = "test-secret";
+const URL: &str = "s3://backups/tidemark/east";
+
+/// Starts SeaweedFS with the bucket `backups`. It is killed when the child is dropped.
+async fn start_seaweedfs(dir: &Path, ip: &str) -> Result<Child> {
+    let credentials = serde_json::json!([{"accessKey": "test-key", "secretKey": SECRET}]);
+    let identity = serde_json::json!({"name": "backup", "credentials": credentials, "actions": ["Admin"]});
+    std::fs::write(
+        dir.join("s3.json"),
+        serde_json::json!({"identities": [identity]}).to_string(),
+    )?;
+    let server = Command::new("weed")
+        .args([
+            "server",
+            "-dir=.",
+            &format!("-ip={ip}"),
+            "-filer.localSocket=filer.sock",
+        ])
+        .args([
+            "-s3",
+            "-s3.config=s3.json",
+            "-s3.port.iceberg=0",
+            "-s3.localSocket=s3.sock",
+        ])
+        .args([
+            "-master.volumeSizeLimitMB=64",
+            "-volume.max=32",
+            "-volume.minFreeSpace=1MiB",
+        ])
+        .current_dir(dir)
+        .env("NO_PROXY", "*")
+        .stdout(Stdio::null())
+        .stderr(std::fs::File::create(dir.join("log"))?)
+        .kill_on_drop(true)
+        .spawn()
+        .context("weed")?;
+    let address = format!("{ip}:8333");
+    let ready = || async { Ok((http_get(&address, "/healthz").await?.0 == 200).then_some(())) };
+    let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
+    wait_for("SeaweedFS to start", TIMEOUT, ready).await.with_context(log)?;
+    let script = format!("echo s3.bucket.create -name backups | weed shell -master={ip}:9333");
+    let mut shell = Command::new("sh");
+    let created = shell
+        .args(["-c", &script])
+        .env("NO_PROXY", "*")
+        .kill_on_drop(true)
+        .output();
+    let created = tokio::time::timeout(TIMEOUT, created).await??;
+    ensure!(created.status.success(), "{created:?}");
+    Ok(server)
+}
+
+struct Cli {
+    address: String,
+    endpoint: String,
+}
+
+impl Cli {
+    async fn run(&self, line: &str, secret: &str) -> Result<Output> {
+        let mut command = Command::new(binary("tidemark")?);
+        command
+            .args(line.split(' '))
+            .env_clear()
+            .env("TIDEMARK_ADDRESS", &self.address)
+            .env("AWS_ENDPOINT", &self.endpoint)
+            .env("AWS_ALLOW_HTTP", "true")
+            .env("AWS_ACCESS_KEY_ID", "test-key")
+            .env("AWS_SECRET_ACCESS_KEY", secret)
+            .kill_on_drop(true);
+        Ok(tokio::time::timeout(TIMEOUT, command.output()).await??)
+    }
+
+    /// The records that a successful command prints.
+    async fn ok(&self, line: &str) -> Result<Vec<Value>> {
+        let output = self.run(line, SECRET).await?;
+        ensure!(output.status.success(), "{line}: {output:?}");
+        let text = String::from_utf8(output.stdout)?;
+        Ok(text
+            .lines()
+            .filter_map(|line| serde_json::from_str(line).ok())
+            .collect())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_are_created_verified_restored_and_pruned() -> Result<()> {
+    let (dir, net) = (tempfile::tempdir()?, LoopbackNet::claim()?);
+    let _server = start_seaweedfs(dir.path(), &net.ip(1)).await?;
+    let world = World::start(WorldOptions::one(1)).await?;
+    let cli = Cli {
+        address: world.regions[0].addresses().join(","),
+        endpoint: format!("http://{}:8333", net.ip(1)),
+    };
+    let (create, list) = (
+        format!("backup create t --to {URL}"),
+        format!("backup list --from {URL}"),
+    );
+    for line in ["table create t --family m", "put t a m:v=1", "put t b m:v=2"] {
+        cli.ok(line).await?;
+    }
+    ensure!(cli.ok(&create).await?[0]["kind"] == "full");
+    cli.ok("delete t a").await?;
+    cli.ok("put t c m:v=3").await?;
+    let incremental = cli.ok(&create).await?.remove(0);
+    ensure!(
+        incremental["kind"] == "incremental" && incremental["cells"] == 1,
+        "{incremental}"
+    );
+    ensure!(cli.ok(&format!("backup verify --from {URL}")).await?.len() == 2);
+    cli.ok(&format!("backup restore --from {URL} --table copy")).await?;
+    let restored = cli.ok("scan copy").await?;
+    ensure!(
+        restored.len() == 2 && restored == cli.ok("scan t").await?,
+        "{restored:?}"
+    );
+
+    // Wrong credentials must not look like an empty or damaged location.
+    let denied = cli.run(&list, "wrong").await?;
+    ensure!(denied.status.code() == Some(3), "{denied:?}");
+
+    let full = cli.ok(&format!("{create} --full")).await?.remove(0);
+    ensure!(
+        cli.ok(&format!("backup prune --from {URL} --keep 1 --yes"))
+            .await?
+            .len()
+            == 2
+    );
+    let left = cli.ok(&list).await?;
+    ensure!(left.len() == 1 && left[0]["backup"] == full["backup"], "{left:?}");
+    Ok(())
+}
