@@ -248,15 +248,19 @@ fn stopped(failure: Failure, totals: &Totals, inputs: &[Input]) -> Failure {
         true => format!("fix the record and {again}, or skip invalid records with --on-error skip"),
         false => again.to_owned(),
     };
+    if failure.code() == ExitStatus::PeerPending {
+        eprintln!(
+            "stopped; the peers have confirmed {}",
+            counted(totals.records, "record")
+        );
+        return failure.replace_hint(format!("check tidemark replication status, and {again}"));
+    }
     if totals.cells == 0 {
         return failure.hint(next);
     }
     let (records, cells) = (counted(totals.records, "record"), counted(totals.cells, "cell"));
     eprintln!("imported {records} ({cells}) and stopped; {again} to continue");
-    match failure.code() {
-        ExitStatus::PeerPending => failure.replace_hint(format!("check tidemark replication status, and {again}")),
-        _ => failure.hint(next).partial(),
-    }
+    failure.hint(next).partial()
 }
 
 /// Prints the counters of an import that read all its files.

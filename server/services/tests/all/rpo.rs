@@ -8,7 +8,7 @@ use tidemark_proto::v1;
 use tidemark_replication::StreamState;
 use tidemark_services::rpc::errors::from_status;
 
-const TABLET: TabletId = TabletId(1);
+const TABLET: TabletId = TabletId(2);
 /// The wait of a write that is expected to be confirmed, and of one that is not.
 const LONG_MS: u32 = 20_000;
 const SHORT_MS: u32 = 300;
@@ -224,6 +224,7 @@ async fn max_rpo_rejects_writes_until_the_peer_catches_up() {
         ..Default::default()
     };
     east.nodes[0].tables().alter_table(limit).await.unwrap();
+    assert!(increment_once(&east.nodes[0], LONG_MS).await.1.confirmed);
     pause(&east).await;
     let rejected = until_throttled(&east.nodes[0]).await;
     assert!(
