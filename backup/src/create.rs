@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{Reason, RowRange};
-use tidemark_client::{Client, ExportMark, ExportPage, Table, TableInfo};
+use tidemark_client::{Admin, Client, ExportMark, ExportPage, Table, TableInfo};
 
 /// The default for [`CreateOptions::chain_max`].
 pub const CHAIN_DEFAULT: usize = 32;
@@ -51,7 +51,8 @@ pub async fn create(
     progress: &dyn Fn(Progress),
     cancel: impl Future<Output = ()>,
 ) -> Result<Created> {
-    let info = client.admin().in_region_at(0)?.get_table(name).await?;
+    let admin = client.admin().in_region_at(0)?;
+    let info = admin.get_table(name).await?;
     let source = Source {
         cluster: client.cluster(),
         region: client.active_region(),
@@ -67,6 +68,7 @@ pub async fn create(
         table: client.table(name).in_region_at(0)?,
         meter: Meter::new(info.split_at.len() + 1, progress),
         totals: RefCell::default(),
+        admin,
         info,
         store,
         base,
@@ -131,6 +133,7 @@ struct Totals {
 
 struct Job<'a> {
     id: BackupId,
+    admin: Admin,
     table: Table,
     info: TableInfo,
     store: &'a Store,
@@ -170,6 +173,10 @@ impl Job<'_> {
         let copies = stream::iter(bounds.enumerate())
             .map(|(number, (start, end))| self.copy_part(number, RowRange { start, end }));
         let mut parts: Vec<Part> = copies.buffer_unordered(parallel.max(1)).try_collect().await?;
+        // A family that is dropped while the last page is read has lost cells, although no page shows the change.
+        if self.admin.get_table(&self.info.name).await?.families != self.info.families {
+            return Err(self.families_changed());
+        }
         parts.sort_by(|a, b| a.rows.start.cmp(&b.rows.start));
         let manifest = {
             let totals = self.totals.borrow();
@@ -271,10 +278,14 @@ impl Job<'_> {
         let mut totals = self.totals.borrow_mut();
         totals.expiry_micros = Some(totals.expiry_micros.unwrap_or(i64::MAX).min(page.now_micros));
         if *totals.families.get_or_insert_with(|| families.clone()) != families {
-            let message = format!("the families of table {} changed during the backup", self.info.name);
-            return Err(BackupError::rejected(message, "run it again"));
+            return Err(self.families_changed());
         }
         Ok(())
+    }
+
+    fn families_changed(&self) -> BackupError {
+        let message = format!("the families of table {} changed during the backup", self.info.name);
+        BackupError::rejected(message, "run it again")
     }
 }
 
