@@ -4,14 +4,13 @@ use crate::control::{Control, Stage};
 use crate::retention::{self, FIRST_LIMIT, Schedule, VERSIONS};
 use crate::site::{NODES, REGIONS, Site, address};
 use crate::sync::{self, Story};
-use crate::workload::{COUNTER, FAMILY, LATER_FAMILY, SHARED, connect, own_table, rows};
+use crate::workload::{FAMILY, LATER_FAMILY, SHARED, connect, counter_family, own_table, rows};
 use crate::{dr, failover, rng, time, topology};
 use futures::future::try_join_all;
 use rand::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::value::ValueType;
 use tidemark_checkers::history::{
     Action, Family as FamilyRecord, FinalState, LinkCount, Mutation, Operation, Outcome, SeenRow, Table as TableRecord,
     TableState,
@@ -60,8 +59,6 @@ pub fn tables(seed: u64, regions: usize) -> Vec<TableRecord> {
 
 /// The tables of a region that the history covers.
 fn table_specs(region: usize) -> [TableSpec; 2] {
-    let mut with_counter = Family::new(FAMILY);
-    with_counter.types.overrides.insert(COUNTER.into(), ValueType::Int64);
     let versions = Family {
         max_versions: Some(FIRST_LIMIT),
         ..Family::new(VERSIONS)
@@ -73,7 +70,7 @@ fn table_specs(region: usize) -> [TableSpec; 2] {
             [Family::new(FAMILY)].into_iter().chain(retention::first_families()),
         )
     };
-    [TableSpec::new(own_table(region), [with_counter, versions]), shared]
+    [TableSpec::new(own_table(region), [counter_family(), versions]), shared]
 }
 
 /// Creates the tables and links, and waits until their sync rounds have ended.

@@ -12,13 +12,14 @@ use crate::time;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
+use tidemark_base::value::ValueType;
 use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{
     Action, Cell, Column, Mutation, Octets, Operation, Outcome, Predicate, Seen, SeenRow, Timestamps,
 };
 use tidemark_client::{
-    Client, ClientError, ClientOptions, Filter, Reason, RetryPolicy, Row, RowMutation, Rule, ScanRequest, Table,
-    TimestampRange,
+    Client, ClientError, ClientOptions, Family, Filter, Reason, RetryPolicy, Row, RowMutation, Rule, ScanRequest,
+    Table, TimestampRange,
 };
 
 /// The table that both regions have.
@@ -57,6 +58,13 @@ pub fn clients(region: usize) -> String {
 /// The table that only that region has; its rows are linearizable.
 pub fn own_table(region: usize) -> String {
     format!("own-{}", REGIONS[region])
+}
+
+/// [`FAMILY`] as the tables with counters have it. Its types give it another ID.
+pub(crate) fn counter_family() -> Family {
+    let mut family = Family::new(FAMILY);
+    family.types.overrides.insert(COUNTER.into(), ValueType::Int64);
+    family
 }
 
 /// Connects a client that retries idempotent operations.

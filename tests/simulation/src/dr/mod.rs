@@ -23,12 +23,11 @@ use crate::control::{Control, Stage};
 use crate::retention::{FIRST_LIMIT, VERSIONS};
 use crate::rng;
 use crate::site::Site;
-use crate::workload::{COUNTER, FAMILY};
+use crate::workload::counter_family;
 use futures::future::try_join3;
 use operator::Operator;
 use rand::seq::IndexedRandom;
 use std::sync::Arc;
-use tidemark_base::value::ValueType;
 use tidemark_client::{Family, TableSpec};
 
 /// The table.
@@ -43,8 +42,6 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
 
 /// A region's table. It has two tablets, so that a switchover must fence and drain several.
 pub(crate) fn table_spec(seed: u64, region: usize) -> TableSpec {
-    let mut plain = Family::new(FAMILY);
-    plain.types.overrides.insert(COUNTER.into(), ValueType::Int64);
     let versions = Family {
         max_versions: Some(FIRST_LIMIT),
         ..Family::new(VERSIONS)
@@ -54,7 +51,7 @@ pub(crate) fn table_spec(seed: u64, region: usize) -> TableSpec {
         .copied();
     TableSpec {
         split_at: split.into_iter().map(|row| row.as_bytes().to_vec()).collect(),
-        ..TableSpec::new(TABLE, [plain, versions])
+        ..TableSpec::new(TABLE, [counter_family(), versions])
     }
 }
 

@@ -8,7 +8,7 @@ use super::{GroupKey, Invariant, Replica};
 use crate::control::Control;
 use crate::retention::{BACKFILL, EXPIRING, VERSIONS};
 use crate::site::REGIONS;
-use crate::workload::{FAMILY, LATER_FAMILY, SHARED};
+use crate::workload::{FAMILY, LATER_FAMILY, SHARED, counter_family};
 use crate::{dr, failover};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -234,5 +234,8 @@ fn mutation(mutation: MutationRef<'_>) -> Result<Mutation> {
 fn name(id: FamilyId) -> Result<&'static str> {
     let families = [FAMILY, LATER_FAMILY, VERSIONS, EXPIRING, BACKFILL];
     let found = families.into_iter().find(|name| FamilyId::derive(name, 0) == id);
-    found.with_context(|| format!("no family of the simulation has the id {id:?}"))
+    let counters = || (FamilyId::derive_typed(FAMILY, 0, &counter_family().types) == id).then_some(FAMILY);
+    found
+        .or_else(counters)
+        .with_context(|| format!("no family of the simulation has the id {id:?}"))
 }
