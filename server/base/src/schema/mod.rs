@@ -40,7 +40,7 @@ pub struct TableSchema {
     pub revision: u64,
     /// The local region, recorded in the commit timestamps that the tablet's leader assigns.
     pub region: RegionId,
-    /// The epoch of new commit timestamps: the latest ownership epoch in which the table was active-passive, or 0 (R20).
+    /// The epoch of new commit timestamps: the latest one in which the table was active-passive, or 0 (R20).
     pub epoch: u32,
     /// How far a client's timestamp may be ahead of the leader's clock (R8), in microseconds.
     pub max_future_micros: i64,

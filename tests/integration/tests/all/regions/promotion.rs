@@ -1,4 +1,4 @@
-//! A forced failover promotes the standby. The old primary fences itself, and its last writes lose and are listed (R21).
+//! After a forced failover, the old primary fences itself, and its last writes lose and are listed (R21).
 
 use super::{EAST, WEST, active_passive, both_regions, eventually, wait_owner};
 use anyhow::{Result, ensure};
