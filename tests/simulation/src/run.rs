@@ -155,6 +155,7 @@ pub fn run(options: &Options) -> Outcome {
     };
     let ledger = Ledger::of(options.seed, verify::clock_margin(&shape, &plan), &trace);
     let owned = dr::Ledger::of(options.seed, &plan, &trace);
+    plan.extend(owned.as_ref().and_then(|owned| owned.story.partition.clone()));
     let driven = drive(
         options,
         &shape,

@@ -1,8 +1,8 @@
 //! Derives from the seed how the operator changes the owner and the mode of the table [`super::TABLE`].
 //!
-//! A story adds no faults. For a forced failover, it gives the table to a region that the fault plan takes away.
+//! For a forced failover, a story gives the table to a region that the fault plan takes away.
 
-use crate::plan::{DisasterKind, Kind, Planned};
+use crate::plan::{DisasterKind, Failing, Kind, Planned};
 use crate::{rng, site, sync};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -20,6 +20,8 @@ pub const NAMES: [&str; 4] = [
 
 /// More steps than fit into the faults of an ordinary run.
 const STEPS: usize = 40;
+/// How long the regions stay apart, so that both write for a while. A failover waits 4 s for a silent owner.
+const APART: Duration = Duration::from_secs(6);
 
 /// What the operator does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +51,8 @@ pub(crate) struct Story {
     pub(crate) owner: usize,
     pub(crate) mode: ReplicationMode,
     pub(crate) steps: Vec<Step>,
+    /// A partition that follows an outage which would end before the failover.
+    pub(crate) partition: Option<Planned>,
 }
 
 /// A planned fault that separates one region from another.
@@ -78,12 +82,14 @@ impl Story {
                 false => ReplicationMode::ActiveActive,
             },
             steps: Vec::new(),
+            partition: None,
         };
         let outages = plan.iter().filter_map(|planned| outage(planned, regions));
         let outage = outages.max_by_key(|outage| (outage.is_disaster, outage.lasts));
         if let Some(outage) = outage.filter(|outage| outage.is_disaster || rng.random_bool(0.5)) {
             (story.name, story.owner) = (outage.name, outage.lost);
             story.steps = fail_over(rng, &outage, regions);
+            story.partition = partition(&outage).filter(|_| rng::stream(seed, "dr partition").random_ratio(3, 4));
         }
         for _ in 0..STEPS {
             let via = rng.random_range(0..regions);
@@ -93,7 +99,7 @@ impl Story {
                     via,
                     by: rng.random_range(1..regions),
                     drain_timeout: millis(rng, 200..1_500),
-                    timeout: millis(rng, 300..4_000),
+                    timeout: millis(rng, 300..2_500),
                 },
             };
             story.steps.extend([Step::Wait(millis(rng, 50..700)), step]);
@@ -130,6 +136,17 @@ fn outage(planned: &Planned, regions: usize) -> Option<Outage> {
         from: planned.from,
         lasts: planned.until - planned.from,
         is_disaster: matches!(planned.kind, Kind::Disaster(_)),
+    })
+}
+
+fn partition(outage: &Outage) -> Option<Planned> {
+    let kind = Kind::CutWan(outage.lost.min(outage.survivor), outage.lost.max(outage.survivor));
+    (outage.lasts + Duration::from_millis(500) < APART).then(|| Planned {
+        id: format!("d1 {} {}", kind.name(), kind.target()),
+        kind,
+        failing: Failing::Sync,
+        from: outage.from + outage.lasts,
+        until: outage.from + APART,
     })
 }
 
