@@ -28,7 +28,10 @@ impl CatalogState {
         if let Some((_, response)) = self.requests.iter().rev().find(|(id, _)| *id == envelope.request) {
             return response.clone();
         }
-        let outcome = match self.dispatch(envelope) {
+        let outcome = match self
+            .check_ready(&envelope.command)
+            .and_then(|()| self.dispatch(envelope))
+        {
             Ok(outcome) => outcome,
             Err(error) => {
                 return Response {
@@ -55,13 +58,16 @@ impl CatalogState {
         response
     }
 
-    fn dispatch(&mut self, envelope: &Envelope) -> Result<Outcome> {
-        let command = &envelope.command;
+    fn check_ready(&self, command: &Command) -> Result<()> {
         if self.view.cluster_id.is_none() && !matches!(command, Command::Bootstrap { .. } | Command::Barrier) {
             return Err(not_ready());
         }
+        Ok(())
+    }
+
+    fn dispatch(&mut self, envelope: &Envelope) -> Result<Outcome> {
         let now = Stamp::new(envelope.now_ms, self.view.region);
-        match command {
+        match &envelope.command {
             Command::Bootstrap { cluster_id } => bootstrap::apply(self, cluster_id, envelope.bootstrap.as_ref()),
             Command::RegisterNode {
                 id,
