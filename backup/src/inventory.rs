@@ -72,7 +72,8 @@ pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
     let mut ids = store.ids().await?;
     ids.retain(|id| table.is_none_or(|table| id.table() == table));
     let inspected = stream::iter(ids).map(|id| inspect(store, id)).buffered(CONCURRENCY);
-    let mut backups: Vec<Backup> = inspected.try_collect().await?;
+    let inspected: Vec<Option<Backup>> = inspected.try_collect().await?;
+    let mut backups: Vec<Backup> = inspected.into_iter().flatten().collect();
     for at in 0..backups.len() {
         if backups[at].state != State::Complete {
             continue;
@@ -90,8 +91,8 @@ pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
     Ok(backups)
 }
 
-/// The state of a backup's own files.
-async fn inspect(store: &Store, id: BackupId) -> Result<Backup> {
+/// The state of a backup's own files; `None` if it has none. Some object stores keep listing an emptied directory.
+async fn inspect(store: &Store, id: BackupId) -> Result<Option<Backup>> {
     let found = store.get(&id, LEASE).await?;
     let active_ms = found.as_ref().map_or(id.started_ms(), |(_, modified_ms)| *modified_ms);
     let lease = found.and_then(|(bytes, _)| open::<Lease>(&bytes).ok());
@@ -101,6 +102,7 @@ async fn inspect(store: &Store, id: BackupId) -> Result<Backup> {
             let checked = manifest.check_sizes(store).await;
             (checked.map(|()| State::Complete).or_else(damage)?, Some(manifest))
         }
+        Ok(None) if store.sizes(&id).await?.is_empty() => return Ok(None),
         Ok(None) if is_running => (State::Running, None),
         Ok(None) => (State::Incomplete, None),
         Err(error) => (damage(error)?, None),
@@ -109,12 +111,12 @@ async fn inspect(store: &Store, id: BackupId) -> Result<Backup> {
         Some(manifest) => manifest.chain.clone(),
         None => lease.map(|lease| lease.chain).unwrap_or_default(),
     };
-    Ok(Backup {
+    Ok(Some(Backup {
         id,
         state,
         manifest,
         chain,
-    })
+    }))
 }
 
 /// The backup with this ID, or else the newest finished one. That may be damaged: an older one is never chosen in its

@@ -293,6 +293,8 @@ async fn every_damaged_or_missing_file_is_named() {
     let store = Store::open(directory.path().to_str().unwrap()).unwrap();
     let full = small_backup(&store, 1, &[]).await;
     let newest = small_backup(&store, 2, &[&full]).await;
+    let emptied = BackupId::new("t", 3).to_string();
+    std::fs::create_dir(directory.path().join(emptied)).unwrap();
     for name in ["0-0.cells", "0.index", MANIFEST] {
         let path = directory.path().join(full.id.to_string()).join(name);
         let intact = std::fs::read(&path).unwrap();
