@@ -114,9 +114,9 @@ fn links_have_the_documented_bytes() {
         links: BTreeMap::from([(RegionId(3), 7)]),
         ..TableSchema::new(RegionId(1))
     };
-    let peers = [2, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let peers = [2, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0, 7, 0, 0, 0, 0, 0, 0, 0];
     let bytes = schema.encode();
-    assert_eq!(bytes[24..], peers);
+    assert_eq!(bytes[24..], [&peers[..], &[0; 5]].concat());
     assert_eq!(
         [2, 3, 4].map(|peer| schema.link(RegionId(peer))),
         [Some(0), Some(7), None]
