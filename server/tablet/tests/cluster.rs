@@ -845,7 +845,6 @@ async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
     let acknowledged = leader.acknowledge_feed(WEST, 0, state.last_rows_seq, PeerQuarantine::default());
     acknowledged.await.unwrap();
     tokio::time::timeout(TIMEOUT, drained).await.unwrap().unwrap();
-    assert!(leader.is_drained(WEST, 2) && !leader.is_drained(WEST, 3));
 
     // The tablet is idle by now, and the schema alone must make it close.
     cluster.clock.advance(Duration::from_secs(3));

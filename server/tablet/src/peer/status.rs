@@ -128,12 +128,6 @@ impl ReplicationState {
         schema.peers.iter().copied().filter(holds).collect()
     }
 
-    /// True if schema `revision` had been applied, and `peer` has every write with nothing in quarantine. It is decided
-    /// within one snapshot, so no write that precedes the schema in the log can be missed.
-    pub fn is_drained(&self, peer: RegionId, revision: u64) -> bool {
-        self.schema_revision >= revision && self.is_applied_by(peer, self.last_rows_seq)
-    }
-
     /// True if `peer` has acknowledged feed record `seq`, with nothing in quarantine.
     pub(crate) fn is_applied_by(&self, peer: RegionId, seq: u64) -> bool {
         self.acked.get(&peer).is_some_and(|acked| *acked >= seq)

@@ -6,13 +6,6 @@ use std::sync::atomic::Ordering;
 use tidemark_base::{RegionId, Result};
 
 impl Tablet {
-    /// True if this replica has applied schema `revision`, and `peer` has acknowledged every write up to now with
-    /// nothing in quarantine. If that schema is fenced, no restricted write can follow. Always false once the tablet
-    /// has split.
-    pub fn is_drained(&self, peer: RegionId, revision: u64) -> bool {
-        self.replication_state().is_drained(peer, revision) && !self.is_sealed()
-    }
-
     /// Waits until schema `revision` is applied, and then until `peer` has acknowledged the writes made by then with
     /// nothing in quarantine. Later writes do not prolong the wait: an active-active table takes puts while it is
     /// fenced. Leader only. It has no timeout, so the caller must bound it.

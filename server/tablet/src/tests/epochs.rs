@@ -242,7 +242,10 @@ fn an_idle_standby_resumes_garbage_collection_once_both_directions_have_the_epoc
 
 #[test]
 fn a_tablet_is_drained_once_the_peer_has_applied_every_write_before_the_fence() {
-    let is_drained = |replica: &Replica| replica.state.publish(0).is_drained(REMOTE, 2);
+    let is_drained = |replica: &Replica| {
+        let state = replica.state.publish(0);
+        state.schema_revision >= 2 && state.is_applied_by(REMOTE, state.last_rows_seq)
+    };
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     acknowledge(&mut replica, 0);
     assert!(!is_drained(&replica), "the fence has not been applied");
@@ -255,5 +258,5 @@ fn a_tablet_is_drained_once_the_peer_has_applied_every_write_before_the_fence() 
     acknowledge(&mut replica, 0);
     replica.close(3);
     assert!(is_drained(&replica), "a close needs no acknowledgement");
-    assert!(!replica.state.publish(0).is_drained(RegionId(3), 2));
+    assert!(!replica.state.publish(0).is_applied_by(RegionId(3), 0));
 }
