@@ -92,7 +92,7 @@ impl Owners {
                 ));
             }
             None if ours.owner_name == to => Ok(()),
-            None if ours.owner == before.region => self.hand_over(record, ours, to, timeout, &mut fenced_at).await,
+            None if ours.owner == before.region => self.transfer(record, ours, to, timeout, &mut fenced_at).await,
             None => return Err(conflict(table, format!("the table's owner is now {}", ours.owner_name))),
         };
         let view = self.admin.catalog.view();
@@ -122,7 +122,7 @@ impl Owners {
     }
 
     /// Checks the target, fences and decides. `fenced_at` receives the monotonic time of the fence.
-    async fn hand_over(
+    async fn transfer(
         &self,
         table: &TableRecord,
         ours: &Ownership,
