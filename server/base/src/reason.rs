@@ -564,8 +564,8 @@ pub enum Reason {
     FailedOver,
     /// The client paused writes to return to a preferred region, and the deadline passed. Nothing was written. Retry.
     FailingBack,
-    /// The client did not send the request, because the active region cannot serve it, and the deadline passed before
-    /// an election or a failover. Retry, or allow a longer deadline.
+    /// The client did not send the request, because the active region or the table's owner cannot serve it, and the
+    /// deadline passed before an election or a failover. Retry. If the owner is lost, run `tidemark dr failover`.
     RegionNotServing,
     /// The client did not send the request: its preferred region cannot serve, and the other region's copy of the table
     /// is incomplete. Restore the preferred region, or address the other one directly to use what it has.
