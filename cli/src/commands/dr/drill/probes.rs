@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of tablets that are probed.
 const ROWS_MAX: usize = 4;
 /// The delay between a probe's requests, which limits the resolution of the measurements.
-const INTERVAL: Duration = Duration::from_millis(10);
+const INTERVAL: Duration = Duration::from_millis(25);
 /// How long a region may take to receive the family, or the last probe.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -187,7 +187,7 @@ impl Rows {
             loop {
                 match count(table, key).await {
                     Ok(found) if found == expected => break,
-                    _ if Instant::now() < deadline => tokio::time::sleep(5 * INTERVAL).await,
+                    _ if Instant::now() < deadline => tokio::time::sleep(INTERVAL).await,
                     Ok(found) => return Err(failed(format!("a counter is {found} in {region}, not {expected}"))),
                     Err(failure) => return Err(failure.context(&format!("reading a probe in {region}"))),
                 }
