@@ -81,8 +81,8 @@ impl Epilogue<'_> {
         self.step("resyncing the region", &[], async move |operator| {
             let operator = sync::Operator::connect(&ledger, operator.control).await;
             let expected = content(&operator, survivor).await;
-            // A lost home keeps its tables unless the operator fails over.
-            let fails_over = region == HOME && (ledger.seed / 14).is_multiple_of(2);
+            // A lost home keeps the tables that the operator does not fail over.
+            let fails_over = region == HOME;
             let resync = async {
                 if fails_over {
                     let admin = operator.clients[survivor].admin();
