@@ -18,7 +18,7 @@ use report::Report;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, TableDrStatus, Verification};
+use tidemark_client::{Admin, Client, SwitchoverOutcome, TableDrStatus, Verification};
 
 /// The timeout of one request. It exceeds a switchover's drain timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const RPO_DEFAULT: Duration = Duration::from_secs(5);
 /// How long the probes run before the first switchover and after the last one.
 const SETTLE: Duration = Duration::from_secs(2);
-const SWITCH_BACK_ATTEMPTS: u32 = 3;
+const SWITCH_BACK_ATTEMPTS: u32 = 2;
 
 /// Rehearse a switchover and its return under live traffic; exit with code 1 unless every check passes
 #[derive(Debug, Args)]
@@ -178,13 +178,10 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
         // Never abandoned midway: a switchover that completed later would undo the return.
         switches.push(probes.elapsed());
         let outcome = admin.switchover(table, &to, None).await.map_err(Failure::from);
-        if report
-            .step("switch over", outcome, |_| format!("{to} is the owner"))
-            .is_some()
-        {
+        if let Some(switched) = report.step("switch over", outcome, |_| format!("{to} is the owner")) {
             let away = async {
                 let (compared, ()) = tokio::join!(compare(&admin, drill, &to), tokio::time::sleep(drill.hold));
-                compared
+                check_unchanged(&admin, table, &switched).await.and(compared)
             };
             tokio::select! {
                 compared = away => drop(report.step("verify", compared, String::clone)),
@@ -202,6 +199,11 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
         report.step("finish", Err::<(), _>(failed("interrupted".to_owned())), |()| {
             String::new()
         });
+    }
+    if !report.returned {
+        // The table may have no working owner. Waiting for the probes would only delay the operator.
+        probes.abandon();
+        return Ok(());
     }
     let (observed, rows) = probes.stop().await;
     report.measure(&observed, &switches);
@@ -248,6 +250,19 @@ async fn compare(admin: &Admin, drill: &Drill, peer: &str) -> Result<String> {
             }
             Some(next) => resume = next,
         }
+    }
+}
+
+/// Fails if another command has moved the table, so that the drill did not measure its own switchover.
+async fn check_unchanged(admin: &Admin, table: &str, switched: &SwitchoverOutcome) -> Result<()> {
+    let now = admin.get_table(table).await?.ownership;
+    // The target owned the table already if another drill or switchover came first.
+    let was_ours = switched.from != switched.ownership.owner;
+    match was_ours && now.is_some_and(|now| now.epoch <= switched.ownership.epoch) {
+        true => Ok(()),
+        false => Err(failed(
+            "another command changed the table's owner during the drill".to_owned(),
+        )),
     }
 }
 

@@ -99,6 +99,11 @@ impl Probes {
         self.started.elapsed()
     }
 
+    /// Stops at once, and leaves the rows to expire.
+    pub(super) fn abandon(self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+    }
+
     /// Waits for the requests in flight, and returns each row's observations.
     pub(super) async fn stop(self) -> (Vec<Observed>, Arc<Rows>) {
         let stopped = self.elapsed();

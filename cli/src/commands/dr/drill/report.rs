@@ -149,7 +149,10 @@ impl Report {
         let failure = failed(format!("the drill failed at step \"{}\": {}", step.step, step.detail));
         Err(failure.hint(match self.returned {
             true => format!("the drill left {table} with {from}; see: tidemark dr status {table}"),
-            false => format!("{to} may still be the owner; run: tidemark dr switchover {table} --to {from}"),
+            false => format!(
+                "{to} may still be the owner. If it is running: tidemark dr switchover {table} --to {from}. If it is \
+                 lost, run in {from}: tidemark dr failover {table}"
+            ),
         }))
     }
 }

@@ -1,10 +1,22 @@
 //! `dr drill` measures a switchover and its return, and leaves the table with its owner whatever fails.
 
 use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows, wait_owner};
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 use serde_json::Value;
 use tidemark_harness::WorldOptions;
-use tidemark_integration::cluster::{TABLE, run_concurrently};
+use tidemark_harness::ready::wait_for;
+use tidemark_integration::cluster::{TABLE, TIMEOUT, run_concurrently};
+use tidemark_integration::command::{CommandOutput, Tidemark};
+
+/// On a busy machine, a drill may rightly refuse to start.
+async fn run_past_the_check(cli: &Tidemark, drill: &[&str]) -> Result<CommandOutput> {
+    wait_for("a drill to start", TIMEOUT, || async {
+        let output = cli.run(drill).await?;
+        ensure!(output.stderr.contains("switch over: ok"), "{output:?}");
+        Ok(Some(output))
+    })
+    .await
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drill_reports_against_its_objectives_and_stops_safely() {
@@ -30,10 +42,18 @@ async fn a_drill_reports_against_its_objectives_and_stops_safely() {
         cluster.wait_equal().await?;
         expect_rows(&cluster.table(WEST), "", 5).await?;
 
-        eventually(&east, &["dr", "status"]).await?;
-        let missed = cluster.cli(WEST)?.run(&drill("1ms")).await?;
+        let missed = run_past_the_check(&cluster.cli(WEST)?, &drill("1ms")).await?;
         ensure!(missed.code == 1 && missed.stderr.contains("RTO: FAILED"), "{missed:?}");
         wait_owner(&cluster, WEST, "east").await?;
+
+        // The drill does not pass on the strength of a switchover that another operator has undone.
+        let held = drill("2m").map(|word| if word == "0s" { "10s" } else { word });
+        let undo = async {
+            wait_owner(&cluster, WEST, "west").await?;
+            eventually(&east, &["dr", "switchover", TABLE, "--to", "east", "--yes"]).await
+        };
+        let (undone, _) = tokio::try_join!(run_past_the_check(&east, &held), undo)?;
+        ensure!(undone.stderr.contains("another command changed"), "{undone:?}");
 
         let epoch = cluster.clients[EAST].admin().get_table(TABLE).await?.ownership;
         cluster.world.regions[WEST].kill_all()?;
