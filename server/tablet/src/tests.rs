@@ -6,6 +6,7 @@ mod dropped;
 mod epochs;
 mod golden;
 mod late;
+mod late_guard;
 mod limits;
 mod lineage;
 mod links;

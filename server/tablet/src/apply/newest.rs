@@ -17,7 +17,7 @@ use tidemark_base::{
 use tidemark_engine::{Engine, EngineError};
 
 /// Maximum number of columns in one read.
-const COLUMNS_PER_READ: usize = 1_000;
+pub(super) const COLUMNS_PER_READ: usize = 1_000;
 
 /// A timestamp for each of a row's columns.
 type ByColumn<'a> = BTreeMap<(FamilyId, &'a [u8]), i64>;
@@ -169,7 +169,7 @@ fn check(batch: &PackedBatch, floors: &ByColumn<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn mutations(batch: &PackedBatch) -> impl Iterator<Item = MutationRef<'_>> {
+pub(super) fn mutations(batch: &PackedBatch) -> impl Iterator<Item = MutationRef<'_>> {
     let of_rows = batch.rows().filter_map(|row| match row {
         RowRef::Mutation { mutations, .. } => Some(mutations),
         RowRef::RangeDelete { .. } => None,
@@ -177,7 +177,7 @@ fn mutations(batch: &PackedBatch) -> impl Iterator<Item = MutationRef<'_>> {
     of_rows.flatten()
 }
 
-fn puts(batch: &PackedBatch) -> impl Iterator<Item = (FamilyId, &[u8], i64)> {
+pub(super) fn puts(batch: &PackedBatch) -> impl Iterator<Item = (FamilyId, &[u8], i64)> {
     mutations(batch).filter_map(|mutation| match mutation {
         MutationRef::Put {
             family,

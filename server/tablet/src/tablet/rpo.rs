@@ -76,14 +76,14 @@ impl Tablet {
             exposure = all.exposure(&schema, &state, now_ms, now);
             false
         });
-        let Some((age, peer)) = exposure else {
+        let Some((age, _)) = exposure else {
             return Ok(Duration::ZERO);
         };
         throttle_delay(age, Duration::from_millis(limit_ms)).ok_or_else(|| {
             shared.counters.rpo_rejections.inc();
             let (age_ms, table) = (age.as_millis(), &shared.descriptor.table_name);
             let message =
-                format!("{peer} lags by up to {age_ms} ms, and max-rpo is {limit_ms} ms; nothing was written");
+                format!("a peer lags by up to {age_ms} ms, and max-rpo is {limit_ms} ms; nothing was written");
             Error::new(ErrorKind::Busy, Reason::RpoExceeded, message)
                 .object(format!("table {table}"))
                 .action(format!(

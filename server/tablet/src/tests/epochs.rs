@@ -56,7 +56,7 @@ fn peer_put(seq: u64, epoch: u32) -> RemoteBatch {
 }
 
 /// The peer's record `seq`: a close at `step` in `epoch`.
-fn peer_close(seq: u64, epoch: u32, step: u64) -> RemoteBatch {
+pub fn peer_close(seq: u64, epoch: u32, step: u64) -> RemoteBatch {
     RemoteBatch {
         closed_hlc: remote_ts(step).hlc,
         parts: Vec::new(),
@@ -65,7 +65,7 @@ fn peer_close(seq: u64, epoch: u32, step: u64) -> RemoteBatch {
 }
 
 /// The peer acknowledges the whole feed, with that many rows in quarantine.
-fn acknowledge(replica: &mut Replica, rows: u64) {
+pub fn acknowledge(replica: &mut Replica, rows: u64) {
     let command = AcknowledgeFeed {
         peer: REMOTE,
         link: 0,
@@ -76,7 +76,7 @@ fn acknowledge(replica: &mut Replica, rows: u64) {
 }
 
 /// Collects garbage, and returns the purge horizon.
-fn collect(replica: &Replica) -> CommitTs {
+pub fn collect(replica: &Replica) -> CommitTs {
     replica.engine.flush().unwrap();
     let purge_horizon = replica.state.apply_state.purge_horizon;
     let point = GcSafePoint {

@@ -12,7 +12,7 @@ use tidemark_base::{
 };
 use tidemark_engine::Engine;
 
-const EPOCH: u32 = 0x3_0002;
+pub const EPOCH: u32 = 0x3_0002;
 
 /// Changes the schema as a failover to `owner` does.
 pub fn promoted(schema: &mut TableSchema, owner: RegionId) {

@@ -156,6 +156,10 @@ fn decide(
         Ok(batch) => batch,
         Err(error) => return Ok(Err(error)),
     };
+    let batch = match stored.guard(batch, ctx.state).map_err(fault)? {
+        Ok(batch) => batch,
+        Err(error) => return Ok(Err(error)),
+    };
     let token = ConditionalToken {
         params: command.token_params,
         request,

@@ -16,6 +16,7 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::idempotency::{TokenParams, request_hash};
 use crate::apply::log_clock::evaluation_micros;
+use crate::apply::newest::StoredRow;
 use crate::apply::state::fault;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
 use crate::command::response::{self, OwnedCell};
@@ -26,7 +27,7 @@ use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::value::ValueType;
 use tidemark_base::{
-    BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, ReadFilter, ReadSpec, Reason, WriteKind, limits,
+    BatchBuilder, CommitTs, Error, ErrorKind, FamilyId, PackedBatch, ReadFilter, ReadSpec, Reason, WriteKind, limits,
 };
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
@@ -192,7 +193,7 @@ fn change(
             return Ok(Err(row_too_large()));
         }
     }
-    Ok(write(command, request, &cells, ctx).map(|()| cells))
+    Ok(write(command, request, &cells, ctx)?.map(|()| cells))
 }
 
 fn row_too_large() -> Error {
@@ -231,10 +232,7 @@ fn latest(
         },
         ..ReadSpec::row(&command.row)
     };
-    let mut cursor = ctx
-        .engine
-        .read(&spec, evaluation_micros(command.commit_ts).max(command.now_micros))
-        .map_err(fault)?;
+    let mut cursor = ctx.engine.read(&spec, read_micros(command)).map_err(fault)?;
     let found = cursor.advance().map_err(fault)?.then(|| cursor.cell());
     Ok(found.map(|cell| (cell.timestamp, Bytes::copy_from_slice(cell.value))))
 }
@@ -296,26 +294,43 @@ fn incremented(old: Option<&[u8]>, amount: i64, value_type: ValueType) -> Result
     })
 }
 
-/// Writes the cells in the order of the response, which a peer rebuilds from the row.
+/// The time at which expiry is evaluated.
+fn read_micros(command: &ReadModifyWriteCommand) -> i64 {
+    evaluation_micros(command.commit_ts).max(command.now_micros)
+}
+
 fn write(
     command: &ReadModifyWriteCommand,
     request: u64,
     cells: &[OwnedCell],
     ctx: &mut ApplyContext<'_>,
-) -> Result<(), Error> {
+) -> Result<Result<(), Error>, StateMachineFault> {
+    let stored = StoredRow {
+        engine: ctx.engine,
+        row: &command.row,
+        read_micros: read_micros(command),
+    };
+    let batch = match row_of(&command.row, cells) {
+        Ok(batch) => stored.guard(batch, ctx.state).map_err(fault)?,
+        Err(error) => Err(error),
+    };
+    let token = ConditionalToken {
+        params: command.token_params,
+        request,
+        matched: None,
+    };
+    Ok(batch.map(|batch| ctx.put_conditional_row(&batch, command.commit_ts, token)))
+}
+
+/// Puts the cells in the order of the response, which a peer rebuilds from the row.
+fn row_of(row: &[u8], cells: &[OwnedCell]) -> Result<PackedBatch, Error> {
     let mut builder = BatchBuilder::new();
-    builder.begin_row(&command.row)?;
+    builder.begin_row(row)?;
     for cell in cells {
         builder.put(cell.family, &cell.qualifier, cell.timestamp, &cell.value)?;
     }
     builder.end_row()?;
-    if let Some(batch) = builder.finish() {
-        let token = ConditionalToken {
-            params: command.token_params,
-            request,
-            matched: None,
-        };
-        ctx.put_conditional_row(&batch, command.commit_ts, token);
-    }
-    Ok(())
+    builder
+        .finish()
+        .ok_or_else(|| Error::internal("a finished row is missing from its batch"))
 }

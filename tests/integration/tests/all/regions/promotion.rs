@@ -39,6 +39,7 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
         let table = client.table(TABLE);
         ensure!(table.mutate_row(put("both", "west")).await?.region == "west");
         table.mutate_row(RowMutation::new("deleted").delete_row(..)).await?;
+        ensure!(table.increment("counter", FAMILY, "q", 1_000).await? == 1_000);
 
         cluster.world.regions[WEST].kill_all()?;
         cluster.world.regions[EAST].start_all()?;
@@ -46,6 +47,7 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
         for row in ["both", "deleted", "only-east"] {
             cluster.table(EAST).mutate_row(put(row, "east")).await?;
         }
+        cluster.table(EAST).increment("counter", FAMILY, "q", 1).await?;
         cluster.world.regions[WEST].start_all()?;
         cluster.world.regions[WEST].wait_ready(TIMEOUT).await?;
         wait_owner(&cluster, EAST, "west").await?;
@@ -53,8 +55,15 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
         for (row, value) in [("both", Some("west")), ("deleted", None), ("only-east", Some("east"))] {
             expect_value(&cluster.table(EAST), row, value).await?;
         }
+        for region in [EAST, WEST] {
+            expect_value(&cluster.table(region), "counter", Some("1000")).await?;
+        }
         let listed = west.ok(&["dr", "late-writes", TABLE]).await?;
-        ensure!(listed.lines().count() == 3 && listed.contains("only-east"), "{listed}");
+        let others = listed.lines().filter(|line| !line.contains("counter")).count();
+        ensure!(
+            others == 3 && listed.contains("only-east") && listed.contains("counter"),
+            "{listed}"
+        );
 
         eventually(&east, &["replication", "verify", TABLE, "--peer", "west"]).await?;
         eventually(&east, &["dr", "switchover", "--all", "--to", "east", "--yes"]).await?;
