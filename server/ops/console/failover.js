@@ -15,7 +15,7 @@ function verdict({ safe, problems }, isStale) {
 function rows({ name, mode, owner, epoch, owner_reachable, max_rpo_ms, candidates }, isStale) {
   const first = [
     tableLink(name), mode,
-    [owner, muted(` epoch ${epoch}`), !owner_reachable && h('p.note', {}, 'does not respond')],
+    [owner, muted(` epoch ${epoch}`), !owner_reachable && h('p.note', {}, 'does not respond or has no quorum')],
     max_rpo_ms === null ? muted('none') : duration(max_rpo_ms),
   ];
   if (candidates.length === 0) return [[...first, muted('none'), badge('danger', 'Not safe'), '', '']];

@@ -409,6 +409,7 @@ impl Inner {
             copies: self.copier.reports(),
             salvage: salvage::reports(&*self.tablets),
             backlogs: self.backlogs.reports(),
+            led: leaders.led(),
             writable: match self.can_write.load(Ordering::Relaxed) {
                 true => leaders.writable(),
                 false => Vec::new(),

@@ -4,7 +4,7 @@ use super::status::{complete_through, millis};
 use super::tables::{CONCURRENCY, Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
-use crate::failure::{ExitStatus, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use clap::Args;
 use futures::StreamExt;
@@ -55,10 +55,12 @@ pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
     let tables = failover.tables.resolve(&admin, |_| true).await?;
     let (total, force) = (tables.len(), failover.force);
     let mut failures = Vec::new();
-    let mut outcomes = request(&admin, tables, FailoverOptions { dry_run: true, force }, &mut failures).await;
-    if !failover.dry_run && !force {
-        outcomes = without_live_owners(outcomes, &mut failures);
-    }
+    // The server refuses an unsafe plan before the prompt. A dry run lists the same objections as notes.
+    let plan = FailoverOptions {
+        dry_run: true,
+        force: force || failover.dry_run,
+    };
+    let mut outcomes = request(&admin, tables, plan, &mut failures).await;
     if let Some((_, first)) = outcomes.first() {
         let action = format!("promoting region {}", first.candidate.region);
         let mut consequences: Vec<String> = outcomes
@@ -99,21 +101,6 @@ async fn request(
     outcomes
 }
 
-/// Leaves out the tables that the server would refuse because their owner responds, so that nobody is asked in vain.
-fn without_live_owners(plans: Outcomes, failures: &mut Vec<(String, Failure)>) -> Outcomes {
-    let is_live = |plan: &FailoverOutcome| plan.owner_reachable && plan.from != plan.candidate.region;
-    let (refused, plans): (Outcomes, Outcomes) = plans.into_iter().partition(|(_, plan)| is_live(plan));
-    for (table, plan) in refused {
-        let message = format!("FAILOVER_UNSAFE: {}, which owns {table}, still responds", plan.from);
-        let hint = format!(
-            "tidemark dr switchover {table} --to {}, which loses nothing; or add --force",
-            plan.candidate.region
-        );
-        failures.push((table, Failure::new(ExitStatus::Rejected, message).hint(hint)));
-    }
-    plans
-}
-
 /// What a failover does to a table, one line for each consequence.
 fn describe(table: &str, plan: &FailoverOutcome) -> Vec<String> {
     let (from, candidate) = (&plan.from, &plan.candidate);
@@ -126,11 +113,8 @@ fn describe(table: &str, plan: &FailoverOutcome) -> Vec<String> {
         }
         _ => format!("an unknown amount of the writes that {from} took may be missing"),
     };
-    let live = plan
-        .owner_reachable
-        .then(|| format!("{from} still responds; a switchover would lose nothing"));
     let details = candidate.problems.iter().chain(&plan.notes).cloned();
-    let lines = [missing].into_iter().chain(live).chain(details);
+    let lines = [missing].into_iter().chain(details);
     lines.map(|line| format!("{table}: {line}")).collect()
 }
 

@@ -1,5 +1,6 @@
 //! `tidemark dr mode`: changes a replicated table between active-active and active-passive.
 
+use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::Result;
 use crate::output::print_record;
@@ -45,10 +46,17 @@ pub(crate) struct SetMode {
     /// The new mode
     #[arg(value_enum)]
     mode: Mode,
+    /// Do not ask for confirmation of active-passive
+    #[arg(long)]
+    yes: bool,
 }
 
 pub(super) async fn run(set: SetMode, context: &Context) -> Result<()> {
     let admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    if matches!(set.mode, Mode::ActivePassive) {
+        let consequence = "all regions except the table's owner stop taking writes".to_owned();
+        confirm(&format!("making {} active-passive", set.table), &[consequence], set.yes)?;
+    }
     let ownership = admin.set_mode(&set.table, set.mode.into()).await?;
     let fields = [
         ("table", set.table.into()),

@@ -10,6 +10,9 @@ use serde_json::Value;
 use std::time::Duration;
 use tidemark_client::{Candidate, TableDrStatus};
 
+/// The default timeout. The regions are asked twice if an owner lacks a leader.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The table format omits the last column, and prints the problems below the table.
 const COLUMNS: [&str; 12] = [
     "table",
@@ -45,7 +48,11 @@ pub(crate) struct Status {
 
 pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
     let names: Vec<&str> = status.tables.iter().map(String::as_str).collect();
-    let status = context.admin().await?.dr_status(&names).await?;
+    let status = context
+        .admin_with_timeout(context.timeout_or(TIMEOUT))
+        .await?
+        .dr_status(&names)
+        .await?;
     if status.tables.is_empty() {
         return Err(none_replicated());
     }

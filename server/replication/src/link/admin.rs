@@ -54,7 +54,8 @@ pub struct LinkOptions {
     pub backlog_budget: Option<u64>,
     /// The copy rate in bytes per second.
     pub copy_rate: Option<u64>,
-    /// The table's mode, for `enable` only. Active-passive also makes this region the primary.
+    /// The table's mode, for `enable` only. Active-passive makes this region the primary of a table without
+    /// links, and otherwise requires that it is the owner.
     pub mode: Option<ReplicationMode>,
 }
 
@@ -121,6 +122,9 @@ impl LinkAdmin {
         let mut attempts = 0;
         loop {
             let mut proposal = self.propose(table, peer, resync, mode).await?;
+            if mode == Some(ReplicationMode::ActivePassive) {
+                proposal.check_owner(table)?;
+            }
             let latest = proposal
                 .survey
                 .coordinator()

@@ -2,7 +2,7 @@
 
 use super::Replicator;
 use crate::call::{PeerMethod, from_body, to_body};
-use crate::dr::status::report::{FactsRequest, Observation, RegionFacts, TableFacts, is_incomplete};
+use crate::dr::status::report::{FactsRequest, Observation, Outage, RegionFacts, TableFacts, is_incomplete};
 use crate::dr::status::{Assessment, Candidate, DrStatus, Response, Survey};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
@@ -26,27 +26,57 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 const HEDGE_AFTER: Duration = Duration::from_millis(750);
 const HEDGE_LANES: usize = 3;
 
-/// A peer's facts by table name, or why it did not respond.
-type PeerFacts = std::result::Result<BTreeMap<String, TableFacts>, String>;
+/// An owner has lost a quorum if the same group has no leader again after this long, which allows for two elections.
+const ELECTION_GRACE: Duration = Duration::from_secs(2);
+
+/// A peer's facts by table name.
+type PeerFacts = Result<BTreeMap<String, TableFacts>>;
+/// The outages of the owners, by table name.
+type Outages = BTreeMap<String, Outage>;
+
+/// The result of a survey for one table.
+struct Verdict {
+    status: DrStatus,
+    /// The links allow a switchover to this region.
+    can_switch_over: bool,
+}
 
 impl Replicator {
     /// Reports each table's owner, and whether its other regions could take over now. No names select every table that
-    /// has an owner. It makes one call to each peer, and takes a few seconds if one does not respond.
+    /// has an owner. It takes a few seconds if a peer does not respond or an owner lacks a leader.
     ///
     /// Errors: NOT_FOUND, FAILED_PRECONDITION (NOT_REPLICATED).
     pub async fn dr_status(&self, tables: &[String]) -> Result<Vec<DrStatus>> {
+        let verdicts = self.verdicts(tables).await?;
+        Ok(verdicts.into_iter().map(|verdict| verdict.status).collect())
+    }
+
+    /// Surveys the regions, and does so again if an owner lacks a leader, to tell an election from a lost quorum.
+    async fn verdicts(&self, tables: &[String]) -> Result<Vec<Verdict>> {
+        let (verdicts, outages) = Box::pin(self.survey(tables, &Outages::new())).await?;
+        if outages.is_empty() {
+            return Ok(verdicts);
+        }
+        tokio::time::sleep(ELECTION_GRACE).await;
+        Ok(Box::pin(self.survey(tables, &outages)).await?.0)
+    }
+
+    async fn survey(&self, tables: &[String], earlier: &Outages) -> Result<(Vec<Verdict>, Outages)> {
         let (started, view) = (self.inner.clock.monotonic(), self.inner.catalog.view());
         let records = select(&view, tables)?;
         if records.is_empty() {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), Outages::new()));
         }
-        let requests = view.peers.values().map(|peer| self.ask_facts(&view, peer, &records));
+        let requests = view
+            .peers
+            .values()
+            .map(|peer| self.ask_facts(&view, peer, &records, !earlier.is_empty()));
         let (observed, peers) = tokio::join!(self.observe(&records), join_all(requests));
         let peers: BTreeMap<&String, PeerFacts> = view.peers.keys().zip(peers).collect();
         let elapsed_ms = millis_up(self.inner.clock.monotonic().saturating_sub(started));
 
         let latest = self.inner.catalog.view();
-        let mut statuses = Vec::new();
+        let (mut verdicts, mut outages) = (Vec::new(), Outages::new());
         for record in records {
             // Facts of the latest view reveal a change of the owner during the survey.
             let own = TableFacts::of(&latest, latest.table_or_error(&record.name)?, Some(&observed));
@@ -54,7 +84,10 @@ impl Replicator {
             for (peer, facts) in peers.iter().filter(|(peer, _)| record.links.contains_key(**peer)) {
                 let response = match facts {
                     Ok(tables) => tables.get(&record.name).map_or(Response::NoTable, Response::Facts),
-                    Err(why) => Response::Failed(why),
+                    Err(error) if matches!(error.reason(), Reason::PeerMismatch | Reason::PeerNotFound) => {
+                        Response::Stranger(error.message())
+                    }
+                    Err(error) => Response::Failed(error.message()),
                 };
                 responses.insert(peer.as_str(), response);
             }
@@ -64,17 +97,25 @@ impl Replicator {
                 max_rpo_ms: record.max_rpo.as_ref().map(|limit| limit.ms),
                 lag_warn_ms: self.inner.settings.lag_warn_ms,
                 elapsed_ms,
+                earlier_outage: earlier.get(&record.name),
                 responses,
             };
-            statuses.push(survey.status());
+            outages.extend(survey.outage().map(|outage| (record.name.clone(), outage.clone())));
+            verdicts.push(Verdict {
+                status: survey.status(),
+                can_switch_over: survey.can_switch_over(&view.region_name),
+            });
         }
-        Ok(statuses)
+        Ok((verdicts, outages))
     }
 
     /// What this region would lack if it took over the table now. An owner lacks nothing.
     pub(crate) async fn assess_failover(&self, table: &str) -> Result<Assessment> {
-        let status = self.dr_status(&[table.to_owned()]).await?.pop();
-        let status = status.ok_or_else(|| not_replicated(table))?;
+        let verdict = self.verdicts(&[table.to_owned()]).await?.pop();
+        let Verdict {
+            status,
+            can_switch_over,
+        } = verdict.ok_or_else(|| not_replicated(table))?;
         let view = self.inner.catalog.view();
         let mut candidates = status.candidates.into_iter();
         let here = candidates.find(|candidate| candidate.region == view.region_name);
@@ -86,6 +127,7 @@ impl Replicator {
                 ..Candidate::default()
             }),
             owner_reachable: status.owner_reachable,
+            can_switch_over,
             incomplete: is_incomplete(view.table_or_error(table)?),
         })
     }
@@ -128,22 +170,38 @@ impl Replicator {
             started_ms,
             // It fails only for a table that was just dropped.
             links: links.unwrap_or_default(),
+            led: reports.iter().flat_map(|report| &report.led).copied().collect(),
             writable: reports.into_iter().flat_map(|report| report.writable).collect(),
             has_catalog_quorum: matches!(barrier, Ok(Ok(()))),
         }
     }
 
-    async fn ask_facts(&self, view: &CatalogView, peer: &PeerRecord, records: &[&TableRecord]) -> PeerFacts {
+    /// With `ask_all`, several nodes are asked and the best report counts: one may be cut off from a healthy majority.
+    async fn ask_facts(
+        &self,
+        view: &CatalogView,
+        peer: &PeerRecord,
+        records: &[&TableRecord],
+        ask_all: bool,
+    ) -> PeerFacts {
         if !records.iter().any(|table| table.links.contains_key(&peer.name)) {
             return Ok(BTreeMap::new());
         }
-        self.check_home().map_err(|error| error.message().to_owned())?;
+        self.check_home()?;
         let shared = records.iter().filter(|table| self.is_shared(table, &peer.name));
         let body = to_body(&FactsRequest {
             tables: shared.map(|table| table.name.clone()).collect(),
         });
         let link = self.inner.admin.peers.link(peer);
         let ask = |lane| link.call_on_lane(lane, RegionIdentity::of(view), PeerMethod::DrStatus, body.clone());
+        if ask_all {
+            let mut calls = Vec::new();
+            for lane in 0..HEDGE_LANES {
+                calls.push(receive_facts(ask(lane)));
+            }
+            let best = join_all(calls).await.into_iter().min_by_key(severity);
+            return best.unwrap_or_else(|| Err(timed_out()));
+        }
         let hedged = async {
             let mut first = ask(0);
             if let Ok(response) = timeout(HEDGE_AFTER, &mut first).await {
@@ -152,11 +210,26 @@ impl Replicator {
             let attempts = std::iter::once(first).chain((1..HEDGE_LANES).map(ask));
             select_ok(attempts).await.map(|(response, _)| response)
         };
-        let response = timeout(PEER_TIMEOUT, hedged).await;
-        let response = response.map_err(|_| format!("timed out after {PEER_TIMEOUT:?}"))?;
-        let facts = response.and_then(from_body::<RegionFacts>);
-        let tables = facts.map_err(|error| error.message().to_owned())?.tables;
-        Ok(tables.into_iter().map(|facts| (facts.table.clone(), facts)).collect())
+        receive_facts(hedged).await
+    }
+}
+
+async fn receive_facts(call: impl Future<Output = Result<Bytes>>) -> PeerFacts {
+    let response = timeout(PEER_TIMEOUT, call).await.map_err(|_| timed_out())??;
+    let tables = from_body::<RegionFacts>(response)?.tables;
+    Ok(tables.into_iter().map(|facts| (facts.table.clone(), facts)).collect())
+}
+
+fn timed_out() -> Error {
+    let message = format!("timed out after {PEER_TIMEOUT:?}");
+    Error::unavailable(Reason::PeerUnreachable, message, HEDGE_AFTER)
+}
+
+/// The number of tables with an outage. No report is worse than any.
+fn severity(facts: &PeerFacts) -> usize {
+    match facts {
+        Ok(tables) => tables.values().filter(|table| table.outage.is_some()).count(),
+        Err(_) => usize::MAX,
     }
 }
 

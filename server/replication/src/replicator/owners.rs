@@ -17,9 +17,9 @@ pub struct FailoverOutcome {
     pub ownership: Ownership,
     /// What this region may lack.
     pub candidate: Candidate,
-    /// The previous owner responded.
+    /// The previous owner responded and has its quorums.
     pub owner_reachable: bool,
-    /// Side effects, for the operator.
+    /// Risks and side effects, for the operator.
     pub notes: Vec<String>,
 }
 
@@ -27,7 +27,7 @@ impl Replicator {
     /// Makes this region the table's owner without the owner's consent (R21). No effect if it is the owner, or with
     /// `dry_run`. It waits a few seconds at most for peers that do not respond.
     ///
-    /// Errors: FAILOVER_UNSAFE (unless `force`), OWNERSHIP_CHANGED, NOT_REPLICATED.
+    /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OWNERSHIP_CHANGED, NOT_REPLICATED.
     pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
         self.check_home()?;
         let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
@@ -41,6 +41,23 @@ impl Replicator {
         }
         let is_needed = ours.owner != view.region || ours.restoring;
         let mut notes = Vec::new();
+        if is_needed {
+            for (risk, advice) in objections(table, &view.region_name, ours, &assessment) {
+                if !force {
+                    let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
+                    let action = format!("{advice}; or accept the risk with --force");
+                    return Err(error.object(format!("table {table}")).action(action));
+                }
+                notes.push(format!("{risk}; {advice}"));
+            }
+        }
+        if ours.owner != view.region && !record.links.contains_key(&ours.owner_name) {
+            notes.push(format!(
+                "this region has no link with {}, which may never learn of the failover: both regions may then take \
+                 writes, and these are not replicated",
+                ours.owner_name
+            ));
+        }
         if is_needed && record.max_rpo.is_some_and(|limit| limit.throttle) {
             notes.push(format!(
                 "max-rpo changes from throttle to alert, or the lag of the lost region would stop all writes; to \
@@ -48,9 +65,6 @@ impl Replicator {
             ));
         }
         if is_needed && !dry_run {
-            if !force {
-                check_safe(table, &view.region_name, ours, &assessment)?;
-            }
             owners
                 .change(record.id, OwnershipChange::Failover { epoch: ours.epoch })
                 .await?;
@@ -104,35 +118,30 @@ impl Replicator {
 
     /// Applies the mode of an `enable` whose round has kept the table's earlier ownership.
     pub(super) async fn enable_mode(&self, table: &str, mode: ReplicationMode) -> Result<()> {
-        let view = self.inner.catalog.view();
-        let ours = owned(&view, table)?.1;
-        if mode == ReplicationMode::ActivePassive && ours.owner != view.region {
-            self.switchover(table, &view.region_name, Duration::ZERO).await?;
-        }
-        if ours.mode != mode {
+        let current = owned(&self.inner.catalog.view(), table)?.1.mode;
+        if current != mode {
             self.set_mode(table, mode).await?;
         }
         Ok(())
     }
 }
 
-/// Rejects a failover that would lose more than it must.
-fn check_safe(table: &str, here: &str, ours: &Ownership, assessment: &Assessment) -> Result<()> {
-    let (message, action) = if assessment.incomplete || (ours.restoring && ours.owner_name == here) {
-        let action = "fail over in a region with a complete copy, or accept the missing rows with --force";
-        (
+/// Why a failover would lose more than it must, each with the alternative.
+fn objections(table: &str, here: &str, ours: &Ownership, assessment: &Assessment) -> Vec<(String, String)> {
+    let (owner, mut objections) = (&ours.owner_name, Vec::new());
+    let is_incomplete = assessment.incomplete || (ours.restoring && owner == here);
+    if is_incomplete {
+        objections.push((
             format!("the copy of table {table} in {here} is incomplete"),
-            action.to_owned(),
-        )
-    } else if assessment.owner_reachable {
-        let action = format!("move it without loss: tidemark dr switchover {table} --to {here}; or use --force");
-        (
-            format!("{}, the owner of table {table}, still responds", ours.owner_name),
-            action,
-        )
-    } else {
-        return Ok(());
-    };
-    let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, message);
-    Err(error.object(format!("table {table}")).action(action))
+            "fail over in a region with a complete copy, if there is one".to_owned(),
+        ));
+    }
+    if assessment.owner_reachable && owner != here {
+        let advice = match assessment.can_switch_over && !is_incomplete {
+            true => format!("move it without loss: tidemark dr switchover {table} --to {here}"),
+            false => format!("to lose nothing, first restore the link; see: tidemark replication status {table}"),
+        };
+        objections.push((format!("{owner}, the owner of table {table}, still responds"), advice));
+    }
+    objections
 }

@@ -51,6 +51,12 @@ impl LeaderSample {
         writable.map(|(tablet, _)| *tablet).collect()
     }
 
+    /// The tablets that a quorum has confirmed this node to lead.
+    pub(crate) fn led(&self) -> Vec<u64> {
+        let confirmed = self.leaders.iter().filter(|(_, leader)| leader.unconfirmed.is_zero());
+        confirmed.map(|(tablet, _)| *tablet).collect()
+    }
+
     /// A write that a confirmed leader has not begun yet is later than this, on the clock of any node of the region.
     pub(crate) fn quiet_through_ms(&self) -> u64 {
         self.at_ms.saturating_sub(MAX_SKEW_MS)

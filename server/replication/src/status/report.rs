@@ -239,6 +239,9 @@ pub struct NodeReport {
     /// The linked tablets that it leads and can write to now.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writable: Vec<u64>,
+    /// The linked tablets that a quorum has confirmed it to lead, whether or not it can write.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub led: Vec<u64>,
 }
 
 impl NodeReport {

@@ -322,6 +322,14 @@ async fn the_mode_changes_on_a_live_table() {
     assert!(rejects(&west, WriteKind::Conditional));
     assert_eq!(west.put("t", "a", "m", "v").await.epoch, passive.epoch);
 
+    let options = LinkOptions {
+        mode: Some(ActivePassive),
+        ..LinkOptions::default()
+    };
+    let error = west.replicator.enable_with("t", "east", options).await.unwrap_err();
+    assert!(error.next_action().contains("dr switchover t --to west"), "{error}");
+    assert_eq!((ownership(&west).owner, ownership(&west).mode), (east.id, ActiveActive));
+    west.replicator.switchover("t", "west", LONG).await.unwrap();
     enable(&west, &east, Some(ActivePassive), &[&east, &west]).await;
     assert!(takes(&west, WriteKind::Plain) && rejects(&east, WriteKind::Plain));
     partition(&wires, "east", "west", true);

@@ -7,7 +7,7 @@ pub(crate) mod report;
 #[cfg(test)]
 mod tests;
 
-use report::{LinkFacts, TableFacts};
+use report::{LinkFacts, Outage, TableFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_catalog::Ownership;
@@ -19,7 +19,7 @@ pub struct DrStatus {
     pub table: String,
     /// The owner, as this region knows it.
     pub ownership: Ownership,
-    /// False if the owner is another region that did not respond.
+    /// False if the owner did not respond, or has lost the quorum of its catalog or of one of the table's tablets.
     pub owner_reachable: bool,
     /// The regions other than the owner, by name.
     pub candidates: Vec<Candidate>,
@@ -47,6 +47,8 @@ pub struct Candidate {
 pub(crate) struct Assessment {
     pub(crate) candidate: Candidate,
     pub(crate) owner_reachable: bool,
+    /// The links between the owner and this region allow a switchover.
+    pub(crate) can_switch_over: bool,
     /// It lacks data of any age, not only the owner's latest writes.
     pub(crate) incomplete: bool,
 }
@@ -57,6 +59,8 @@ pub(crate) enum Response<'a> {
     Facts(&'a TableFacts),
     /// It responded, but does not replicate the table with this region.
     NoTable,
+    /// It is not the cluster that this region knows, or does not know this region.
+    Stranger(&'a str),
     /// It did not respond, for this reason.
     Failed(&'a str),
 }
@@ -70,6 +74,8 @@ pub(crate) struct Survey<'a> {
     pub(crate) lag_warn_ms: u64,
     /// How long the survey took. Without the owner, the RPO has grown by as much.
     pub(crate) elapsed_ms: u64,
+    /// The owner's outage in an earlier survey, longer ago than an election takes.
+    pub(crate) earlier_outage: Option<&'a Outage>,
     /// This region and those that were asked.
     pub(crate) responses: BTreeMap<&'a str, Response<'a>>,
 }
@@ -89,6 +95,17 @@ impl Survey<'_> {
         }
     }
 
+    /// What has no leader in the owner now.
+    pub(crate) fn outage(&self) -> Option<&Outage> {
+        self.facts(self.owner())?.outage.as_ref()
+    }
+
+    /// False if a link between the owner and `region` is missing or needs a resync.
+    pub(crate) fn can_switch_over(&self, region: &str) -> bool {
+        let links = [self.link(self.owner(), region), self.link(region, self.owner())];
+        links.iter().all(|link| link.is_some_and(|link| !link.needs_resync))
+    }
+
     fn owner(&self) -> &str {
         &self.ownership.owner_name
     }
@@ -96,7 +113,7 @@ impl Survey<'_> {
     fn facts(&self, region: &str) -> Option<&TableFacts> {
         match self.responses.get(region)? {
             Response::Facts(facts) => Some(*facts),
-            Response::NoTable | Response::Failed(_) => None,
+            Response::NoTable | Response::Stranger(_) | Response::Failed(_) => None,
         }
     }
 
@@ -104,7 +121,12 @@ impl Survey<'_> {
         self.facts(region)?.links.iter().find(|link| link.peer == peer)
     }
 
+    /// An owner without a quorum cannot hand the table over, so it counts as gone although a node responds.
     fn is_owner_reachable(&self) -> bool {
+        let outages = self.outage().zip(self.earlier_outage);
+        if outages.is_some_and(|(now, earlier)| now.continues(earlier)) {
+            return false;
+        }
         let response = self.responses.get(self.owner());
         matches!(response, Some(Response::Facts(_) | Response::NoTable))
     }
@@ -119,8 +141,13 @@ impl Survey<'_> {
             Some(Response::Failed(why)) => vec![format!(
                 "{region} did not respond ({why}); check the network, and run there: tidemark cluster health"
             )],
+            Some(Response::Stranger(why)) => vec![format!(
+                "{region} rejected the request ({why}); if it was rebuilt, register the peers there and run: tidemark \
+                 replication resync {table} --peer {region}"
+            )],
             Some(Response::NoTable) => vec![format!(
-                "{region} does not replicate the table with this region; see: tidemark replication status {table}"
+                "{region} does not replicate the table with this region; if it was rebuilt, run: tidemark replication \
+                 resync {table} --peer {region}; otherwise see: tidemark replication status {table}"
             )],
             Some(Response::Facts(facts)) => {
                 let mut problems = facts.problems.clone();
@@ -141,7 +168,8 @@ impl Survey<'_> {
 
     fn rpo_ms(&self, region: &str, incoming: &LinkFacts) -> Option<u64> {
         let rpo_ms = incoming.rpo_ms?;
-        Some(match self.link(self.owner(), region) {
+        let outgoing = self.link(self.owner(), region).filter(|_| self.is_owner_reachable());
+        Some(match outgoing {
             // Both are upper bounds. That of the candidate grows between two heartbeats even if nothing is written.
             Some(outgoing) => outgoing.lag_ms.map_or(rpo_ms, |lag_ms| lag_ms.min(rpo_ms)),
             None => rpo_ms.saturating_add(self.elapsed_ms),

@@ -34,6 +34,25 @@ pub(crate) struct TableFacts {
     pub(crate) problems: Vec<String>,
     #[prost(message, repeated, tag = "5")]
     pub(crate) links: Vec<LinkFacts>,
+    /// Absent if everything has a leader, or if that is unknown.
+    #[prost(message, optional, tag = "6")]
+    pub(crate) outage: Option<Outage>,
+}
+
+/// The Raft groups that a table needs and that had no leader at one time.
+#[derive(Clone, Message)]
+pub(crate) struct Outage {
+    #[prost(bool, tag = "1")]
+    pub(crate) catalog: bool,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) tablets: Vec<u64>,
+}
+
+impl Outage {
+    /// True if a group had no leader both times. Elections in different groups do not add up to a lost quorum.
+    pub(crate) fn continues(&self, earlier: &Outage) -> bool {
+        (self.catalog && earlier.catalog) || self.tablets.iter().any(|tablet| earlier.tablets.contains(tablet))
+    }
 }
 
 /// One region's side of a link.
@@ -56,6 +75,9 @@ pub(crate) struct LinkFacts {
     /// Why the two copies may differ by more than the latest writes.
     #[prost(string, repeated, tag = "6")]
     pub(crate) problems: Vec<String>,
+    /// It has expired or was rolled back.
+    #[prost(bool, tag = "7")]
+    pub(crate) needs_resync: bool,
 }
 
 /// What this region has observed of itself.
@@ -65,6 +87,8 @@ pub(crate) struct Observation {
     pub(crate) links: Vec<LinkReport>,
     /// The tablets whose leader can write.
     pub(crate) writable: BTreeSet<u64>,
+    /// The tablets that have a leader with a quorum.
+    pub(crate) led: BTreeSet<u64>,
     pub(crate) has_catalog_quorum: bool,
 }
 
@@ -79,7 +103,7 @@ impl TableFacts {
     pub(crate) fn of(view: &CatalogView, table: &TableRecord, observed: Option<&Observation>) -> TableFacts {
         let (here, name) = (&view.region_name, &table.name);
         let unhealthy = |problem: String| format!("{problem}; run in {here}: tidemark cluster health");
-        let (mut problems, mut links) = (Vec::new(), Vec::new());
+        let (mut problems, mut links, mut outage) = (Vec::new(), Vec::new(), None);
         if is_incomplete(table) {
             problems.push(format!(
                 "the copy in {here} is incomplete; run there: tidemark replication status {name}"
@@ -91,10 +115,13 @@ impl TableFacts {
                 if !observed.has_catalog_quorum {
                     problems.push(unhealthy(format!("the catalog of {here} is unavailable")));
                 }
-                let tablets = view.tablets_of(table.id);
-                let count = tablets
-                    .filter(|tablet| !observed.writable.contains(&tablet.id.0))
-                    .count();
+                // Nodes report only on the tablets of linked tables.
+                let tablets = view.tablets_of(table.id).filter(|_| !table.links.is_empty());
+                let mut tablets: Vec<u64> = tablets.map(|tablet| tablet.id.0).collect();
+                let count = tablets.iter().filter(|id| !observed.writable.contains(*id)).count();
+                tablets.retain(|id| !observed.led.contains(id));
+                let catalog = !observed.has_catalog_quorum;
+                outage = (catalog || !tablets.is_empty()).then_some(Outage { catalog, tablets });
                 if count > 0 {
                     problems.push(unhealthy(format!(
                         "{count} of the tablets in {here} have no leader that can write"
@@ -111,6 +138,7 @@ impl TableFacts {
             switching_to: switchover.map(|switchover| switchover.to.clone()),
             problems,
             links,
+            outage,
         }
     }
 }
@@ -153,6 +181,7 @@ impl LinkFacts {
             complete_through_ms,
             lag_ms: (streams && link.outgoing.lag_exact).then_some(link.outgoing.lag_ms),
             stalled,
+            needs_resync: link.broken || link.state == StreamState::Expired,
             problems,
         }
     }

@@ -38,6 +38,15 @@ fn facts(here: &str, links: &[LinkReport]) -> TableFacts {
 }
 
 fn decide(max_rpo_ms: Option<u64>, responses: &[(&str, Response<'_>)]) -> DrStatus {
+    decide_again(None, max_rpo_ms, responses).0
+}
+
+/// Also returns whether the links allow a switchover to west.
+fn decide_again(
+    earlier_outage: Option<&Outage>,
+    max_rpo_ms: Option<u64>,
+    responses: &[(&str, Response<'_>)],
+) -> (DrStatus, bool) {
     let ownership = Ownership {
         owner_name: "east".into(),
         epoch: 5,
@@ -49,9 +58,10 @@ fn decide(max_rpo_ms: Option<u64>, responses: &[(&str, Response<'_>)]) -> DrStat
         max_rpo_ms,
         lag_warn_ms: 10_000,
         elapsed_ms: 50,
+        earlier_outage,
         responses: responses.iter().cloned().collect(),
     };
-    survey.status()
+    (survey.status(), survey.can_switch_over("west"))
 }
 
 fn west(east: &TableFacts, west: &TableFacts, max_rpo_ms: Option<u64>) -> Candidate {
@@ -146,4 +156,50 @@ fn a_restarted_standby_of_a_lost_owner_shows_its_durable_watermark() {
         (Some(4_050), NOW_MS - 4_000)
     );
     assert!(!decide(Some(4_000), &responses).candidates[0].safe);
+}
+
+#[test]
+fn an_owner_is_gone_only_if_the_same_group_stays_without_a_leader() {
+    let outage = |catalog, tablets: &[u64]| {
+        let tablets = tablets.to_vec();
+        Some(Outage { catalog, tablets })
+    };
+    let standby = facts("west", &[link("east")]);
+    for (earlier, now, is_reachable) in [
+        (None, outage(true, &[1]), true),
+        (outage(true, &[1]), None, true),
+        (outage(true, &[1]), outage(false, &[2]), true),
+        (outage(true, &[]), outage(true, &[]), false),
+        (outage(false, &[1, 2]), outage(false, &[2]), false),
+    ] {
+        let mut owner = facts("east", &[link("west")]);
+        owner.outage = now;
+        let responses = [("east", Response::Facts(&owner)), ("west", Response::Facts(&standby))];
+        let (status, _) = decide_again(earlier.as_ref(), None, &responses);
+        assert_eq!(status.owner_reachable, is_reachable, "{earlier:?}, {owner:?}");
+    }
+}
+
+#[test]
+fn a_switchover_needs_a_link_that_has_not_expired() {
+    let standby = facts("west", &[link("east")]);
+    let can_switch_over = |links: &[LinkReport]| {
+        let owner = facts("east", links);
+        let responses = [("east", Response::Facts(&owner)), ("west", Response::Facts(&standby))];
+        decide_again(None, None, &responses).1
+    };
+    let mut expired = link("west");
+    expired.state = StreamState::Expired;
+    assert!(can_switch_over(&[link("west")]));
+    assert!(!can_switch_over(&[expired]) && !can_switch_over(&[]));
+}
+
+#[test]
+fn a_rebuilt_region_needs_a_resync() {
+    let owner = facts("east", &[link("west")]);
+    for response in [Response::NoTable, Response::Stranger("another cluster")] {
+        let status = decide(None, &[("east", Response::Facts(&owner)), ("west", response)]);
+        let problem = &status.candidates[0].problems[0];
+        assert!(problem.contains("replication resync t --peer west"), "{problem}");
+    }
 }

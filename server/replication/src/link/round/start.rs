@@ -22,6 +22,22 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
+    /// Fails unless the coordinator owns the table after the round. Only a switchover may move the owner.
+    pub(crate) fn check_owner(&self, table: &str) -> Result<()> {
+        let here = &self.survey.coordinator().name;
+        let Some(other) = self.plan.ownership.as_ref().filter(|plan| plan.owner_name != *here) else {
+            return Ok(());
+        };
+        let owner = &other.owner_name;
+        let message = format!("{owner} owns table {table}, and enabling replication does not make {here} its primary");
+        let action = format!(
+            "run it without --mode, or in {owner}; to move the owner once the regions are linked: tidemark dr \
+             switchover {table} --to {here}"
+        );
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message);
+        Err(error.object(format!("table {table}")).action(action))
+    }
+
     fn of(survey: Survey, peer: &str, now: Stamp, mode: Option<ReplicationMode>) -> Result<Proposal> {
         survey.check()?;
         let here = survey.coordinator();

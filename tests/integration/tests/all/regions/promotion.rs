@@ -104,3 +104,20 @@ async fn a_thawed_or_restarted_old_primary_takes_no_write() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_without_a_quorum_counts_as_gone() {
+    run_concurrently(async {
+        let mut options = WorldOptions::two(1);
+        options.regions[EAST].nodes = 3;
+        let mut cluster = active_passive(options).await?;
+        let west = cluster.cli(WEST)?;
+        eventually(&west, &["dr", "status"]).await?;
+        for node in [2, 3] {
+            cluster.world.regions[EAST].node(node)?.kill()?;
+        }
+        eventually(&west, &["dr", "failover", TABLE, "--yes"]).await?;
+        wait_owner(&cluster, WEST, "west").await
+    })
+    .await;
+}

@@ -130,7 +130,7 @@ async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
         east.rejected(&increment, 1, &["NOT_HOME", "west"]).await?;
         increments.wait_progress().await?;
 
-        eventually(&east, &["dr", "mode", TABLE, "active-passive"]).await?;
+        eventually(&east, &["dr", "mode", TABLE, "active-passive", "--yes"]).await?;
         east.rejected(&put, 1, &["NOT_PRIMARY", "west"]).await?;
         increments.wait_progress().await?;
         increments.finish(&cluster).await
