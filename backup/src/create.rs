@@ -1,5 +1,6 @@
 //! Takes a backup: the lease first, then pages and an index for each tablet, and the manifest last (INV-83).
 
+use crate::coverage::{Coverage, StandbyLag};
 use crate::error::{BackupError, Result, blocking};
 use crate::id::BackupId;
 use crate::inventory::{Backup, State, list};
@@ -30,6 +31,8 @@ pub struct CreateOptions {
     pub chain_max: usize,
     /// How many tablets are read at a time.
     pub parallel: usize,
+    /// Back up an incomplete copy of the table too, and mark the backup as partial.
+    pub allow_incomplete: bool,
 }
 
 /// The result of [`create`].
@@ -39,9 +42,12 @@ pub struct Created {
     pub manifest: Manifest,
     /// Why more than the changes was copied, if that is unexpected.
     pub notes: Vec<String>,
+    /// Set if the region was a standby with a large or unknown RPO when the backup started.
+    pub lag: Option<StandbyLag>,
 }
 
 /// Backs up a table of the client's first region. It fails once `cancel` completes, and if a family changes meanwhile.
+/// It fails with `COPY_INCOMPLETE` if the region's copy is incomplete at the start or the end, unless that is allowed.
 /// A failed backup leaves files, but no manifest.
 pub async fn create(
     client: &Client,
@@ -59,8 +65,11 @@ pub async fn create(
         table: info.name.clone(),
         table_id: info.id,
     };
+    let Coverage { gap, lag } = Coverage::check(&admin, &info, &source.region, options.allow_incomplete).await?;
     let (backups, mut notes) = (list(store, Some(name)).await?, Vec::new());
-    let base = choose_base(&backups, &source, options.chain_max, &mut notes);
+    // The marks of an earlier backup may be ahead of a region that has lost data.
+    let chain_max = if gap.is_some() { 1 } else { options.chain_max };
+    let base = choose_base(&backups, &source, chain_max, &mut notes);
     // The ID must sort after the base's, even if another machine with a faster clock took that.
     let after_ms = base.map_or(0, |base| base.id.started_ms() + 1);
     let job = Job {
@@ -75,7 +84,7 @@ pub async fn create(
     };
     job.write_lease(false).await?;
     let copied = tokio::select! {
-        manifest = job.copy(source, options.parallel) => manifest,
+        manifest = job.copy(source, options, gap) => manifest,
         error = job.renew_lease() => Err(error),
         () = cancel => Err(BackupError::rejected("the backup was interrupted", "run it again")),
     };
@@ -94,7 +103,7 @@ pub async fn create(
                 .to_owned(),
         );
     }
-    Ok(Created { manifest, notes })
+    Ok(Created { manifest, notes, lag })
 }
 
 /// The newest backup of the same table, if it can be extended.
@@ -108,6 +117,10 @@ pub(crate) fn choose_base<'a>(
     let newest = backups.iter().rfind(of_source).filter(|_| chain_max > 1)?;
     if let State::Damaged { file, problem } = &newest.state {
         notes.push(format!("this is a full backup, because {file} {problem}"));
+        return None;
+    }
+    if newest.state == State::Partial {
+        notes.push(format!("this is a full backup, because {} is partial", newest.id));
         return None;
     }
     if newest.chain.len() + 1 >= chain_max {
@@ -164,7 +177,7 @@ impl Job<'_> {
         }
     }
 
-    async fn copy(&self, source: Source, parallel: usize) -> Result<Manifest> {
+    async fn copy(&self, source: Source, options: CreateOptions, gap: Option<String>) -> Result<Manifest> {
         let keys = || self.info.split_at.iter().cloned().map(Bytes::from);
         let bounds = [Bytes::new()]
             .into_iter()
@@ -172,11 +185,13 @@ impl Job<'_> {
             .zip(keys().map(Some).chain([None]));
         let copies = stream::iter(bounds.enumerate())
             .map(|(number, (start, end))| self.copy_part(number, RowRange { start, end }));
-        let mut parts: Vec<Part> = copies.buffer_unordered(parallel.max(1)).try_collect().await?;
+        let mut parts: Vec<Part> = copies.buffer_unordered(options.parallel.max(1)).try_collect().await?;
         // A family that is dropped while the last page is read has lost cells, although no page shows the change.
-        if self.admin.get_table(&self.info.name).await?.families != self.info.families {
+        let info = self.admin.get_table(&self.info.name).await?;
+        if info.families != self.info.families {
             return Err(self.families_changed());
         }
+        let at_end = Coverage::check(&self.admin, &info, &source.region, options.allow_incomplete).await?;
         parts.sort_by(|a, b| a.rows.start.cmp(&b.rows.start));
         let manifest = {
             let totals = self.totals.borrow();
@@ -184,6 +199,7 @@ impl Job<'_> {
                 id: self.id.clone(),
                 source,
                 chain: if totals.needs_base { self.chain() } else { Vec::new() },
+                partial: gap.or(at_end.gap),
                 finished_ms: now_ms(),
                 cells: totals.cells,
                 bytes: totals.bytes,

@@ -16,6 +16,8 @@ const CONCURRENCY: usize = 8;
 pub enum State {
     /// It has a manifest, and all files of its chain exist with the right sizes.
     Complete,
+    /// Like `Complete`, but the region's copy of the table was incomplete. It is restored only by its ID.
+    Partial,
     /// It has no manifest, and was active in the last 15 minutes. It may still finish.
     Running,
     /// It has no manifest, and has failed or stopped.
@@ -43,10 +45,10 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// The manifest of a complete backup, or else the reason why it cannot be used.
+    /// The manifest of a complete or partial backup, or else the reason why it cannot be used.
     pub fn complete(&self) -> Result<&Manifest> {
         match (&self.state, &self.manifest) {
-            (State::Complete, Some(manifest)) => Ok(manifest),
+            (State::Complete | State::Partial, Some(manifest)) => Ok(manifest),
             (State::Damaged { file, problem }, _) => Err(BackupError::Damaged {
                 file: file.clone(),
                 problem: problem.clone(),
@@ -75,7 +77,7 @@ pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
     let inspected: Vec<Option<Backup>> = inspected.try_collect().await?;
     let mut backups: Vec<Backup> = inspected.into_iter().flatten().collect();
     for at in 0..backups.len() {
-        if backups[at].state != State::Complete {
+        if !matches!(backups[at].state, State::Complete | State::Partial) {
             continue;
         }
         let flaw = |id: &BackupId| match backups.iter().find(|other| other.id == *id).map(|other| &other.state) {
@@ -93,23 +95,35 @@ pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
 
 /// The state of a backup's own files; `None` if it has none. Some object stores keep listing an emptied directory.
 async fn inspect(store: &Store, id: BackupId) -> Result<Option<Backup>> {
-    let found = store.get(&id, LEASE).await?;
-    let active_ms = found.as_ref().map_or(id.started_ms(), |(_, modified_ms)| *modified_ms);
-    let lease = found.and_then(|(bytes, _)| open::<Lease>(&bytes).ok());
-    let is_running = now_ms() - active_ms < LEASE_MS && lease.as_ref().is_none_or(|lease| !lease.released);
     let (state, manifest) = match Manifest::load(store, &id).await {
         Ok(Some(manifest)) => {
+            let intact = match manifest.partial {
+                Some(_) => State::Partial,
+                None => State::Complete,
+            };
             let checked = manifest.check_sizes(store).await;
-            (checked.map(|()| State::Complete).or_else(damage)?, Some(manifest))
+            (checked.map(|()| intact).or_else(damage)?, Some(manifest))
         }
         Ok(None) if store.sizes(&id).await?.is_empty() => return Ok(None),
-        Ok(None) if is_running => (State::Running, None),
         Ok(None) => (State::Incomplete, None),
         Err(error) => (damage(error)?, None),
     };
-    let chain = match &manifest {
-        Some(manifest) => manifest.chain.clone(),
-        None => lease.map(|lease| lease.chain).unwrap_or_default(),
+    let (state, chain) = match &manifest {
+        Some(manifest) => (state, manifest.chain.clone()),
+        None => {
+            // The lease is written first, and read after the other files. If it is missing, a prune has removed it.
+            let found = store.get(&id, LEASE).await?;
+            let is_fresh = found
+                .as_ref()
+                .is_some_and(|(_, modified_ms)| now_ms() - modified_ms < LEASE_MS);
+            let lease = found.and_then(|(bytes, _)| open::<Lease>(&bytes).ok());
+            let is_held = is_fresh && lease.as_ref().is_none_or(|lease| !lease.released);
+            let state = match state {
+                State::Incomplete if is_held => State::Running,
+                other => other,
+            };
+            (state, lease.map(|lease| lease.chain).unwrap_or_default())
+        }
     };
     Ok(Some(Backup {
         id,
@@ -119,9 +133,14 @@ async fn inspect(store: &Store, id: BackupId) -> Result<Option<Backup>> {
     }))
 }
 
-/// The backup with this ID, or else the newest finished one. That may be damaged: an older one is never chosen in its
-/// place. Without an ID, the list must be of one table.
-pub fn select<'a>(store: &Store, backups: &'a [Backup], id: Option<&BackupId>) -> Result<&'a Backup> {
+/// The backup with this ID, or else the newest finished one that is not partial. That may be damaged: an older one is
+/// never chosen in its place. Without an ID, the list must be of one table, and of one region unless `region` is given.
+pub fn select<'a>(
+    store: &Store,
+    backups: &'a [Backup],
+    id: Option<&BackupId>,
+    region: Option<&str>,
+) -> Result<&'a Backup> {
     let (url, list) = (store.url(), format!("tidemark backup list --from {}", store.url()));
     if let Some(id) = id {
         let found = backups.iter().find(|backup| backup.id == *id);
@@ -135,6 +154,30 @@ pub fn select<'a>(store: &Store, backups: &'a [Backup], id: Option<&BackupId>) -
         return Err(BackupError::rejected(message, "add --source TABLE or --backup ID"));
     }
     let is_finished = |backup: &&Backup| matches!(backup.state, State::Complete | State::Damaged { .. });
-    let newest = backups.iter().rfind(is_finished);
-    newest.ok_or_else(|| BackupError::rejected(format!("{url} has no complete backup to choose"), list))
+    let manifests = backups.iter().filter_map(|backup| backup.manifest.as_ref());
+    let mut regions: Vec<&str> = manifests.map(|manifest| manifest.source.region.as_str()).collect();
+    regions.sort_unstable();
+    regions.dedup();
+    // After a failover, the newest backup may be that of the old primary.
+    if region.is_none() && regions.len() > 1 {
+        let message = format!(
+            "{url} has backups of the table from several regions: {}",
+            regions.join(", ")
+        );
+        return Err(BackupError::rejected(
+            message,
+            "add --source-region REGION or --backup ID",
+        ));
+    }
+    // A backup with an unreadable manifest may be the region's newest, so it is not skipped.
+    let qualifies = |backup: &&Backup| {
+        backup.manifest.as_ref().is_none_or(|manifest| {
+            manifest.partial.is_none() && region.is_none_or(|region| manifest.source.region == region)
+        })
+    };
+    let newest = backups.iter().filter(qualifies).rfind(is_finished);
+    let from = region
+        .map(|region| format!(" from region {region}"))
+        .unwrap_or_default();
+    newest.ok_or_else(|| BackupError::rejected(format!("{url} has no complete backup{from} to choose"), list))
 }

@@ -10,11 +10,13 @@
 //! | `store` | the location: URLs, checksummed reads and writes |
 //! | `id`, `manifest`, `page` | the names and formats of the files |
 //! | `inventory` | which backups a location holds, and their state |
+//! | `coverage` | whether the region's copy of the table is complete |
 //! | `create` | full and incremental backups |
 //! | `merge` | turns a chain of backups into the table's cells |
 //! | `restore` | writes them to a temporary table, and renames it |
 //! | `verify`, `prune` | checking and removing backups |
 
+mod coverage;
 mod create;
 mod error;
 mod id;
@@ -29,6 +31,7 @@ mod store;
 mod tests;
 mod verify;
 
+pub use coverage::StandbyLag;
 pub use create::{CHAIN_DEFAULT, CreateOptions, Created, create};
 pub use error::{BackupError, Result};
 pub use id::BackupId;

@@ -30,7 +30,7 @@ pub struct Source {
     pub table_id: u64,
 }
 
-/// Describes a complete backup. It is written after all other files.
+/// Describes a finished backup. It is written after all other files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The backup's ID.
@@ -39,6 +39,9 @@ pub struct Manifest {
     pub source: Source,
     /// The earlier backups that a restore needs, oldest first. Empty for a full backup.
     pub chain: Vec<BackupId>,
+    /// Why the region's copy of the table was incomplete, if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partial: Option<String>,
     /// When the backup ended, in milliseconds since the Unix epoch.
     pub finished_ms: i64,
     /// The cells in this backup's own files.

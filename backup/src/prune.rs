@@ -3,9 +3,13 @@
 use crate::error::{BackupError, Result};
 use crate::id::BackupId;
 use crate::inventory::{Backup, State, list};
-use crate::manifest::{MANIFEST, Source};
+use crate::manifest::{LEASE, MANIFEST, Source};
 use crate::store::Store;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The files that are removed first, in order. After an interruption, a lease without a manifest would look like a
+/// running backup, and a manifest without its data like a damaged one.
+pub(crate) const REMOVED_FIRST: [&str; 2] = [LEASE, MANIFEST];
 
 /// Which backups to keep. Running backups, and the chains of all that are kept, are always kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,13 +75,14 @@ fn by_policy(backups: &[Backup], newest: usize, since_ms: Option<i64>) -> Vec<&B
     let mut wanted = Vec::new();
     for backup in backups.iter().rev() {
         // A damaged backup may be repairable, so it stays until enough complete ones follow it. One with an unreadable
-        // manifest has no source, so it stays until it is named.
+        // manifest has no source, so it stays until it is named. A partial one may have the only copy of some
+        // writes, so it stays as long as a damaged one.
         let newer = newer_complete.entry(source_of(backup)).or_default();
         let is_recent = *newer < newest || since_ms.is_some_and(|since| backup.id.started_ms() >= since);
         *newer += usize::from(backup.state == State::Complete);
         match backup.state {
             State::Running => wanted.push(backup),
-            State::Complete | State::Damaged { .. } if is_recent => wanted.push(backup),
+            State::Complete | State::Partial | State::Damaged { .. } if is_recent => wanted.push(backup),
             _ => {}
         }
     }
@@ -119,7 +124,9 @@ pub async fn prune(
     let mut ids = plan_prune(&list(store, table).await?, retention)?.remove;
     ids.retain(|id| plan.remove.contains(id));
     for id in &ids {
-        store.delete(id, vec![MANIFEST.to_owned()]).await?;
+        for name in REMOVED_FIRST {
+            store.delete(id, vec![name.to_owned()]).await?;
+        }
         store.delete_all(id).await?;
     }
     Ok(ids)

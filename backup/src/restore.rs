@@ -8,10 +8,12 @@ use crate::page::PageReader;
 use crate::store::Store;
 use crate::{Meter, Progress};
 use futures::{StreamExt, TryStreamExt, stream};
+use std::cell::Cell;
 use std::time::Duration;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::names::check_name;
-use tidemark_client::{Admin, Client, Family, RowMutation, Table, TableChange, TableSpec, now_micros};
+use tidemark_base::{Error, ErrorKind};
+use tidemark_client::{Admin, Client, ClientError, Family, RowMutation, Table, TableChange, TableSpec, now_micros};
 
 /// A request is sent once it has this size or this many cells. A large row takes several.
 const BATCH_BYTES: usize = 2 << 20;
@@ -57,7 +59,8 @@ pub async fn restore(
 ) -> Result<Restored> {
     let (admin, name) = (client.admin().in_region_at(0)?, &options.table);
     check_name("table", name).map_err(|error| BackupError::rejected(error.message(), error.next_action()))?;
-    let mut names: Vec<String> = admin.list_tables().await?.into_iter().map(|table| table.name).collect();
+    let tables = admin.list_tables().await.map_err(explain_denial)?;
+    let mut names: Vec<String> = tables.into_iter().map(|table| table.name).collect();
     if names.contains(name) {
         let message = format!("table {name} exists, and a restore never changes an existing table");
         return Err(BackupError::rejected(message, "choose another name with --table"));
@@ -70,6 +73,7 @@ pub async fn restore(
         table: client.table(&spec.name).in_region_at(0)?,
         meter: Meter::new(manifest.parts.len(), progress),
         now_micros: now_micros(),
+        may_exist: Cell::new(true),
         store,
         manifest,
         chain,
@@ -81,8 +85,19 @@ pub async fn restore(
             leftovers: names,
             ..restored
         }),
-        Err(error) => Err(clean_up(&admin, &job.spec.name, error).await),
+        Err(error) if job.may_exist.get() => Err(clean_up(&admin, &job.spec.name, error).await),
+        Err(error) => Err(error),
     }
+}
+
+/// The server would advise a grant on the temporary table, whose name is random.
+fn explain_denial(error: ClientError) -> BackupError {
+    if error.kind() != ErrorKind::PermissionDenied {
+        return error.into();
+    }
+    let denial = Error::new(error.kind(), error.reason(), "a restore needs admin on the cluster")
+        .action("ask a cluster admin to run: tidemark access grant admin --to PRINCIPAL --all-tables");
+    BackupError::Client(denial.into())
 }
 
 /// Drops the temporary table, and extends the error if that fails.
@@ -135,13 +150,18 @@ struct Job<'a> {
     table: Table,
     options: &'a RestoreOptions,
     now_micros: i64,
+    /// False once the creation of the temporary table has been denied.
+    may_exist: Cell<bool>,
     meter: Meter<'a>,
 }
 
 impl Job<'_> {
     async fn run(&self, admin: &Admin, cancel: impl Future<Output = ()>) -> Result<Restored> {
         let load = async {
-            let created = admin.create_table(self.spec.clone()).await?;
+            let created = admin.create_table(self.spec.clone()).await.map_err(|error| {
+                self.may_exist.set(error.kind() != ErrorKind::PermissionDenied);
+                explain_denial(error)
+            })?;
             let parts = stream::iter(&self.manifest.parts).map(|part| self.load_part(part));
             let parts = parts.buffer_unordered(self.options.parallel.max(1));
             Ok::<_, BackupError>((created.id, parts.try_collect::<Vec<Restored>>().await?))

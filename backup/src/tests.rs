@@ -4,6 +4,7 @@ use crate::create::choose_base;
 use crate::manifest::{LEASE, Lease, MANIFEST, Part, Piece, StoredFamily, open, seal};
 use crate::merge::{Sink, merge};
 use crate::page::{PageReader, PageWriter, Replaced, bucket_of};
+use crate::prune::REMOVED_FIRST;
 use crate::restore::table_spec;
 use crate::{Backup, BackupId, Manifest, RestoreOptions, Result, Retention, Source, State, Store};
 use crate::{list, plan_prune, prune, select, verify};
@@ -54,6 +55,7 @@ fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
             table_id: 1,
         },
         chain: chain.iter().map(|earlier| earlier.id.clone()).collect(),
+        partial: None,
         finished_ms: started_ms,
         cells: 0,
         bytes: 0,
@@ -306,7 +308,7 @@ async fn every_damaged_or_missing_file_is_named() {
                 None => std::fs::remove_file(&path).unwrap(),
             }
             let all = list(&store, None).await.unwrap();
-            let chosen = select(&store, &all, None).unwrap();
+            let chosen = select(&store, &all, None, None).unwrap();
             let verified = verify(&store, &all, &[chosen], 2, &|_| {}).await.unwrap();
             assert_eq!(
                 (&verified[0].id, verified[0].problems.len()),
@@ -360,7 +362,7 @@ async fn prune_keeps_chains_and_running_backups() {
     );
 
     let all = list(&store, None).await.unwrap();
-    assert_eq!(select(&store, &all, None).unwrap().id, newest.id);
+    assert_eq!(select(&store, &all, None, None).unwrap().id, newest.id);
     for id in [&running, &base_of_running.id, &full.id] {
         assert!(
             plan_prune(&all, &Retention::AllExcept(vec![id.clone()])).is_err(),
@@ -412,7 +414,60 @@ fn neither_a_damaged_backup_nor_another_table_displaces_the_last_good_one() {
     assert!(plan_prune(&all, &retention).unwrap().remove.is_empty());
     let named = plan_prune(&all, &Retention::AllExcept(vec![all[0].id.clone()])).unwrap();
     assert_eq!((named.remove.len(), named.emptied.len()), (1, 1));
-    assert!(select(&memory(), &all[..2], None).unwrap().complete().is_err());
+    assert!(select(&memory(), &all[..2], None, None).unwrap().complete().is_err());
+}
+
+#[tokio::test]
+async fn a_partial_backup_is_no_base_no_default_and_displaces_nothing() {
+    let store = memory();
+    let good = small_backup(&store, 1, &[]).await;
+    let mut partial = manifest(2, &[]);
+    partial.partial = Some("it lacks data".into());
+    write(&store, &mut partial, &Replaced::default(), Vec::new()).await;
+    assert_eq!(states(&store).await, [State::Complete, State::Partial]);
+
+    let all = list(&store, None).await.unwrap();
+    assert_eq!(choose_base(&all, &good.source, 9, &mut Vec::new()), None);
+    let chosen = |id| select(&store, &all, id, None).unwrap().complete().unwrap();
+    assert_eq!((chosen(None), chosen(Some(&partial.id))), (&good, &partial));
+    let retention = Retention::Policy {
+        newest: 1,
+        since_ms: None,
+    };
+    assert!(plan_prune(&all, &retention).unwrap().remove.is_empty());
+    small_backup(&store, 3, &[]).await;
+    let plan = plan_prune(&list(&store, None).await.unwrap(), &retention).unwrap();
+    assert_eq!(plan.remove, [partial.id.clone(), good.id.clone()]);
+}
+
+#[tokio::test]
+async fn a_restore_does_not_choose_between_regions() {
+    let store = memory();
+    let east = small_backup(&store, 1, &[]).await;
+    let mut west = manifest(2, &[]);
+    west.source.region = "west".into();
+    write(&store, &mut west, &Replaced::default(), Vec::new()).await;
+    let all = list(&store, None).await.unwrap();
+    let chosen = |id, region| select(&store, &all, id, region).map(|backup| &backup.id);
+    assert!(chosen(None, None).unwrap_err().action().contains("--source-region"));
+    assert_eq!(chosen(None, Some("east")).unwrap(), &east.id);
+    assert_eq!(chosen(Some(&west.id), None).unwrap(), &west.id);
+    assert!(chosen(None, Some("north")).is_err());
+}
+
+#[tokio::test]
+async fn an_interrupted_prune_leaves_no_running_backup() {
+    let store = memory();
+    let id = small_backup(&store, crate::now_ms(), &[]).await.id;
+    let lease = Lease {
+        chain: Vec::new(),
+        released: false,
+    };
+    store.put(&id, LEASE, seal(&lease).unwrap()).await.unwrap();
+    for (name, state) in REMOVED_FIRST.into_iter().zip([State::Complete, State::Incomplete]) {
+        store.delete(&id, vec![name.to_owned()]).await.unwrap();
+        assert_eq!(states(&store).await, [state]);
+    }
 }
 
 #[tokio::test]

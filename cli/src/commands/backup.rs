@@ -56,6 +56,9 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", default_value_t = CHAIN_DEFAULT as u16)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
     max_chain: u16,
+    /// Back up this region's copy even if it is incomplete, and mark the backup as partial
+    #[arg(long)]
+    allow_incomplete: bool,
     #[command(flatten)]
     parallel: Parallel,
 }
@@ -97,8 +100,8 @@ impl Location {
 #[command(
     before_help = "Examples:\n  tidemark backup list --from s3://backups/tidemark",
     after_help = "\
-A backup is complete, running, incomplete or damaged. This checks that files exist and have the right size; tidemark \
-backup verify reads them. It needs no cluster."
+A backup is complete, partial, running, incomplete or damaged. This checks that files exist and have the right size; \
+tidemark backup verify reads them. It needs no cluster."
 )]
 pub(crate) struct List {
     #[command(flatten)]
@@ -173,9 +176,12 @@ pub(crate) struct Restore {
     /// Name of the new table, which must not exist
     #[arg(long, value_name = "NEW")]
     table: String,
-    /// The backup to restore [default: the newest finished one]
+    /// The backup to restore [default: the newest finished one that is not partial]
     #[arg(long, value_name = "ID")]
     backup: Option<BackupId>,
+    /// Choose among the backups of this region; required if the location has several
+    #[arg(long, value_name = "REGION", conflicts_with = "backup")]
+    source_region: Option<String>,
     /// Create the families without TTLs, which also restores the cells that have expired since the backup
     #[arg(long)]
     no_ttl: bool,
@@ -255,12 +261,20 @@ fn started(id: &BackupId) -> String {
     format_time(id.started_ms() * 1_000)
 }
 
+fn warn_if_partial(manifest: &Manifest) {
+    if let Some(gap) = &manifest.partial {
+        let (id, region) = (&manifest.id, &manifest.source.region);
+        eprintln!("warning: backup {id} is partial, because the copy in {region} was incomplete: {gap}");
+    }
+}
+
 async fn create(create: Create, context: &Context) -> Result<()> {
     let store = Store::open(&create.to)?;
     let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
     let options = CreateOptions {
         chain_max: if create.full { 1 } else { create.max_chain.into() },
         parallel: create.parallel.get(),
+        allow_incomplete: create.allow_incomplete,
     };
     let progress = show_progress("copied");
     let created = backups::create(&client, &create.table, &store, options, &progress, interrupted()?).await?;
@@ -268,6 +282,16 @@ async fn create(create: Create, context: &Context) -> Result<()> {
         eprintln!("note: {note}");
     }
     let manifest = &created.manifest;
+    warn_if_partial(manifest);
+    if let Some(lag) = &created.lag {
+        let extent = match lag.complete_through_micros {
+            Some(micros) => format!("is complete only through {}", format_time(micros)),
+            None => "may lack writes, because the RPO is unknown".to_owned(),
+        };
+        let (region, primary, table) = (&manifest.source.region, &lag.primary, &create.table);
+        eprintln!("warning: {region} is a standby of {primary}, and the backup {extent}");
+        eprintln!("note: for the cause, run: tidemark replication status {table}");
+    }
     eprintln!("uploaded {} to {}", format_size(manifest.bytes), store.url());
     let fields = [
         ("backup", manifest.id.to_string().into()),
@@ -282,6 +306,7 @@ async fn create(create: Create, context: &Context) -> Result<()> {
 fn state_name(state: &State) -> &'static str {
     match state {
         State::Complete => "complete",
+        State::Partial => "partial",
         State::Running => "running",
         State::Incomplete => "incomplete",
         State::Damaged { .. } => "damaged",
@@ -321,7 +346,7 @@ async fn verify(verify: Verify, context: &Context) -> Result<()> {
     let (store, all) = verify.location.list().await?;
     let is_finished = |backup: &&Backup| !matches!(backup.state, State::Running | State::Incomplete);
     let chosen: Vec<&Backup> = match &verify.backup {
-        Some(id) => vec![backups::select(&store, &all, Some(id))?],
+        Some(id) => vec![backups::select(&store, &all, Some(id), None)?],
         None => all.iter().filter(is_finished).collect(),
     };
     if chosen.is_empty() {
@@ -400,6 +425,12 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
         }
         removed = backups::prune(&store, prune.location.source.as_deref(), &retention, &plan).await?;
     }
+    for running in all.iter().filter(|backup| backup.state == State::Running) {
+        eprintln!(
+            "note: {} and the backups that it builds on stay: it was active in the last 15 minutes, and may finish",
+            running.id
+        );
+    }
     let verb = if prune.dry_run { "would remove" } else { "removed" };
     eprintln!("{verb} {} of {} backups", removed.len(), all.len());
     let mut printer = Printer::stdout(context.format, &["backup"])?;
@@ -411,7 +442,8 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
 
 async fn restore(restore: Restore, context: &Context) -> Result<()> {
     let (store, all) = restore.location.list().await?;
-    let manifest = backups::select(&store, &all, restore.backup.as_ref())?.complete()?;
+    let region = restore.source_region.as_deref();
+    let manifest = backups::select(&store, &all, restore.backup.as_ref(), region)?.complete()?;
     let (id, source) = (&manifest.id, &manifest.source);
     let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
     eprintln!(
@@ -421,7 +453,9 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
         source.cluster,
         started(id)
     );
-    for newer in all.iter().filter(|other| restore.backup.is_none() && other.id > *id) {
+    warn_if_partial(manifest);
+    let is_skipped = |other: &&Backup| restore.backup.is_none() && other.id > *id && other.state != State::Complete;
+    for newer in all.iter().filter(is_skipped) {
         eprintln!("note: the newer backup {} is {}", newer.id, state_name(&newer.state));
     }
     let options = RestoreOptions {

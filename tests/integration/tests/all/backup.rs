@@ -299,6 +299,48 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
+    run_concurrently(async {
+        let cluster = TestCluster::two(1).await?;
+        cluster.add_peers().await?;
+        cluster.create(&[]).await?;
+        for row in 0..64 {
+            let value: Vec<u8> = (0..8 << 10)
+                .flat_map(|_| rand::random::<u128>().to_le_bytes())
+                .collect();
+            let put = RowMutation::new(format!("r{row:02}")).put(FAMILY, "v", 1, value);
+            cluster.table(0).mutate_row(put).await?;
+        }
+        let (east, west, location) = (cluster.cli(0)?, cluster.cli(1)?, Location(tempfile::tempdir()?));
+        let link = |verb, flags: &[&'static str]| [&["replication", verb, TABLE, "--peer", "west"][..], flags].concat();
+        east.ok(&link("enable", &["--copy-rate", "8KiB", "--no-wait"])).await?;
+        wait_for("the copy to be under way", TIMEOUT, || async {
+            let is_copying = cluster.link(0).await?.sync.is_some_and(|sync| sync.bytes_sent > 0);
+            Ok((is_copying && cluster.link(1).await?.incomplete).then_some(()))
+        })
+        .await?;
+
+        let url = location.url();
+        let create = ["backup", "create", TABLE, "--to", &url, "--allow-incomplete"];
+        west.rejected(&create[..5], 1, &["COPY_INCOMPLETE", "--allow-incomplete"])
+            .await?;
+        west.ok(&create).await?;
+        let restore = ["backup", "restore", "--from", &url, "--table", "copy"];
+        west.rejected(&restore, 1, &["no complete backup"]).await?;
+
+        east.ok(&link("set", &["--copy-rate", "1GiB"])).await?;
+        wait_for("the copy to end", TIMEOUT, || async {
+            Ok((!cluster.link(1).await?.incomplete).then_some(()))
+        })
+        .await?;
+        ensure!(location.create(&west, "full").await?["cells"] == 64);
+        ensure!(location.states(&west).await? == ["partial", "complete"]);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_counts_the_cells_that_have_expired_and_can_keep_them() {
     run_concurrently(async {
         let cluster = TestCluster::one(1, "").await?;
