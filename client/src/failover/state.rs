@@ -268,6 +268,17 @@ impl Failover {
         !self.is_down(region, now) && self.regions[region].presence(table) == Some(Presence::Complete)
     }
 
+    /// Whether the table's primary gets its reads. An incomplete one does only if all copies are known to be
+    /// incomplete: it has at least the latest writes. Otherwise it may be a rebuilt region that is still nearly empty.
+    pub(crate) fn reads_from_primary(&self, primary: usize, table: &str, now: Instant) -> bool {
+        let is_incomplete = |region: &Region| region.presence(table) == Some(Presence::Incomplete);
+        let is_rolled_back = self.regions[primary]
+            .report(now)
+            .is_some_and(|report| report.rolled_back);
+        self.is_up(primary, table, now)
+            || (self.regions.iter().all(is_incomplete) && !is_rolled_back && !self.is_down(primary, now))
+    }
+
     /// Whether the region gets its weighted share of the table's rows.
     pub(crate) fn takes_share(&self, region: usize, table: &str, now: Instant) -> bool {
         self.is_up(region, table, now) && (region == self.active || !self.regions[region].recovering)

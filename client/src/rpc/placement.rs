@@ -3,7 +3,7 @@
 //! ```text
 //! a pinned handle                         its region
 //! a write that only the owner takes       the owner, whether it is reachable or not
-//! a read of an active-passive table       the primary, unless it is down
+//! a read of an active-passive table       the primary, unless it is down or another copy may be more complete
 //! a row of a table with region weights    the row's region among those that are up
 //! anything else                           the active region
 //! ```
@@ -172,7 +172,9 @@ impl Shared {
             Some((region, mode, is_hint)) if idempotency != Idempotency::ReadOnly => {
                 (route.region, route.via) = (region, Via::Owner { mode, is_hint });
             }
-            Some((region, ..)) if self.read_failover(|failover, now| failover.is_up(region, table, now)) => {
+            Some((region, ..))
+                if self.read_failover(|failover, now| failover.reads_from_primary(region, table, now)) =>
+            {
                 (route.region, route.via) = (region, Via::Preferred);
             }
             _ => {}

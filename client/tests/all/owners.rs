@@ -91,6 +91,20 @@ async fn a_client_without_the_owner_fails_at_once_and_names_it() {
 }
 
 #[tokio::test]
+async fn reads_stay_with_an_incomplete_primary_unless_a_standby_is_complete() {
+    for standby_is_incomplete in [true, false] {
+        let [east, west] = regions(ActivePassive, "west");
+        west.fill(1);
+        west.state.lock().incomplete = true;
+        east.state.lock().incomplete = standby_is_incomplete;
+        let options = options(&[&east, &west]).probe_timeout(Duration::from_secs(10));
+        let table = Client::connect(options.build().unwrap()).await.unwrap().table("t");
+        assert_eq!(table.mutate_row(once("a")).await.unwrap().region, "west");
+        assert_eq!(table.get("row-000").await.unwrap().is_some(), standby_is_incomplete);
+    }
+}
+
+#[tokio::test]
 async fn only_conditional_writes_go_to_the_home_region() {
     let [east, west] = regions(ActiveActive, "west");
     let table = table(&[&east, &west]).await;

@@ -176,6 +176,7 @@ pub struct LinkRecord {
     /// would not, because a clock can be set back.
     pub link: u64,
     /// The table's id at the peer, known once the link is enabled. A table re-created there has another id.
+    /// `None` again once the peer is known to have been rebuilt.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub peer_table: Option<TableId>,
     /// Set once either side is known to have lost data that the other has seen. Such a link ships and accepts nothing,
@@ -316,7 +317,31 @@ impl TableRecord {
 
     /// True if this region lacks data of a peer that the feed will not bring. Clients do not fail over to such a copy.
     pub fn is_incomplete(&self) -> bool {
-        self.links.values().any(|link| link.incomplete)
+        self.links.values().any(|link| self.lacks_data(link))
+    }
+
+    /// True if this region lacks data of the link's peer that the feed will not bring. That includes a standby whose
+    /// link with the primary has expired, on either side, unless the primary was rebuilt or rolled back.
+    pub fn lacks_data(&self, link: &LinkRecord) -> bool {
+        let is_cut_off = link.expired && link.peer_table.is_some() && link.rolled_back != Some(RolledBack::Peer);
+        link.incomplete || (is_cut_off && self.primary() == Some(link.peer))
+    }
+
+    /// True if `here` became the primary by a failover, and lacks nothing but writes of the regions that it replaced.
+    /// Its copy is then still the one to read: no other has its writes, and it served without those before.
+    pub fn lacks_only_late_writes(&self, here: RegionId) -> bool {
+        let was_filled = self.sync.as_ref().is_some_and(|round| round.completed > 0);
+        let is_promoted = |ours: &&Ownership| self.primary() == Some(here) && ours.late_below > 0 && was_filled;
+        self.ownership.as_ref().filter(is_promoted).is_some_and(|ours| {
+            let mut lacking = self.links.iter().filter(|(_, link)| self.lacks_data(link));
+            lacking.all(|(peer, _)| ours.former_owners.contains(peer))
+        })
+    }
+
+    /// The owner of an active-passive table, unless that is this region and it is being rebuilt.
+    pub fn primary(&self) -> Option<RegionId> {
+        let is_primary = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive && !ours.restoring;
+        self.ownership.as_ref().filter(is_primary).map(|ours| ours.owner)
     }
 
     /// The ownership in force. An active-active table without links has none: this region takes all its writes. A

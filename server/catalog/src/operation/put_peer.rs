@@ -56,7 +56,10 @@ pub(super) fn bind(state: &mut CatalogState, member: &RoundMember, may_rebind: b
             return Err(other_cluster);
         }
         for table in state.view.tables.values_mut() {
-            if let Some(link) = table.links.get(name).map(|link| link.link) {
+            if let Some(record) = table.links.get_mut(name) {
+                // The peer's table is gone, so a standby has nothing more to miss.
+                record.peer_table = None;
+                let link = record.link;
                 set_link::expire(table, name, link, false);
             }
         }

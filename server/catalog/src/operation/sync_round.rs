@@ -105,10 +105,14 @@ fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
     let completed = earlier.as_ref().map_or(0, |round| round.completed);
     let mut assumed = earlier.map(|round| round.assumed).unwrap_or_default();
     assumed.retain(|peer| table.links.get(peer).is_some_and(|link| !link.expired));
+    // A rebuilt primary has nothing that its standbys could lack.
+    let rebuilds_owner = join.plan.ownership.as_ref().is_some_and(|planned| planned.restoring);
     let is_new = |member: &&RoundMember| member.name != here.name && !here.kept.contains_key(&member.name);
     for member in join.plan.members.iter().filter(is_new) {
         let old = table.links.get(&member.name);
-        let lacks_data = old.is_some_and(|old| old.incomplete || old.rolled_back == Some(RolledBack::Here));
+        let lacks_data = old.is_some_and(|old| {
+            old.incomplete || old.rolled_back == Some(RolledBack::Here) || (table.lacks_data(old) && !rebuilds_owner)
+        });
         let assumes = !lacks_data && here.role == MemberRole::Joining;
         if assumes {
             assumed.push(member.name.clone());

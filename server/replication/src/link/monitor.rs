@@ -123,7 +123,7 @@ impl Monitor {
             // The intact region must run the resync, also if the link has expired since.
             (true, Some(side)) => Some((StreamState::Expired, Cause::rolled_back(side, here, peer))),
             (false, Some(side)) => Some((StreamState::Blocked, Cause::rolled_back(side, here, peer))),
-            (true, None) => Some((StreamState::Expired, Cause::expired(link.expired_by_peer, here, peer))),
+            (true, None) => Some((StreamState::Expired, Cause::expired(table, link, here, peer))),
             (false, None) => {
                 let denial = self.grants.check(peer, &table.name).err();
                 denial.map(|denial| (StreamState::Blocked, Cause::from_error(&denial)))

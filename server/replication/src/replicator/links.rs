@@ -63,8 +63,9 @@ impl Replicator {
     /// Resumes shipping where it was paused. Fails with `LINK_STALE` if the link has expired.
     pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
         let view = self.inner.catalog.view();
-        if let Some(link) = view.table_or_error(table)?.links.get(peer).filter(|link| link.expired) {
-            let cause = Cause::expired(link.expired_by_peer, &view.region_name, peer);
+        let record = view.table_or_error(table)?;
+        if let Some(link) = record.links.get(peer).filter(|link| link.expired) {
+            let cause = Cause::expired(record, link, &view.region_name, peer);
             let error = Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, cause.message(peer));
             return Err(error.action(cause.action(table, peer)));
         }

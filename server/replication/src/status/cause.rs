@@ -4,7 +4,7 @@
 
 use crate::link::home::MOVE_ACTION;
 use tidemark_base::{Error, ErrorKind, Reason};
-use tidemark_catalog::RolledBack;
+use tidemark_catalog::{LinkRecord, RolledBack, TableRecord};
 
 /// Why a stream is blocked or degraded. String payloads hold the underlying error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +64,8 @@ pub enum Cause {
         region: String,
         /// The region that the backlog was for.
         behind: String,
+        /// True if `behind` is the table's primary. The resync should run there, so that its data prevails.
+        behind_is_primary: bool,
     },
     /// The node that leads the tablet may belong to a copy of the cluster (INV-45).
     Moved(String),
@@ -99,11 +101,20 @@ impl Cause {
     }
 
     /// The cause of an expired link between the regions `here` and `peer`.
-    pub fn expired(by_peer: bool, here: &str, peer: &str) -> Cause {
-        let (region, behind) = if by_peer { (peer, here) } else { (here, peer) };
+    pub fn expired(table: &TableRecord, link: &LinkRecord, here: &str, peer: &str) -> Cause {
+        let (region, behind) = if link.expired_by_peer {
+            (peer, here)
+        } else {
+            (here, peer)
+        };
+        // A link without a peer table may lead to a rebuilt primary, which has nothing.
+        let owner = table
+            .owner()
+            .filter(|_| table.primary().is_some() && link.peer_table.is_some());
         Cause::Expired {
             region: region.to_owned(),
             behind: behind.to_owned(),
+            behind_is_primary: owner.is_some_and(|owner| owner.owner_name == behind),
         }
     }
 
@@ -227,7 +238,7 @@ impl Cause {
             Cause::RolledBack { region, intact } => {
                 format!("{region} was rolled back: it has lost data that it had exchanged with {intact}")
             }
-            Cause::Expired { region, behind } => format!(
+            Cause::Expired { region, behind, .. } => format!(
                 "{region} dropped its backlog for {behind}, which exceeded its budget or nearly filled a disk, or \
                  {behind} was rebuilt; neither region ships to the other"
             ),
@@ -278,10 +289,17 @@ impl Cause {
                 "move the clients of {table} to {intact}, and run in region {intact}: tidemark replication resync \
                  {table} --peer {region} --yes"
             ),
-            Cause::Expired { region, behind } => {
-                format!(
-                    "when both regions are up, run in {region}: tidemark replication resync {table} --peer {behind}"
-                )
+            Cause::Expired {
+                region,
+                behind,
+                behind_is_primary,
+            } => {
+                let (at, other) = if *behind_is_primary {
+                    (behind, region)
+                } else {
+                    (region, behind)
+                };
+                format!("when both regions are up, run in {at}: tidemark replication resync {table} --peer {other}")
             }
             Cause::Moved(_) => MOVE_ACTION.to_owned(),
             Cause::FeedTrimmed { .. } => format!(

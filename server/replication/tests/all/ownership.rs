@@ -314,6 +314,45 @@ async fn ownership_crosses_an_expired_link_and_survives_the_resync() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deposed_primary_with_an_expired_link_is_incomplete_until_a_resync_in_either_region() {
+    for in_primary in [true, false] {
+        let (wires, east, west) = linked(19, ActivePassive).await;
+        let table = |region: &Region| tidemark_catalog::TableRecord::clone(region.view().table("t").unwrap());
+        partition(&wires, "east", "west", true);
+        let expire = Command::SetLink {
+            table: "t".into(),
+            peer: "west".into(),
+            change: LinkChange::Expire {
+                link: table(&east).links["west"].link,
+            },
+        };
+        east.catalog.execute(expire).await.unwrap();
+        west.replicator.failover("t", false, true).await.unwrap();
+        for region in [&east, &west] {
+            region.table_ready("t").await;
+        }
+        west.put("t", "a", "m", "new").await;
+        east.put("t", "late", "m", "old").await;
+        let before = west.cells("t").len();
+        assert!(!table(&east).is_incomplete());
+
+        partition(&wires, "east", "west", false);
+        until_owner(&west, &[&east, &west]).await;
+        until("west learns of the expiry", || table(&west).is_incomplete()).await;
+        assert!(table(&east).is_incomplete() && !table(&east).lacks_only_late_writes(east.view().region));
+        assert!(table(&west).lacks_only_late_writes(west.view().region) && takes(&west, WriteKind::Plain));
+
+        let (here, peer) = if in_primary { (&west, "east") } else { (&east, "west") };
+        here.replicator.resync("t", peer, false).await.unwrap();
+        let is_complete = || !table(&east).is_incomplete() && !table(&west).is_incomplete();
+        until("both are complete", is_complete).await;
+        until_equal("t", &[&east, &west]).await;
+        assert_eq!(west.cells("t").len(), before + 1);
+        until_owner(&west, &[&east, &west]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_mode_changes_on_a_live_table() {
     let (wires, east, west) = linked(10, ActiveActive).await;
     let passive = west.replicator.set_mode("t", ActivePassive).await.unwrap();

@@ -66,6 +66,6 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         replica_sets: replica_sets.collect(),
         writable,
         ownership: table.owner().map(convert::dr::ownership),
-        incomplete: table.is_incomplete(),
+        incomplete: table.is_incomplete() && !table.lacks_only_late_writes(view.region),
     }
 }

@@ -86,6 +86,29 @@ proptest! {
     }
 }
 
+#[test]
+fn a_standby_with_an_expired_link_is_incomplete_unless_the_primary_was_rebuilt() {
+    for (mode, owner) in [(ActivePassive, WEST), (ActivePassive, EAST), (ActiveActive, WEST)] {
+        let mut fixture = Fixture::copying(first(mode, owner));
+        fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
+        let expire = Command::SetLink {
+            table: "t".into(),
+            peer: "west".into(),
+            change: LinkChange::Expire {
+                link: fixture.table("t").links["west"].link,
+            },
+        };
+        fixture.run(expire).unwrap();
+        let is_standby = (mode, owner) == (ActivePassive, WEST);
+        assert_eq!(fixture.table("t").is_incomplete(), is_standby);
+
+        let mut rebuilt = with_west(MemberRole::Source);
+        (rebuilt.members[1].cluster_id, rebuilt.resync) = ("rebuilt".into(), true);
+        fixture.run(join("other", 1, rebuilt)).unwrap();
+        assert!(!fixture.table("t").is_incomplete());
+    }
+}
+
 /// INV-80.
 #[test]
 fn the_first_of_commit_and_abort_decides() {

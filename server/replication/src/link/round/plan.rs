@@ -3,7 +3,7 @@
 use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
-use tidemark_catalog::{LinkRecord, MemberRole, RolledBack, RoundMember, RoundPlan, SyncRecord};
+use tidemark_catalog::{LinkRecord, MemberRole, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord};
 
 /// The states of all regions of a table.
 pub(crate) struct Survey {
@@ -81,7 +81,7 @@ impl Survey {
         };
         let what = if link.expired { "has expired" } else { "was rolled back" };
         let message = format!("the link between {} and {} {what}", one.name, other.name);
-        let (good, behind) = match self.lacks_data(one, other) {
+        let (good, behind) = match self.lacks_data(one, other) && !(link.expired && self.is_primary(one)) {
             true => (other, one),
             false => (one, other),
         };
@@ -109,8 +109,18 @@ impl Survey {
             (ours, theirs) => {
                 ours.is_some_and(|link| link.incomplete || link.rolled_back == Some(RolledBack::Here))
                     || theirs.is_some_and(|link| link.has_given_up() || link.rolled_back == Some(RolledBack::Peer))
+                    || (ours.is_some_and(|link| link.expired) && self.is_primary(other))
             }
         }
+    }
+
+    /// True if `member` is an intact primary, and no member knows of a successor.
+    fn is_primary(&self, member: &MemberState) -> bool {
+        let epoch = |member: &MemberState| Some(member.table.as_ref()?.ownership.as_ref()?.epoch);
+        member.table.as_ref().and_then(TableRecord::primary) == Some(RegionId(member.region))
+            && self.members.iter().all(|other| epoch(other) <= epoch(member))
+            && !self.is_rolled_back(member)
+            && !self.is_rebuilt(member)
     }
 
     /// A rollback affects all links of a region, although one of them may not have noticed yet.
@@ -250,6 +260,25 @@ mod tests {
         // Both gave up on their own.
         link_mut(&mut members, 1, 0).expired_by_peer = false;
         assert_eq!(planned(&reversed(&members), true), [(Source, 0), (Joining, 0)]);
+    }
+
+    #[test]
+    fn a_promoted_primary_may_resync_a_link_that_the_deposed_one_has_expired() {
+        let mode = tidemark_base::ReplicationMode::ActivePassive;
+        let first = tidemark_catalog::Ownership::default();
+        let first = first.next(RegionId(1), mode, (RegionId(1), "r0"), false).unwrap();
+        let second = first.next(RegionId(2), mode, (RegionId(2), "r1"), true).unwrap();
+        let mut members = mesh(2);
+        link_mut(&mut members, 0, 1).expired = true;
+        // The deposed primary does not know yet.
+        members[0].table.as_mut().unwrap().ownership = Some(first);
+        members[1].table.as_mut().unwrap().ownership = Some(second);
+        assert_eq!(planned(&reversed(&members), true), [(Source, 0), (Joining, 0)]);
+        for members in [members.clone(), reversed(&members)] {
+            assert_eq!(rejected(&members, false).1, resync_action("t", "r1", "r0"));
+        }
+        link_mut(&mut members, 0, 1).rolled_back = Some(RolledBack::Peer);
+        assert_eq!(rejected(&reversed(&members), true).0, Reason::ResyncWrongRegion);
     }
 
     #[test]
