@@ -377,14 +377,15 @@ pub trait Engine: Send + Sync {
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
     ) -> Result<Exported, EngineError>;
-    /// The distinct timestamps of a column's stored cells within `times`, visible or not, ascending.
+    /// The distinct timestamps of a column's stored cells within `times`, visible or not, ascending. Each comes with
+    /// the greatest commit timestamp among its cells.
     fn stored_timestamps(
         &self,
         row: &[u8],
         family: FamilyId,
         qualifier: &[u8],
         times: TimestampRange,
-    ) -> Result<Vec<i64>, EngineError>;
+    ) -> Result<Vec<(i64, CommitTs)>, EngineError>;
     /// The timestamps and commit timestamp of every stored tombstone that applies to a column.
     fn column_tombstones(
         &self,

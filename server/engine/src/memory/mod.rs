@@ -396,7 +396,7 @@ impl Engine for MemoryEngine {
         family: FamilyId,
         qualifier: &[u8],
         times: TimestampRange,
-    ) -> Result<Vec<i64>, EngineError> {
+    ) -> Result<Vec<(i64, CommitTs)>, EngineError> {
         inspect::timestamps(self.entry_iterator(), row, family, qualifier, times)
     }
 

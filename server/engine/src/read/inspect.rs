@@ -51,14 +51,14 @@ fn row_entry(key: &[u8], value: &[u8]) -> Result<RowEntry, tidemark_base::codec:
     })
 }
 
-/// The distinct timestamps of a column's cells within `times`, ascending.
+/// The distinct timestamps of a column's cells within `times`, ascending, each with its greatest commit timestamp.
 pub(crate) fn timestamps<S: EntryIterator>(
     mut iter: S,
     row: &[u8],
     family: FamilyId,
     qualifier: &[u8],
     times: TimestampRange,
-) -> Result<Vec<i64>, EngineError> {
+) -> Result<Vec<(i64, CommitTs)>, EngineError> {
     let (row_prefix, mut target) = (key::row_prefix(row), Vec::new());
     key::column_start(&mut target, &row_prefix, family, qualifier);
     let column_len = target.len();
@@ -69,13 +69,14 @@ pub(crate) fn timestamps<S: EntryIterator>(
         let tail =
             key::parse_tail(&key[row_prefix.len()..]).map_err(|e| iter.corruption(format!("{e}: {key:02x?}")))?;
         match tail.kind {
-            EntryKind::Cell { timestamp, .. } if timestamp >= times.from => found.push(timestamp),
+            EntryKind::Cell { timestamp, commit_ts } if timestamp >= times.from => found.push((timestamp, commit_ts)),
             _ => break,
         }
         iter.next();
     }
     iter.status()?;
-    found.dedup();
+    // Of the cells at one timestamp, the newest commit comes first.
+    found.dedup_by_key(|(timestamp, _)| *timestamp);
     found.reverse();
     Ok(found)
 }

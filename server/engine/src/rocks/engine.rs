@@ -235,7 +235,7 @@ impl Engine for RocksEngine {
         family: FamilyId,
         qualifier: &[u8],
         times: TimestampRange,
-    ) -> Result<Vec<i64>, EngineError> {
+    ) -> Result<Vec<(i64, CommitTs)>, EngineError> {
         inspect::timestamps(self.family_iterator(row, family, times), row, family, qualifier, times)
     }
 

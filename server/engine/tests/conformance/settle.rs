@@ -103,13 +103,14 @@ proptest! {
         let expected = earlier.read(&spec, &world::schema(), NOW);
         let hashes = expected.iter().map(|cell| cell_hashes(&cell.borrow(), &mut Vec::new()));
         let hash = hashes.fold(0u128, |sum, (_, hash)| sum.wrapping_add(hash));
-        let timestamps: BTreeSet<i64> = entries.iter().filter_map(|entry| match entry {
+        let stored: BTreeSet<_> = entries.iter().filter_map(|entry| match entry {
             RowEntry::Cell { row, family, qualifier, timestamp, .. } => {
                 let is_column = row == "a" && *family == world::family(0) && qualifier == "x";
-                (is_column && times.contains(*timestamp)).then_some(*timestamp)
+                (is_column && times.contains(*timestamp)).then_some((*timestamp, commit_ts_of(entry)))
             }
             _ => None,
         }).collect();
+        let timestamps = Vec::from_iter(std::collections::BTreeMap::from_iter(stored));
         for world in World::all() {
             let engine = world.engine();
             write_engine(engine, &entries).unwrap();

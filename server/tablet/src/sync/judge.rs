@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! this tablet never had a link, or no purged delete may cover the cell    keep
-//! this tablet stores a cell at its coordinate                             keep: no later delete was purged
+//! this tablet stores it, or a newer cell at its coordinate                keep: no later delete was purged
+//! it stores an older cell there, and never had this one                   keep, for the same reason
 //! this tablet certainly had the cell                                      delete
 //! it may have had the cell                                                delete and salvage
 //! its region started the round, and neither sender nor writer is new     delete and salvage
@@ -10,6 +11,7 @@
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
 //! An earlier TTL or version limit counts as a delete only in the region that started the round, whose settings win.
+//! An older cell proves nothing about one that the tablet may have had: a copy may have brought it after the purge.
 //! A cell that a stored tombstone hides is not salvaged. The sender may have received a third region's cell during this
 //! round, so such a cell is judged by this tablet's history with its writer too.
 //!
@@ -54,6 +56,8 @@ pub(crate) struct Judge<'a> {
 struct Suspect {
     timestamp: i64,
     commit_ts: CommitTs,
+    /// The tablet may have had the cell and deleted it.
+    may_be_deleted: bool,
     /// The value, if the cell is to be salvaged.
     salvage: Option<Bytes>,
 }
@@ -123,6 +127,7 @@ impl Judge<'_> {
         Some(Suspect {
             timestamp: cell.timestamp,
             commit_ts: cell.commit_ts,
+            may_be_deleted: may_have_had && cause == Kind::Delete,
             salvage,
         })
     }
@@ -218,7 +223,12 @@ impl Rejections {
                 to: timestamps().max().unwrap_or(0),
             };
             let stored = engine.stored_timestamps(&row, family, &qualifier, times)?;
-            cells.retain(|cell| stored.binary_search(&cell.timestamp).is_err());
+            cells.retain(
+                |cell| match stored.binary_search_by_key(&cell.timestamp, |(at, _)| *at) {
+                    Ok(n) => cell.may_be_deleted && stored[n].1 < cell.commit_ts,
+                    Err(_) => true,
+                },
+            );
             if cells.iter().any(|cell| cell.salvage.is_some()) {
                 let tombstones = self.tombstones_of(&row, family, &qualifier, engine)?;
                 cells

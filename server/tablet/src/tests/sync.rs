@@ -395,6 +395,48 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
     }
 }
 
+/// INV-51: with three regions, one copy can bring an unseen older cell before another brings the deleted one back.
+#[test]
+fn an_older_cell_from_another_copy_does_not_revive_a_deleted_one() {
+    let mut pair = Pair::new();
+    pair.sync(EAST);
+    let older = Chunk::from_entries(&[RowEntry::Cell {
+        row: "a".into(),
+        family: family("f"),
+        qualifier: "q".into(),
+        timestamp: 1,
+        commit_ts: CommitTs {
+            region: RegionId(77),
+            ..pair.next(WEST)
+        },
+        value: "north".into(),
+    }]);
+    pair.put(EAST, "a", 1);
+    let deleted = Chunk::from_entries(&pair.sides[EAST].engine.entries().unwrap());
+    pair.delete(EAST, "a", 0, 9);
+    (0..6).for_each(|at| pair.ship(at % 2));
+    pair.collect_garbage(EAST);
+    let round = pair.freeze(EAST);
+    pair.import(EAST, Source::Copy { round }, older.clone(), Chunk::default());
+    let Replica { engine, state, .. } = &pair.sides[EAST];
+    let stored = engine.stored_timestamps(b"a", family("f"), b"q", TimestampRange::ALL);
+    assert_eq!(stored.unwrap()[0].1.region, RegionId(77), "the deleted cell is purged");
+    let judge = Judge {
+        schema: state.schema.as_ref().unwrap(),
+        sync: &state.sync,
+        purged: &state.purged_deletes,
+        origin: CopyOrigin {
+            round,
+            region: REMOTE,
+            common_hlc: 0,
+            relinked: true,
+        },
+        now_micros: 0,
+    };
+    assert_eq!(judge.rejections(&deleted, engine).unwrap().len(), 1);
+    assert_eq!(judge.rejections(&older, engine).unwrap(), []);
+}
+
 #[test]
 fn a_copy_leaves_writes_after_the_freeze_to_the_feed() {
     let mut pair = Pair::new();
