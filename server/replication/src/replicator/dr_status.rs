@@ -85,7 +85,7 @@ impl Replicator {
                 let response = match facts {
                     Ok(tables) => tables.get(&record.name).map_or(Response::NoTable, Response::Facts),
                     Err(error) if matches!(error.reason(), Reason::PeerMismatch | Reason::PeerNotFound) => {
-                        Response::Stranger(error.message())
+                        Response::Mismatch(error.message())
                     }
                     Err(error) => Response::Failed(error.message()),
                 };

@@ -60,7 +60,7 @@ pub(crate) enum Response<'a> {
     /// It responded, but does not replicate the table with this region.
     NoTable,
     /// It is not the cluster that this region knows, or does not know this region.
-    Stranger(&'a str),
+    Mismatch(&'a str),
     /// It did not respond, for this reason.
     Failed(&'a str),
 }
@@ -113,7 +113,7 @@ impl Survey<'_> {
     fn facts(&self, region: &str) -> Option<&TableFacts> {
         match self.responses.get(region)? {
             Response::Facts(facts) => Some(*facts),
-            Response::NoTable | Response::Stranger(_) | Response::Failed(_) => None,
+            Response::NoTable | Response::Mismatch(_) | Response::Failed(_) => None,
         }
     }
 
@@ -141,7 +141,7 @@ impl Survey<'_> {
             Some(Response::Failed(why)) => vec![format!(
                 "{region} did not respond ({why}); check the network, and run there: tidemark cluster health"
             )],
-            Some(Response::Stranger(why)) => vec![format!(
+            Some(Response::Mismatch(why)) => vec![format!(
                 "{region} rejected the request ({why}); if it was rebuilt, register the peers there and run: tidemark \
                  replication resync {table} --peer {region}"
             )],

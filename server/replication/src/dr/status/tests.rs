@@ -197,7 +197,7 @@ fn a_switchover_needs_a_link_that_has_not_expired() {
 #[test]
 fn a_rebuilt_region_needs_a_resync() {
     let owner = facts("east", &[link("west")]);
-    for response in [Response::NoTable, Response::Stranger("another cluster")] {
+    for response in [Response::NoTable, Response::Mismatch("another cluster")] {
         let status = decide(None, &[("east", Response::Facts(&owner)), ("west", response)]);
         let problem = &status.candidates[0].problems[0];
         assert!(problem.contains("replication resync t --peer west"), "{problem}");
