@@ -377,8 +377,7 @@ pub trait Engine: Send + Sync {
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
     ) -> Result<Exported, EngineError>;
-    /// The distinct timestamps of a column's stored cells within `times`, visible or not, ascending. Each comes with
-    /// the greatest commit timestamp among its cells.
+    /// The timestamp and commit timestamp of each of a column's stored cells within `times`, visible or not, ascending.
     fn stored_timestamps(
         &self,
         row: &[u8],

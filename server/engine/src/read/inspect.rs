@@ -51,7 +51,7 @@ fn row_entry(key: &[u8], value: &[u8]) -> Result<RowEntry, tidemark_base::codec:
     })
 }
 
-/// The distinct timestamps of a column's cells within `times`, ascending, each with its greatest commit timestamp.
+/// The timestamp and commit timestamp of each of a column's cells within `times`, ascending.
 pub(crate) fn timestamps<S: EntryIterator>(
     mut iter: S,
     row: &[u8],
@@ -75,8 +75,6 @@ pub(crate) fn timestamps<S: EntryIterator>(
         iter.next();
     }
     iter.status()?;
-    // Of the cells at one timestamp, the newest commit comes first.
-    found.dedup_by_key(|(timestamp, _)| *timestamp);
     found.reverse();
     Ok(found)
 }

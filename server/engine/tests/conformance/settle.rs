@@ -110,7 +110,7 @@ proptest! {
             }
             _ => None,
         }).collect();
-        let timestamps = Vec::from_iter(std::collections::BTreeMap::from_iter(stored));
+        let timestamps = Vec::from_iter(stored);
         for world in World::all() {
             let engine = world.engine();
             write_engine(engine, &entries).unwrap();

@@ -241,13 +241,16 @@ impl Deletes {
         clipped.filter(|range| !range.is_empty()).collect()
     }
 
+    /// Whether the family may have had a version limit.
+    pub(crate) fn is_limited(&self, family: FamilyId) -> bool {
+        let mut limits = self.ranges.iter().filter(|item| item.kind == Kind::Limit);
+        limits.any(|item| item.family.is_none_or(|limited| limited == family))
+    }
+
     /// The strongest kind of entry that may have been committed after the cell and removed it.
     pub(crate) fn cause(&self, cell: &CellRef<'_>) -> Option<Kind> {
         let of_family = |item: &RangeItem| item.family.is_none_or(|family| family == cell.family);
-        let is_limited = self
-            .ranges
-            .iter()
-            .any(|item| item.kind == Kind::Limit && of_family(item));
+        let is_limited = self.is_limited(cell.family);
         let bucket = self.buckets.get(&bucket_of(cell.row));
         if bucket.is_some_and(|extent| extent.may_cover(cell, is_limited)) {
             return Some(Kind::Delete);

@@ -2,7 +2,9 @@
 //!
 //! ```text
 //! this tablet never had a link, or no purged delete may cover the cell    keep
-//! this tablet stores it, or a newer cell at its coordinate                keep: no later delete was purged
+//! this tablet stores it                                                   keep
+//! it stores a newer cell there, may have had this one, and had a limit    delete: it could evict another cell
+//! it stores a newer cell there                                            keep: no later delete was purged
 //! it stores an older cell there, and never had this one                   keep, for the same reason
 //! this tablet certainly had the cell                                      delete
 //! it may have had the cell                                                delete and salvage
@@ -58,8 +60,27 @@ struct Suspect {
     commit_ts: CommitTs,
     /// The tablet may have had the cell and deleted it.
     may_be_deleted: bool,
+    /// The tablet may have had the cell under a version limit. The cells that evicted it may be rejected, and it would
+    /// then take their place in the replay until it is overwritten (R11).
+    may_evict: bool,
     /// The value, if the cell is to be salvaged.
     salvage: Option<Bytes>,
+}
+
+impl Suspect {
+    /// Decides against the column's stored cells, which are sorted by timestamp and commit timestamp.
+    fn is_rejected(&mut self, stored: &[(i64, CommitTs)]) -> bool {
+        let through = &stored[..stored.partition_point(|(at, _)| *at <= self.timestamp)];
+        match through.last().filter(|(at, _)| *at == self.timestamp) {
+            None => true,
+            Some((_, newest)) if *newest < self.commit_ts => self.may_be_deleted,
+            Some(_) => {
+                // An overwritten value is not lost.
+                self.salvage = None;
+                self.may_evict && through.binary_search(&(self.timestamp, self.commit_ts)).is_err()
+            }
+        }
+    }
 }
 
 /// Suspects by row, family and qualifier.
@@ -128,6 +149,7 @@ impl Judge<'_> {
             timestamp: cell.timestamp,
             commit_ts: cell.commit_ts,
             may_be_deleted: may_have_had && cause == Kind::Delete,
+            may_evict: may_have_had && self.purged.is_limited(cell.family),
             salvage,
         })
     }
@@ -223,12 +245,7 @@ impl Rejections {
                 to: timestamps().max().unwrap_or(0),
             };
             let stored = engine.stored_timestamps(&row, family, &qualifier, times)?;
-            cells.retain(
-                |cell| match stored.binary_search_by_key(&cell.timestamp, |(at, _)| *at) {
-                    Ok(n) => cell.may_be_deleted && stored[n].1 < cell.commit_ts,
-                    Err(_) => true,
-                },
-            );
+            cells.retain_mut(|cell| cell.is_rejected(&stored));
             if cells.iter().any(|cell| cell.salvage.is_some()) {
                 let tombstones = self.tombstones_of(&row, family, &qualifier, engine)?;
                 cells

@@ -551,6 +551,27 @@ fn a_cell_does_not_return_when_the_version_that_evicted_it_was_deleted() {
     pair.assert_visible(&[]);
 }
 
+/// INV-51.
+#[test]
+fn an_evicted_cell_that_was_overwritten_later_evicts_nothing() {
+    let mut pair = Pair::new();
+    for side in [EAST, WEST] {
+        pair.alter(side, |schema| schema.families[0].max_versions = Some(1));
+    }
+    pair.sync(EAST);
+    pair.put(EAST, "a", 5);
+    pair.put(EAST, "a", 2);
+    pair.ship(EAST);
+    // West keeps its link, so it purges nothing.
+    pair.unlink(EAST);
+    pair.delete(EAST, "a", 5, 5);
+    let oldest = pair.put(EAST, "a", 1);
+    pair.alter(EAST, |schema| schema.families[0].max_versions = Some(2));
+    let newest = pair.put(EAST, "a", 2);
+    pair.sync(EAST);
+    pair.assert_visible(&[oldest, newest]);
+}
+
 #[test]
 fn a_cell_that_the_sender_has_deleted_is_not_salvaged() {
     let mut pair = Pair::new();
