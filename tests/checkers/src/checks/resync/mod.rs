@@ -80,6 +80,7 @@ struct Checker<'a, 'e> {
 
 /// The content of one row in one region.
 struct View<'a, 'v> {
+    region: &'v str,
     table: &'v str,
     row: &'v Octets,
     cells: &'v [Cell],
@@ -121,6 +122,7 @@ impl<'a, 'e> Checker<'a, 'e> {
                 }
         };
         let view = View {
+            region: here,
             table: &read.operation.table,
             row: read.row,
             cells: read.cells,
@@ -137,6 +139,7 @@ impl<'a, 'e> Checker<'a, 'e> {
             let shown = table.rows.iter().map(|seen| (&seen.row, &seen.cells[..]));
             for (row, cells) in written.chain(shown).collect::<BTreeMap<_, _>>() {
                 let view = View {
+                    region: &state.region,
                     table: &table.table,
                     row,
                     cells,
@@ -193,6 +196,7 @@ impl<'a, 'e> Checker<'a, 'e> {
         let hides = |later: &&Write<'a>| {
             // An eviction leaves no trace that could hide the overwritten cell in another region.
             let had = (!is_limited || later.deletes_at(at)) && self.had(later.operation, view.row, at, put);
+            let had = had && !self.may_overtake(view, at, put, later.operation);
             (had || (is_ordered_everywhere && self.precedes(put.operation, later.operation))) && (view.known)(later)
         };
         row.touching(at).find(hides).map(|later| later.operation.id)
@@ -203,6 +207,19 @@ impl<'a, 'e> Checker<'a, 'e> {
         let readers = put.puts.get(at).and_then(|value| self.readers.get(&(row, *value)));
         let mut witnesses = readers.into_iter().flatten().chain([&put.operation]);
         witnesses.any(|witness| witness.end() < later.call && self.share_a_log(witness, later))
+    }
+
+    /// Whether a copy may have brought a third region a cell that it never had, after it purged the delete `later`. The
+    /// deleting region's own copy hides the cell before the sync round ends.
+    fn may_overtake(&self, view: &View<'a, '_>, at: &Coordinate<'_>, put: &Write<'a>, later: &Operation) -> bool {
+        let (writer, deleter) = (&put.operation.region, &later.region);
+        let readers = put.puts.get(at).and_then(|value| self.readers.get(&(view.row, *value)));
+        let mut readers = readers.into_iter().flatten();
+        let had = (view.known)(put) || readers.any(|read| read.region == view.region && read.end() < later.call);
+        view.returned
+            .is_some_and(|returned| returned < self.recovery.linked_since)
+            && (writer != deleter && view.region != writer && view.region != deleter)
+            && !had
     }
 
     /// Whether anything explains an empty coordinate although the region has applied `put`.

@@ -129,6 +129,21 @@ fn a_purged_delete_must_hide_only_what_its_region_had() {
 }
 
 #[test]
+fn a_copy_may_overtake_a_delete_only_in_a_region_that_never_had_the_cell() {
+    let deleted = [
+        put(1, "north", "x"),
+        read(3, "west", Some("x")),
+        delete(4, "west"),
+        caught_up(6),
+    ];
+    let with = |reads: &[Record]| passes(&[&deleted[..], reads].concat(), &relinked(), None);
+    assert!(with(&[read(8, "east", Some("x"))]));
+    assert!(!with(&[read(2, "east", Some("x")), read(8, "east", Some("x"))]));
+    assert!(!with(&[read(101, "east", Some("x"))]), "after the round");
+    assert!(!passes(&deleted, &relinked(), Some("x")));
+}
+
+#[test]
 fn without_deletes_the_last_put_wins() {
     let puts = [put(1, "east", "x"), put(2, "west", "y")];
     assert!(passes(&puts, &relinked(), Some("y")));
