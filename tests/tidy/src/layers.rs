@@ -37,7 +37,19 @@ const CONFINEMENTS: &[Confinement] = &[
     Confinement {
         library: "tonic",
         // `compare` uses it to call etcd.
-        crates: &["proto", "services", "client", "compare"],
+        crates: &["proto", "services", "flight", "client", "compare"],
+    },
+    Confinement {
+        library: "arrow",
+        crates: &["arrow", "flight", "parquet"],
+    },
+    Confinement {
+        library: "parquet",
+        crates: &["parquet"],
+    },
+    Confinement {
+        library: "rdkafka",
+        crates: &["kafka", "interop"],
     },
     Confinement {
         library: "axum",

@@ -1,0 +1,1 @@
+//! The Arrow form of tables: schemas, and conversion between cells and record batches.

@@ -1,0 +1,1 @@
+//! Ingests Kafka topics into Tidemark.

@@ -1,0 +1,1 @@
+//! Maps JSON and line protocol to cells, for import, Kafka and HTTP.

@@ -1,0 +1,1 @@
+//! Exports tables to Parquet files and imports them.

@@ -1,0 +1,1 @@
+//! The Arrow Flight service: typed columnar scans, aggregates and writes.

@@ -1,0 +1,1 @@
+//! InfluxDB's write API: line protocol over HTTP.
