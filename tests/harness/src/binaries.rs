@@ -19,7 +19,7 @@ struct Build {
     outcome: OnceLock<Result<(), String>>,
 }
 
-static BUILDS: [Build; 2] = [
+static BUILDS: [Build; 3] = [
     Build {
         binaries: &["tidemarkd", "tidemark"],
         packages: &["tidemark-node", "tidemark-cli"],
@@ -29,8 +29,28 @@ static BUILDS: [Build; 2] = [
             "server",
             "client",
             "cli",
+            "backup",
+            "mapping",
+            "arrow",
+            "parquet",
+            "tls",
             "proto",
             "benches/load",
+        ],
+        outcome: OnceLock::new(),
+    },
+    Build {
+        binaries: &["tidemark-kafka"],
+        packages: &["tidemark-kafka"],
+        sources: &[
+            "Cargo.toml",
+            "Cargo.lock",
+            "server/base",
+            "client",
+            "proto",
+            "tls",
+            "mapping",
+            "kafka",
         ],
         outcome: OnceLock::new(),
     },
