@@ -1,1 +1,3 @@
 //! The Arrow form of tables: schemas, and conversion between cells and record batches.
+
+pub mod layout;

@@ -1,0 +1,290 @@
+//! The two Arrow forms of a table: their field names, types and metadata.
+//!
+//! ```text
+//! wide   row, timestamp, then one nullable field per column           one record per row and timestamp
+//! long   row, family, qualifier, timestamp, one value field per type  one record per cell
+//! ```
+//! Qualifiers are bytes, so names hold them [escaped](escape).
+
+use arrow_schema::{DataType, Field, Schema, SchemaRef, TimeUnit};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::sync::Arc;
+use tidemark_base::value::excerpt;
+use tidemark_base::{ColumnTypes, Error, Reason, Result, TableSchema, ValueType};
+
+/// The field that holds the row key.
+pub const ROW: &str = "row";
+/// The field that holds the timestamp.
+pub const TIMESTAMP: &str = "timestamp";
+/// The field of the long form that holds the family's name.
+pub const FAMILY: &str = "family";
+/// The field of the long form that holds the [escaped](escape) qualifier.
+pub const QUALIFIER: &str = "qualifier";
+/// The value fields of the long form, in schema order.
+pub const VALUE_FIELDS: [(&str, ValueType); 5] = [
+    ("value_float64", ValueType::Float64),
+    ("value_int64", ValueType::Int64),
+    ("value_bool", ValueType::Bool),
+    ("value_string", ValueType::String),
+    ("value_bytes", ValueType::Bytes),
+];
+/// The metadata key of a wide field's family.
+pub const FAMILY_KEY: &str = "tidemark.family";
+/// The metadata key of a wide field's [escaped](escape) qualifier.
+pub const QUALIFIER_KEY: &str = "tidemark.qualifier";
+/// The time zone of the timestamp field.
+pub const TIME_ZONE: &str = "UTC";
+/// The most columns of the wide form.
+pub const COLUMNS_MAX: usize = 4_096;
+
+/// The shape of the records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Form {
+    /// One record per row and timestamp.
+    #[default]
+    Wide,
+    /// One record per cell.
+    Long,
+}
+
+/// The type of the row field.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RowType {
+    /// UTF-8 text. Any other key is an error.
+    #[default]
+    String,
+    /// Any bytes.
+    Binary,
+}
+
+/// A column of a table, as a field of the wide form.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    /// The field's name.
+    pub name: String,
+    /// The family's name.
+    pub family: String,
+    /// The qualifier, not escaped.
+    pub qualifier: Bytes,
+    /// The type of the values.
+    pub value_type: ValueType,
+}
+
+impl Column {
+    /// The nullable field, with the family and qualifier in its metadata.
+    pub fn field(&self) -> Field {
+        let metadata = [
+            (FAMILY_KEY.to_owned(), self.family.clone()),
+            (QUALIFIER_KEY.to_owned(), escape(&self.qualifier)),
+        ];
+        Field::new(&self.name, data_type(self.value_type), true).with_metadata(metadata)
+    }
+
+    /// `FAMILY:QUALIFIER`, which names this column whatever other families the table has.
+    pub fn full_name(&self) -> String {
+        format!("{}:{}", self.family, escape(&self.qualifier))
+    }
+}
+
+/// The families of a table. Translates between columns and field names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Families(Vec<(String, ColumnTypes)>);
+
+impl Families {
+    /// From the name and types of every family, including hidden ones.
+    pub fn new(mut families: Vec<(String, ColumnTypes)>) -> Families {
+        families.sort_by(|a, b| a.0.cmp(&b.0));
+        Families(families)
+    }
+
+    /// The families of a schema.
+    pub fn of(schema: &TableSchema) -> Families {
+        let families = schema.families.iter();
+        Families::new(families.map(|f| (f.name.clone(), f.types.clone())).collect())
+    }
+
+    /// The families that are not [hidden](is_hidden), in name order.
+    pub fn visible(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| &name[..]).filter(|name| !is_hidden(name))
+    }
+
+    /// The family that a bare qualifier belongs to: the only visible one.
+    pub fn default_family(&self) -> Option<&str> {
+        let mut visible = self.visible();
+        visible.next().filter(|_| visible.next().is_none())
+    }
+
+    /// The types of a family. Fails with `FAMILY_NOT_FOUND`.
+    pub fn types(&self, family: &str) -> Result<&ColumnTypes> {
+        let found = self.0.iter().find(|(name, _)| name == family);
+        found.map(|(_, types)| types).ok_or_else(|| {
+            let names: Vec<&str> = self.0.iter().map(|(name, _)| &name[..]).collect();
+            let (family, names) = (excerpt(family.as_bytes()), names.join(", "));
+            let message = format!("the table has no family {family:?}; its families are: {names}");
+            Error::invalid(Reason::FamilyNotFound, message)
+                .action("check the name, or add the family with `tidemark table alter`")
+        })
+    }
+
+    /// A column with its default field name. Fails with `FAMILY_NOT_FOUND`.
+    pub fn column(&self, family: &str, qualifier: &[u8]) -> Result<Column> {
+        let mut column = Column {
+            name: escape(qualifier),
+            family: family.to_owned(),
+            qualifier: Bytes::copy_from_slice(qualifier),
+            value_type: self.types(family)?.of(qualifier),
+        };
+        let is_ambiguous = matches!(&column.name[..], "" | ROW | TIMESTAMP) || column.name.contains(':');
+        if is_ambiguous || self.default_family() != Some(family) {
+            column.name = column.full_name();
+        }
+        Ok(column)
+    }
+
+    /// The column that `QUALIFIER` or `FAMILY:QUALIFIER` names; it keeps that name. A bare qualifier belongs to
+    /// `family`, or else to the [default family](Families::default_family).
+    ///
+    /// Fails with `FAMILY_NOT_FOUND`, or with `REQUEST_INVALID` if the name is malformed or needs a family.
+    pub fn resolve(&self, name: &str, family: Option<&str>) -> Result<Column> {
+        let (family, qualifier) = match (name.split_once(':'), family.or(self.default_family())) {
+            (Some(parts), _) => parts,
+            (None, Some(family)) => (family, name),
+            (None, None) => {
+                let (name, families) = (excerpt(name.as_bytes()), self.visible().collect::<Vec<_>>().join(", "));
+                let message = format!("column {name:?} does not name its family; the table's families are: {families}");
+                return Err(Error::invalid(Reason::RequestInvalid, message).action(format!("write FAMILY:{name}")));
+            }
+        };
+        Ok(Column {
+            name: name.to_owned(),
+            ..self.column(family, &unescape(qualifier)?)?
+        })
+    }
+}
+
+/// True for a family that is read only when it is named.
+pub fn is_hidden(family: &str) -> bool {
+    family.starts_with('_')
+}
+
+/// The Arrow type of a column's values.
+pub fn data_type(value_type: ValueType) -> DataType {
+    match value_type {
+        ValueType::Float64 => DataType::Float64,
+        ValueType::Int64 => DataType::Int64,
+        ValueType::Bool => DataType::Boolean,
+        ValueType::String => DataType::Utf8,
+        ValueType::Bytes => DataType::Binary,
+    }
+}
+
+/// The row field.
+pub fn row_field(row_type: RowType) -> Field {
+    match row_type {
+        RowType::String => Field::new(ROW, DataType::Utf8, false),
+        RowType::Binary => Field::new(ROW, DataType::Binary, false),
+    }
+}
+
+/// The timestamp field: microseconds in UTC.
+pub fn timestamp_field() -> Field {
+    let data_type = DataType::Timestamp(TimeUnit::Microsecond, Some(TIME_ZONE.into()));
+    Field::new(TIMESTAMP, data_type, false)
+}
+
+/// The schema of the wide form. Fails with `QUALIFIERS_TOO_MANY` above [`COLUMNS_MAX`], and with `REQUEST_INVALID` if a
+/// field name or a column occurs twice.
+pub fn wide_schema(row_type: RowType, columns: &[Column]) -> Result<SchemaRef> {
+    if columns.len() > COLUMNS_MAX {
+        return Err(too_many_columns());
+    }
+    let (mut names, mut seen) = (BTreeSet::from([ROW, TIMESTAMP]), BTreeSet::new());
+    for column in columns {
+        let name = excerpt(column.name.as_bytes());
+        if !seen.insert((&column.family, &column.qualifier)) {
+            let message = format!("column {name:?} is selected twice");
+            return Err(Error::invalid(Reason::RequestInvalid, message).action("name each column once"));
+        }
+        if !names.insert(&column.name) {
+            let message = format!("two fields would have the name {name:?}");
+            let action = "row and timestamp are always returned; write a column of that name as FAMILY:QUALIFIER";
+            return Err(Error::invalid(Reason::RequestInvalid, message).action(action));
+        }
+    }
+    let mut fields = vec![row_field(row_type), timestamp_field()];
+    fields.extend(columns.iter().map(Column::field));
+    Ok(Arc::new(Schema::new(fields)))
+}
+
+/// The schema of the long form. Exactly one value field of each record is not null.
+pub fn long_schema(row_type: RowType) -> SchemaRef {
+    let mut fields = vec![
+        row_field(row_type),
+        Field::new(FAMILY, DataType::Utf8, false),
+        Field::new(QUALIFIER, DataType::Utf8, false),
+        timestamp_field(),
+    ];
+    fields.extend(VALUE_FIELDS.map(|(name, value_type)| Field::new(name, data_type(value_type), true)));
+    Arc::new(Schema::new(fields))
+}
+
+/// The error for a selection of more than [`COLUMNS_MAX`] columns in the wide form.
+pub fn too_many_columns() -> Error {
+    let message = format!("the selection has more than {COLUMNS_MAX} columns");
+    Error::invalid(Reason::QualifiersTooMany, message).action("use the long form, or name the columns that you need")
+}
+
+/// A row key as a value of a [`RowType::String`] field. Fails with `TYPE_MISMATCH` if it is not UTF-8.
+pub fn row_text(row: &[u8]) -> Result<&str> {
+    std::str::from_utf8(row).map_err(|_| {
+        let message = format!("the row key \"{}\" is not UTF-8", excerpt(row));
+        Error::invalid(Reason::TypeMismatch, message).action("read the keys as bytes: set row_type to \"binary\"")
+    })
+}
+
+/// Formats bytes as the command line does: `\\` for a backslash, `\xNN` for control characters and invalid UTF-8.
+pub fn escape(bytes: &[u8]) -> String {
+    fn push_hex(text: &mut String, bytes: &[u8]) {
+        for byte in bytes {
+            let _ = write!(text, "\\x{byte:02x}");
+        }
+    }
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c {
+                '\\' => text.push_str("\\\\"),
+                _ if c.is_control() => push_hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes()),
+                _ => text.push(c),
+            }
+        }
+        push_hex(&mut text, chunk.invalid());
+    }
+    text
+}
+
+/// The inverse of [`escape`]. Fails with `REQUEST_INVALID` at an incomplete escape sequence.
+pub fn unescape(text: &str) -> Result<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let malformed = || {
+        let message = format!("\"{}\" has an incomplete escape sequence", excerpt(text.as_bytes()));
+        Error::invalid(Reason::RequestInvalid, message).action(r"write a backslash as \\ and any other byte as \xNN")
+    };
+    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
+    loop {
+        let (byte, tail) = match rest {
+            [] => return Ok(bytes),
+            [b'\\', b'\\', tail @ ..] => (b'\\', tail),
+            [b'\\', b'x', high, low, tail @ ..] => {
+                let (high, low) = digit(high).zip(digit(low)).ok_or_else(malformed)?;
+                ((high * 16 + low) as u8, tail)
+            }
+            [b'\\', ..] => return Err(malformed()),
+            [byte, tail @ ..] => (*byte, tail),
+        };
+        bytes.push(byte);
+        rest = tail;
+    }
+}
