@@ -1,0 +1,1 @@
+"""Reads and writes Tidemark tables over Arrow Flight."""
