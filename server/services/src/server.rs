@@ -26,7 +26,7 @@ use tidemark_runtime::CancellationToken;
 use tokio::net::TcpListener;
 use tokio_stream::Stream;
 use tonic::server::NamedService;
-use tonic::service::Routes;
+use tonic::service::{Routes, RoutesBuilder};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -34,8 +34,16 @@ use tonic_health::server::HealthReporter;
 const NAME_MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 /// Serves until `shutdown` is cancelled, then drains in-flight requests with a timeout.
-pub async fn serve(socket: TcpListener, listener: Listener, context: ServiceContext, shutdown: CancellationToken) {
-    serve_connections(tcp_connections(socket), listener, context, shutdown).await;
+///
+/// `extra` has the services of other crates. They pass the same layers, so their methods need access rules.
+pub async fn serve(
+    socket: TcpListener,
+    listener: Listener,
+    context: ServiceContext,
+    extra: Routes,
+    shutdown: CancellationToken,
+) {
+    serve_connections(tcp_connections(socket), listener, context, extra, shutdown).await;
 }
 
 /// Like [`serve`], for any stream of accepted connections, such as a simulated network's.
@@ -43,9 +51,10 @@ pub async fn serve_connections<S: Socket>(
     accepted: impl Stream<Item = std::io::Result<(S, Option<SocketAddr>)>>,
     listener: Listener,
     context: ServiceContext,
+    extra: Routes,
     shutdown: CancellationToken,
 ) {
-    let (routes, health) = match routes(context.clone(), shutdown.clone()).await {
+    let (routes, health) = match routes(context.clone(), extra, shutdown.clone()).await {
         Ok(assembled) => assembled,
         Err(error) => {
             tracing::error!(%error, "cannot set up the gRPC services");
@@ -74,6 +83,7 @@ fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
 /// Builds the routes for all services, including health and reflection.
 async fn routes(
     context: ServiceContext,
+    extra: Routes,
     shutdown: CancellationToken,
 ) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let reflection = tonic_reflection::server::Builder::configure()
@@ -82,7 +92,7 @@ async fn routes(
         .build_v1()?;
     let (health, health_server) = tonic_health::server::health_reporter();
     set_health(&health, ServingStatus::Serving).await;
-    let mut routes = Routes::builder();
+    let mut routes = RoutesBuilder::from(extra);
     routes
         .add_service(health_server.max_decoding_message_size(NAME_MESSAGE_BYTES_MAX))
         .add_service(reflection.max_decoding_message_size(NAME_MESSAGE_BYTES_MAX))

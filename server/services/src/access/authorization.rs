@@ -1,13 +1,13 @@
 //! [`Authorization`]: the caller of one call, and what it has been allowed so far.
 
-use super::requests::Inspect;
+use super::requests::{Inspect, NamedTable};
 use super::rules::Rule;
 use crate::rpc::errors::to_status;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_access::{AccessControl, Action, Caller, Need};
+use tidemark_access::{AccessControl, Action, Caller, Need, Permission};
 use tidemark_base::limits::NAME_BYTES_MAX;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_runtime::{SharedClock, next_tick};
@@ -52,8 +52,9 @@ pub(crate) async fn authorize<M: Inspect>(request: Request<M>) -> std::result::R
     Ok((metadata, message))
 }
 
-/// Splits a streaming request. The handler must [check](Authorization::check) every message that names a table.
-pub(crate) fn authorize_later<S>(request: Request<S>) -> (MetadataMap, Authorization, S) {
+/// Splits a request that is a stream, or whose table is known only after parsing. The handler must
+/// [check](Authorization::check_table) every table that it names.
+pub fn authorize_later<S>(request: Request<S>) -> (MetadataMap, Authorization, S) {
     let (mut metadata, mut extensions, stream) = request.into_parts();
     metadata.remove(UNCHECKED);
     (metadata, extensions.remove().unwrap_or_default(), stream)
@@ -102,6 +103,17 @@ impl Authorization {
         call.is_none_or(|call| call.access.meets(&call.caller, Need::Describe, Some(table)))
     }
 
+    /// Whether a list may show what this table contains.
+    pub fn may_read(&self, table: &str) -> bool {
+        let (call, need) = (self.0.as_ref(), Need::Permission(Permission::Read));
+        call.is_none_or(|call| call.access.meets(&call.caller, need, Some(table)))
+    }
+
+    /// Checks the method's rule for a table, whether or not that exists.
+    pub async fn check_table(&self, table: &str) -> Result<()> {
+        self.check(&NamedTable(table)).await
+    }
+
     /// Checks what a message names, whether or not that exists.
     pub(crate) async fn check(&self, message: &impl Inspect) -> Result<()> {
         let Some(call) = &self.0 else { return Ok(()) };
@@ -135,7 +147,7 @@ impl Authorization {
     }
 
     /// Fails with `ACCESS_REVOKED` if the caller has lost anything that the call has relied on.
-    pub(crate) fn recheck(&self) -> Result<()> {
+    pub fn recheck(&self) -> Result<()> {
         let Some(call) = &self.0 else { return Ok(()) };
         let check = |need: &Need, table| {
             let checked = call.access.check(&call.caller, *need, table);

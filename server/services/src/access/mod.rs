@@ -18,6 +18,6 @@ mod revocable;
 mod rules;
 pub(crate) mod who_am_i;
 
-pub use authorization::Authorization;
-pub(crate) use authorization::{authorize, authorize_later, check_authorized};
+pub use authorization::{Authorization, authorize_later};
+pub(crate) use authorization::{authorize, check_authorized};
 pub(crate) use layer::layer;

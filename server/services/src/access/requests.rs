@@ -25,6 +25,15 @@ pub(crate) trait Inspect: Sync {
     fn subject(&self) -> Result<Subject<'_>>;
 }
 
+/// Stands for a message of another crate's service, which names this table.
+pub(super) struct NamedTable<'a>(pub(super) &'a str);
+
+impl Inspect for NamedTable<'_> {
+    fn subject(&self) -> Result<Subject<'_>> {
+        Ok(table(self.0))
+    }
+}
+
 fn table(name: &str) -> Subject<'_> {
     Subject {
         table: Some(name.into()),

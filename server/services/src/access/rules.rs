@@ -115,6 +115,14 @@ rules! {
         ListAccess => only(ADMIN),
         Grant | Revoke | CreateToken | RevokeToken | RevokeCertificate => CLUSTER_ACTION,
     }
+    "arrow.flight.protocol" FlightService {
+        GetFlightInfo | GetSchema | DoGet => watched(on_table(&[READ])),
+        DoPut => watched(on_table(&[WRITE])),
+        DoAction => on_table(&[Need::Describe]),
+        // The handler lists only the tables that the caller may read.
+        ListFlights => only(Need::AnyGrant),
+        ListActions | Handshake | PollFlightInfo | DoExchange => only(Need::Credentials),
+    }
     "tidemark.internal.v1" Internode {
         Join | RaftStream | Ping | ReplicationReport | ProposeCatalog | ApplyRemote | CallTablet | Scrub => NODE,
         SetSchema | Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,

@@ -66,6 +66,11 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         replica_sets: replica_sets.collect(),
         writable,
         ownership: table.owner().map(convert::dr::ownership),
-        incomplete: table.is_incomplete() && !table.lacks_only_late_writes(view.region),
+        incomplete: is_incomplete(view, table),
     }
+}
+
+/// True if readers should prefer another region's copy of the table.
+pub fn is_incomplete(view: &CatalogView, table: &TableRecord) -> bool {
+    table.is_incomplete() && !table.lacks_only_late_writes(view.region)
 }

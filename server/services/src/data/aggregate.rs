@@ -44,7 +44,7 @@ pub async fn aggregate(
     };
     let query = Query::plan(context, call, selection).await?;
     Ok(query
-        .respond(METHOD, |query, out| async move {
+        .respond(METHOD, v1::AggregateResponse::default, |query, out| async move {
             let aggregation = Aggregation {
                 query,
                 request,

@@ -30,7 +30,7 @@ pub async fn count(
     };
     let query = Query::plan(context, call, selection).await?;
     Ok(query
-        .respond(METHOD, |query, out| async move {
+        .respond(METHOD, v1::CountResponse::default, |query, out| async move {
             let (rows, cells) = total(&query, &request).await?;
             let complete = true;
             Ok(out.send(v1::CountResponse { rows, cells, complete }).await?)

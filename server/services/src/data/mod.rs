@@ -7,7 +7,7 @@ pub mod export;
 pub mod inline_reads;
 pub mod partition;
 pub mod peer_wait;
-mod query;
+pub mod query;
 pub mod read;
 pub mod scan;
 pub mod scan_message;

@@ -1,4 +1,5 @@
-//! What `Aggregate` and `Count` share: reducing cells on each tablet's replica, and a response stream with keepalives.
+//! What `Aggregate`, `Count` and Arrow Flight share: reducing cells on each tablet's replica, and a response stream
+//! with keepalives.
 //!
 //! The work is one future. It is dropped when the caller disconnects or the deadline passes, which cancels the local
 //! scans and resets the streams from other nodes, so that those stop too.
@@ -29,24 +30,31 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 pub type Responses<T> = ReceiverStream<std::result::Result<T, Status>>;
 
 /// The fields of a request that select cells.
-pub(super) struct Selection<'a> {
-    pub(super) table: &'a str,
-    pub(super) ranges: &'a [v1::RowRange],
-    pub(super) filter: Option<&'a v1::Filter>,
-    pub(super) consistency: i32,
-    pub(super) now_micros: i64,
+pub struct Selection<'a> {
+    /// The table's name.
+    pub table: &'a str,
+    /// Empty selects all rows.
+    pub ranges: &'a [v1::RowRange],
+    /// `None` selects all cells.
+    pub filter: Option<&'a v1::Filter>,
+    /// A [`v1::Consistency`].
+    pub consistency: i32,
+    /// The time at which TTLs are evaluated; 0 is the current time.
+    pub now_micros: i64,
 }
 
 /// One tablet and its part of the requested ranges.
 #[derive(Clone)]
-pub(super) struct Part {
-    pub(super) tablet: TabletRecord,
-    pub(super) ranges: Vec<RowRange>,
+pub struct Part {
+    /// The tablet.
+    pub tablet: TabletRecord,
+    /// In key order, disjoint and not empty.
+    pub ranges: Vec<RowRange>,
 }
 
 impl Part {
     /// The parts of the same ranges in a later view, in key order.
-    pub(super) fn divide(&self, table: &TableView) -> Vec<Part> {
+    pub fn divide(&self, table: &TableView) -> Vec<Part> {
         let tablets = table.view.overlapping(table.id, &self.tablet.range).into_iter();
         tablets
             .filter_map(|tablet| Part::of(tablet, &self.ranges, &tablet.range))
@@ -54,7 +62,7 @@ impl Part {
     }
 
     /// The part of `ranges` that lies in `rows`, if any.
-    pub(super) fn of(tablet: &TabletRecord, ranges: &[RowRange], rows: &RowRange) -> Option<Part> {
+    pub fn of(tablet: &TabletRecord, ranges: &[RowRange], rows: &RowRange) -> Option<Part> {
         let ranges = ranges.iter().map(|range| range.intersect(rows));
         let ranges: Vec<RowRange> = ranges.filter(|range| !range.is_empty()).collect();
         (!ranges.is_empty()).then(|| Part {
@@ -65,21 +73,27 @@ impl Part {
 }
 
 /// A validated request.
-pub(super) struct Query {
-    pub(super) context: ServiceContext,
-    pub(super) call: Call,
-    pub(super) table: TableView,
-    pub(super) filter: ReadFilter,
+pub struct Query {
+    /// The node's dependencies.
+    pub context: ServiceContext,
+    /// The request's deadline.
+    pub call: Call,
+    /// The table when the request began.
+    pub table: TableView,
+    /// Selects the cells.
+    pub filter: ReadFilter,
     /// In key order.
-    pub(super) parts: Vec<Part>,
-    pub(super) replicas: ReplicaChoice,
+    pub parts: Vec<Part>,
+    /// Which replicas may be read.
+    pub replicas: ReplicaChoice,
     /// The one time at which all tablets and passes evaluate TTLs.
-    pub(super) now_micros: i64,
+    pub now_micros: i64,
     permit: ScanPermit,
 }
 
 impl Query {
-    pub(super) async fn plan(
+    /// Validates a selection and divides it among the tablets.
+    pub async fn plan(
         context: &ServiceContext,
         call: &Call,
         selection: Selection<'_>,
@@ -113,7 +127,7 @@ impl Query {
     }
 
     /// The parts that replace `part`, in key order, if `failure` says that its tablet has split.
-    pub(super) fn after_split(&self, part: &Part, failure: Failure) -> std::result::Result<Vec<Part>, Failure> {
+    pub fn after_split(&self, part: &Part, failure: Failure) -> std::result::Result<Vec<Part>, Failure> {
         let table = self
             .context
             .after_split(&self.call, &self.table, part.tablet.id, failure)?;
@@ -121,7 +135,7 @@ impl Query {
     }
 
     /// Adds the cells of a local replica to an accumulator from `new`.
-    pub(super) async fn reduce<A>(&self, replica: Tablet, spec: ReadSpec, new: impl Fn() -> A) -> Result<A>
+    pub async fn reduce<A>(&self, replica: Tablet, spec: ReadSpec, new: impl Fn() -> A) -> Result<A>
     where
         A: Accumulator + Send + 'static,
     {
@@ -132,14 +146,15 @@ impl Query {
         replica.aggregate(spec, self.now_micros, new, permit).await
     }
 
-    /// Starts `work` and returns its messages. `T::default()` is the keepalive.
-    pub(super) async fn respond<T, F>(
+    /// Starts `work` and returns its messages, with one from `keepalive` twice a second.
+    pub async fn respond<T, F>(
         self,
         method: &'static str,
+        keepalive: impl Fn() -> T + Send + 'static,
         work: impl FnOnce(Query, Sink<T>) -> F,
     ) -> Responses<T>
     where
-        T: Default + Send + 'static,
+        T: Send + 'static,
         F: Future<Output = std::result::Result<(), Failure>> + Send + 'static,
     {
         // One extra slot is reserved for the final status.
@@ -152,7 +167,7 @@ impl Query {
                 outcome = work => outcome,
                 () = sender.closed() => Ok(()),
                 () = tokio::time::sleep(remaining) => Err(timed_out(remaining).into()),
-                () = send_keepalives(&sender) => Ok(()),
+                () = send_keepalives(&sender, keepalive) => Ok(()),
             }
         })
         .await;
@@ -161,18 +176,19 @@ impl Query {
 }
 
 /// Sends keepalives until the caller disconnects. A full buffer needs none.
-async fn send_keepalives<T: Default>(sender: &mpsc::Sender<std::result::Result<T, Status>>) {
+async fn send_keepalives<T>(sender: &mpsc::Sender<std::result::Result<T, Status>>, keepalive: impl Fn() -> T) {
     while !sender.is_closed() {
         tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-        let _ = sender.try_send(Ok(T::default()));
+        let _ = sender.try_send(Ok(keepalive()));
     }
 }
 
 /// Sends messages to the caller.
-pub(super) struct Sink<T>(mpsc::Sender<std::result::Result<T, Status>>);
+pub struct Sink<T>(mpsc::Sender<std::result::Result<T, Status>>);
 
 impl<T> Sink<T> {
-    pub(super) async fn send(&self, message: T) -> Result<()> {
+    /// Fails with `SCAN_STALLED` if the caller has disconnected, or reads nothing for a minute.
+    pub async fn send(&self, message: T) -> Result<()> {
         self.0.send_timeout(Ok(message), STALL_TIMEOUT).await.map_err(|_| {
             let message = "the client disconnected or did not read for too long";
             Error::unavailable(Reason::ScanStalled, message, Duration::from_millis(100)).action("resume the request")
@@ -181,7 +197,7 @@ impl<T> Sink<T> {
 }
 
 /// The status for another node's stream that ended before its last message. It counts as a lost connection.
-pub(super) fn truncated() -> Status {
+pub fn truncated() -> Status {
     Status::unavailable("the stream ended before its last message")
 }
 

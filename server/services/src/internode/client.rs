@@ -11,7 +11,7 @@ mod scrub;
 use crate::convert::{clock, quarantine};
 use crate::internode::raft_stream::{RaftStream, SendError, is_one_way, is_snapshot};
 use crate::node_info::NodeIdentity;
-use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel};
+use crate::rpc::channel::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, channel, data_client};
 use crate::rpc::errors::{deadline_exceeded, from_status, from_wire, is_ours, name_node, never_sent};
 use address::AddressState;
 use bytes::Bytes;
@@ -151,10 +151,12 @@ impl NodeClients {
 
     /// A client for a node's public `Data` service, used to forward requests.
     pub fn data(&self, node: NodeId) -> Result<DataClient<Channel>> {
-        let client = DataClient::new(self.channels(node)?.data.clone());
-        Ok(client
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+        self.data_channel(node).map(data_client)
+    }
+
+    /// The channel on which requests for data are forwarded to a node.
+    pub(crate) fn data_channel(&self, node: NodeId) -> Result<Channel> {
+        Ok(self.channels(node)?.data.clone())
     }
 
     /// A client for a node's public `Cluster` service, used to forward requests.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::Dialer;
+use tidemark_proto::v1::data_client::DataClient;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
@@ -24,6 +25,13 @@ pub const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Maximum message size in either direction: the largest packed batch (just over 16 MiB) plus headroom for its
 /// envelope.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
+
+/// A client of the `Data` service with these limits.
+pub(crate) fn data_client(channel: Channel) -> DataClient<Channel> {
+    DataClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
 
 /// Creates a channel that connects on first use and reconnects after a failure.
 pub fn channel(dialer: &Dialer, address: &str) -> Result<Channel> {

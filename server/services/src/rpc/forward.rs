@@ -20,7 +20,7 @@ use crate::context::{ServiceContext, TableView, has_split};
 use crate::data::partition::no_tablet;
 use crate::rpc::absent_peer::name_peers;
 use crate::rpc::call::{CLUSTER_ID, Call, FORWARDED};
-use crate::rpc::channel::CONNECT_TIMEOUT;
+use crate::rpc::channel::{CONNECT_TIMEOUT, data_client};
 use crate::rpc::damage;
 use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status, name_node};
 use std::collections::BTreeSet;
@@ -140,6 +140,27 @@ where
     R: Fn(DataClient<Channel>, Duration) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
+    let remote = move |channel: Channel, timeout: Duration| remote(data_client(channel), timeout);
+    let mut attempts = Attempts::default();
+    let served = search(context, call, tablet, policy, &mut attempts, &local, &remote).await;
+    served.map_err(|failure| with_uncertainty(failure, attempts.uncertain))
+}
+
+/// Like [`at_leader`], for another service than `Data`.
+pub async fn at_leader_on_channel<T, L, LF, R, RF>(
+    context: &ServiceContext,
+    call: &Call,
+    tablet: &TabletRecord,
+    policy: Forwarding,
+    local: L,
+    remote: R,
+) -> std::result::Result<(T, Option<Redirect>), Failure>
+where
+    L: Fn(Tablet) -> LF,
+    LF: Future<Output = Result<T>>,
+    R: Fn(Channel, Duration) -> RF,
+    RF: Future<Output = std::result::Result<T, Status>>,
+{
     let mut attempts = Attempts::default();
     let served = search(context, call, tablet, policy, &mut attempts, &local, &remote).await;
     served.map_err(|failure| with_uncertainty(failure, attempts.uncertain))
@@ -161,6 +182,7 @@ where
     R: Fn(DataClient<Channel>, Duration) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
+    let remote = move |channel: Channel, timeout: Duration| remote(data_client(channel), timeout);
     let mut attempts = Attempts::default();
     loop {
         let tablet = table.view.route(table.id, row).ok_or_else(no_tablet)?;
@@ -185,7 +207,7 @@ async fn search<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(DataClient<Channel>, Duration) -> RF,
+    R: Fn(Channel, Duration) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
     let mut sealed_at = None;
@@ -305,7 +327,7 @@ async fn round<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(DataClient<Channel>, Duration) -> RF,
+    R: Fn(Channel, Duration) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
     let mut last = None;
@@ -341,11 +363,11 @@ where
         candidates.prefer = intact_replica(context, tablet).or(candidates.prefer);
     }
     while let Some(target) = candidates.next() {
-        let Ok(client) = context.nodes.data(target.node) else {
+        let Ok(channel) = context.nodes.data_channel(target.node) else {
             continue;
         };
         let started_at = context.clock.monotonic();
-        let rpc = remote(client, call.remaining());
+        let rpc = remote(channel, call.remaining());
         let failure = match await_response(context, tablet.id, target.node, policy.idempotency, rpc).await {
             Ok(response) => return Ok(Round::Served(response, Some(target.redirect()))),
             Err(failure) => failure,

@@ -5,6 +5,7 @@
 //! the values and counts those elements. A packed batch is one value, so it costs a few steps whatever its size.
 
 use crate::rpc::channel::MESSAGE_BYTES_MAX;
+use crate::rpc::{FLIGHT_METHODS, FLIGHT_PATH};
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
@@ -26,7 +27,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
 /// What the limits need to know about a gRPC method.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Method {
-    /// The request's type in the schema; `None` if the method is not Tidemark's.
+    /// The request's type in the schema; `None` if its fields are not counted.
     request: Option<usize>,
     pub(crate) streams_responses: bool,
 }
@@ -99,7 +100,38 @@ impl Schema {
             numbered.collect::<BTreeMap<_, _>>()
         };
         let types = types.iter().map(|(_, message)| fields(message)).collect();
-        Schema { methods, types }
+        let mut schema = Schema { methods, types };
+        schema.add_flight();
+        schema
+    }
+
+    /// Adds Arrow Flight, whose requests have one repeated field: the path of a descriptor.
+    fn add_flight(&mut self) {
+        let (descriptor, data) = (self.types.len(), self.types.len() + 1);
+        let path = Field {
+            is_repeated: true,
+            ..Field::default()
+        };
+        let nested = Field {
+            message: Some(descriptor),
+            ..Field::default()
+        };
+        self.types
+            .extend([BTreeMap::from([(3, path)]), BTreeMap::from([(1, nested)])]);
+        for (name, streams_responses) in FLIGHT_METHODS {
+            let request = match name {
+                "GetFlightInfo" | "PollFlightInfo" | "GetSchema" => Some(descriptor),
+                "DoPut" | "DoExchange" => Some(data),
+                _ => None,
+            };
+            self.methods.insert(
+                format!("{FLIGHT_PATH}{name}"),
+                Method {
+                    request,
+                    streams_responses,
+                },
+            );
+        }
     }
 }
 

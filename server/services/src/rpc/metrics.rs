@@ -5,8 +5,8 @@
 //! is counted as `unknown`.
 
 use crate::context::ServiceContext;
-use crate::rpc::HttpService;
 use crate::rpc::errors::{from_status, kind_of_code};
+use crate::rpc::{FLIGHT_METHODS, FLIGHT_PATH, HttpService};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
@@ -51,6 +51,9 @@ static LABELS: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
                 labels.insert(path, format!("{}.{}", service.name(), method.name()));
             }
         }
+    }
+    for (method, _) in FLIGHT_METHODS {
+        labels.insert(format!("{FLIGHT_PATH}{method}"), format!("FlightService.{method}"));
     }
     labels
 });

@@ -15,6 +15,22 @@ mod message_size;
 pub mod metrics;
 mod throttle;
 
+/// The path prefix of the Arrow Flight service, which the `flight` crate implements. Its descriptors are not ours.
+const FLIGHT_PATH: &str = "/arrow.flight.protocol.FlightService/";
+/// The methods of that service, and whether each streams its responses.
+const FLIGHT_METHODS: [(&str, bool); 10] = [
+    ("Handshake", true),
+    ("ListFlights", true),
+    ("GetFlightInfo", false),
+    ("PollFlightInfo", false),
+    ("GetSchema", false),
+    ("DoGet", true),
+    ("DoPut", true),
+    ("DoExchange", true),
+    ("DoAction", true),
+    ("ListActions", true),
+];
+
 /// A layer of the gRPC server, with all the layers inside it.
 pub type HttpService = tower::util::BoxCloneSyncService<
     http::Request<tonic::body::Body>,

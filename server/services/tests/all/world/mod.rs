@@ -33,6 +33,7 @@ use tidemark_services::{
 };
 use tidemark_tablet::{MemoryFactory, Split, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tokio::net::TcpListener;
+use tonic::service::Routes;
 use tonic::transport::Channel;
 
 /// A generous deadline that turns a hang into a failure.
@@ -239,7 +240,10 @@ impl Node {
             node_info: info.clone(),
         };
         let limits = tidemark_listener::Listener::new("grpc", Default::default(), acceptor, &metrics);
-        tasks.spawn("grpc", serve(listener, limits, context.clone(), shutdown.clone()));
+        tasks.spawn(
+            "grpc",
+            serve(listener, limits, context.clone(), Routes::default(), shutdown.clone()),
+        );
         let deps = TabletDeps {
             host,
             factory: Arc::new(MemoryFactory::new()),
@@ -318,6 +322,7 @@ impl Node {
             listener,
             plaintext(&other.metrics),
             other.context.clone(),
+            Routes::default(),
             other.shutdown.clone(),
         ));
     }
