@@ -4,6 +4,7 @@ pub mod aggregate;
 pub mod count;
 pub mod digest;
 pub mod export;
+pub mod ingest;
 pub mod inline_reads;
 pub mod partition;
 pub mod peer_wait;
