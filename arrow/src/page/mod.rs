@@ -1,0 +1,325 @@
+//! Turns the cells of a read into record batches, one page of bounded size at a time (INV-84).
+//!
+//! A [`PageBuilder`] is an [`Accumulator`], so the engine hands it whole decoded columns. They arrive in any order
+//! within a row, whereas records ascend by time, so a row is buffered until it ends.
+//!
+//! ```text
+//! short rows   a page takes whole rows until it is full
+//! long row     once it exceeds the buffer, its values are dropped, and only its size and time span are measured;
+//!              the following pages each read one time window of that row, sized by the page before
+//! ```
+//! A long row is thus visited about twice, whatever its length.
+
+mod long;
+mod output;
+mod position;
+mod selection;
+mod wide;
+
+pub use position::{Position, Stride};
+pub use selection::{Condition, Request, Selection};
+
+use crate::layout::Form;
+use arrow_array::RecordBatch;
+use output::Output;
+use std::cell::Cell;
+use std::sync::Arc;
+use tidemark_base::aggregate::{Accumulator, Decoding, Summary, Values};
+use tidemark_base::value::excerpt;
+use tidemark_base::{Error, FamilyId, Reason, Result, TimestampRange, ValueType};
+
+/// The most bytes of one wide record.
+const RECORD_BYTES_MAX: usize = 16 << 20;
+/// A page ends after reading this many times its size, so that a selective filter still reports progress.
+const WORK_FACTOR: usize = 8;
+
+/// The sizes of pages, in bytes. They affect cost, never results.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The most in an encoded batch, unless it has only one record.
+    pub batch_bytes: usize,
+    /// A page that has this much takes no further row.
+    pub page_bytes: usize,
+    /// The most that is buffered or returned of one row in one page.
+    pub row_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            batch_bytes: 2 << 20,
+            page_bytes: 4 << 20,
+            row_bytes: 16 << 20,
+        }
+    }
+}
+
+/// Records in ascending order.
+#[derive(Debug)]
+pub struct Batch {
+    /// The records; at least one.
+    pub records: RecordBatch,
+    /// Where a scan continues after them. It has no stride, so it stays valid however the data changes.
+    pub next: Position,
+}
+
+/// The result of one read.
+#[derive(Debug)]
+pub struct Page {
+    /// The records, possibly none.
+    pub batches: Vec<Batch>,
+    /// Where the next page starts; `None` if the ranges that were read have no more records.
+    pub next: Option<Position>,
+}
+
+/// Buffers the cells of one row and writes them as records.
+trait Collector: Send {
+    /// Selects a column, by the index of its family in the selection. Returns `None` if it is not needed.
+    fn select(&mut self, family: usize, qualifier: &[u8]) -> Option<ValueType>;
+    /// Adds a stored value, which the column's type accepts.
+    fn add(&mut self, timestamp: i64, stored: &[u8]) -> Result<()>;
+    /// Writes the buffered cells. Returns where to continue if only some of them fit in the page.
+    fn write(&mut self, row: &[u8], out: &mut Output) -> Result<Option<Position>>;
+    /// Empties the buffer.
+    fn clear(&mut self);
+
+    /// Adds numbers, whose timestamps increase.
+    fn add_numbers(&mut self, timestamps: &[i64], values: Values<'_>) -> Result<()> {
+        match values {
+            Values::Floats(values) => {
+                (timestamps.iter().zip(values)).try_for_each(|(at, value)| self.add(*at, &value.to_be_bytes()))
+            }
+            Values::Integers(values) => {
+                (timestamps.iter().zip(values)).try_for_each(|(at, value)| self.add(*at, &value.to_be_bytes()))
+            }
+            Values::Decimals(_) | Values::Skipped => Err(unexpected_decoding()),
+        }
+    }
+}
+
+fn unexpected_decoding() -> Error {
+    Error::internal("a column was not decoded as its type requires")
+}
+
+/// The size and time span of the cells of the current row.
+#[derive(Clone, Copy)]
+struct Extent {
+    bytes: usize,
+    first: i64,
+    last: i64,
+}
+
+impl Extent {
+    const EMPTY: Extent = Extent {
+        bytes: 0,
+        first: i64::MAX,
+        last: i64::MIN,
+    };
+}
+
+/// Builds one page from the cells that [`Selection::read_spec`] selects for the same position.
+pub struct PageBuilder {
+    selection: Arc<Selection>,
+    start: Position,
+    window: TimestampRange,
+    limits: Limits,
+    /// Above this size, the current row is only measured.
+    buffer_bytes: usize,
+    collector: Box<dyn Collector>,
+    out: Output,
+    /// Empty before the first row.
+    row: Vec<u8>,
+    extent: Extent,
+    /// The type of the selected column and the cost of each of its cells, if it is needed.
+    column: Option<(ValueType, usize)>,
+    /// The bytes of the finished rows, before filtering.
+    work_bytes: usize,
+    /// True once a row was declined because the page is full.
+    has_declined: Cell<bool>,
+    /// Set if the page has ended within a row, or has failed.
+    end: Option<Result<Position>>,
+}
+
+impl PageBuilder {
+    /// A page that begins at `start`.
+    pub fn new(selection: Arc<Selection>, start: Position, limits: Limits) -> PageBuilder {
+        let window = start.window(selection.timestamps);
+        let shared = selection.clone();
+        // One timestamp cannot be divided into time windows.
+        let (collector, buffer_bytes): (Box<dyn Collector>, usize) = match (selection.form, start.is_instant(window)) {
+            (Form::Wide, false) => (Box::new(wide::Wide::new(shared, limits.row_bytes)), limits.row_bytes),
+            (Form::Wide, true) => (Box::new(wide::Wide::new(shared, limits.row_bytes)), RECORD_BYTES_MAX),
+            (Form::Long, false) => (Box::new(long::Long::new(shared)), limits.row_bytes),
+            (Form::Long, true) => {
+                let columns = long::LeastColumns::new(shared, &start, limits.row_bytes);
+                (Box::new(columns), usize::MAX)
+            }
+        };
+        PageBuilder {
+            out: Output::new(selection.schema(), limits.batch_bytes),
+            selection,
+            start,
+            window,
+            limits,
+            buffer_bytes,
+            collector,
+            row: Vec::new(),
+            extent: Extent::EMPTY,
+            column: None,
+            work_bytes: 0,
+            has_declined: Cell::new(false),
+            end: None,
+        }
+    }
+
+    /// The page. Fails if a row key does not have the row type, a record is too large, or a condition compares a
+    /// number with text that is not one.
+    pub fn finish(mut self) -> Result<Page> {
+        self.finish_row();
+        let next = match self.end.take().transpose()? {
+            Some(end) => Some(end),
+            None if self.start.is_within_row() => {
+                let bytes = self.work_bytes.max(self.out.total_bytes());
+                let fill = bytes as f64 / self.window_bytes();
+                Some(self.start.after_window(self.window, self.selection.timestamps, fill))
+            }
+            None => self.has_declined.get().then(|| Position::after_row(&self.row)),
+        };
+        let after_records = match &next {
+            Some(next) => next.without_stride(),
+            None => Position::after_row(&self.row),
+        };
+        let batches = self.out.finish(after_records)?;
+        Ok(Page { batches, next })
+    }
+
+    /// The size that a time window should have. The margin absorbs changes in density.
+    fn window_bytes(&self) -> f64 {
+        self.limits.row_bytes.max(1) as f64 * 2.0 / 3.0
+    }
+
+    fn is_measuring(&self) -> bool {
+        self.extent.bytes > self.buffer_bytes
+    }
+
+    fn is_full(&self) -> bool {
+        self.is_measuring()
+            || self.out.total_bytes() + self.extent.bytes > self.limits.page_bytes
+            || self.work_bytes / WORK_FACTOR > self.limits.page_bytes
+    }
+
+    fn finish_row(&mut self) {
+        if self.end.is_none() && self.extent.bytes > 0 {
+            let rest = match self.is_measuring() {
+                true => self.first_window().map(Some),
+                false => self.collector.write(&self.row, &mut self.out),
+            };
+            self.end = rest.transpose().map(|rest| Ok(rest?.continuing(&self.start)));
+        }
+        self.collector.clear();
+        self.work_bytes += self.extent.bytes;
+        self.extent = Extent::EMPTY;
+    }
+
+    /// The first window of a row that did not fit. It is at most half of what was read, so the retries end.
+    fn first_window(&self) -> Result<Position> {
+        let Extent { bytes, first, last } = self.extent;
+        if self.start.is_instant(self.window) {
+            let (row, limit) = (excerpt(&self.row), RECORD_BYTES_MAX >> 20);
+            let message = format!("the record of row \"{row}\" at timestamp {first} is larger than {limit} MiB");
+            return Err(Error::invalid(Reason::RowTooLarge, message).action("use the long form, or fewer columns"));
+        }
+        let length = last.abs_diff(first);
+        let fitting = (length as f64 * self.window_bytes() / bytes as f64) as u64;
+        let span = fitting.min(length / 2).max(1);
+        Ok(Position {
+            stride: Some(Stride { span, last }),
+            ..Position::at(&self.row, first)
+        })
+    }
+
+    /// Accounts for cells. Returns true if they must be buffered.
+    fn admit(&mut self, bytes: usize, first: i64, last: i64) -> bool {
+        self.extent = Extent {
+            bytes: self.extent.bytes + bytes,
+            first: self.extent.first.min(first),
+            last: self.extent.last.max(last),
+        };
+        !self.is_measuring()
+    }
+
+    fn record(&mut self, outcome: Result<()>) {
+        if let Err(error) = outcome {
+            self.end = Some(Err(error));
+            self.column = None;
+        }
+    }
+}
+
+impl Accumulator for PageBuilder {
+    fn needs(&self, row: &[u8]) -> Option<TimestampRange> {
+        // The engine may ask again in the middle of a row, which must then be completed.
+        if self.end.is_some() || (self.row != row && self.is_full()) {
+            self.has_declined.set(true);
+            return None;
+        }
+        Some(self.window)
+    }
+
+    fn select(&mut self, row: &[u8], family: FamilyId, qualifier: &[u8]) -> Decoding {
+        if self.row != row {
+            self.finish_row();
+            row.clone_into(&mut self.row);
+        }
+        self.column = None;
+        let index = self.selection.families.iter().position(|known| known.id == family);
+        let Some(family) = index.filter(|_| self.end.is_none()) else {
+            return Decoding::Skip;
+        };
+        let cell_bytes = match self.selection.form {
+            Form::Wide => wide::CELL_BYTES,
+            Form::Long => long::record_bytes(row, &self.selection.families[family].name, qualifier),
+        };
+        let value_type = self.collector.select(family, qualifier);
+        self.column = value_type.map(|value_type| (value_type, cell_bytes));
+        match value_type {
+            // Their sizes count even while the row is only measured.
+            Some(ValueType::String | ValueType::Bytes) => Decoding::String,
+            None => Decoding::Skip,
+            Some(_) if self.is_measuring() => Decoding::Skip,
+            Some(ValueType::Float64) => Decoding::Float,
+            Some(ValueType::Int64) => Decoding::Integer,
+            Some(ValueType::Bool) => Decoding::Bool,
+        }
+    }
+
+    fn add_stored(&mut self, timestamp: i64, value: &[u8]) {
+        let Some((value_type, cell_bytes)) = self.column else {
+            return;
+        };
+        let value_bytes = if value_type.is_numeric() { 0 } else { value.len() };
+        if self.admit(cell_bytes + value_bytes, timestamp, timestamp) {
+            let outcome = match value_type.accepts(value) {
+                true => self.collector.add(timestamp, value),
+                false => Err(Error::internal(format!(
+                    "a stored value of row \"{}\" does not have its column's type {value_type}",
+                    excerpt(&self.row)
+                ))),
+            };
+            self.record(outcome);
+        }
+    }
+
+    fn add_decoded(&mut self, timestamps: &[i64], values: Values<'_>) {
+        if let (Some((_, cell_bytes)), Some(first), Some(last)) = (self.column, timestamps.first(), timestamps.last())
+            && self.admit(cell_bytes * timestamps.len(), *first, *last)
+        {
+            let outcome = self.collector.add_numbers(timestamps, values);
+            self.record(outcome);
+        }
+    }
+
+    fn add_summary(&mut self, _: &Summary) -> bool {
+        false
+    }
+}

@@ -1,0 +1,257 @@
+//! What a scan reads: its columns, timestamps and conditions, checked against the table's schema.
+
+use super::Position;
+use crate::layout::{self, Column, Families, Form, RowType};
+use arrow_schema::SchemaRef;
+use bytes::Bytes;
+use tidemark_base::read::{QualifierFilter, ValueFilter};
+use tidemark_base::value::{Number, column_name, excerpt};
+use tidemark_base::{
+    Error, FamilyId, FamilySettings, ReadFilter, ReadSpec, Reason, Result, RowRange, TableSchema, TimestampRange,
+    ValueType,
+};
+
+/// A comparison that records must satisfy.
+#[derive(Clone, Debug)]
+pub struct Condition {
+    /// In the wide form, the column to compare; a record without it does not match. `None` in the long form, where the
+    /// condition applies to each cell.
+    pub column: Option<Column>,
+    /// The comparison, with the meaning that it has in a cell scan. Regular expressions are not supported.
+    pub filter: ValueFilter,
+    /// Whether NaN matches too.
+    pub or_nan: bool,
+}
+
+impl Condition {
+    /// Compares a stored value. Fails with `NOT_A_NUMBER` if an untyped value must be a number and is not.
+    #[inline]
+    pub(super) fn holds(&self, value_type: ValueType, stored: &[u8]) -> Result<bool> {
+        if !self.filter.applies_to(value_type) {
+            return Ok(false);
+        }
+        Ok(match &self.filter {
+            ValueFilter::Any => true,
+            ValueFilter::Regex(_) => false,
+            ValueFilter::Compare(op, operand) => op.holds(Some(stored.cmp(&operand[..]))),
+            ValueFilter::Number(op, operand) => {
+                let number = Number::read(value_type, stored).ok_or_else(|| not_a_number(stored))?;
+                let is_nan = matches!(number, Number::Float64(float) if float.is_nan());
+                (self.or_nan && is_nan) || op.holds(number.compare(*operand))
+            }
+            ValueFilter::Bool(op, operand) => {
+                let operand: &[u8] = match (value_type, *operand) {
+                    (ValueType::Bool, true) => &[1],
+                    (ValueType::Bool, false) => &[0],
+                    (_, true) => b"true",
+                    (_, false) => b"false",
+                };
+                op.holds(Some(stored.cmp(operand)))
+            }
+        })
+    }
+
+    fn check(&self, form: Form) -> Result<()> {
+        let invalid = |message: String, action: &str| Err(Error::invalid(Reason::FilterInvalid, message).action(action));
+        match (form, &self.column) {
+            _ if matches!(self.filter, ValueFilter::Regex(_)) => {
+                invalid("a condition cannot be a regular expression".into(), "use a comparison")
+            }
+            (Form::Wide, None) => invalid("a condition has no column".into(), "name the column to compare"),
+            (Form::Long, Some(_)) => invalid(
+                "a condition of the long form applies to every cell, so it cannot name a column".into(),
+                "select the column with `columns`, or use the wide form",
+            ),
+            (Form::Wide, Some(column)) if !self.filter.applies_to(column.value_type) => invalid(
+                format!(
+                    "column {} has type {}, but the condition's value does not",
+                    column_name(&column.family, &column.qualifier),
+                    column.value_type
+                ),
+                "compare it with a value of its type",
+            ),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cold]
+fn not_a_number(stored: &[u8]) -> Error {
+    let value = excerpt(stored);
+    let message = format!("a condition compares numbers, but an untyped column holds \"{value}\"");
+    Error::invalid(Reason::NotANumber, message).action("compare with text, or select only numeric columns")
+}
+
+/// The input of [`Selection::new`].
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// The columns. In the wide form, they are the fields, in this order.
+    pub columns: Vec<Column>,
+    /// In the long form, the families to read whole, except those that `columns` has a column of.
+    pub families: Vec<String>,
+    /// The shape of the records.
+    pub form: Form,
+    /// The type of the row field.
+    pub row_type: RowType,
+    /// The timestamps.
+    pub timestamps: TimestampRange,
+    /// All of these must hold.
+    pub conditions: Vec<Condition>,
+}
+
+/// A column that is returned or compared.
+#[derive(Debug)]
+pub(super) struct Source {
+    /// An index into [`Selection::families`].
+    pub(super) family: usize,
+    pub(super) qualifier: Bytes,
+    pub(super) value_type: ValueType,
+    /// An index into the returned columns; `None` if the column is only compared.
+    pub(super) field: Option<usize>,
+}
+
+/// A valid request.
+#[derive(Debug)]
+pub struct Selection {
+    pub(super) form: Form,
+    pub(super) row_type: RowType,
+    pub(super) timestamps: TimestampRange,
+    /// The families that are read, in name order.
+    pub(super) families: Vec<FamilySettings>,
+    /// The named columns, ordered by family and qualifier.
+    pub(super) sources: Vec<Source>,
+    /// Each with the index of its source, if it has a column.
+    pub(super) conditions: Vec<(Option<usize>, Condition)>,
+    schema: SchemaRef,
+}
+
+impl Selection {
+    /// Checks a request. Fails with `FAMILY_NOT_FOUND`, with `TYPE_MISMATCH` if a column now has another type, with
+    /// `FILTER_INVALID` if a condition does not fit the form or its column, and as [`layout::wide_schema`] does.
+    pub fn new(table: &TableSchema, request: Request) -> Result<Selection> {
+        let (form, known) = (request.form, Families::of(table));
+        request.conditions.iter().try_for_each(|c| c.check(form))?;
+        let compared = request.conditions.iter().filter_map(|c| c.column.as_ref());
+        let columns: Vec<&Column> = request.columns.iter().chain(compared).collect();
+        columns.iter().try_for_each(|column| check_type(&known, column))?;
+        request.families.iter().try_for_each(|f| known.types(f).map(drop))?;
+
+        let is_read = |family: &&FamilySettings| {
+            (form == Form::Long && request.families.contains(&family.name))
+                || columns.iter().any(|column| column.family == family.name)
+        };
+        let mut families: Vec<FamilySettings> = table.families.iter().filter(is_read).cloned().collect();
+        families.sort_by(|a, b| a.name.cmp(&b.name));
+        let family_of = |column: &Column| families.partition_point(|family| family.name < column.family);
+        let source = |(at, column): (usize, &&Column)| Source {
+            family: family_of(column),
+            qualifier: column.qualifier.clone(),
+            value_type: column.value_type,
+            field: (at < request.columns.len()).then_some(at),
+        };
+        let mut sources: Vec<Source> = columns.iter().enumerate().map(source).collect();
+        // The sort is stable, so a column that is both returned and compared keeps its field.
+        sources.sort_by(|a, b| a.key().cmp(&b.key()));
+        sources.dedup_by(|a, b| a.key() == b.key());
+        let source_of = |column: &Column| {
+            let key = (family_of(column), &column.qualifier[..]);
+            sources.partition_point(|source| source.key() < key)
+        };
+        let conditions = request.conditions.iter();
+        let conditions = conditions.map(|c| (c.column.as_ref().map(source_of), c.clone()));
+        Ok(Selection {
+            schema: match form {
+                Form::Wide => layout::wide_schema(request.row_type, &request.columns)?,
+                Form::Long => layout::long_schema(request.row_type),
+            },
+            form,
+            row_type: request.row_type,
+            timestamps: request.timestamps,
+            conditions: conditions.collect(),
+            families,
+            sources,
+        })
+    }
+
+    /// The schema of the batches.
+    pub fn schema(&self) -> SchemaRef {
+        self.schema.clone()
+    }
+
+    /// The families that are read. If there are none, the scan has no records.
+    pub fn family_ids(&self) -> Vec<FamilyId> {
+        self.families.iter().map(|family| family.id).collect()
+    }
+
+    /// The read for the page that begins at `start`. `ranges` ascend and do not overlap; none means no rows.
+    pub fn read_spec(&self, ranges: &[RowRange], start: &Position) -> ReadSpec {
+        let rows = start.rows();
+        let ranges = ranges.iter().map(|range| range.intersect(&rows));
+        let mut ranges: Vec<RowRange> = ranges.filter(|range| !range.is_empty()).collect();
+        if ranges.is_empty() {
+            // To the engine, no range means every row.
+            ranges.push(RowRange {
+                start: Bytes::new(),
+                end: Some(Bytes::new()),
+            });
+        }
+        let column = |source: &Source| (self.families[source.family].id, source.qualifier.clone());
+        let filter = ReadFilter {
+            families: Some(self.family_ids()),
+            qualifier: match self.sources.is_empty() {
+                true => QualifierFilter::Any,
+                false => QualifierFilter::Columns(self.sources.iter().map(column).collect()),
+            },
+            timestamps: start.window(self.timestamps),
+            value: self.engine_filter(),
+            ..ReadFilter::default()
+        };
+        ReadSpec {
+            ranges,
+            filter,
+            ..ReadSpec::default()
+        }
+    }
+
+    /// A condition with which the engine can skip blocks. Its filter applies to every column that it reads.
+    fn engine_filter(&self) -> ValueFilter {
+        let applies_to_all = self.form == Form::Long || self.sources.len() == 1;
+        let first = self.conditions.first().map(|(_, condition)| condition);
+        let usable = first.filter(|condition| applies_to_all && !condition.or_nan);
+        usable.map_or(ValueFilter::Any, |condition| condition.filter.clone())
+    }
+
+    /// True if a cell of the long form satisfies all conditions.
+    pub(super) fn keeps(&self, value_type: ValueType, stored: &[u8]) -> Result<bool> {
+        for (_, condition) in &self.conditions {
+            if !condition.holds(value_type, stored)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Fails unless the row field can hold the key.
+    pub(super) fn check_row(&self, row: &[u8]) -> Result<()> {
+        match self.row_type {
+            RowType::String => layout::row_text(row).map(drop),
+            RowType::Binary => Ok(()),
+        }
+    }
+}
+
+impl Source {
+    pub(super) fn key(&self) -> (usize, &[u8]) {
+        (self.family, &self.qualifier[..])
+    }
+}
+
+fn check_type(families: &Families, column: &Column) -> Result<()> {
+    let current = families.types(&column.family)?.of(&column.qualifier);
+    if current == column.value_type {
+        return Ok(());
+    }
+    let (name, planned) = (column_name(&column.family, &column.qualifier), column.value_type);
+    let message = format!("column {name} has type {current}, but had type {planned} when the scan was planned");
+    Err(Error::invalid(Reason::TypeMismatch, message).action("start the scan again"))
+}
