@@ -52,7 +52,8 @@ impl Condition {
     }
 
     fn check(&self, form: Form) -> Result<()> {
-        let invalid = |message: String, action: &str| Err(Error::invalid(Reason::FilterInvalid, message).action(action));
+        let invalid =
+            |message: String, action: &str| Err(Error::invalid(Reason::FilterInvalid, message).action(action));
         match (form, &self.column) {
             _ if matches!(self.filter, ValueFilter::Regex(_)) => {
                 invalid("a condition cannot be a regular expression".into(), "use a comparison")
@@ -87,7 +88,7 @@ fn not_a_number(stored: &[u8]) -> Error {
 pub struct Request {
     /// The columns. In the wide form, they are the fields, in this order.
     pub columns: Vec<Column>,
-    /// In the long form, the families to read whole, except those that `columns` has a column of.
+    /// In the long form, the families to read whole, in addition to `columns`.
     pub families: Vec<String>,
     /// The shape of the records.
     pub form: Form,
@@ -136,9 +137,9 @@ impl Selection {
         columns.iter().try_for_each(|column| check_type(&known, column))?;
         request.families.iter().try_for_each(|f| known.types(f).map(drop))?;
 
+        let is_whole = |family: &String| form == Form::Long && request.families.contains(family);
         let is_read = |family: &&FamilySettings| {
-            (form == Form::Long && request.families.contains(&family.name))
-                || columns.iter().any(|column| column.family == family.name)
+            is_whole(&family.name) || columns.iter().any(|column| column.family == family.name)
         };
         let mut families: Vec<FamilySettings> = table.families.iter().filter(is_read).cloned().collect();
         families.sort_by(|a, b| a.name.cmp(&b.name));
@@ -150,6 +151,7 @@ impl Selection {
             field: (at < request.columns.len()).then_some(at),
         };
         let mut sources: Vec<Source> = columns.iter().enumerate().map(source).collect();
+        sources.retain(|source| !is_whole(&families[source.family].name));
         // The sort is stable, so a column that is both returned and compared keeps its field.
         sources.sort_by(|a, b| a.key().cmp(&b.key()));
         sources.dedup_by(|a, b| a.key() == b.key());
