@@ -11,22 +11,10 @@ use serde_json::Value;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use tidemark_client::Row;
 
+pub(crate) use tidemark_mapping::export::{CELL_COLUMNS, SALVAGE_COLUMNS};
+
 /// Records per table page.
 const TABLE_ROWS: usize = 1_000;
-
-/// The columns of cell listings, which `export` writes and `import` reads too.
-pub(crate) const CELL_COLUMNS: [&str; 5] = ["row", "family", "qualifier", "timestamp", "value"];
-
-/// The columns of an exported salvage list. `import` reads them as [`CELL_COLUMNS`] and ignores the last two.
-pub(crate) const SALVAGE_COLUMNS: [&str; 7] = [
-    "row",
-    "family",
-    "qualifier",
-    "timestamp",
-    "value",
-    "origin",
-    "committed",
-];
 
 /// The value of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

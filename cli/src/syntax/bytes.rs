@@ -37,33 +37,7 @@ fn push_hex(out: &mut String, bytes: &[u8]) {
 
 /// Parses escaped text; the inverse of [`escape`].
 pub(crate) fn unescape(text: &str) -> Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        if *first != b'\\' {
-            out.push(*first);
-            rest = tail;
-            continue;
-        }
-        // `from_str_radix` alone would accept a sign.
-        let digits = tail.get(1..3).filter(|hex| hex.iter().all(u8::is_ascii_hexdigit));
-        let hex = digits.and_then(|hex| std::str::from_utf8(hex).ok());
-        match (tail.first(), hex.and_then(|hex| u8::from_str_radix(hex, 16).ok())) {
-            (Some(b'\\'), _) => {
-                out.push(b'\\');
-                rest = &tail[1..];
-            }
-            (Some(b'x'), Some(byte)) => {
-                out.push(byte);
-                rest = &tail[3..];
-            }
-            _ => {
-                let message = format!("{text:?}: a backslash must be followed by another backslash or by xNN");
-                return Err(Failure::usage(message).hint("write a backslash as \\\\ and a byte as \\x0a"));
-            }
-        }
-    }
-    Ok(out)
+    Ok(tidemark_mapping::export::unescape(text)?)
 }
 
 /// Parses `FAMILY:QUALIFIER=VALUE`, unescaping the qualifier and value. A `=` in the qualifier must be written `\x3d`.

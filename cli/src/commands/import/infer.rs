@@ -4,19 +4,19 @@
 //! declares integers or has one that `float64` would round. A column of an export gets a type that exports the
 //! same text again.
 
-use super::number::{Numbers, has_leading_zero};
 use super::options::{ask, excerpt};
-use super::record::{Notation, Reading, Record};
-use super::row_key::unescape_field;
-use super::schema::{DEFAULT_FAMILY, in_column, is_not_available, needs_int64, plain_text, split_column};
 use super::source::Source;
-use super::time::is_time_part_name;
 use crate::failure::{Failure, Result};
 use crate::output::json_value;
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use tidemark_base::limits::{FAMILIES_MAX, TYPE_OVERRIDES_MAX};
 use tidemark_client::{ColumnTypes, Family, Layout, Value, ValueType};
+use tidemark_mapping::export::unescape_field;
+use tidemark_mapping::number::{Numbers, has_leading_zero};
+use tidemark_mapping::record::{Notation, Reading, Record};
+use tidemark_mapping::schema::{DEFAULT_FAMILY, is_not_available, needs_int64, plain_text, split_column};
+use tidemark_mapping::time::is_time_part_name;
 
 /// Maximum number of columns per family that are inferred one by one. All others share the family's default type.
 const COLUMNS_MAX: usize = 100_000;
@@ -257,7 +257,7 @@ impl<'a> Inference<'a> {
             let added = self
                 .evidence(&reading)
                 .and_then(|evidence| evidence.add(&reading, numbers));
-            added.map_err(|error| source.locate(in_column(error, &reading), record.line))?;
+            added.map_err(|error| source.locate(error.context(&reading.place()), record.line))?;
         }
         Ok(())
     }

@@ -5,7 +5,8 @@
 //!                    │                    ▲                │
 //!          time, number, row_key        infer          checkpoint
 //! ```
-//! `source` joins the first two stages, `options` holds their flags, and `preview` is `--dry-run`. Two rules hold
+//! `source` joins the first two stages, `options` holds their flags, and `preview` is `--dry-run`. Records, times,
+//! numbers, row keys and the schema are in `tidemark_mapping`, which Kafka and HTTP ingest share. Two rules hold
 //! throughout:
 //!
 //! - What the first records leave ambiguous is asked for before anything is written. What they decide is checked on
@@ -17,16 +18,11 @@ mod format;
 mod infer;
 mod input;
 mod load;
-mod number;
 mod options;
 mod preview;
-mod record;
-mod row_key;
-mod schema;
 mod source;
 #[cfg(test)]
 mod tests;
-mod time;
 
 pub(super) use self::checkpoint::with_suffix;
 
@@ -35,7 +31,6 @@ use self::infer::{Inference, type_arg};
 use self::input::Input;
 use self::load::{Loader, Totals};
 use self::options::{ReadOptions, command_with, counted, quote};
-use self::schema::Schema;
 use self::source::Source;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -47,6 +42,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tidemark_client::{Client, ErrorKind, Family, TableInfo, TableSpec, ValueType};
+use tidemark_mapping::schema::Schema;
 
 /// The default timeout, long enough to ride out a leader election or a region failover.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,9 +90,6 @@ pub(crate) struct Import {
     /// Table name
     #[arg(long, required_unless_present = "dry_run")]
     table: Option<String>,
-    /// Family for columns that do not name one [default: the table's only family; m with --create]
-    #[arg(long)]
-    family: Option<String>,
     /// Create the table if it does not exist, with the series layout and types inferred from all records
     #[arg(long)]
     create: bool,
@@ -126,6 +119,17 @@ impl Import {
     fn table(&self) -> &str {
         self.table.as_deref().unwrap_or_default()
     }
+
+    /// `--family`.
+    fn family(&self) -> Option<&str> {
+        self.read.mapping.family.as_deref()
+    }
+
+    /// The schema of a table with these families. `is_created` is true if an import may have created it.
+    fn schema(&self, families: Vec<Family>, is_created: bool) -> Schema {
+        let families = families.into_iter().map(|family| (family.name, family.types));
+        Schema::new(families.collect(), self.family(), is_created)
+    }
 }
 
 pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
@@ -150,9 +154,9 @@ pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
     let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
     let table = find_table(&import, &inputs, &client).await?;
     let checkpoints = checkpoints(&import, &inputs, &table, &client)?;
-    let schema = Schema::new(table.families, import.family.as_deref(), import.create);
-    if let Some(family) = &import.family {
-        schema.family(family)?;
+    let schema = import.schema(table.families, import.create);
+    if let Some(family) = import.family() {
+        schema.family(Some(family))?;
     }
 
     show(&bar, &inputs);
@@ -185,7 +189,7 @@ async fn find_table(import: &Import, inputs: &[Input], client: &Client) -> Resul
     let bar = ProgressBar::hidden();
     show(&bar, inputs);
     bar.set_message("inferring types");
-    let mut inference = Inference::new(import.family.as_deref(), &import.types);
+    let mut inference = Inference::new(import.family(), &import.types);
     let add = |input| inference.add_source(&mut Source::open(input, &import.read, &bar)?);
     let result = inputs.iter().try_for_each(add);
     bar.finish_and_clear();

@@ -1,12 +1,14 @@
 //! The flags that describe a file, and errors that ask for one of them.
 
 use super::format::delimited::Delimiter;
-use super::time::{TimeUnit, zone_arg};
 use crate::failure::{ExitStatus, Failure};
 use clap::{Args, ValueEnum};
 use encoding_rs::Encoding;
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use tidemark_mapping::number::Numbers;
+use tidemark_mapping::{MappingError, NextStep, Options};
+
+pub(super) use tidemark_mapping::{excerpt, quote};
 
 /// The value of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -51,41 +53,12 @@ pub(super) struct ReadOptions {
     #[arg(long, value_delimiter = ',', value_name = "NAME", help_heading = "File")]
     pub(super) names: Vec<String>,
 
-    /// Column that holds the time, by name or position. Several, such as Date,Time, are joined with spaces [default:
-    /// detected]
-    #[arg(long, value_name = "NAME", help_heading = "Times")]
-    pub(super) time_column: Vec<String>,
-    /// Format in strftime syntax, such as '%d/%m/%Y %H:%M'; repeat it for alternatives [default: detected]
-    #[arg(long, value_name = "FORMAT", conflicts_with = "time_unit", help_heading = "Times")]
-    pub(super) time_format: Vec<String>,
-    /// Unit of times that are numbers since 1970 [default: none; ns for InfluxDB's formats]
-    #[arg(long, visible_alias = "precision", value_enum, help_heading = "Times")]
-    pub(super) time_unit: Option<TimeUnit>,
-    /// Accept --time-unit although it gives implausible times
-    #[arg(long, requires = "time_unit")]
-    pub(super) force_time_unit: bool,
-    /// Zone of times that have none, such as Europe/Berlin or +05:30 [default: UTC]
-    #[arg(long, value_name = "ZONE", value_parser = zone_arg, allow_hyphen_values = true, help_heading = "Times")]
-    pub(super) timezone: Option<TimeZone>,
+    #[command(flatten)]
+    pub(super) mapping: Options,
     /// Time (RFC 3339) for line protocol without a timestamp
     #[arg(long, value_name = "TIME", help_heading = "Times")]
     pub(super) default_time: Option<Timestamp>,
 
-    /// Row key template: {NAME} is the value of a column or tag, and {file} is the file name without its extension
-    /// [default: {row} if that column exists, the series key for InfluxDB's formats, otherwise {file}]
-    #[arg(long, value_name = "TEMPLATE", help_heading = "Rows and values")]
-    pub(super) row: Option<String>,
-    /// Import only these comma-separated columns
-    #[arg(long, value_name = "NAME", help_heading = "Rows and values")]
-    pub(super) columns: Vec<String>,
-    /// Value that marks a missing reading, such as -999; repeatable
-    #[arg(
-        long,
-        value_name = "TEXT",
-        allow_hyphen_values = true,
-        help_heading = "Rows and values"
-    )]
-    pub(super) missing: Vec<String>,
     /// Decimal mark: '.' or ',' [default: detected]
     #[arg(long, value_name = "MARK", value_parser = decimal_arg, help_heading = "Rows and values")]
     pub(super) decimal: Option<char>,
@@ -95,6 +68,29 @@ pub(super) struct ReadOptions {
     /// Do not interpret backslash escapes, which exports and values of untyped columns may have
     #[arg(long, help_heading = "Rows and values")]
     pub(super) literal: bool,
+}
+
+impl ReadOptions {
+    /// The notation of numbers that the flags give.
+    pub(super) fn numbers(&self) -> Numbers {
+        Numbers::new(&self.mapping.missing, self.decimal, self.thousands)
+    }
+}
+
+impl From<MappingError> for Failure {
+    fn from(error: MappingError) -> Failure {
+        let failure = match error.is_usage {
+            true => Failure::usage(error.message),
+            false => invalid(error.message),
+        };
+        match error.next {
+            None => failure,
+            Some(NextStep::Hint(hint)) => failure.hint(hint),
+            Some(NextStep::Flags(flags)) => {
+                failure.hint(command_with(&flags.iter().map(String::as_str).collect::<Vec<_>>()))
+            }
+        }
+    }
 }
 
 fn encoding_arg(label: &str) -> Result<&'static Encoding, String> {
@@ -132,22 +128,6 @@ pub(super) fn command_with(flags: &[&str]) -> String {
     let given = std::env::args_os().skip(1).map(|word| quote(&word.to_string_lossy()));
     let words: Vec<String> = given.chain(flags.iter().map(|flag| quote(flag))).collect();
     format!("tidemark {}", words.join(" "))
-}
-
-/// Quotes a word for a POSIX shell, if necessary.
-pub(super) fn quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+@".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    }
-}
-
-/// The start of `text` in double quotes, for a message.
-pub(super) fn excerpt(text: &str) -> String {
-    let start: String = text.chars().take(60).collect();
-    let more = if start.len() < text.len() { "..." } else { "" };
-    format!("\"{}{more}\"", start.replace(char::is_control, " "))
 }
 
 /// A count with its noun: `1 cell`, `2 cells`.

@@ -2,8 +2,6 @@
 
 use super::infer::Inference;
 use super::input::Input;
-use super::record::Record;
-use super::schema::Schema;
 use super::source::Source;
 use super::{Import, family_flags};
 use crate::failure::Result;
@@ -11,6 +9,7 @@ use crate::output::{OutputFormat, Printer, json_value};
 use crate::syntax::bytes::escape;
 use crate::syntax::time::format_time;
 use indicatif::ProgressBar;
+use tidemark_mapping::record::Record;
 
 /// The number of records per file that are checked and used to infer types.
 const RECORDS_CHECKED: usize = 10_000;
@@ -29,7 +28,7 @@ pub(super) fn run(import: &Import, inputs: &[Input], format: OutputFormat) -> Re
 /// Prints the first cells of one input. Fails with the first error that an import would meet among them.
 fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
     let mut source = Source::open(input, &import.read, &ProgressBar::hidden())?;
-    let mut inference = Inference::new(import.family.as_deref(), &import.types);
+    let mut inference = Inference::new(import.family(), &import.types);
     let (mut records, mut bytes, mut first_error) = (Vec::new(), 0, None);
     for _ in 0..RECORDS_CHECKED {
         let mut record = Record::default();
@@ -53,7 +52,7 @@ fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
         eprintln!("note: {note}");
     }
     eprintln!("note: the first records suggest {}", family_flags(&families));
-    let schema = Schema::new(families, import.family.as_deref(), true);
+    let schema = import.schema(families, true);
     for (count, record) in records.iter().enumerate() {
         for reading in record.readings() {
             match schema.cell(&reading, source.numbers()) {

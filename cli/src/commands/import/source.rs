@@ -2,11 +2,12 @@
 
 use super::format::{self, Opened};
 use super::input::{Input, Lines};
-use super::number::Numbers;
 use super::options::{ReadOptions, quote};
-use super::record::Record;
 use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
+use tidemark_mapping::number::Numbers;
+use tidemark_mapping::record::Record;
+use tidemark_mapping::split_lists;
 
 /// Reads the records of one input.
 pub(super) struct Source {
@@ -28,10 +29,13 @@ impl Source {
 
     pub(super) fn new(name: &str, stem: Option<&str>, mut lines: Lines, options: &ReadOptions) -> Result<Source> {
         let opened = format::open(&mut lines, stem, options)?;
-        let lists = options.columns.iter().filter(|_| !opened.selects_columns);
         Ok(Source {
             name: name.to_owned(),
-            wanted: lists.flat_map(|list| list.split(',')).map(str::to_owned).collect(),
+            wanted: if opened.selects_columns {
+                Vec::new()
+            } else {
+                split_lists(&options.mapping.columns)
+            },
             lines,
             opened,
         })
@@ -52,8 +56,8 @@ impl Source {
     }
 
     /// Prefixes an error with the file and line.
-    pub(super) fn locate(&self, error: Failure, line: u64) -> Failure {
-        error.context(&format!("{}, line {line}", self.name))
+    pub(super) fn locate(&self, error: impl Into<Failure>, line: u64) -> Failure {
+        error.into().context(&format!("{}, line {line}", self.name))
     }
 
     pub(super) fn name(&self) -> &str {

@@ -11,13 +11,12 @@
 use super::delimited::{Delimiter, Splitter};
 use super::{Format, Opened};
 use crate::commands::import::input::{Line, Lines};
-use crate::commands::import::number::Numbers;
 use crate::commands::import::options::{ReadOptions, counted, fatal, invalid};
-use crate::commands::import::record::{Notation, Record};
-use crate::commands::import::row_key::{Template, series_key};
-use crate::commands::import::time::TimeReader;
 use crate::failure::Result;
 use tidemark_base::value::ValueType;
+use tidemark_mapping::record::{Notation, Record};
+use tidemark_mapping::row_key::{Template, series_key};
+use tidemark_mapping::time::TimeReader;
 
 const ANNOTATIONS: [&str; 3] = ["#datatype", "#group", "#default"];
 const HEADERS: [&str; 4] = [
@@ -72,12 +71,17 @@ pub(super) fn open(stem: Option<&str>, options: &ReadOptions) -> Result<Opened> 
     Ok(Opened {
         format: Box::new(InfluxCsv {
             splitter: Splitter::new(Delimiter::Byte(b','), !options.no_quotes),
-            row: options.row.as_deref().map(|row| Template::new(row, stem)).transpose()?,
+            row: options
+                .mapping
+                .row
+                .as_deref()
+                .map(|row| Template::new(row, stem))
+                .transpose()?,
             annotations: Default::default(),
             columns: Vec::new(),
         }),
-        times: TimeReader::influx(options),
-        numbers: Numbers::new(options),
+        times: TimeReader::influx(&options.mapping),
+        numbers: options.numbers(),
         selects_columns: false,
         description: "InfluxDB CSV".to_owned(),
         notes: Vec::new(),
@@ -185,7 +189,7 @@ impl InfluxCsv {
         let tags = with_role(Role::Tag).map(|at| (self.columns[at].name.as_str(), text(at)));
         let mut tags: Vec<(&str, &str)> = tags.chain(listed).collect();
         let measurement = single(Role::Measurement).unwrap_or_default();
-        series_key(&mut record.row, self.row.as_ref(), measurement, &mut tags)?;
+        series_key(record, self.row.as_ref(), measurement, &mut tags)?;
         let field = single(Role::FieldName).unwrap_or_default();
         record.time = times.read(single(Role::Time).unwrap_or_default(), &[&record.row, field.as_bytes()])?;
         for (at, column) in self.columns.iter().enumerate() {

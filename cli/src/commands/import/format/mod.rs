@@ -6,13 +6,11 @@ mod json;
 mod line_protocol;
 
 use super::input::{Line, Lines};
-use super::number::Numbers;
 use super::options::{FileFormat, ReadOptions};
-use super::record::Record;
-use super::row_key::unescape_field;
-use super::time::TimeReader;
 use crate::failure::Result;
-use crate::output::{CELL_COLUMNS, SALVAGE_COLUMNS};
+use tidemark_mapping::number::Numbers;
+use tidemark_mapping::record::Record;
+use tidemark_mapping::time::TimeReader;
 
 /// A parser of one format.
 pub(super) trait Format {
@@ -64,32 +62,6 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     };
     ask_early(open(stem, options)?, lines.replay_sample()?)?;
     open(stem, options)
-}
-
-/// Whether these are the columns of an export, with one record per cell or wide.
-fn is_export(names: &[String]) -> bool {
-    match names {
-        [row, time, rest @ ..] if row == "row" && time == "timestamp" => rest.iter().all(|name| name.contains(':')),
-        _ => is_long(names),
-    }
-}
-
-/// Whether these are the columns of an export with one record per cell.
-fn is_long(names: &[String]) -> bool {
-    names == CELL_COLUMNS || names == SALVAGE_COLUMNS
-}
-
-/// The family and qualifier of a wide export's column.
-fn exported_column(name: &str, is_escaped: bool) -> Result<(&str, Vec<u8>)> {
-    let (family, qualifier) = name.split_once(':').unwrap_or(("", name));
-    Ok((family, exported_name(qualifier, is_escaped)?))
-}
-
-fn exported_name(qualifier: &str, is_escaped: bool) -> Result<Vec<u8>> {
-    match is_escaped {
-        true => unescape_field(qualifier),
-        false => Ok(qualifier.as_bytes().to_vec()),
-    }
 }
 
 /// Fails with the question, if any, that one of the first records raises, so that it is asked before anything is

@@ -4,11 +4,11 @@
 //! partitions spill to a temporary file. At the end they are checked one at a time, so 100 million readings need about
 //! 50 MB of memory and 2.4 GB of disk.
 
-use crate::commands::import::schema::Cell;
-use crate::commands::import::time::Time;
 use hashbrown::HashMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use tidemark_mapping::schema::Cell;
+use tidemark_mapping::time::Time;
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
 const PARTITIONS: usize = 1_024;

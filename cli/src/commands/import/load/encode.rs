@@ -2,11 +2,11 @@
 
 use super::collisions::Fingerprint;
 use super::progress::{Loss, Outcome};
-use crate::commands::import::record::Record;
-use crate::commands::import::schema::Schema;
 use crate::commands::import::source::Source;
 use tidemark_base::limits::{ROW_MUTATION_BYTES_MAX, ROW_MUTATIONS_MAX};
 use tidemark_client::RowMutation;
+use tidemark_mapping::record::Record;
+use tidemark_mapping::schema::Schema;
 
 /// A record's mutations, and the fingerprints of their cells. It is reused from record to record.
 #[derive(Default)]

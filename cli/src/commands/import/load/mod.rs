@@ -14,8 +14,6 @@ use self::encode::Encoded;
 use self::progress::{Loss, Outcome, Progress};
 use super::checkpoint::{ImportCheckpoint, Position};
 use super::input::Input;
-use super::record::Record;
-use super::schema::Schema;
 use super::source::Source;
 use super::{Import, OnDuplicate};
 use crate::failure::{Failure, Result};
@@ -24,6 +22,8 @@ use indicatif::ProgressBar;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 use tidemark_client::{Client, ClientError, Reason, WriteTicket, Writer, WriterOptions, Written};
+use tidemark_mapping::record::Record;
+use tidemark_mapping::schema::Schema;
 
 /// Records between checkpoints.
 const CHECKPOINT_INTERVAL_RECORDS: u64 = 50_000;

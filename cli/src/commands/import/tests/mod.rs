@@ -9,8 +9,6 @@ mod values;
 use super::Import;
 use super::infer::Inference;
 use super::input::open_text;
-use super::record::Record;
-use super::schema::Schema;
 use super::source::Source;
 use crate::failure::Result;
 use crate::syntax::bytes::escape;
@@ -18,6 +16,7 @@ use crate::syntax::time::format_time;
 use clap::Parser;
 use std::io::Cursor;
 use tidemark_client::Family;
+use tidemark_mapping::record::Record;
 
 #[derive(Parser)]
 struct Command {
@@ -35,15 +34,15 @@ fn open(bytes: &[u8], flags: &[&str]) -> Result<(Import, Source)> {
 /// The families that `--create` makes.
 fn inferred(bytes: impl AsRef<[u8]>, flags: &[&str]) -> Result<Vec<Family>> {
     let (import, mut source) = open(bytes.as_ref(), flags)?;
-    let mut inference = Inference::new(import.family.as_deref(), &import.types);
+    let mut inference = Inference::new(import.family(), &import.types);
     inference.add_source(&mut source)?;
     inference.families()
 }
 
 /// One line for each cell and each error, as imported into `family`.
 fn read_into(family: Family, bytes: impl AsRef<[u8]>, flags: &[&str]) -> Vec<String> {
-    let (_, mut source) = open(bytes.as_ref(), flags).unwrap();
-    let schema = Schema::new(vec![family], None, false);
+    let (import, mut source) = open(bytes.as_ref(), flags).unwrap();
+    let schema = import.schema(vec![family], false);
     let (mut record, mut lines) = (Record::default(), Vec::new());
     loop {
         match source.next(&mut record) {

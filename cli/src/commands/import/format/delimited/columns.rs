@@ -1,11 +1,11 @@
 //! Assigns the columns of a delimited file to the time, the row key and the readings.
 
-use crate::commands::import::format::exported_column;
 use crate::commands::import::options::{ReadOptions, ask, excerpt};
-use crate::commands::import::row_key::Template;
-use crate::commands::import::time::find_time_columns;
 use crate::failure::{Failure, Result};
 use std::collections::HashSet;
+use tidemark_mapping::export::exported_column;
+use tidemark_mapping::row_key::Template;
+use tidemark_mapping::time::find_time_columns;
 
 /// A field that holds readings.
 #[derive(Debug)]
@@ -38,13 +38,13 @@ impl Columns {
         stem: Option<&str>,
         options: &ReadOptions,
     ) -> Result<Columns> {
-        let chosen = find_all(&names, &options.columns);
-        if options.columns.is_empty() {
+        let chosen = find_all(&names, &options.mapping.columns);
+        if options.mapping.columns.is_empty() {
             check_unique(&names, 0..names.len())?;
         }
-        let time = match options.time_column.is_empty() {
+        let time = match options.mapping.time_column.is_empty() {
             true => find_time_columns(&names, |set| joined(sample, set))?,
-            false => find_all(&names, &options.time_column)?,
+            false => find_all(&names, &options.mapping.time_column)?,
         };
         let default = match &names[..] {
             _ if names.iter().any(|name| name == "row") => "{row}",
@@ -52,11 +52,11 @@ impl Columns {
             [name, time, ..] if name == "name" && time == "time" => "{name}",
             _ => "{file}",
         };
-        let row = Template::new(options.row.as_deref().unwrap_or(default), stem)?;
+        let row = Template::new(options.mapping.row.as_deref().unwrap_or(default), stem)?;
         let row_fields: Vec<usize> = row.fields().map(|name| find(&names, name)).collect::<Result<_>>()?;
         let is_long = super::is_long(&names);
         let is_reading = |at: &usize| !(time.contains(at) || row_fields.contains(at) || (is_export && *at == 0));
-        let positions = match options.columns.is_empty() {
+        let positions = match options.mapping.columns.is_empty() {
             _ if is_long => Vec::new(),
             true => (0..names.len()).filter(is_reading).collect(),
             false => chosen?,

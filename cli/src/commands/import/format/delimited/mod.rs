@@ -11,13 +11,13 @@ pub(crate) use self::split::{Delimiter, Splitter};
 
 use self::columns::{Columns, joined};
 use self::shape::Shape;
-use super::{Format, Opened, exported_name, is_export, is_long};
+use super::{Format, Opened};
 use crate::commands::import::input::{Line, Lines};
-use crate::commands::import::number::Numbers;
 use crate::commands::import::options::{ReadOptions, ask, counted, invalid};
-use crate::commands::import::record::{Notation, Record};
-use crate::commands::import::time::TimeReader;
 use crate::failure::{Failure, Result};
+use tidemark_mapping::export::{exported_name, is_export, is_long};
+use tidemark_mapping::record::{Notation, Record};
+use tidemark_mapping::time::TimeReader;
 
 /// Yields the fields of each record, and checks their number.
 struct Body {
@@ -119,12 +119,12 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
         return Err(ask(message, &["--names", &format!("index,{}", names.join(","))]));
     }
     let columns = Columns::new(names, &sample, is_export, stem, options)?;
-    let times = TimeReader::detect(options, &joined(&sample, &columns.time))?;
+    let times = TimeReader::detect(&options.mapping, &joined(&sample, &columns.time))?;
     let values = sample.iter().filter(|_| !is_export).flat_map(|fields| {
         let field = |column: &columns::ValueColumn| Some(fields.get(column.at)?.as_str());
         columns.values.iter().filter_map(field)
     });
-    let mut numbers = Numbers::detect(options, values)?;
+    let mut numbers = options.numbers().detect(values)?;
     if is_campbell {
         numbers.add_marker("NAN");
     }
@@ -220,7 +220,7 @@ impl Format for Delimited {
         let mut row_fields = columns.row_fields.iter();
         columns
             .row
-            .render(&mut record.row, is_escaped, |_| row_fields.next().map(|at| field(*at)))?;
+            .render(record, is_escaped, |_| row_fields.next().map(|at| field(*at)))?;
         self.time.clear();
         for at in &columns.time {
             self.time.extend([field(*at), " "]);

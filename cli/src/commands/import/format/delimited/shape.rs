@@ -5,10 +5,10 @@
 
 use super::split::{Delimiter, Splitter};
 use crate::commands::import::input::Line;
-use crate::commands::import::number::has_fraction;
 use crate::commands::import::options::{ReadOptions, ask};
-use crate::commands::import::time::is_time_name;
 use crate::failure::{Failure, Result};
+use tidemark_mapping::number::has_fraction;
+use tidemark_mapping::time::is_time_name;
 
 /// In order of preference. Commas come last, because they also occur inside numbers.
 const DELIMITERS: [Delimiter; 4] = [

@@ -2,8 +2,7 @@
 
 use super::pattern::{Parsed, Patterns, epoch_nanos};
 use super::{TimeUnit, ask_for_unit};
-use crate::commands::import::options::{ask, excerpt, quote};
-use crate::failure::{Failure, Result};
+use crate::error::{ask, excerpt, quote, Result, MappingError};
 
 /// The formats of dates that are detected besides ISO 8601.
 const DATES: [&str; 27] = [
@@ -135,7 +134,7 @@ pub(super) fn compact_format(numbers: &[&str]) -> Option<&'static str> {
     COMPACT.into_iter().find(fits).map(|(_, format)| format)
 }
 
-fn ask_about_numbers(numbers: &[&str]) -> Failure {
+fn ask_about_numbers(numbers: &[&str]) -> MappingError {
     let first = numbers[0];
     if let Some(format) = compact_format(numbers) {
         let message = format!(

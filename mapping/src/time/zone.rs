@@ -5,8 +5,7 @@
 //! recognized by the record before that hour.
 
 use super::pattern::nanos_at;
-use crate::commands::import::options::invalid;
-use crate::failure::Result;
+use crate::error::{invalid, Result};
 use hashbrown::HashMap;
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::DateTimeParser;
@@ -31,18 +30,22 @@ struct Latest {
 }
 
 /// The zone of a file's local times.
+#[derive(Debug)]
 pub(super) struct Zone {
     /// `None` without `--timezone`.
     zone: Option<TimeZone>,
+    /// Whether the order of records is meaningful. Otherwise a repeated local time is an error.
+    is_ordered: bool,
     assumed_utc: bool,
     used_order: bool,
     latest: HashMap<u64, Latest>,
 }
 
 impl Zone {
-    pub(super) fn new(zone: Option<TimeZone>) -> Zone {
+    pub(super) fn new(zone: Option<TimeZone>, is_ordered: bool) -> Zone {
         Zone {
             zone,
+is_ordered,
             assumed_utc: false,
             used_order: false,
             latest: HashMap::new(),
@@ -68,7 +71,7 @@ impl Zone {
         }
         let name = zone.iana_name().unwrap_or("the time zone");
         let key = series.iter().fold(0, |seed, part| xxh3_64_with_seed(part, seed));
-        let is_followed = self.latest.len() < SERIES_MAX || self.latest.contains_key(&key);
+        let is_followed = self.is_ordered && (self.latest.len() < SERIES_MAX || self.latest.contains_key(&key));
         let (nanos, is_descending) = match zone.to_ambiguous_timestamp(local).offset() {
             AmbiguousOffset::Unambiguous { offset } => (nanos_at(local, offset.seconds()), None),
             AmbiguousOffset::Gap { .. } => {
@@ -76,6 +79,9 @@ impl Zone {
                     invalid(format!("{local} does not exist in {name}, because clocks went forward"))
                         .hint("if the device ignores daylight saving time, give its offset, as in --timezone +01:00"),
                 );
+            }
+            AmbiguousOffset::Fold { .. } if !self.is_ordered => {
+                return Err(invalid(format!("{local} occurs twice in {name}; send times with their UTC offset")));
             }
             AmbiguousOffset::Fold { before, after } => {
                 let both = [before, after].map(|offset| nanos_at(local, offset.seconds()));

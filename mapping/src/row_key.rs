@@ -1,24 +1,44 @@
 //! Row keys: the `--row` template, and the series key of InfluxDB's formats.
 
-use super::options::{ask, invalid};
-use crate::failure::{Failure, Result};
-use crate::syntax::bytes::unescape;
+use crate::error::{ask, invalid, Result, MappingError};
+use crate::record::Record;
+use crate::export::{unescape, unescape_field};
 
 /// A parsed `--row` template.
-#[derive(Debug)]
-pub(super) struct Template {
+#[derive(Clone, Debug)]
+pub struct Template {
     parts: Vec<Part>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Part {
     Text(Vec<u8>),
     Field(String),
+    MessageKey,
 }
 
 impl Template {
-    /// Parses a template. `{{` is a literal brace, and `{file}` is `stem`.
-    pub(super) fn new(template: &str, stem: Option<&str>) -> Result<Template> {
+    /// Parses a template for a file. `{{` is a literal brace, and `{file}` is `stem`.
+    pub fn new(template: &str, stem: Option<&str>) -> Result<Template> {
+        Template::parse(template, |name| match (name, stem) {
+            ("file", Some(stem)) => Ok(Part::Text(stem.as_bytes().to_vec())),
+            ("file", None) => {
+                let message = "a stream has no file name to use as the row key; give a key or {COLUMN} with --row";
+                Err(ask(message, &["--row", "sensor-1"]))
+            }
+            _ => Ok(Part::Field(name.to_owned())),
+        })
+    }
+
+    /// Parses a template for messages, in which `{key}` is the message's key.
+    pub(crate) fn for_messages(template: &str) -> Result<Template> {
+        Template::parse(template, |name| match name {
+            "key" => Ok(Part::MessageKey),
+            _ => Ok(Part::Field(name.to_owned())),
+        })
+    }
+
+    fn parse(template: &str, placeholder: impl Fn(&str) -> Result<Part>) -> Result<Template> {
         let mut parts = Vec::new();
         let mut rest = template;
         while let Some((text, tail)) = rest.split_once('{') {
@@ -30,15 +50,8 @@ impl Template {
             }
             let (name, tail) = tail
                 .split_once('}')
-                .ok_or_else(|| Failure::usage(format!("--row {template} is missing a closing brace")))?;
-            parts.push(match (name, stem) {
-                ("file", Some(stem)) => Part::Text(stem.as_bytes().to_vec()),
-                ("file", None) => {
-                    let message = "a stream has no file name to use as the row key; give a key or {COLUMN} with --row";
-                    return Err(ask(message, &["--row", "sensor-1"]));
-                }
-                _ => Part::Field(name.to_owned()),
-            });
+                .ok_or_else(|| MappingError::usage(format!("--row {template} is missing a closing brace")))?;
+            parts.push(placeholder(name)?);
             rest = tail;
         }
         parts.push(Part::Text(unescape(rest)?));
@@ -46,23 +59,29 @@ impl Template {
     }
 
     /// The names of the fields that the template uses.
-    pub(super) fn fields(&self) -> impl Iterator<Item = &str> {
+    pub fn fields(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
             Part::Field(name) => Some(name.as_str()),
-            Part::Text(_) => None,
+            Part::Text(_) | Part::MessageKey => None,
         })
     }
 
-    /// Appends the key to `key`. `field` is called for each of [`Template::fields`] in turn.
-    pub(super) fn render<'a>(
+    /// Sets the record's row key. `field` is called for each of [`Template::fields`] in turn. Fails if a value is
+    /// absent or empty.
+    pub fn render<'a>(
         &self,
-        key: &mut Vec<u8>,
+        record: &mut Record,
         is_escaped: bool,
         mut field: impl FnMut(&str) -> Option<&'a str>,
     ) -> Result<()> {
+        let key = &mut record.row;
         for part in &self.parts {
             match part {
                 Part::Text(text) => key.extend_from_slice(text),
+                Part::MessageKey if record.message_key.is_empty() => {
+                    return Err(invalid("the message has no key to use in the row key; choose members with --row"));
+                }
+                Part::MessageKey => key.extend_from_slice(&record.message_key),
                 Part::Field(name) => match field(name).filter(|value| !value.is_empty()) {
                     Some(value) if is_escaped => key.extend(unescape_field(value)?),
                     Some(value) => key.extend_from_slice(value.as_bytes()),
@@ -78,25 +97,21 @@ impl Template {
     }
 }
 
-/// Unescapes a field of an export.
-pub(super) fn unescape_field(text: &str) -> Result<Vec<u8>> {
-    unescape(text).map_err(|error| error.replace_hint("use --literal if the file does not use escapes"))
-}
-
-/// Appends the row key of an InfluxDB series to `key`. Without a template it is the series key of line protocol:
+/// Sets the row key of a record of an InfluxDB series. Without a template it is the series key of line protocol:
 /// `measurement,tag=value,...`, with the tags in name order.
-pub(super) fn series_key(
-    key: &mut Vec<u8>,
+pub fn series_key(
+    record: &mut Record,
     template: Option<&Template>,
     measurement: &str,
     tags: &mut [(&str, &str)],
 ) -> Result<()> {
     if let Some(template) = template {
-        return template.render(key, false, |name| {
+        return template.render(record, false, |name| {
             let tag = tags.iter().find(|(tag, _)| *tag == name).map(|(_, value)| *value);
             tag.or(matches!(name, "measurement" | "_measurement" | "name").then_some(measurement))
         });
     }
+    let key = &mut record.row;
     let mut push = |prefix: &[u8], text: &str, special: &[u8]| {
         key.extend_from_slice(prefix);
         for byte in text.bytes() {

@@ -9,13 +9,13 @@ mod detect;
 mod pattern;
 mod zone;
 
-pub(super) use self::columns::{find_time_columns, is_time_name, is_time_part_name};
-pub(super) use self::zone::zone_arg;
+pub use self::columns::{find_time_columns, is_time_name, is_time_part_name};
+pub(crate) use self::{columns::named_time_columns, zone::zone_arg};
 
 use self::pattern::{Parsed, Patterns, epoch_nanos};
 use self::zone::Zone;
-use super::options::{ReadOptions, ask, excerpt, invalid, quote};
-use crate::failure::{Failure, Result};
+use crate::error::{ask, excerpt, invalid, quote, Result, MappingError};
+use crate::options::Options;
 use clap::ValueEnum;
 use std::ops::Range;
 
@@ -26,7 +26,7 @@ const PLAUSIBLE_NANOS: Range<i128> = 315_532_800_000_000_000..7_258_118_400_000_
 
 /// The unit of times that are numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum TimeUnit {
+pub enum TimeUnit {
     /// Seconds since 1970
     S,
     /// Milliseconds since 1970
@@ -50,14 +50,16 @@ impl TimeUnit {
 
 /// A cell's timestamp, and the part of the record's time that it cannot hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Time {
-    pub(super) micros: i64,
+pub struct Time {
+    /// Microseconds since 1970.
+    pub micros: i64,
     /// Below 1,000.
-    pub(super) nanos: u16,
+    pub nanos: u16,
 }
 
 impl Time {
-    pub(super) fn from_nanos(nanos: i128) -> Result<Time> {
+    /// Converts nanoseconds since 1970. Fails if they are negative or too many for a timestamp.
+    pub fn from_nanos(nanos: i128) -> Result<Time> {
         match i64::try_from(nanos / 1_000) {
             _ if nanos < 0 => Err(invalid("the time is before 1970, and timestamps cannot be negative")),
             Ok(micros) => Ok(Time {
@@ -69,24 +71,27 @@ impl Time {
     }
 }
 
-/// Reads the times of one file, in file order.
-pub(super) struct TimeReader {
+/// Reads the times of one file, in file order, or those of independent messages.
+#[derive(Debug)]
+pub struct TimeReader {
     patterns: Patterns,
     unit: Option<TimeUnit>,
     /// Whether the format defines numbers as nanoseconds.
     defaults_to_nanos: bool,
     /// The given unit, until the first numbers have confirmed it.
     unchecked_unit: Option<TimeUnit>,
+    /// Whether each time is read on its own, so that the result never depends on earlier ones.
+    is_stateless: bool,
     zone: Zone,
 }
 
 impl TimeReader {
     /// A reader for the notation that the flags give, or else for the one of `sample`.
-    pub(super) fn detect(options: &ReadOptions, sample: &[String]) -> Result<TimeReader> {
+    pub fn detect(options: &Options, sample: &[String]) -> Result<TimeReader> {
         let mut reader = TimeReader::new(options, false);
         if options.time_format.is_empty() && options.time_unit.is_none() && !sample.is_empty() {
             reader.patterns = detect::patterns(sample)?.ok_or_else(|| {
-                Failure::usage(format!(
+                MappingError::usage(format!(
                     "the format of times such as {} is not known",
                     excerpt(&sample[0])
                 ))
@@ -98,11 +103,22 @@ impl TimeReader {
     }
 
     /// A reader for InfluxDB's formats, which have RFC 3339 or nanoseconds.
-    pub(super) fn influx(options: &ReadOptions) -> TimeReader {
+    pub fn influx(options: &Options) -> TimeReader {
         TimeReader::new(options, true)
     }
 
-    fn new(options: &ReadOptions, defaults_to_nanos: bool) -> TimeReader {
+    /// A reader for messages. It detects nothing, checks the unit of every number, and rejects repeated local times.
+    pub(crate) fn stateless(options: &Options, defaults_to_nanos: bool) -> TimeReader {
+        let reader = TimeReader::new(options, defaults_to_nanos);
+        TimeReader {
+            patterns: reader.patterns.in_fixed_order(),
+            is_stateless: true,
+            zone: Zone::new(options.timezone.clone(), false),
+            ..reader
+        }
+    }
+
+    fn new(options: &Options, defaults_to_nanos: bool) -> TimeReader {
         TimeReader {
             patterns: match options.time_format.is_empty() {
                 true => Patterns::iso(),
@@ -111,12 +127,13 @@ impl TimeReader {
             unit: options.time_unit,
             defaults_to_nanos,
             unchecked_unit: options.time_unit.filter(|_| !options.force_time_unit),
-            zone: Zone::new(options.timezone.clone()),
+            is_stateless: false,
+            zone: Zone::new(options.timezone.clone(), true),
         }
     }
 
     /// Parses a time. `series` identifies the records whose order resolves a repeated local time.
-    pub(super) fn read(&mut self, text: &str, series: &[&[u8]]) -> Result<Time> {
+    pub fn read(&mut self, text: &str, series: &[&[u8]]) -> Result<Time> {
         let text = text.trim();
         if !self.patterns.is_given()
             && let Some(nanos) = epoch_nanos(text, self.unit.unwrap_or(TimeUnit::Ns))
@@ -136,7 +153,7 @@ impl TimeReader {
     }
 
     /// Converts a time that the format has already parsed as an integer.
-    pub(super) fn read_number(&mut self, number: i64) -> Result<Time> {
+    pub fn read_number(&mut self, number: i64) -> Result<Time> {
         let nanos = i128::from(number) * self.unit.map_or(1, TimeUnit::nanos);
         self.checked(nanos, || number.to_string())
     }
@@ -145,9 +162,12 @@ impl TimeReader {
     fn check_unit(&mut self, first: &[String]) -> Result<()> {
         let is_number = |text: &&str| epoch_nanos(text, TimeUnit::S).is_some();
         let numbers: Vec<&str> = first.iter().map(String::as_str).filter(is_number).collect();
-        let Some(given) = self.unchecked_unit.take_if(|_| !numbers.is_empty()) else {
+        let Some(given) = self.unchecked_unit.filter(|_| !numbers.is_empty()) else {
             return Ok(());
         };
+        if !self.is_stateless {
+ self.unchecked_unit = None;
+}
         let fits = |text: &str, unit| epoch_nanos(text, unit).is_some_and(|nanos| PLAUSIBLE_NANOS.contains(&nanos));
         let fits_most = |unit: &&TimeUnit| numbers.iter().filter(|text| fits(text, **unit)).count() * 2 > numbers.len();
         let Some(example) = numbers
@@ -166,7 +186,7 @@ impl TimeReader {
             (None, Some(unit)) => format!("--time-unit {}", unit.get_name()),
             (None, None) => return Ok(()),
         };
-        Err(Failure::usage(format!(
+        Err(MappingError::usage(format!(
             "in the given unit, the time {example} is not between 1980 and 2199"
         ))
         .hint(format!(
@@ -176,7 +196,7 @@ impl TimeReader {
 
     fn checked(&mut self, nanos: i128, text: impl Fn() -> String) -> Result<Time> {
         // InfluxDB's formats have no sample of times.
-        if self.unchecked_unit.is_some() {
+        if self.unchecked_unit.is_some() && !(self.is_stateless && PLAUSIBLE_NANOS.contains(&nanos)) {
             self.check_unit(&[text()])?;
         }
         if self.unit.is_some() || (self.defaults_to_nanos && nanos >= PLAUSIBLE_NANOS_MIN) {
@@ -186,23 +206,23 @@ impl TimeReader {
     }
 
     /// The format of the last time read, unless it is ISO 8601 or was given.
-    pub(super) fn detected_format(&self) -> Option<&str> {
+    pub fn detected_format(&self) -> Option<&str> {
         Some(self.patterns.first()).filter(|first| !self.patterns.is_given() && *first != pattern::ISO)
     }
 
     /// Whether the order of records decided between the two occurrences of a local time.
-    pub(super) fn used_order(&self) -> bool {
+    pub fn used_order(&self) -> bool {
         self.zone.used_order()
     }
 
     /// Whether a time without a zone was read as UTC for lack of `--timezone`.
-    pub(super) fn assumed_utc(&self) -> bool {
+    pub fn assumed_utc(&self) -> bool {
         self.zone.assumed_utc()
     }
 }
 
 /// The error for a time that is a number. It suggests the unit that puts the time closest to the present.
-fn ask_for_unit(number: &str) -> Failure {
+fn ask_for_unit(number: &str) -> MappingError {
     let unit = match number.bytes().take_while(u8::is_ascii_digit).count() {
         ..=11 => "s",
         12..=14 => "ms",

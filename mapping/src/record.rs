@@ -1,47 +1,67 @@
 //! What every format produces: the readings of one row at one time, still as text.
 
-use super::time::Time;
+use crate::error::excerpt;
+use crate::time::Time;
 use std::ops::Range;
 use tidemark_base::value::ValueType;
 
 /// How a reading's text is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Notation {
+pub enum Notation {
     /// Delimited text, with the file's decimal mark. Values of untyped columns may be escaped, unless `--literal`.
-    Local { is_literal: bool },
+    Local {
+/// `--literal`.
+is_literal: bool },
     /// With a decimal point and without escapes.
     Plain,
-    /// As `export` writes it: strings and untyped values are escaped, unless `--literal`. `is_string` is true for a
-    /// JSON string; CSV does not tell.
-    Exported { is_literal: bool, is_string: bool },
+    /// As `export` writes it: strings and untyped values are escaped, unless `--literal`.
+    Exported {
+/// `--literal`.
+is_literal: bool,
+/// True for a JSON string; CSV does not tell.
+is_string: bool },
     /// Like `Plain`, and the file states the type.
     Declared(ValueType),
 }
 
 impl Notation {
     /// Whether this is an export whose escapes are interpreted.
-    pub(super) fn is_escaped(self) -> bool {
+    pub fn is_escaped(self) -> bool {
         matches!(self, Notation::Exported { is_literal: false, .. })
     }
 }
 
 /// One value and the column it belongs to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reading<'a> {
+pub struct Reading<'a> {
     /// Empty if the file does not state it.
-    pub(super) family: &'a str,
-    pub(super) name: &'a [u8],
-    pub(super) text: &'a str,
-    pub(super) notation: Notation,
+    pub family: &'a str,
+    /// The qualifier, or `FAMILY:QUALIFIER` if `family` is empty.
+    pub name: &'a [u8],
+    /// The value.
+    pub text: &'a str,
+    /// How `text` is written.
+    pub notation: Notation,
+}
+
+impl Reading<'_> {
+    /// The reading's column, as the context of an error.
+    pub fn place(&self) -> String {
+        format!("column {}", excerpt(&String::from_utf8_lossy(self.name)))
+    }
 }
 
 /// A parsed record. It is reused, so that reading a file does not allocate for each value.
 #[derive(Debug, Default)]
-pub(super) struct Record {
+pub struct Record {
     /// The line on which the record starts.
-    pub(super) line: u64,
-    pub(super) row: Vec<u8>,
-    pub(super) time: Time,
+    pub line: u64,
+    /// The row key.
+    pub row: Vec<u8>,
+    /// The time of all readings.
+    pub time: Time,
+    /// The value of `{key}`, which is the same for all records of a message.
+    pub(crate) message_key: Vec<u8>,
     spans: Vec<Spans>,
     /// The families and values.
     text: String,
@@ -57,14 +77,16 @@ struct Spans {
 }
 
 impl Record {
-    pub(super) fn clear(&mut self) {
+    /// Removes the row key and the readings.
+    pub fn clear(&mut self) {
         self.row.clear();
         self.spans.clear();
         self.text.clear();
         self.names.clear();
     }
 
-    pub(super) fn push(&mut self, family: &str, name: &[u8], text: &str, notation: Notation) {
+    /// Adds a reading.
+    pub fn push(&mut self, family: &str, name: &[u8], text: &str, notation: Notation) {
         let (start, name_start) = (self.text.len(), self.names.len());
         self.text.push_str(family);
         self.text.push_str(text);
@@ -77,7 +99,8 @@ impl Record {
         });
     }
 
-    pub(super) fn readings(&self) -> impl ExactSizeIterator<Item = Reading<'_>> {
+    /// The readings, in the order in which they were added.
+    pub fn readings(&self) -> impl ExactSizeIterator<Item = Reading<'_>> {
         self.spans.iter().map(|spans| Reading {
             family: &self.text[spans.family.clone()],
             name: &self.names[spans.name.clone()],
@@ -87,7 +110,7 @@ impl Record {
     }
 
     /// Keeps the readings whose column is in `wanted`, as `NAME` or `FAMILY:NAME`.
-    pub(super) fn retain(&mut self, wanted: &[String]) {
+    pub fn retain(&mut self, wanted: &[String]) {
         self.spans.retain(|spans| {
             let (family, name) = (&self.text[spans.family.clone()], &self.names[spans.name.clone()]);
             wanted.iter().any(|column| {
@@ -98,7 +121,7 @@ impl Record {
     }
 
     /// An estimate of the bytes of qualifiers and stored values.
-    pub(super) fn size_hint(&self) -> usize {
+    pub fn size_hint(&self) -> usize {
         self.names.len() + self.text.len().max(8 * self.spans.len())
     }
 }

@@ -1,12 +1,11 @@
 //! Numbers as a file writes them: the decimal mark, thousands separators and markers of missing readings.
 
-use super::options::{ReadOptions, ask, excerpt};
-use crate::failure::{Failure, Result};
+use crate::error::{ask, excerpt, Result, MappingError};
 use std::borrow::Cow;
 
 /// The notation of one file's numbers.
 #[derive(Clone, Debug)]
-pub(super) struct Numbers {
+pub struct Numbers {
     decimal: char,
     /// Whether flags state the notation. Otherwise a number that contradicts the detected one is an error.
     is_given: bool,
@@ -18,23 +17,23 @@ pub(super) struct Numbers {
 
 impl Numbers {
     /// The notation that the flags give, with a decimal point by default.
-    pub(super) fn new(options: &ReadOptions) -> Numbers {
-        let implied = if options.thousands == Some('.') { ',' } else { '.' };
+    pub fn new(missing: &[String], decimal: Option<char>, thousands: Option<char>) -> Numbers {
+        let implied = if thousands == Some('.') { ',' } else { '.' };
         let as_number = |marker: &String| marker.replace(',', ".").parse().ok();
         Numbers {
-            decimal: options.decimal.unwrap_or(implied),
-            is_given: options.decimal.is_some() || matches!(options.thousands, Some('.' | ',')),
-            thousands: options.thousands,
-            missing: options.missing.clone(),
-            missing_numbers: options.missing.iter().filter_map(as_number).collect(),
+            decimal: decimal.unwrap_or(implied),
+            is_given: decimal.is_some() || matches!(thousands, Some('.' | ',')),
+            thousands,
+            missing: missing.to_vec(),
+            missing_numbers: missing.iter().filter_map(as_number).collect(),
         }
     }
 
     /// Detects the decimal mark from some values, unless the flags give it.
-    pub(super) fn detect<'a>(options: &ReadOptions, sample: impl Iterator<Item = &'a str>) -> Result<Numbers> {
-        let mut numbers = Numbers::new(options);
+    pub fn detect<'a>(self, sample: impl Iterator<Item = &'a str>) -> Result<Numbers> {
+        let mut numbers = self;
         if numbers.thousands == Some(numbers.decimal) {
-            return Err(Failure::usage("--decimal and --thousands must differ"));
+            return Err(MappingError::usage("--decimal and --thousands must differ"));
         }
         if numbers.is_given {
             return Ok(numbers);
@@ -68,11 +67,13 @@ impl Numbers {
         Ok(numbers)
     }
 
-    pub(super) fn has_decimal_comma(&self) -> bool {
+    /// Whether the decimal mark is a comma.
+    pub fn has_decimal_comma(&self) -> bool {
         self.decimal == ','
     }
 
-    pub(super) fn add_marker(&mut self, marker: &str) {
+    /// Adds a marker of missing readings.
+    pub fn add_marker(&mut self, marker: &str) {
         self.missing.push(marker.to_owned());
     }
 
@@ -81,7 +82,7 @@ impl Numbers {
     }
 
     /// Whether `text` is one of the `--missing` markers.
-    pub(super) fn is_missing(&self, text: &str) -> bool {
+    pub fn is_missing(&self, text: &str) -> bool {
         let is_missing_number =
             |text: Cow<str>| text.parse().is_ok_and(|number| self.missing_numbers.contains(&number));
         self.is_marker(text) || (!self.missing_numbers.is_empty() && self.normalize(text).is_ok_and(is_missing_number))
@@ -99,7 +100,7 @@ impl Numbers {
     }
 
     /// Rewrites a number with a decimal point and without separators. Other text is unchanged.
-    pub(super) fn normalize<'a>(&self, text: &'a str) -> Result<Cow<'a, str>> {
+    pub fn normalize<'a>(&self, text: &'a str) -> Result<Cow<'a, str>> {
         let text = self.ungrouped(text);
         if !self.has_decimal_comma() {
             if !self.is_given && text.contains(',') && (has_fraction(&text, ',') || is_grouped(&text, ',', '.')) {
@@ -123,7 +124,7 @@ impl Numbers {
     }
 }
 
-fn ask_about_comma(text: &str, has_points: bool) -> Failure {
+fn ask_about_comma(text: &str, has_points: bool) -> MappingError {
     let message = format!(
         "the comma in {} is ambiguous; use --decimal , for a decimal mark, --thousands , for a separator, or --decimal \
          . for text",
@@ -142,7 +143,7 @@ fn unsigned(text: &str) -> &str {
 }
 
 /// Whether `text` is a number with `mark` as its decimal mark.
-pub(super) fn has_fraction(text: &str, mark: char) -> bool {
+pub fn has_fraction(text: &str, mark: char) -> bool {
     unsigned(text).split_once(mark).is_some_and(|(whole, rest)| {
         let (fraction, exponent) = rest.split_once(['e', 'E']).unwrap_or((rest, "0"));
         (whole.is_empty() || is_digits(whole)) && is_digits(fraction) && is_digits(unsigned(exponent))
@@ -160,6 +161,6 @@ fn is_grouped(text: &str, separator: char, decimal: char) -> bool {
 }
 
 /// Whether `text` is a number with a zero that parsing would drop, as in `0870`.
-pub(super) fn has_leading_zero(text: &str) -> bool {
+pub fn has_leading_zero(text: &str) -> bool {
     matches!(unsigned(text).as_bytes(), [b'0', b'0'..=b'9', ..])
 }

@@ -3,8 +3,7 @@
 use super::TimeUnit;
 use super::detect;
 use super::pattern::epoch_nanos;
-use crate::commands::import::options::ask;
-use crate::failure::{Failure, Result};
+use crate::error::{ask, Result, MappingError};
 
 // Names, in lower case and without punctuation or a remark in brackets.
 const WHOLE: &[&str] = &["timestamp", "datetime", "timestamputc", "datetimeutc", "timeutc"];
@@ -42,7 +41,7 @@ fn simplified(name: &str) -> String {
 }
 
 /// Whether a line with this field is likely to be the header.
-pub(crate) fn is_time_name(name: &str) -> bool {
+pub fn is_time_name(name: &str) -> bool {
     let name = simplified(name);
     [WHOLE, DATE, TIME, &YEAR[..3]]
         .iter()
@@ -50,15 +49,15 @@ pub(crate) fn is_time_name(name: &str) -> bool {
 }
 
 /// Whether a column with this name holds a part of a date or time.
-pub(crate) fn is_time_part_name(name: &str) -> bool {
+pub fn is_time_part_name(name: &str) -> bool {
     let name = simplified(name);
     [TIME, YEAR, MONTH, DAY, HOUR, MINUTE, SECOND, &["min", "hhmm", "doy"]]
         .iter()
         .any(|names| names.contains(&name.as_str()))
 }
 
-/// The positions of the time's columns among `names`. `sample` returns the joined values of some columns.
-pub(crate) fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> Vec<String>) -> Result<Vec<usize>> {
+/// The sets of positions among `names` that make up a time by their names alone, in order of preference.
+pub(crate) fn named_time_columns(names: &[String]) -> Vec<Vec<usize>> {
     let simple: Vec<String> = names.iter().map(|name| simplified(name)).collect();
     let positions = |set: &[&[&str]]| {
         let mut found = Vec::new();
@@ -67,6 +66,11 @@ pub(crate) fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> V
         }
         Some(found)
     };
+    SETS.into_iter().filter_map(positions).collect()
+}
+
+/// The positions of the time's columns among `names`. `sample` returns the joined values of some columns.
+pub fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> Vec<String>) -> Result<Vec<usize>> {
     // Ambiguous times are still times.
     let are_times = |values: &[String]| !matches!(detect::patterns(values), Ok(None));
     let are_dates = |at: &usize| {
@@ -77,7 +81,7 @@ pub(crate) fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> V
             .all(|text| epoch_nanos(text, TimeUnit::S).is_none())
             && are_times(&values)
     };
-    let named: Vec<Vec<usize>> = SETS.into_iter().filter_map(positions).collect();
+    let named: Vec<Vec<usize>> = named_time_columns(names);
     // Falling back from a date and a time to the date alone would silently drop the time of day.
     let mut usable = named.iter().enumerate().filter(|(rank, set)| {
         let is_part = |better: &Vec<usize>| better.len() > set.len() && better.starts_with(set);
@@ -101,7 +105,7 @@ pub(crate) fn find_time_columns(names: &[String], sample: impl Fn(&[usize]) -> V
             );
             Err(ask(message, &["--time-column", &names[first]]))
         }
-        [] => Err(Failure::usage(format!(
+        [] => Err(MappingError::usage(format!(
             "no time column was found; the columns are {}",
             names.join(", ")
         ))

@@ -46,6 +46,8 @@ pub(super) struct Patterns {
     formats: Vec<(String, usize)>,
     /// Whether the formats are those of `--time-format`.
     is_given: bool,
+    /// Whether the format that matched last is tried first.
+    adapts: bool,
 }
 
 impl Patterns {
@@ -53,6 +55,7 @@ impl Patterns {
         Patterns {
             formats: formats.iter().cloned().map(with_words).collect(),
             is_given: true,
+adapts: false,
         }
     }
 
@@ -68,8 +71,14 @@ impl Patterns {
         Patterns {
             formats: TIMES_OF_DAY.map(|time| with_words(format!("{date}{time}"))).into(),
             is_given: false,
+adapts: true,
         }
     }
+
+    /// Makes the result of parsing independent of earlier times.
+    pub(super) fn in_fixed_order(self) -> Patterns {
+ Patterns { adapts: false, ..self }
+}
 
     pub(super) fn is_given(&self) -> bool {
         self.is_given
@@ -93,7 +102,7 @@ impl Patterns {
         };
         let mut formats = self.formats.iter().enumerate();
         let (at, parsed) = formats.find_map(|(at, format)| Some((at, parse(format)?)))?;
-        if !self.is_given {
+        if self.adapts {
             self.formats[..=at].rotate_right(1);
         }
         Some(parsed)

@@ -1,31 +1,34 @@
 //! Finds a reading's column in the table, and converts its text to a value of the column's type.
 
-use super::number::Numbers;
-use super::options::{ask, excerpt, invalid, quote};
-use super::record::{Notation, Reading};
-use super::row_key::unescape_field;
-use crate::failure::{Failure, Result};
+use crate::number::Numbers;
+use crate::error::{ask, excerpt, invalid, quote, Result, MappingError};
+use crate::record::{Notation, Reading};
+use crate::export::unescape_field;
 use std::borrow::Cow;
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
 use tidemark_base::names::check_name;
-use tidemark_client::{Family, Value, ValueType};
+use tidemark_base::value::{ColumnTypes, Value, ValueType};
 
 /// The family that `--create` uses without `--family`.
-pub(super) const DEFAULT_FAMILY: &str = "m";
+pub const DEFAULT_FAMILY: &str = "m";
 /// These mean "no reading" in a column of numbers or booleans. In other columns and in exports they are text.
 const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
 
 /// A reading that is ready to be written.
-#[derive(Debug, PartialEq)]
-pub(super) struct Cell<'a> {
-    pub(super) family: &'a str,
-    pub(super) qualifier: &'a [u8],
-    pub(super) value: Value,
+#[derive(Clone, Debug, PartialEq)]
+pub struct Cell<'a> {
+    /// A family of the table.
+    pub family: &'a str,
+    /// The column within the family.
+    pub qualifier: &'a [u8],
+    /// A value of the column's type.
+    pub value: Value,
 }
 
 /// The families of the table.
-pub(super) struct Schema {
-    families: Vec<Family>,
+#[derive(Debug)]
+pub struct Schema {
+    families: Vec<(String, ColumnTypes)>,
     /// `--family`.
     given: Option<String>,
     /// The family of columns that name none.
@@ -34,7 +37,7 @@ pub(super) struct Schema {
 
 /// The family that a reading names, if any, and its qualifier. With `--family`, a name with a colon is split only if
 /// `is_family` accepts its prefix, because instruments use colons too.
-pub(super) fn split_column<'a>(
+pub fn split_column<'a>(
     reading: &Reading<'a>,
     has_default: bool,
     is_family: impl Fn(&str) -> bool,
@@ -53,10 +56,12 @@ pub(super) fn split_column<'a>(
 }
 
 impl Schema {
-    /// `is_created` is true with `--create`.
-    pub(super) fn new(families: Vec<Family>, given: Option<&str>, is_created: bool) -> Schema {
-        let default = match &families[..] {
-            [only] => Some(only.name.as_str()),
+    /// `given` is `--family`, and `is_created` is true with `--create`. A family whose name starts with `_` is
+    /// internal, and never the default.
+    pub fn new(families: Vec<(String, ColumnTypes)>, given: Option<&str>, is_created: bool) -> Schema {
+        let mut candidates = families.iter().filter(|(name, _)| !name.starts_with('_'));
+        let default = match (candidates.next(), candidates.next()) {
+            (Some((only, _)), None) => Some(only.as_str()),
             _ => is_created.then_some(DEFAULT_FAMILY),
         };
         Schema {
@@ -66,35 +71,33 @@ impl Schema {
         }
     }
 
-    /// Fails if the table has no such family.
-    pub(super) fn family(&self, name: &str) -> Result<&Family> {
-        self.families.iter().find(|family| family.name == name).ok_or_else(|| {
-            let names: Vec<&str> = self.families.iter().map(|family| family.name.as_str()).collect();
-            invalid(format!(
-                "the table has no family {}, only {}",
-                excerpt(name),
-                names.join(", ")
-            ))
-            .hint("choose one with --family, or add it with `tidemark table alter --add-family`")
+    /// The name and types of a family, or of the default family for `None`. Fails if the table has no such family.
+    pub fn family(&self, name: Option<&str>) -> Result<&(String, ColumnTypes)> {
+        let names = || self.families.iter().map(|(name, _)| name.as_str());
+        let name = name.or(self.default.as_deref()).ok_or_else(|| {
+            match names().find(|name| !name.starts_with('_')) {
+                Some(first) => ask("the table has several families; choose one with --family", &["--family", first]),
+                None => MappingError::usage("the table has only internal families")
+                    .hint("add one with `tidemark table alter --add-family`"),
+            }
+        })?;
+        self.families.iter().find(|(other, _)| other == name).ok_or_else(|| {
+            let names = names().collect::<Vec<_>>().join(", ");
+            invalid(format!("the table has no family {}, only {names}", excerpt(name)))
+                .hint("choose one with --family, or add it with `tidemark table alter --add-family`")
         })
     }
 
     /// Converts a reading. Returns `None` if it is marked as missing.
-    pub(super) fn cell<'a>(&'a self, reading: &Reading<'a>, numbers: &Numbers) -> Result<Option<Cell<'a>>> {
+    pub fn cell<'a>(&'a self, reading: &Reading<'a>, numbers: &Numbers) -> Result<Option<Cell<'a>>> {
         let convert = || {
             if numbers.is_missing(reading.text) {
                 return Ok(None);
             }
-            let is_family = |name: &str| self.families.iter().any(|family| family.name == name);
+            let is_family = |name: &str| self.families.iter().any(|(other, _)| other == name);
             let (family, qualifier) = split_column(reading, self.given.is_some(), is_family);
-            let family = self.family(family.or(self.default.as_deref()).ok_or_else(|| {
-                let first = self.families.first().map_or(DEFAULT_FAMILY, |family| &family.name);
-                ask(
-                    "the table has several families; choose one with --family",
-                    &["--family", first],
-                )
-            })?)?;
-            let Some(value) = value(reading, family.types.of(qualifier), numbers)? else {
+            let (family, types) = self.family(family)?;
+            let Some(value) = value(reading, types.of(qualifier), numbers)? else {
                 return Ok(None);
             };
             // The server would reject the reading's neighbors with it.
@@ -104,28 +107,23 @@ impl Schema {
                     "the name exceeds {name} KiB, or the value {value} MiB"
                 )));
             }
-            let family = &family.name;
             Ok(Some(Cell {
                 family,
                 qualifier,
                 value,
             }))
         };
-        convert().map_err(|error| in_column(error, reading))
+        convert().map_err(|error: MappingError| error.context(&reading.place()))
     }
 }
 
-/// Prefixes an error with the reading's column.
-pub(super) fn in_column(error: Failure, reading: &Reading<'_>) -> Failure {
-    error.context(&format!("column {}", excerpt(&String::from_utf8_lossy(reading.name))))
-}
-
-pub(super) fn is_not_available(text: &str) -> bool {
+/// Whether `text` means "no reading" in every column of numbers or booleans.
+pub fn is_not_available(text: &str) -> bool {
     NOT_AVAILABLE.iter().any(|marker| marker.eq_ignore_ascii_case(text))
 }
 
 /// The reading's text, with a decimal point if it is a number.
-pub(super) fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result<Cow<'a, str>> {
+pub fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result<Cow<'a, str>> {
     match reading.notation {
         Notation::Local { .. } => numbers.normalize(reading.text),
         _ => Ok(Cow::Borrowed(reading.text)),
@@ -133,7 +131,7 @@ pub(super) fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result
 }
 
 /// Whether `text` is an integer that `float64` would round.
-pub(super) fn needs_int64(text: &str) -> bool {
+pub fn needs_int64(text: &str) -> bool {
     text.len() > 15 && text.len() <= 20 && text.parse::<i128>().is_ok_and(|exact| exact as f64 as i128 != exact)
 }
 
@@ -173,7 +171,7 @@ fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Res
     }
 }
 
-fn mismatch(text: &str, value_type: ValueType) -> Failure {
+fn mismatch(text: &str, value_type: ValueType) -> MappingError {
     let error = invalid(format!(
         "TYPE_MISMATCH: {} is not a value of type {value_type}",
         excerpt(text)

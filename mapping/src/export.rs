@@ -1,0 +1,80 @@
+//! The columns and escapes of the text that `tidemark export` writes.
+
+use crate::error::{MappingError, Result};
+
+/// The columns of cell listings, which `export` writes and `import` reads too.
+pub const CELL_COLUMNS: [&str; 5] = ["row", "family", "qualifier", "timestamp", "value"];
+
+/// The columns of an exported salvage list. `import` reads them as [`CELL_COLUMNS`] and ignores the last two.
+pub const SALVAGE_COLUMNS: [&str; 7] = [
+    "row",
+    "family",
+    "qualifier",
+    "timestamp",
+    "value",
+    "origin",
+    "committed",
+];
+
+/// Whether these are the columns of an export, with one record per cell or wide.
+pub fn is_export(names: &[String]) -> bool {
+    match names {
+        [row, time, rest @ ..] if row == "row" && time == "timestamp" => rest.iter().all(|name| name.contains(':')),
+        _ => is_long(names),
+    }
+}
+
+/// Whether these are the columns of an export with one record per cell.
+pub fn is_long(names: &[String]) -> bool {
+    names == CELL_COLUMNS || names == SALVAGE_COLUMNS
+}
+
+/// The family and qualifier of a wide export's column.
+pub fn exported_column(name: &str, is_escaped: bool) -> Result<(&str, Vec<u8>)> {
+    let (family, qualifier) = name.split_once(':').unwrap_or(("", name));
+    Ok((family, exported_name(qualifier, is_escaped)?))
+}
+
+/// The qualifier of an exported cell.
+pub fn exported_name(qualifier: &str, is_escaped: bool) -> Result<Vec<u8>> {
+    match is_escaped {
+        true => unescape_field(qualifier),
+        false => Ok(qualifier.as_bytes().to_vec()),
+    }
+}
+
+/// Unescapes a field of an export.
+pub fn unescape_field(text: &str) -> Result<Vec<u8>> {
+    unescape(text).map_err(|error| error.hint("use --literal if the file does not use escapes"))
+}
+
+/// Parses text in which `\\` is a backslash and `\xNN` is a byte. Fails on any other backslash.
+pub fn unescape(text: &str) -> Result<Vec<u8>> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((first, tail)) = rest.split_first() {
+        if *first != b'\\' {
+            out.push(*first);
+            rest = tail;
+            continue;
+        }
+        // `from_str_radix` alone would accept a sign.
+        let digits = tail.get(1..3).filter(|hex| hex.iter().all(u8::is_ascii_hexdigit));
+        let hex = digits.and_then(|hex| std::str::from_utf8(hex).ok());
+        match (tail.first(), hex.and_then(|hex| u8::from_str_radix(hex, 16).ok())) {
+            (Some(b'\\'), _) => {
+                out.push(b'\\');
+                rest = &tail[1..];
+            }
+            (Some(b'x'), Some(byte)) => {
+                out.push(byte);
+                rest = &tail[3..];
+            }
+            _ => {
+                let message = format!("{text:?}: a backslash must be followed by another backslash or by xNN");
+                return Err(MappingError::usage(message).hint("write a backslash as \\\\ and a byte as \\x0a"));
+            }
+        }
+    }
+    Ok(out)
+}

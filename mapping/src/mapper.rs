@@ -1,0 +1,237 @@
+//! Maps messages to cells, each message on its own.
+
+use crate::error::{MappingError, Result, invalid};
+use crate::json::{Object, Roles};
+use crate::line_protocol::PointReader;
+use crate::number::Numbers;
+use crate::options::{Options, split_lists};
+use crate::payload;
+use crate::record::Record;
+use crate::row_key::Template;
+use crate::schema::{Cell, Schema};
+use crate::time::{Time, TimeReader, named_time_columns};
+use clap::ValueEnum;
+use tidemark_base::limits::ROW_BYTES_MAX;
+use tidemark_base::value::ColumnTypes;
+
+/// The format of messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum MessageFormat {
+    /// A JSON object, an array of objects, or one object per line
+    Json,
+    /// InfluxDB line protocol
+    LineProtocol,
+}
+
+/// What the transport knows about a message.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Defaults<'a> {
+    /// The timestamp of records that have none, in microseconds since 1970. Without it they are rejected.
+    pub time_micros: Option<i64>,
+    /// The value of `{key}` in the row key.
+    pub key: Option<&'a [u8]>,
+}
+
+/// The cells of one row at one time.
+#[derive(Clone, Copy, Debug)]
+pub struct Point<'a> {
+    /// The line of the payload on which the record starts, counted from 1.
+    pub line: u64,
+    /// The row key: not empty, and within the server's limit.
+    pub row: &'a [u8],
+    /// Microseconds since 1970, not negative.
+    pub timestamp: i64,
+    /// At least one cell. They may belong to several families.
+    pub cells: &'a [Cell<'a>],
+}
+
+/// A record that cannot be stored, in whole or in part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejected {
+    /// The line of the payload on which the record starts, counted from 1.
+    pub line: u64,
+    /// What is wrong with it.
+    pub cause: String,
+}
+
+/// Maps messages to the cells of one table. The result for a message never depends on other messages, so a replay
+/// gives the same cells.
+#[derive(Debug)]
+pub struct Mapper {
+    parser: Parser,
+    times: TimeReader,
+    converter: Converter,
+    record: Record,
+}
+
+#[derive(Debug)]
+enum Parser {
+    Json(Box<ObjectReader>),
+    LineProtocol(PointReader),
+}
+
+impl Mapper {
+    /// `families` are the names and types of the table's families.
+    ///
+    /// # Errors
+    /// If the row template is malformed, if the table lacks the given family, or if none is given and the table does
+    /// not have exactly one, apart from those that start with `_`.
+    pub fn new(format: MessageFormat, options: &Options, families: Vec<(String, ColumnTypes)>) -> Result<Mapper> {
+        let schema = Schema::new(families, options.family.as_deref(), false);
+        schema.family(None)?;
+        let row = options.row.as_deref().map(Template::for_messages).transpose()?;
+        Ok(Mapper {
+            parser: match format {
+                MessageFormat::Json => Parser::Json(Box::new(ObjectReader {
+                    row,
+                    time: split_lists(&options.time_column),
+                    latest: None,
+                })),
+                MessageFormat::LineProtocol => Parser::LineProtocol(PointReader::new(row)),
+            },
+            times: TimeReader::stateless(options, format == MessageFormat::LineProtocol),
+            converter: Converter {
+                schema,
+                numbers: Numbers::new(&options.missing, None, None),
+                wanted: split_lists(&options.columns),
+            },
+            record: Record::default(),
+        })
+    }
+
+    /// Calls `each` for the records of a message, in order.
+    ///
+    /// As in an import, a rejected reading does not affect the others of its record: `each` then gets a point with the
+    /// valid ones, followed by one rejection. A record whose readings are all null, missing or not selected gives
+    /// neither.
+    pub fn map(
+        &mut self,
+        payload: &[u8],
+        defaults: Defaults<'_>,
+        mut each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
+    ) {
+        let Mapper {
+            parser,
+            times,
+            converter,
+            record,
+        } = self;
+        record.message_key.clear();
+        record.message_key.extend_from_slice(defaults.key.unwrap_or_default());
+        let default_time = defaults.time_micros.filter(|micros| *micros >= 0);
+        let default_time = default_time.map(|micros| Time { micros, nanos: 0 });
+        let mut finish = |line: u64, filled: Result<()>, record: &mut Record| {
+            record.line = line;
+            if let Err(error) = filled.and_then(|()| converter.convert(record, |point| each(Ok(point)))) {
+                // The next step is omitted: it names flags, which the sender of a message does not have.
+                each(Err(Rejected {
+                    line,
+                    cause: error.message,
+                }));
+            }
+        };
+        match parser {
+            Parser::Json(reader) => payload::objects(payload, |line, object| {
+                record.clear();
+                let filled =
+                    object.and_then(|object| reader.roles(&object)?.fill(&object, times, default_time, record));
+                finish(line, filled, record);
+            }),
+            Parser::LineProtocol(reader) => payload::points(payload, |line, point| {
+                record.clear();
+                let time = || default_time.ok_or_else(|| invalid("the point has no timestamp"));
+                let filled = point.and_then(|point| reader.fill(&point, times, time, record));
+                finish(line, filled, record);
+            }),
+        }
+    }
+}
+
+/// Assigns roles to the members of each object, by their names alone.
+#[derive(Debug)]
+struct ObjectReader {
+    /// `--row`.
+    row: Option<Template>,
+    /// `--time-column`.
+    time: Vec<String>,
+    /// The names of the latest object and their roles, since consecutive objects mostly have the same.
+    latest: Option<(Vec<String>, Roles)>,
+}
+
+impl ObjectReader {
+    fn roles(&mut self, object: &Object<'_>) -> Result<&Roles> {
+        let latest = match self.latest.take() {
+            Some(latest) if object.has_names(&latest.0) => latest,
+            _ => {
+                let names = object.names();
+                let roles = self.assign(&names)?;
+                (names, roles)
+            }
+        };
+        Ok(&self.latest.insert(latest).1)
+    }
+
+    fn assign(&self, names: &[String]) -> Result<Roles> {
+        let row = match &self.row {
+            Some(row) => row.clone(),
+            None if names.iter().any(|name| name == "row") => Template::for_messages("{row}")?,
+            None => Template::for_messages("{key}")?,
+        };
+        let mut time = self.time.clone();
+        if time.is_empty()
+            && let Some(set) = named_time_columns(names).first()
+        {
+            time.extend(set.iter().map(|at| names[*at].clone()));
+        }
+        Ok(Roles::new(names, time, row, false))
+    }
+}
+
+/// Turns records into points.
+#[derive(Debug)]
+struct Converter {
+    schema: Schema,
+    numbers: Numbers,
+    /// `--columns`.
+    wanted: Vec<String>,
+}
+
+impl Converter {
+    /// Passes the valid readings to `emit`, if there are any. Fails if there are others.
+    fn convert(&self, record: &mut Record, emit: impl FnOnce(Point<'_>)) -> Result<()> {
+        if !(1..=ROW_BYTES_MAX).contains(&record.row.len()) {
+            let length = record.row.len();
+            return Err(invalid(format!(
+                "the row key has {length} bytes, but must have 1 to {ROW_BYTES_MAX}"
+            )));
+        }
+        if !self.wanted.is_empty() {
+            record.retain(&self.wanted);
+        }
+        let mut cells = Vec::with_capacity(record.readings().len());
+        let (mut first_error, mut errors): (Option<MappingError>, usize) = (None, 0);
+        for reading in record.readings() {
+            match self.schema.cell(&reading, &self.numbers) {
+                Ok(Some(cell)) => cells.push(cell),
+                Ok(None) => {}
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    errors += 1;
+                }
+            }
+        }
+        if !cells.is_empty() {
+            emit(Point {
+                line: record.line,
+                row: &record.row,
+                timestamp: record.time.micros,
+                cells: &cells,
+            });
+        }
+        match first_error {
+            None => Ok(()),
+            Some(error) if errors == 1 => Err(error),
+            Some(error) => Err(invalid(format!("{} (and {} more)", error.message, errors - 1))),
+        }
+    }
+}
