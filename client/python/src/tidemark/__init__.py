@@ -1,1 +1,32 @@
-"""Reads and writes Tidemark tables over Arrow Flight."""
+"""Reads and writes Tidemark tables over Arrow Flight.
+
+    import tidemark
+
+    table = tidemark.connect("127.0.0.1:7311").table("telemetry")
+    frame = table.scan(prefix="device-1", since="-1h").to_pandas()
+"""
+
+from ._client import Client, Partition, Scan, Table, Written, connect
+from ._errors import (
+    AccessError,
+    InvalidArgumentError,
+    NotFoundError,
+    PeerPendingError,
+    TidemarkError,
+    UnavailableError,
+)
+
+__all__ = [
+    "AccessError",
+    "Client",
+    "InvalidArgumentError",
+    "NotFoundError",
+    "Partition",
+    "PeerPendingError",
+    "Scan",
+    "Table",
+    "TidemarkError",
+    "UnavailableError",
+    "Written",
+    "connect",
+]

@@ -1,0 +1,336 @@
+"""The public classes."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+
+import pyarrow as pa
+from pyarrow import flight
+
+from . import _convert as convert
+from ._convert import Condition, Key, Time
+from ._errors import PeerPendingError, TidemarkError, UnavailableError
+from ._routing import Router
+from ._transport import POLL, Call, Credentials, File, Node
+
+if TYPE_CHECKING:
+    import pandas
+
+T = TypeVar("T")
+
+TIMEOUT = 30.0
+#: Finding the columns reads the whole selection in one call, which has no progress messages. In seconds.
+PLAN_TIMEOUT = 3600.0
+PEER_WAIT = 10.0
+#: The number of tablets that `to_arrow` and `to_pandas` read at once.
+PARALLEL_READS = 4
+
+
+def connect(
+    address: str | Sequence[str] | Mapping[str, str | Sequence[str]] = "127.0.0.1:7311",
+    *,
+    token: File | None = None,
+    ca: File | None = None,
+    cert: File | None = None,
+    key: File | None = None,
+    timeout: float | None = None,
+) -> Client:
+    """Returns a client. It connects on first use.
+
+    Args:
+        address: `"host:port"`, several nodes of one region, or `{region: addresses}` in order of preference.
+        token: An API token or JWT, or the `pathlib.Path` of a file that is read for each request.
+        ca: The file of the CA certificate. It turns on TLS; the nodes' certificates must list the hosts in `address`.
+        cert: The file of a client certificate.
+        key: The file of its key. Default: `cert` with the extension `.key`.
+        timeout: How long to wait for a response, and then how long to retry without progress. Default: 30 seconds.
+    """
+    timeout = TIMEOUT if timeout is None else timeout
+    if not 0 < timeout < float("inf"):
+        raise ValueError("`timeout` is a positive number of seconds")
+    credentials = Credentials(token, ca, cert, key)
+    regions = list(address.items()) if isinstance(address, Mapping) else [(None, address)]
+    if not regions or not all(addresses for _, addresses in regions):
+        raise ValueError("give at least one address for each region")
+    nodes = [
+        Node(region, one.strip(), credentials, timeout)
+        for region, addresses in regions
+        for one in (addresses.split(",") if isinstance(addresses, str) else addresses)
+    ]
+    return Client(Router(nodes, timeout))
+
+
+@dataclass(frozen=True)
+class Partition:
+    """One tablet's share of a scan. It can be pickled, and any client of the cluster can `read` it."""
+
+    table: str
+    ticket: bytes
+    #: The tablet's leader when the scan was planned. Reading there saves a hop.
+    leader: str | None = None
+
+
+@dataclass(frozen=True)
+class Written:
+    """The size of a write."""
+
+    records: int
+    cells: int
+
+
+class Client:
+    """The connections to one cluster; see `connect`. Threads can share a client, but processes cannot."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+
+    def table(self, name: str) -> Table:
+        """Returns a table, without checking that it exists."""
+        return Table(self, name)
+
+    def tables(self) -> list[str]:
+        """The names of the tables that the caller may read, in any one region."""
+
+        def names(call: Call[list[str]]) -> Iterator[list[str]]:
+            infos = call.node.flight.list_flights(options=call.node.options(self._router.timeout))
+            yield sorted(info.descriptor.path[0].decode() for info in infos)
+
+        [result] = self._router.run(None, names, self._router.timeout)
+        return result
+
+    def read(self, partition: Partition) -> Iterator[pa.RecordBatch]:
+        """Streams one partition. After a failure, it continues after the last batch, on any node or region."""
+        return self._read(partition, None)
+
+    def _read(self, partition: Partition, stop: threading.Event | None) -> Iterator[pa.RecordBatch]:
+        ticket, after = partition.ticket, None
+
+        def get(call: Call[Any]) -> Iterator[Any]:
+            reader = call.node.flight.do_get(flight.Ticket(ticket), call.node.options())
+            call.attach(reader)
+            yield from reader
+
+        router = self._router
+        chunks = router.run(
+            partition.table, get, router.timeout, prefer=partition.leader, stop=stop, position=lambda: after
+        )
+        for batch, metadata in chunks:
+            # The position moves when a batch is delivered, not when it is received: a retry discards the read-ahead.
+            if metadata:
+                after = json.loads(metadata.to_pybytes())
+                ticket = json.dumps({**json.loads(partition.ticket), "after": after}).encode()
+            if batch is not None and batch.num_rows:
+                if not metadata:
+                    raise TidemarkError("the server sent a batch without a position; upgrade the client or the server")
+                yield batch
+
+    def close(self) -> None:
+        """Releases the connections. Running scans and later requests fail."""
+        self._router.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class Table:
+    """A table; see `Client.table`."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self.name = name
+
+    def scan(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        rows: Iterable[Key] | None = None,
+        since: Time | None = None,
+        until: Time | None = None,
+        columns: Iterable[str] | None = None,
+        families: Iterable[str] | None = None,
+        where: Iterable[Condition] | None = None,
+        form: Literal["wide", "long"] | None = None,
+        row_type: Literal["string", "binary"] | None = None,
+        consistency: Literal["leader", "local"] | None = None,
+    ) -> Scan:
+        """Describes a scan, without reading yet. The server applies all arguments together.
+
+        Args:
+            prefix, start, end, rows: Select row keys. `start` is included and `end` is not.
+            since, until: A `datetime`, a `date`, ISO 8601 text, a relative time such as `"-15m"`, or microseconds
+                since 1970. Without a zone it is UTC. `since` is included and `until` is not.
+            columns: Qualifiers or `family:qualifier`. Without them, the server first reads the selection to find them.
+            families: Family names.
+            where: Conditions `(column, op, value)` with `= != < <= > >=`. A missing value never matches. NaN matches
+                only `!=`, unless a fourth element is true. In the long form, `column` is None.
+            form: `"wide"` (default) has a record per row and timestamp, and `"long"` a record per cell.
+            row_type: `"binary"` if the row keys are not UTF-8.
+            consistency: `"local"` lets any replica serve the scan, which may then miss the latest writes.
+        """
+        arguments: dict[str, tuple[Any, Callable[[Any], object]]] = {
+            "prefix": (prefix, convert.key),
+            "start": (start, convert.key),
+            "end": (end, convert.key),
+            "rows": (rows, lambda keys: [convert.key(key) for key in convert.several(keys)]),
+            "since": (since, convert.micros),
+            "until": (until, convert.micros),
+            "columns": (columns, convert.several),
+            "families": (families, convert.several),
+            "where": (where, lambda entries: [convert.condition(entry) for entry in entries]),
+            "form": (form, str),
+            "row_type": (row_type, str),
+            "consistency": (consistency, str),
+        }
+        command = {name: encode(value) for name, (value, encode) in arguments.items() if value is not None}
+        return Scan(self._client, {"table": self.name, **command})
+
+    def aggregate(
+        self,
+        functions: Iterable[str] = ("count", "mean", "min", "max"),
+        *,
+        every: str | None = None,
+        timezone: str | None = None,
+        by_row: bool = True,
+        **selection: Any,
+    ) -> Scan:
+        """Describes statistics that the server computes. The fields are [row,] [timestamp,] column and the functions.
+
+        Args:
+            functions: Any of `count`, `sum`, `mean`, `min`, `max`, `first` and `last`.
+            every: The length of a time bucket, such as `"15m"` or `"1d"`. Default: one bucket.
+            timezone: The zone in which days start, such as `"Europe/Paris"`. Default: UTC.
+            by_row: False combines all rows.
+            selection: The arguments of `scan`.
+        """
+        aggregate = {"functions": convert.several(functions), "every": every, "by_row": by_row}
+        aggregate |= {} if timezone is None else {"timezone": timezone}
+        return Scan(self._client, {**self.scan(**selection)._command, "aggregate": aggregate})
+
+    def write(self, data: object, *, family: str | None = None, wait_for_peer: bool | float | None = None) -> Written:
+        """Writes records in the wide or long form, and returns when they are durable.
+
+        A write is not atomic. After an error, some records may be stored; writing them again changes nothing.
+
+        Args:
+            data: A pandas or Polars frame, an Arrow table, batch or reader, or an iterable of these. It needs `row`
+                and `timestamp`, which may be in a pandas index. A null, or a NaN in pandas, writes no cell.
+            family: The family of the columns that do not name one, if the table has several.
+            wait_for_peer: Also wait until the peer regions have the data: 10 seconds per request if True, or this
+                many seconds. `PeerPendingError` means that all data is written, but not confirmed.
+        """
+        peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
+        records = cells = 0
+        pending = None
+        for chunk in convert.chunks(data):
+            try:
+                cells += self._put(chunk, family, 0 if pending else peer_wait)
+            except PeerPendingError as error:
+                pending = error
+            except TidemarkError as error:
+                if records:
+                    error.args = (f"after the first {records} records, which are written: {error}",)
+                raise
+            records += sum(batch.num_rows for batch in chunk)
+        if pending:
+            raise pending
+        return Written(records, cells)
+
+    def _put(self, chunk: list[pa.RecordBatch], family: str | None, peer_wait: float) -> int:
+        router = self._client._router
+        limit = router.timeout + peer_wait
+
+        def put(call: Call[int]) -> Iterator[int]:
+            command = {"table": self.name, "epoch": router.epoch(self.name), "family": family}
+            command["wait_for_peer_ms"] = max(1, round(peer_wait * 1000)) if peer_wait else None
+            descriptor = flight.FlightDescriptor.for_command(json.dumps({k: v for k, v in command.items() if v}))
+            writer, results = call.node.flight.do_put(descriptor, chunk[0].schema, call.node.options(limit))
+            # `close` raises the call's status, which explains a failure of the other steps.
+            with writer:
+                for batch in chunk:
+                    writer.write_batch(batch)
+                writer.done_writing()
+                result = results.read()
+            if result is None:
+                raise UnavailableError("the write was not acknowledged", "UNKNOWN_OUTCOME", "STREAM_ABORTED")
+            yield int(json.loads(result.to_pybytes())["cells"])
+
+        [cells] = router.run(self.name, put, limit, write=True)
+        return cells
+
+
+class Scan:
+    """A selection of a table, in order of row and timestamp. DuckDB and Polars accept it as a table.
+
+    The columns are fixed on first use. Each read fetches the data again, and is not a snapshot.
+    """
+
+    def __init__(self, client: Client, command: dict[str, Any]) -> None:
+        self._client = client
+        self._command = command
+
+    @cached_property
+    def _info(self) -> flight.FlightInfo:
+        descriptor = flight.FlightDescriptor.for_command(json.dumps(self._command))
+
+        def plan(call: Call[Any]) -> Iterator[Any]:
+            yield call.node.flight.get_flight_info(descriptor, call.node.options(PLAN_TIMEOUT))
+
+        [info] = self._client._router.run(self._command["table"], plan, PLAN_TIMEOUT)
+        return info
+
+    @property
+    def schema(self) -> pa.Schema:
+        """The names and types of the fields."""
+        return self._info.schema
+
+    def partitions(self) -> list[Partition]:
+        """One partition per tablet, in key order. They stay valid when tablets split or move."""
+        return [
+            Partition(self._command["table"], end.ticket.ticket, json.loads(end.app_metadata or "{}").get("leader"))
+            for end in self._info.endpoints
+        ]
+
+    def to_reader(self) -> pa.RecordBatchReader:
+        """Streams the result, in memory for a few batches."""
+        batches = (batch for partition in self.partitions() for batch in self._client.read(partition))
+        return pa.RecordBatchReader.from_batches(self.schema, batches)
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return self.to_reader().__arrow_c_stream__(requested_schema)
+
+    def to_arrow(self) -> pa.Table:
+        """Reads the result into memory."""
+        return pa.Table.from_batches(self._collect(lambda batch: batch), self.schema)
+
+    def to_pandas(self) -> pandas.DataFrame:
+        """Reads the result into a data frame. Integers and booleans get the nullable types `Int64` and `boolean`."""
+        return convert.to_pandas(self.schema, self._collect(convert.detach))
+
+    def _collect(self, keep: Callable[[pa.RecordBatch], T]) -> list[T]:
+        stop = threading.Event()
+
+        def read(partition: Partition) -> list[T]:
+            return [keep(batch) for batch in self._client._read(partition, stop)]
+
+        with ThreadPoolExecutor(PARALLEL_READS, "tidemark") as pool:
+            try:
+                futures = [pool.submit(read, partition) for partition in self.partitions()]
+                running = set(futures)
+                while running:
+                    done, running = wait(running, POLL, FIRST_EXCEPTION)
+                    for future in done:
+                        future.result()
+                return [item for future in futures for item in future.result()]
+            finally:
+                stop.set()

@@ -1,0 +1,146 @@
+"""Converts Python values to the protocol's JSON, and data frames to and from Arrow."""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from datetime import UTC, date, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+if TYPE_CHECKING:
+    import pandas
+
+Key = str | bytes
+Time = datetime | date | str | int
+Condition = tuple[str | None, str, Any] | tuple[str | None, str, Any, bool]
+
+BATCH_RECORDS = 65_536
+BATCH_BYTES = 1 << 20
+#: The data of one request, which is kept until it is acknowledged.
+CHUNK_BYTES = 8 << 20
+
+_UNITS = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+
+
+def key(value: Key) -> object:
+    if not isinstance(value, str | bytes):
+        raise TypeError(f"a row key is str or bytes, not {type(value).__name__}")
+    return value if isinstance(value, str) else {"hex": value.hex()}
+
+
+def several(values: Iterable[Any]) -> list[Any]:
+    """A list. A single string is one element, not its characters."""
+    return [values] if isinstance(values, str | bytes) else list(values)
+
+
+def micros(value: Time) -> int:
+    """Microseconds since 1970. A time without a zone is UTC."""
+    if isinstance(value, str):
+        if relative := re.fullmatch(r"-(\d+)(ms|[smhdw])", value):
+            value = datetime.now(UTC) - timedelta(**{_UNITS[relative[2]]: int(relative[1])})
+        else:
+            try:
+                value = datetime.fromisoformat(value)
+            except ValueError:
+                raise ValueError(f"{value!r} is not a time; use 2026-03-01, 2026-03-01T12:00:00Z or -15m") from None
+    if not isinstance(value, date):
+        return operator.index(value)
+    if not isinstance(value, datetime):
+        value = datetime(value.year, value.month, value.day)
+    elapsed = (value if value.tzinfo else value.replace(tzinfo=UTC)) - datetime(1970, 1, 1, tzinfo=UTC)
+    # Rounding a pandas.Timestamp up keeps both ends of a half-open range exact.
+    return elapsed // timedelta(microseconds=1) + bool(getattr(value, "nanosecond", 0))
+
+
+def condition(entry: Condition) -> dict[str, object]:
+    if isinstance(entry, str) or len(entry) not in (3, 4):
+        raise ValueError('`where` is a list of (column, operator, value), such as [("temperature", ">", 20)]')
+    column, op, value, *or_nan = entry
+    if hasattr(value, "item"):  # A NumPy scalar.
+        value = value.item()
+    if isinstance(value, bytes):
+        value = key(value)
+    elif isinstance(value, float) and not math.isfinite(value):
+        value = str(value)
+    result = {"op": "=" if op == "==" else op, "value": value}
+    return result | ({} if column is None else {"column": column}) | ({"or_nan": True} if any(or_nan) else {})
+
+
+def detach(batch: pa.RecordBatch) -> list[pa.Array]:
+    """Copies the columns. Those of a received batch share one buffer, so none could be freed before the others."""
+    return [pa.concat_arrays([column]) for column in batch.columns]
+
+
+def to_pandas(schema: pa.Schema, batches: list[list[pa.Array]]) -> pandas.DataFrame:
+    """Converts column by column and empties `batches`, so that only one column exists twice."""
+    import pandas
+
+    # By default, a missing value turns integers into floats, which cannot hold all of them.
+    types = {pa.int64(): pandas.Int64Dtype(), pa.bool_(): pandas.BooleanDtype()}
+    columns = {}
+    for field in schema:
+        column = pa.table([pa.chunked_array([batch.pop(0) for batch in batches], field.type)], names=[field.name])
+        columns[field.name] = column.to_pandas(types_mapper=types.get, use_threads=False)[field.name]
+        del column
+        pa.default_memory_pool().release_unused()
+    return pandas.DataFrame(columns, copy=False)
+
+
+def chunks(data: object) -> Iterator[list[pa.RecordBatch]]:
+    """Divides the data of a write into requests. The batches of each have one schema."""
+    chunk: list[pa.RecordBatch] = []
+    size = 0
+    for whole in _batches(data):
+        for offset in range(0, whole.num_rows, BATCH_RECORDS):
+            part = whole.slice(offset, BATCH_RECORDS)
+            columns = [_plain(column) for column in part.columns]
+            schema = pa.schema([field.with_type(column.type) for field, column in zip(part.schema, columns)])
+            for batch in _halve(pa.RecordBatch.from_arrays(columns, schema=schema)):
+                if chunk and (size >= CHUNK_BYTES or not schema.equals(chunk[0].schema, check_metadata=True)):
+                    yield chunk
+                    chunk, size = [], 0
+                chunk.append(batch)
+                size += max(batch.nbytes, 1024)
+    if chunk:
+        yield chunk
+
+
+def _batches(data: Any) -> Iterator[pa.RecordBatch]:
+    if "pandas" in sys.modules and isinstance(data, sys.modules["pandas"].DataFrame):
+        named = [name for name in data.index.names if name is not None and name not in data.columns]
+        data = pa.Table.from_pandas(data.reset_index(named) if named else data, preserve_index=False)
+    if isinstance(data, pa.RecordBatch):
+        yield data
+    elif isinstance(data, pa.Table):
+        yield from data.to_batches()
+    elif isinstance(data, pa.RecordBatchReader):
+        yield from data
+    elif hasattr(data, "__arrow_c_stream__"):
+        yield from pa.RecordBatchReader.from_stream(data)
+    elif isinstance(data, Iterable) and not isinstance(data, str | bytes | dict):
+        for item in data:
+            yield from _batches(item)
+    else:
+        raise TypeError(f"cannot write a {type(data).__name__}; pass a data frame, or Arrow tables or batches")
+
+
+def _plain(column: pa.Array) -> pa.Array:
+    """Expands dictionaries and views, since each slice of one would be sent with the values of the whole."""
+    if pa.types.is_dictionary(column.type):
+        return _plain(column.dictionary).take(column.indices)
+    if pa.types.is_string_view(column.type):
+        return column.cast(pa.large_string())
+    return column.cast(pa.large_binary()) if pa.types.is_binary_view(column.type) else column
+
+
+def _halve(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+    if batch.nbytes <= BATCH_BYTES or batch.num_rows == 1:
+        yield batch
+    else:
+        yield from _halve(batch.slice(0, batch.num_rows // 2))
+        yield from _halve(batch.slice(batch.num_rows // 2))

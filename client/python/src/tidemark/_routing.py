@@ -1,0 +1,223 @@
+"""Chooses the region and node for each attempt, and retries."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import TypeVar
+
+from pyarrow import flight
+
+from ._errors import TidemarkError, UnavailableError
+from ._transport import POLL, Call, Cancelled, Node, timed_out
+
+T = TypeVar("T")
+log = logging.getLogger("tidemark")
+
+# All in seconds.
+PROBE_TIMEOUT = 3.0
+#: How long to wait for more nodes once every region has responded.
+PROBE_GRACE = 0.1
+PROBE_MAX_AGE = 10.0
+#: A region that responds to probes but fails a request for this long is avoided. An election takes less.
+FAILOVER_DELAY = 5.0
+AVOID_DURATION = 60.0
+
+
+@dataclass(frozen=True)
+class Status:
+    """A node's view of a table."""
+
+    cluster: str
+    region: str
+    complete: bool
+    writable: bool
+    epoch: int
+    owner: str | None
+
+
+Survey = Mapping[Node, Status | TidemarkError]
+
+
+def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None, float]) -> list[Node]:
+    """The responsive nodes of the best region. `survey` is in order of preference, and `epoch` is the highest seen."""
+    statuses = {node: status for node, status in survey.items() if isinstance(status, Status)}
+    clusters = {status.cluster for status in statuses.values()}
+    unnamed = {status.region for node, status in statuses.items() if node.region is None}
+    if len(clusters) > 1 or len(unnamed) > 1:
+        found = ", ".join(f"{node.address} is in {s.cluster}/{s.region}" for node, s in statuses.items())
+        message = f"{found}; give the addresses of one cluster, as {{region: [addresses]}}"
+        raise TidemarkError(message, "FAILED_PRECONDITION", "WRONG_CLUSTER")
+    # A client with one region was pointed at it on purpose, and reads what it has.
+    pinned = len({node.region for node in survey}) == 1
+    usable = [node for node, status in statuses.items() if (status.writable if write else status.complete or pinned)]
+    if not usable:
+        raise _explain(survey, statuses, write)
+
+    def rank(node: Node) -> tuple[float, bool, bool, bool]:
+        status = statuses[node]
+        return avoided.get(node.region, 0), status.epoch < epoch, not status.writable, not status.complete
+
+    best = min(usable, key=rank)
+    return [node for node in usable if node.region == best.region]
+
+
+def _explain(survey: Survey, statuses: Mapping[Node, Status], write: bool) -> TidemarkError:
+    """Why no region is usable. The error is retryable if waiting can help."""
+    responding = {node.region for node in statuses}
+    errors = [e for node, e in survey.items() if isinstance(e, TidemarkError) and node.region not in responding]
+    # Any node can reject a request for its region, but the rejection says nothing about a region that is down.
+    rejecting = {node.region for node, e in survey.items() if not isinstance(e, Status | UnavailableError)}
+    down = [e for node, e in survey.items() if isinstance(e, UnavailableError) and node.region not in rejecting]
+    if not statuses:
+        if not down:
+            return next(error for error in errors if not isinstance(error, UnavailableError))
+        causes = "; ".join(dict.fromkeys(map(str, errors)))
+        return UnavailableError(f"check the addresses and that the nodes run: {causes}", "UNAVAILABLE", "NO_REGION")
+    newest = max(statuses.values(), key=lambda status: status.epoch)
+    others = "".join(f" ({error})" for error in errors[:1])
+    if not write:
+        message = f"the copy in {newest.region} is incomplete, and no other region serves the table{others}; "
+        return UnavailableError(message + "to read it anyway, connect to it alone", "UNAVAILABLE", "COPY_INCOMPLETE")
+    if newest.owner not in {None, newest.region, *(node.region for node in survey)}:
+        message = f"{newest.region} is a standby; give the client the addresses of the primary, {newest.owner}"
+        return TidemarkError(message, "FAILED_PRECONDITION", "NOT_PRIMARY")
+    message = f"the primary, {newest.owner}, takes no writes{others}; if it is lost, run `tidemark dr failover`"
+    return UnavailableError(message, "UNAVAILABLE", "REGION_NOT_SERVING")
+
+
+class Router:
+    """What a client knows about its regions. Threads share it; a lost update only costs a probe."""
+
+    def __init__(self, nodes: list[Node], timeout: float) -> None:
+        self.nodes = nodes
+        self.timeout = timeout
+        self._closed = False
+        self._turn = itertools.count(random.randrange(len(nodes)))
+        self._surveys: dict[str, tuple[float, Survey]] = {}
+        # By table and region, so that an epoch is forgotten only when its own region reports a lower one.
+        self._epochs: dict[str, dict[str | None, int]] = {}
+        self._avoided: dict[str, dict[str | None, float]] = {}
+        self._reported: set[tuple[str, bool, str, bool]] = set()
+
+    def close(self) -> None:
+        self._closed = True
+        for node in self.nodes:
+            # Closing a FlightClient that is in use is unsafe. Its connection ends with the last reference.
+            node.flight = None
+
+    def epoch(self, table: str) -> int:
+        """The highest ownership epoch that any region has reported."""
+        return max(self._epochs.get(table, {}).values(), default=0)
+
+    def run(
+        self,
+        table: str | None,
+        work: Callable[[Call[T]], Iterator[T]],
+        silence: float,
+        *,
+        write: bool = False,
+        prefer: str | None = None,
+        stop: threading.Event | None = None,
+        position: Callable[[], object] = lambda: None,
+    ) -> Iterator[T]:
+        """Yields the items of `work`, and starts it again after each transient error.
+
+        Gives up `timeout` seconds after the first error, unless `position` has changed since.
+        """
+
+        def check() -> None:
+            if self._closed:
+                raise ValueError("the client is closed")
+            if stop and stop.is_set():
+                raise Cancelled
+
+        failed_at: float | None = None
+        failing: dict[str | None, float] = {}
+        pause = 0.02
+        while True:
+            node, before, started = None, position(), time.monotonic()
+            try:
+                node = self._pick(table, write, prefer, check)
+                yield from Call(node, work).results(silence, check)
+                return
+            except TidemarkError as error:
+                self._surveys.pop(table or "", None)
+                if not isinstance(error, UnavailableError) and not (node and error.reason == "NOT_PRIMARY"):
+                    raise
+                now = time.monotonic()
+                if position() != before:
+                    failed_at, failing, pause, started = None, {}, 0.02, now
+                failed_at = failed_at or now
+                if now - failed_at >= self.timeout:
+                    raise
+                log.info("retrying a request for table %s: %s", table, error)
+                if table and node and error.kind != "BUSY" and error.reason != "WRITES_FENCED":
+                    if now - failing.setdefault(node.region, started) >= min(FAILOVER_DELAY, self.timeout / 3):
+                        self._avoided[table] = {**self._avoided.get(table, {}), node.region: now}
+            resume_at = time.monotonic() + pause * random.uniform(0.5, 1)
+            while (left := resume_at - time.monotonic()) > 0:
+                check()
+                time.sleep(min(left, POLL))
+            prefer, pause = None, min(pause * 2, 1)
+
+    def _pick(self, table: str | None, write: bool, prefer: str | None, check: Callable[[], None]) -> Node:
+        check()
+        if table is None:
+            return self.nodes[next(self._turn) % len(self.nodes)]
+        at, survey = self._surveys.get(table, (0, {}))
+        if not survey or time.monotonic() - at > PROBE_MAX_AGE:
+            survey = self._probe(table, check)
+            self._surveys[table] = time.monotonic(), survey
+        avoided = {r: at for r, at in self._avoided.get(table, {}).items() if time.monotonic() - at < AVOID_DURATION}
+        nodes = choose(survey, write, self.epoch(table), avoided)
+        node = next((node for node in nodes if node.address == prefer), nodes[next(self._turn) % len(nodes)])
+        status = survey[node]
+        assert isinstance(status, Status)
+        self._report(table, write, node, status)
+        return node
+
+    def _report(self, table: str, write: bool, node: Node, status: Status) -> None:
+        """Warns once about each choice that can make a result incomplete."""
+        choice = (table, write, status.region, status.complete)
+        if choice in self._reported:
+            return
+        if not write and not status.complete:
+            log.warning("the copy of table %s in %s is incomplete: rows may be missing", table, status.region)
+        elif node.region != self.nodes[0].region and not (status.writable and status.owner == status.region):
+            log.warning("using region %s for table %s: it may lack the latest writes", status.region, table)
+        else:
+            return
+        self._reported.add(choice)
+
+    def _probe(self, table: str, check: Callable[[], None]) -> Survey:
+        """Asks all nodes at once. It waits for every region, because a deposed primary still claims the table."""
+
+        def status(call: Call[Status]) -> Iterator[Status]:
+            action = flight.Action("status", json.dumps({"table": table}).encode())
+            for result in list(call.node.flight.do_action(action, call.node.options(PROBE_TIMEOUT))):
+                body = json.loads(result.body.to_pybytes())
+                yield Status(**{name: body[name] for name in Status.__annotations__})
+
+        calls = [Call(node, status) for node in self.nodes]
+        results: dict[Node, Status | TidemarkError] = {}
+        deadline = time.monotonic() + PROBE_TIMEOUT
+        while (waiting := [call for call in calls if call.node not in results]) and time.monotonic() < deadline:
+            check()
+            waiting[0].join(0.02)
+            results.update({call.node: result for call in waiting if (result := call.poll()) is not None})
+            heard = {node.region for node, result in results.items() if isinstance(result, Status)}
+            if all(call.node in results or call.node.region in heard for call in calls):
+                deadline = min(deadline, time.monotonic() + PROBE_GRACE)
+        epochs: dict[str | None, int] = {}
+        for node, result in results.items():
+            if isinstance(result, Status):
+                epochs[node.region] = max(result.epoch, epochs.get(node.region, 0))
+        self._epochs[table] = {**self._epochs.get(table, {}), **epochs}
+        return {node: results.get(node) or timed_out(node, PROBE_TIMEOUT) for node in self.nodes}

@@ -1,0 +1,201 @@
+"""Connections, and calls that can be interrupted.
+
+pyarrow blocks in native code, where Python cannot handle Ctrl-C or limit the silence of a stream. Each call therefore
+runs in a thread of its own, and the caller waits on a queue.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ipaddress
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from pyarrow import ArrowException, flight
+
+from ._errors import TidemarkError, UnavailableError, from_flight
+
+T = TypeVar("T")
+File = str | os.PathLike[str]
+
+#: How often a waiting thread checks whether it should stop, in seconds.
+POLL = 0.1
+_END = object()
+
+
+class Cancelled(Exception):
+    """Ends a thread whose result is no longer needed."""
+
+
+class _Details(flight.ClientMiddleware):  # type: ignore[misc]
+    """Keeps the status details, which pyarrow's exceptions lack."""
+
+    value: bytes | None = None
+
+    def received_headers(self, headers: dict[str, list[bytes]]) -> None:
+        self.value = headers.get("grpc-status-details-bin", [self.value])[0]
+
+
+class _DetailsFactory(flight.ClientMiddlewareFactory):  # type: ignore[misc]
+    def start_call(self, info: object) -> _Details | None:
+        return getattr(threading.current_thread(), "details", None)
+
+
+class Credentials:
+    """The TLS settings and the token."""
+
+    def __init__(self, token: File | None, ca: File | None, cert: File | None, key: File | None) -> None:
+        if (cert and not ca) or (key and not cert):
+            raise ValueError("`key` needs `cert`, and `cert` needs `ca`")
+        self.token = token
+        self.tls = {"tls_root_certs": Path(ca).read_bytes()} if ca else {}
+        if cert:
+            self.tls["cert_chain"] = Path(cert).read_bytes()
+            self.tls["private_key"] = Path(key or Path(cert).with_suffix(".key")).read_bytes()
+
+    def headers(self) -> list[tuple[bytes, bytes]]:
+        if self.token is None:
+            return []
+        token = (self.token if isinstance(self.token, str) else Path(self.token).read_text()).strip()
+        if not (token.isascii() and token.isprintable()):
+            raise ValueError("the token must be one line of ASCII text")
+        return [(b"authorization", f"Bearer {token}".encode())]
+
+
+class Node:
+    """One configured address. `region` is None if the user did not name it."""
+
+    def __init__(self, region: str | None, address: str, credentials: Credentials, timeout: float) -> None:
+        host, _, port = address.rpartition(":")
+        if not host or "/" in host or not port.isdigit():
+            raise ValueError(f"{address!r} is not an address; use HOST:PORT, such as 127.0.0.1:7311")
+        if credentials.token is not None and not credentials.tls and not _is_loopback(host):
+            raise ValueError(f"a token is not sent to {address} without TLS; pass `ca`")
+        self.region = region
+        self.address = address
+        self._credentials = credentials
+        ping_ms = int(min(max(timeout / 3, 1), 10) * 1000)
+        self.flight = flight.FlightClient(
+            f"{'grpc+tls' if credentials.tls else 'grpc'}://{address}",
+            middleware=[_DetailsFactory()],
+            generic_options=[
+                # Pings end the calls to a frozen or disconnected node, including those that cannot be cancelled.
+                ("grpc.keepalive_time_ms", ping_ms),
+                ("grpc.keepalive_timeout_ms", ping_ms),
+                ("grpc.http2.ping_timeout_ms", ping_ms),
+                ("grpc.http2.max_pings_without_data", 0),
+                ("grpc.max_reconnect_backoff_ms", 1000),
+            ],
+            **credentials.tls,
+        )
+
+    def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
+        headers = self._credentials.headers()
+        if self.region is not None:
+            headers.append((b"tidemark-expect-region", self.region.encode()))
+        return flight.FlightCallOptions(timeout=timeout, headers=headers)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return False
+
+
+class Call(threading.Thread, Generic[T]):
+    """Runs the generator `work` in the background, at most three items ahead of the caller."""
+
+    def __init__(self, node: Node, work: Callable[[Call[T]], Iterator[T]]) -> None:
+        super().__init__(name=f"tidemark {node.address}", daemon=True)
+        self.node = node
+        self.details = _Details()
+        self._work = work
+        self._items: queue.Queue[Any] = queue.Queue(2)
+        self._cancelled = threading.Event()
+        self._reader: flight.FlightStreamReader | None = None
+        self.start()
+
+    def run(self) -> None:
+        try:
+            for item in self._work(self):
+                if not self._put(item):
+                    return
+            self._put(_END)
+        except Exception as error:
+            # pyarrow reports some connection failures as a plain OSError. One with an errno is from the token file.
+            remote = isinstance(error, ArrowException) or (isinstance(error, OSError) and error.errno is None)
+            self._put(from_flight(error, self.details.value, self.node.address) if remote else error)
+        finally:
+            self.cancel()
+            self._reader = None
+
+    def _put(self, item: object) -> bool:
+        while not self._cancelled.is_set():
+            try:
+                self._items.put(item, timeout=POLL)
+                return True
+            except queue.Full:
+                pass
+        return False
+
+    def attach(self, reader: flight.FlightStreamReader) -> None:
+        """Registers the stream that `cancel` ends."""
+        self._reader = reader
+        if self._cancelled.is_set():
+            reader.cancel()
+
+    def cancel(self) -> None:
+        self._cancelled.set()
+        if (reader := self._reader) is not None:
+            reader.cancel()
+
+    def results(self, silence: float, check: Callable[[], None]) -> Iterator[T]:
+        """Yields the items. Fails if one takes `silence` seconds. `check` raises to end the wait."""
+        try:
+            while (item := self._next(silence, check)) is not _END:
+                if isinstance(item, Exception):
+                    raise item
+                yield item
+        finally:
+            self.cancel()
+
+    def _next(self, silence: float, check: Callable[[], None]) -> Any:
+        deadline = time.monotonic() + silence
+        while True:
+            check()
+            try:
+                return self._items.get(timeout=POLL)
+            except queue.Empty:
+                if time.monotonic() >= deadline:
+                    return timed_out(self.node, silence)
+
+    def poll(self) -> T | TidemarkError | None:
+        """The result of a call with one item, if it has arrived."""
+        try:
+            item: T | TidemarkError = self._items.get_nowait()
+        except queue.Empty:
+            return None
+        if isinstance(item, Exception) and not isinstance(item, TidemarkError):
+            raise item
+        return item
+
+
+def timed_out(node: Node, seconds: float) -> UnavailableError:
+    return UnavailableError(f"{node.address}: no response within {seconds:g} s", "DEADLINE_EXCEEDED", "RPC_TIMEOUT")
+
+
+@atexit.register
+def _end_calls() -> None:
+    # A thread that returns from native code while the interpreter shuts down can abort the process.
+    calls = [thread for thread in threading.enumerate() if isinstance(thread, Call)]
+    deadline = time.monotonic() + 1
+    for call in calls:
+        call.cancel()
+    for call in calls:
+        call.join(max(0, deadline - time.monotonic()))
