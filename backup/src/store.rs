@@ -35,7 +35,7 @@ pub(crate) fn checksum(bytes: &[u8]) -> String {
 
 fn invalid_url(url: &str, cause: impl Display) -> BackupError {
     BackupError::rejected(
-        format!("cannot use {url} as a backup location: {cause}"),
+        format!("cannot use {url} as a location: {cause}"),
         "use a directory, file:///PATH, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX",
     )
 }
@@ -97,6 +97,21 @@ impl Store {
     /// The location as it was given.
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// The store that contains the location.
+    pub fn objects(&self) -> &Arc<dyn ObjectStore> {
+        &self.objects
+    }
+
+    /// The location's path in [`Store::objects`].
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The absolute path of a local location.
+    pub fn local_path(&self) -> Option<&std::path::Path> {
+        self.directory.as_deref()
     }
 
     fn prefix(&self, id: &BackupId) -> Path {

@@ -106,6 +106,11 @@ impl WideColumns {
         self.0.len()
     }
 
+    /// The families and qualifiers.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.0.iter().map(|(family, qualifier)| (&family[..], &qualifier[..]))
+    }
+
     pub(crate) fn header(&self) -> Vec<String> {
         let columns = self
             .0

@@ -1,4 +1,6 @@
-//! `tidemark export`: writes a table's cells as CSV or JSON lines, in formats that `import` reads.
+//! `tidemark export`: writes a table's cells as CSV, JSON lines or Parquet, in forms that `import` reads.
+
+mod parquet;
 
 use super::import::with_suffix;
 use crate::context::Context;
@@ -8,19 +10,39 @@ use crate::output::{CELL_COLUMNS, OutputFormat, Printer, push_row};
 use crate::syntax::bytes::escape;
 use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::selection::Selection;
-use clap::Args;
+use crate::wide::WideScan;
+use clap::{Args, ValueEnum};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::fs::File;
 use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
 use std::io::{BufWriter, Write, stdout};
 use std::path::{Path, PathBuf};
-use tidemark_client::{Cell, ScanRequest, Table};
+use tidemark_client::{Cell, Table};
+use tidemark_parquet::layout::COLUMNS_MAX as WIDE_COLUMNS_MAX;
 
-/// Maximum number of columns in a wide export.
-const WIDE_COLUMNS_MAX: usize = 4_096;
+/// The value of `--format`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum ExportFormat {
+    Csv,
+    Jsonl,
+    Parquet,
+}
 
-/// Export cells as CSV or JSON lines
+/// The value of `--partition-by`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Partition {
+    Day,
+}
+
+/// The value of `--row-type`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum RowKeyType {
+    String,
+    Binary,
+}
+
+/// Export cells as CSV, JSON lines or Parquet
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -28,10 +50,15 @@ Examples:
   tidemark export telemetry > telemetry.csv
   tidemark export telemetry --prefix device- --since -1d --to device.jsonl.gz
   tidemark export telemetry --consistency local --to rescued.csv.gz
-  tidemark export telemetry --wide --column m:temperature --column m:humidity",
+  tidemark export telemetry --wide --column m:temperature --column m:humidity
+  tidemark export telemetry --wide --to telemetry.parquet
+  tidemark export telemetry --wide --partition-by day --to s3://lake/telemetry/",
     after_help = "\
 By default, each record is one cell (row,family,qualifier,timestamp,value), which import reads back unchanged. \
-With --wide, each record is one row at one timestamp, with a field per column. A wide export first scans for columns."
+With --wide, each record is one row at one timestamp, with a field per column. A wide export first scans for columns.
+
+A Parquet export is one file or a directory, which must be empty. Either can be local or in an object store (s3://, \
+az://, gs://), with the credentials in the environment."
 )]
 pub(crate) struct Export {
     /// Table name
@@ -43,18 +70,55 @@ pub(crate) struct Export {
     /// Write one record per row and timestamp
     #[arg(long)]
     wide: bool,
-    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip
-    #[arg(long, value_name = "FILE")]
+    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip. A name
+    /// ending in .parquet, a directory and a URL select Parquet
+    #[arg(long, value_name = "FILE|DIR/|URL")]
     to: Option<PathBuf>,
+    /// File format [default: by --output or --to, otherwise csv]
+    #[arg(long, value_enum)]
+    format: Option<ExportFormat>,
+    /// Write Parquet files to one directory per UTC day, named date=YYYY-MM-DD
+    #[arg(long, value_enum, value_name = "UNIT", conflicts_with_all = ["limit", "latest"])]
+    partition_by: Option<Partition>,
+    /// Type of the row field in Parquet; keys that are not UTF-8 need binary [default: string]
+    #[arg(long, value_enum, value_name = "TYPE")]
+    row_type: Option<RowKeyType>,
     /// Continue an interrupted export to stdout with the token that it printed. The selection must be the same, with
     /// absolute times
     #[arg(long, value_name = "TOKEN", conflicts_with_all = ["wide", "to"])]
     resume: Option<String>,
 }
 
+impl Export {
+    /// Whether the format is Parquet. Fails if it is not, although the flags need it.
+    fn is_parquet(&self) -> Result<bool> {
+        let to = self.to.as_deref().unwrap_or(Path::new(""));
+        let name = to.to_string_lossy().to_ascii_lowercase();
+        let is_dataset = self.partition_by.is_some() || name.contains("://") || name.ends_with('/') || to.is_dir();
+        // Such as the prefix s3://bucket/t.csv, which is hardly meant as a directory.
+        let is_named_text = [".csv", ".jsonl", ".ndjson", ".json", ".gz"].iter().any(|end| name.ends_with(end));
+        let is_parquet = match self.format {
+            Some(format) => format == ExportFormat::Parquet,
+            None => name.ends_with(".parquet") || (is_dataset && !is_named_text),
+        };
+        if !is_parquet && (is_dataset || self.row_type.is_some()) {
+            let message = "only Parquet supports directories, URLs, --partition-by and --row-type";
+            return Err(Failure::usage(message).hint("use --format parquet, or write to a local file"));
+        }
+        Ok(is_parquet)
+    }
+}
+
 pub(crate) async fn run(export: Export, context: &Context) -> Result<()> {
+    if export.is_parquet()? {
+        return parquet::run(export, context).await;
+    }
     let (named, gzip) = export.to.as_deref().map_or((OutputFormat::Csv, false), format_of);
-    let format = context.global.output.unwrap_or(named);
+    let format = match export.format {
+        Some(ExportFormat::Csv) => OutputFormat::Csv,
+        Some(ExportFormat::Jsonl) => OutputFormat::Jsonl,
+        _ => context.global.output.unwrap_or(named),
+    };
     let request = resumed(export.selection.request()?, export.resume.as_deref())?;
     let client = context.client().await?;
     client.admin().get_table(&export.table).await?;
@@ -191,13 +255,7 @@ impl Drop for OutputFile {
 /// Writes one record per row and timestamp. Returns the number of rows.
 async fn wide<W: Write>(table: &Table, selection: &Selection, format: OutputFormat, out: W) -> Result<u64> {
     let scan = selection.wide_scan()?;
-    // One version shows that a column exists, unless the value filter could reject that version.
-    let filter = match scan.latest {
-        _ if !selection.cells.filters_values() => scan.filter.clone().latest(1),
-        Some(latest) => scan.filter.clone().latest(latest),
-        None => scan.filter.clone(),
-    };
-    let columns = find_columns(table, scan.request().filter(filter.strip_values())).await?;
+    let columns = find_columns(table, selection, &scan).await?;
     let mut printer = Printer::new(format, columns.header(), out)?;
     let mut omitted = 0;
     let mut write_line = |key: &[u8], cells: &[Cell]| {
@@ -210,13 +268,24 @@ async fn wide<W: Write>(table: &Table, selection: &Selection, format: OutputForm
     };
     let rows = scan.run(table, &mut write_line).await?;
     printer.finish()?;
-    if omitted > 0 {
-        eprintln!("warning: {omitted} cells are omitted, because their columns were first written during the export");
-    }
+    warn_of_omitted(omitted as u64);
     Ok(rows)
 }
 
-async fn find_columns(table: &Table, request: ScanRequest) -> Result<WideColumns> {
+fn warn_of_omitted(cells: u64) {
+    if cells > 0 {
+        eprintln!("warning: {cells} cells are omitted, because their columns were first written during the export");
+    }
+}
+
+async fn find_columns(table: &Table, selection: &Selection, scan: &WideScan) -> Result<WideColumns> {
+    // One version shows that a column exists, unless the value filter could reject that version.
+    let filter = match scan.latest {
+        _ if !selection.cells.filters_values() => scan.filter.clone().latest(1),
+        Some(latest) => scan.filter.clone().latest(latest),
+        None => scan.filter.clone(),
+    };
+    let request = scan.request().filter(filter.strip_values());
     let mut columns = WideColumns::default();
     for_each_chunk(table, request, &mut Progress::default(), |row| {
         columns.add(&row.cells);
