@@ -19,6 +19,8 @@ mod payload;
 pub mod record;
 pub mod row_key;
 pub mod schema;
+#[cfg(test)]
+mod tests;
 pub mod time;
 
 pub use self::error::{MappingError, NextStep, excerpt, quote};

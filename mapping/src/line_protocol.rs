@@ -101,6 +101,11 @@ impl PointReader {
             let text = &mut self.text;
             text.clear();
             let (written, declared) = match value {
+                // The protocol has no infinity, so the parser has overflowed.
+                FieldValue::F64(number) if number.is_infinite() => {
+                    let message = format!("the field {} is out of the range of float64", excerpt(name.as_str()));
+                    return Err(invalid(message).into());
+                }
                 FieldValue::F64(number) => (write!(text, "{number:?}"), ValueType::Float64),
                 FieldValue::I64(number) => (write!(text, "{number}"), ValueType::Int64),
                 FieldValue::U64(number) => (write!(text, "{number}"), ValueType::Int64),

@@ -1,0 +1,212 @@
+//! Examples of messages.
+
+use super::*;
+
+#[test]
+fn the_message_takes_precedence_over_the_kafka_record() {
+    let own = r#"{"row":"r","time":"1970-01-01T01:00:01+01:00","a":1.5,"n":9007199254740993,"s":"\u00e9","b":null}"#;
+    check(Json, &[], own, &["1: r @1000000 m:a=1.5 m:n=9007199254740993 m:s=é"]);
+    check(Json, &[], r#"{"a":1}"#, &["1: k @77 m:a=1.0"]);
+    check(
+        Json,
+        &["--row", "{key}/{id}"],
+        r#"{"id":7,"a":1}"#,
+        &["1: k/7 @77 m:a=1.0"],
+    );
+    let points = "t,z=1,b=2 a=1 1714557600000000999\nt n=2i";
+    check(
+        LineProtocol,
+        &[],
+        points,
+        &["1: t,b=2,z=1 @1714557600000000 m:a=1.0", "2: t @77 m:n=2"],
+    );
+    check(
+        LineProtocol,
+        &["--row", "{key}/{measurement}"],
+        "t a=1",
+        &["1: k/t @77 m:a=1.0"],
+    );
+}
+
+#[test]
+fn a_time_or_key_is_never_invented() {
+    check(Json, &[], r#"{"time":null,"a":1}"#, &["1! the record has no time"]);
+    check(Json, &[], r#"{"time":"soon","a":1}"#, &["1! \"soon\" is not a time"]);
+    check(
+        Json,
+        &["--time-column", "at"],
+        r#"{"a":1}"#,
+        &["1! the record has no time"],
+    );
+    check(
+        Json,
+        &[],
+        r#"{"row":"","a":1}"#,
+        &["1! the record has no value for {row}"],
+    );
+    let mut json = mapper(Json, &[]);
+    assert_eq!(map(&mut json, r#"{"a":1}"#, RECORD).len(), 1);
+    assert!(map(&mut json, r#"{"a":1}"#, Defaults::default())[0].starts_with("1! the message has no key"));
+    for time_micros in [None, Some(-1)] {
+        let defaults = Defaults { time_micros, ..RECORD };
+        assert_eq!(map(&mut json, r#"{"a":1}"#, defaults), ["1! the record has no time"]);
+        assert_eq!(
+            map(&mut mapper(LineProtocol, &[]), "t a=1", defaults),
+            ["1! the point has no timestamp"]
+        );
+    }
+}
+
+#[test]
+fn ambiguous_times_are_rejected() {
+    check(
+        Json,
+        &[],
+        r#"{"ts":1714557600,"a":1}"#,
+        &["1! the time 1714557600 is a bare number"],
+    );
+    check(
+        LineProtocol,
+        &[],
+        "t a=1 1714557600",
+        &["1! the time 1714557600 is a bare number"],
+    );
+    let date = r#"{"time":"02/01/1970","a":1}"#;
+    check(Json, &[], date, &["1! \"02/01/1970\" is not a time"]);
+    check(
+        Json,
+        &["--time-format", "%d/%m/%Y"],
+        date,
+        &["1: k @86400000000 m:a=1.0"],
+    );
+    let night = "{\"time\":\"2023-10-29 01:30\",\"a\":1}\n{\"time\":\"2023-10-29 02:30\",\"a\":1}";
+    let expected = ["1: k @1698535800000000 m:a=1.0", "2! 2023-10-29T02:30:00 occurs twice"];
+    check(Json, &["--timezone", "Europe/Berlin"], night, &expected);
+}
+
+#[test]
+fn the_unit_of_every_time_is_checked() {
+    let (points, first) = (
+        "t a=1 1714557600000\nt a=2 1714557600",
+        "1: t @1714557600000000 m:a=1.0",
+    );
+    check(
+        LineProtocol,
+        &["--time-unit", "ms"],
+        points,
+        &[first, "2! in the given unit"],
+    );
+    let forced = ["--time-unit", "ms", "--force-time-unit"];
+    check(LineProtocol, &forced, points, &[first, "2: t @1714557600000 m:a=2.0"]);
+}
+
+#[test]
+fn a_rejected_reading_does_not_affect_the_others() {
+    let expected = ["1: k @77 m:b=2.0", "1! column \"a\": TYPE_MISMATCH"];
+    check(Json, &[], r#"{"a":"warm","b":2,"n":1.5}"#, &expected);
+    check(Json, &["--columns", "b,c"], r#"{"a":"warm","b":2}"#, &expected[..1]);
+    check(Json, &["--missing", "-999"], r#"{"a":-999.0,"b":null}"#, &[]);
+    check(
+        LineProtocol,
+        &[],
+        "t a=1e999",
+        &["1! the field \"a\" is out of the range"],
+    );
+    check(
+        LineProtocol,
+        &[],
+        "t n=18446744073709551615u",
+        &["1! column \"n\": TYPE_MISMATCH"],
+    );
+    check(
+        LineProtocol,
+        &[],
+        format!("{} a=1", "t".repeat(4_097)),
+        &["1! the row key has 4097 bytes"],
+    );
+}
+
+#[test]
+fn json_is_an_object_an_array_or_lines() {
+    let (a, b) = ("2: k @77 m:a=1.0", "4: k @77 m:b=2.0");
+    check(Json, &[], "\u{feff}\n{\r\n  \"a\" : 1\r\n}\r\n", &[a]);
+    check(
+        Json,
+        &[],
+        "[\n{\"a\":1},\n[7] ,\n{\"b\":2}]",
+        &[a, "3! the element is not a JSON object", b],
+    );
+    let lines = b"{\"a\":\n{\"a\":1}\n{\"s\":\"\xff\"}\n{\"b\":2}\n";
+    check(
+        Json,
+        &[],
+        lines,
+        &["1! the line is not a JSON object", a, "3! the text is not UTF-8", b],
+    );
+    for empty in ["", " \n", "[ ]"] {
+        check(Json, &[], empty, &[]);
+    }
+    for malformed in [
+        "{\"a\":1,}",
+        "{\"a\":1}x",
+        "{\"a\":01}",
+        "{\"s\":\"\t\"}",
+        "[{\"a\":1},",
+        "{\n\"x\":\n{\"a\":1}\n",
+    ] {
+        check(Json, &[], malformed, &["1! the "]);
+    }
+}
+
+#[test]
+fn exported_json_is_recognized_in_each_object() {
+    let long = r#"{"row":"r\\x00","family":"m","qualifier":"a","timestamp":"1970-01-01T00:00:01Z","value":1.5}"#;
+    let wide = r#"{"row":"r\\x00","timestamp":"1970-01-01T00:00:01Z","m:a":1.5}"#;
+    let cell = "1: r\\x00 @1000000 m:a=1.5";
+    check(
+        Json,
+        &[],
+        format!("[{long},{wide},{{\"a\":2}}]"),
+        &[cell, cell, "1: k @77 m:a=2.0"],
+    );
+}
+
+#[test]
+fn strings_span_lines_but_an_open_quote_takes_no_other_point() {
+    let text = "# comment\r\nt s=\"x\\\"\nu a=9\n\",a=1\r\n\nt s=\"open\nt a=2\nt s=\"y\nz\"\nt a=";
+    let expected = [
+        "2: t @77 m:s=x\"\nu a=9\n m:a=1.0",
+        "6! \"t s=\"open\" is not line protocol",
+        "7: t @77 m:a=2.0",
+        "8: t @77 m:s=y\nz",
+        "10! \"t a=\" is not line protocol",
+    ];
+    check(LineProtocol, &[], text, &expected);
+    check(
+        LineProtocol,
+        &[],
+        b"t s=\"\xff\"\nt a=1",
+        &["1! the text is not UTF-8", "2: t @77 m:a=1.0"],
+    );
+}
+
+#[test]
+fn wrong_options_fail_before_the_first_message() {
+    let error = |flags: &[&str], names: &[&str]| {
+        let families = names.iter().map(|name| ((*name).to_owned(), ColumnTypes::default()));
+        Mapper::new(Json, &options(flags), families.collect())
+            .unwrap_err()
+            .to_string()
+    };
+    assert!(error(&[], &["_x", "a", "b"]).ends_with("(for example, --family a)"));
+    assert!(error(&[], &["_x"]).contains("only internal families"));
+    assert!(error(&["--family", "b"], &["a"]).contains("no family \"b\""));
+    assert!(error(&["--row", "{id"], &["a"]).contains("closing brace"));
+}
+
+#[test]
+fn a_mapper_can_move_to_another_thread() {
+    let mut mapper = mapper(LineProtocol, &[]);
+    let thread = std::thread::spawn(move || map(&mut mapper, "t a=1", RECORD));
+    assert_eq!(thread.join().unwrap(), ["1: t @77 m:a=1.0"]);
+}

@@ -1,0 +1,68 @@
+//! Property tests for untrusted messages.
+
+use super::*;
+use crate::json::Object;
+use proptest::prelude::*;
+
+const EXAMPLES: [&str; 7] = [
+    r#"{"row":"é","time":"2023-10-29 02:30:00","a":-1.5e3,"s":"\u00e9\n","x":{"y":[null,true]}}"#,
+    r#"{"date":"2024-05-01","time":"24:00","n":1}"#,
+    "{\"ts\":1714557600.25,\"a\":1}\n{\"ts\":1714557600000,\"a\":1}\n",
+    "[\n{\"row\":\"r\\\\x00\",\"timestamp\":\"2013-12-02T21:15:00Z\",\"m:a\":1},\n7]",
+    r#"{"row":"r","family":"m","qualifier":"s","timestamp":"2013-12-02 21.15.00 UTC","value":"x"}"#,
+    "t,a=b\\ c n=1i,s=\"é\n\\\"\" 1714557600\nt a=1e3,b=t 9223372036854775807\n",
+    "# comment\nt a=1\r\nt n=1u -1",
+];
+
+/// Arbitrary bytes, and examples with a few edits that favor significant bytes.
+fn payloads() -> impl Strategy<Value = Vec<u8>> {
+    let byte = prop_oneof![6 => prop::sample::select(&b"\",# =\n\r\\xu{}[]:09-.e"[..]), 1 => any::<u8>()];
+    let edit = (
+        any::<prop::sample::Index>(),
+        0..4usize,
+        prop::collection::vec(byte, 0..4),
+    );
+    let edited = (prop::sample::select(&EXAMPLES[..]), prop::collection::vec(edit, 0..3)).prop_map(|(text, edits)| {
+        let mut bytes = text.as_bytes().to_vec();
+        for (at, removed, inserted) in edits {
+            let at = at.index(bytes.len() + 1);
+            bytes.splice(at..(at + removed).min(bytes.len()), inserted);
+        }
+        bytes
+    });
+    prop_oneof![9 => edited, 1 => prop::collection::vec(any::<u8>(), 0..100)]
+}
+
+proptest! {
+    #[test]
+    fn a_result_depends_only_on_its_message(messages in prop::collection::vec(payloads(), 1..8)) {
+        for format in [Json, LineProtocol] {
+            for flags in [&[][..], &["--time-unit", "s", "--timezone", "Europe/Berlin"]] {
+                let mut used = mapper(format, flags);
+                for message in &messages {
+                    prop_assert_eq!(map(&mut used, message, RECORD), map(&mut mapper(format, flags), message, RECORD));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_malformed_line_does_not_affect_its_neighbors(mut line in payloads()) {
+        line.retain(|byte| *byte != b'\n');
+        for (format, good) in [(Json, &br#"{"row":"t","a":1}"#[..]), (LineProtocol, b"t a=1")] {
+            let lines = map(&mut mapper(format, &[]), [good, &line[..], good].join(&b'\n'), RECORD);
+            prop_assert_eq!(&lines[0], "1: t @77 m:a=1.0");
+            prop_assert_eq!(&lines[lines.len() - 1], "3: t @77 m:a=1.0");
+        }
+    }
+
+    #[test]
+    fn objects_are_parsed_as_by_serde(payload in payloads()) {
+        let text = String::from_utf8_lossy(&payload);
+        let text = text.trim_ascii();
+        match Object::parse(text) {
+            Ok(_) => prop_assert!(serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()),
+            Err(_) => prop_assert!(!serde_json::from_str::<serde_json::Value>(text).is_ok_and(|value| value.is_object())),
+        }
+    }
+}
