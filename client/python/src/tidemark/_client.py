@@ -211,10 +211,10 @@ class Table:
             every: The length of a time bucket, such as `"15m"` or `"1d"`. Default: one bucket.
             timezone: The zone in which days start, such as `"Europe/Paris"`. Default: UTC.
             by_row: False combines all rows.
-            selection: The arguments of `scan`.
+            selection: The arguments of `scan`. `where` takes one condition, whose column is None.
         """
-        aggregate = {"functions": convert.several(functions), "every": every, "by_row": by_row}
-        aggregate |= {} if timezone is None else {"timezone": timezone}
+        options = {"functions": convert.several(functions), "every": every, "timezone": timezone, "by_row": by_row}
+        aggregate = {name: value for name, value in options.items() if value is not None}
         return Scan(self._client, {**self.scan(**selection)._command, "aggregate": aggregate})
 
     def write(self, data: object, *, family: str | None = None, wait_for_peer: bool | float | None = None) -> Written:
@@ -227,7 +227,7 @@ class Table:
                 and `timestamp`, which may be in a pandas index. A null, or a NaN in pandas, writes no cell.
             family: The family of the columns that do not name one, if the table has several.
             wait_for_peer: Also wait until the peer regions have the data: 10 seconds per request if True, or this
-                many seconds. `PeerPendingError` means that all data is written, but not confirmed.
+                many (at most 20). `PeerPendingError` means that all data is written, but not confirmed.
         """
         peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
         records = cells = 0

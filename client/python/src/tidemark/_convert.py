@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import operator
 import re
 import sys
@@ -65,8 +64,9 @@ def condition(entry: Condition) -> dict[str, object]:
         value = value.item()
     if isinstance(value, bytes):
         value = key(value)
-    elif isinstance(value, float) and not math.isfinite(value):
-        value = str(value)
+    elif isinstance(value, float):
+        # A JSON number cannot be NaN or infinite, and parsers may round its last digit.
+        value = {"float": repr(value)}
     result = {"op": "=" if op == "==" else op, "value": value}
     return result | ({} if column is None else {"column": column}) | ({"or_nan": True} if any(or_nan) else {})
 

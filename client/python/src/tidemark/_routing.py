@@ -103,7 +103,7 @@ class Router:
         self._surveys: dict[str, tuple[float, Survey]] = {}
         # By table and region, so that an epoch is forgotten only when its own region reports a lower one.
         self._epochs: dict[str, dict[str | None, int]] = {}
-        self._avoided: dict[str, dict[str | None, float]] = {}
+        self._avoided: dict[tuple[str, bool], dict[str | None, float]] = {}
         self._reported: set[tuple[str, bool, str, bool]] = set()
 
     def close(self) -> None:
@@ -142,7 +142,7 @@ class Router:
         failing: dict[str | None, float] = {}
         pause = 0.02
         while True:
-            node, before, started = None, position(), time.monotonic()
+            node, before = None, position()
             try:
                 node = self._pick(table, write, prefer, check)
                 yield from Call(node, work).results(silence, check)
@@ -153,14 +153,15 @@ class Router:
                     raise
                 now = time.monotonic()
                 if position() != before:
-                    failed_at, failing, pause, started = None, {}, 0.02, now
+                    failed_at, failing, pause = None, {}, 0.02
                 failed_at = failed_at or now
                 if now - failed_at >= self.timeout:
                     raise
                 log.info("retrying a request for table %s: %s", table, error)
-                if table and node and error.kind != "BUSY" and error.reason != "WRITES_FENCED":
-                    if now - failing.setdefault(node.region, started) >= min(FAILOVER_DELAY, self.timeout / 3):
-                        self._avoided[table] = {**self._avoided.get(table, {}), node.region: now}
+                if table and node and error.kind != "BUSY" and error.reason not in ("WRITES_FENCED", "RPO_EXCEEDED"):
+                    since = failing.setdefault(node.region, now - silence if error.reason == "RPC_TIMEOUT" else now)
+                    if now - since >= min(FAILOVER_DELAY, self.timeout / 3):
+                        self._avoided[table, write] = {**self._avoided.get((table, write), {}), node.region: now}
             resume_at = time.monotonic() + pause * random.uniform(0.5, 1)
             while (left := resume_at - time.monotonic()) > 0:
                 check()
@@ -175,7 +176,8 @@ class Router:
         if not survey or time.monotonic() - at > PROBE_MAX_AGE:
             survey = self._probe(table, check)
             self._surveys[table] = time.monotonic(), survey
-        avoided = {r: at for r, at in self._avoided.get(table, {}).items() if time.monotonic() - at < AVOID_DURATION}
+        avoided = self._avoided.get((table, write), {})
+        avoided = {region: at for region, at in avoided.items() if time.monotonic() - at < AVOID_DURATION}
         nodes = choose(survey, write, self.epoch(table), avoided)
         node = next((node for node in nodes if node.address == prefer), nodes[next(self._turn) % len(nodes)])
         status = survey[node]
@@ -190,8 +192,8 @@ class Router:
             return
         if not write and not status.complete:
             log.warning("the copy of table %s in %s is incomplete: rows may be missing", table, status.region)
-        elif node.region != self.nodes[0].region and not (status.writable and status.owner == status.region):
-            log.warning("using region %s for table %s: it may lack the latest writes", status.region, table)
+        elif status.owner != status.region and (node.region != self.nodes[0].region or not status.writable):
+            log.warning("using region %s for table %s: it may lag behind another region", status.region, table)
         else:
             return
         self._reported.add(choice)

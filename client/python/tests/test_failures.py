@@ -1,0 +1,209 @@
+"""Retries, failover and interruption, against servers that fail at exact points."""
+
+import signal
+import subprocess
+import sys
+import threading
+
+import pyarrow as pa
+import pytest
+from conftest import LIMIT, free_address, wait_for
+from fake import ALL, Fake, error
+
+import tidemark
+from tidemark import _convert, _routing
+
+DATA = pa.table({"row": ["a", "b", "c"]})
+
+
+@pytest.fixture
+def fake(monkeypatch):
+    # On a busy machine, a slow probe must not look like a lost region.
+    monkeypatch.setattr(_routing, "PROBE_TIMEOUT", LIMIT)
+    servers = []
+
+    def start(*args, **status):
+        servers.append(Fake(*args, **status))
+        return servers[-1]
+
+    yield start
+    for server in servers:
+        server.released.set()
+        server.shutdown()
+
+
+def table(*servers, **options):
+    return tidemark.connect({s.status["region"]: s.address for s in servers}, **options).table("t")
+
+
+def numbers(table):
+    return table.scan().to_arrow()["n"].to_pylist()
+
+
+def fail(kind="UNAVAILABLE", reason="NO_LEADER", when=lambda *_: True):
+    def hook(*args):
+        if when(*args):
+            raise error(kind, reason)
+
+    return hook
+
+
+def test_a_scan_that_breaks_before_every_batch_has_no_duplicates_or_gaps(fake):
+    east, seen = fake(), set()
+    east.on_batch = fail("BUSY", "SCANS_BUSY", lambda n: n not in seen and not seen.add(n))
+    assert numbers(table(east)) == ALL
+    assert seen == set(ALL)
+
+
+def test_a_scan_continues_in_the_peer_when_a_region_responds_but_cannot_serve(fake, monkeypatch, caplog):
+    monkeypatch.setattr(_routing, "FAILOVER_DELAY", 0.05)
+    east, west = fake(), fake("west")
+    east.on_batch = fail(when=lambda n: n >= 14)
+    assert table(east, west).scan().to_reader().read_all()["n"].to_pylist() == ALL
+    assert (east.sent, west.sent) == (ALL[:14], ALL[14:])
+    assert "using region west" in caplog.text
+
+
+def test_a_silent_stream_continues_in_the_peer(fake):
+    east, west = fake(), fake("west")
+    east.on_batch = lambda n: n == 4 and east.block()
+    assert numbers(table(east, west, timeout=2)) == ALL
+    assert 4 in west.sent
+
+
+def test_retries_end_although_keepalives_arrive(fake):
+    east = fake()
+    east.on_batch = fail(when=lambda n: n == 4)
+    with pytest.raises(tidemark.UnavailableError):
+        numbers(table(east, timeout=0.5))
+
+
+def test_a_permanent_error_is_not_retried_and_never_gives_a_short_result(fake):
+    east, west = fake(), fake("west")
+    east.on_batch = fail("PERMISSION_DENIED", "ACCESS_DENIED", lambda n: n == 25)
+    scan = table(east, west).scan()
+    for read in (scan.to_arrow, scan.to_pandas, scan.to_reader().read_all):
+        with pytest.raises(tidemark.AccessError, match="^it failed; do this") as raised:
+            read()
+        assert (raised.value.kind, raised.value.reason) == ("PERMISSION_DENIED", "ACCESS_DENIED")
+    assert not west.sent
+
+
+def test_an_incomplete_copy_is_read_only_by_a_client_without_another_region(fake, caplog):
+    east, west = fake(complete=False), fake("west", writable=False)
+    assert numbers(table(east, west)) == ALL
+    west.on_status = fail()
+    with pytest.raises(tidemark.UnavailableError) as raised:
+        numbers(table(east, west, timeout=0.2))
+    assert raised.value.reason == "COPY_INCOMPLETE" and not east.sent
+    assert numbers(table(east)) == ALL
+    assert "rows may be missing" in caplog.text
+
+
+def test_a_table_is_not_reported_missing_while_a_region_is_down(fake):
+    west = fake("west")
+    west.on_status = fail("NOT_FOUND", "TABLE_NOT_FOUND")
+    with pytest.raises(tidemark.UnavailableError):
+        numbers(tidemark.connect({"east": free_address(), "west": west.address}, timeout=0.2).table("t"))
+    with pytest.raises(tidemark.NotFoundError):
+        numbers(tidemark.connect([free_address(), west.address]).table("t"))
+
+
+def test_addresses_of_two_clusters_are_rejected(fake):
+    with pytest.raises(tidemark.TidemarkError) as raised:
+        numbers(table(fake(), fake("west", cluster="other")))
+    assert raised.value.reason == "WRONG_CLUSTER"
+
+
+def test_writes_follow_the_owner_and_carry_the_highest_epoch(fake):
+    east, west = fake(owner="east", epoch=1), fake("west", owner="east", epoch=1, writable=False)
+    t = table(west, east)
+    assert t.write(DATA).records == 3 and len(east.written) == 1
+
+    # East has not heard of the failover, and only the epoch stops it from taking writes.
+    west.status.update(owner="west", epoch=3, writable=True)
+    east.on_put = fail(reason="EPOCH_AHEAD")
+    t.write(DATA)
+    assert west.commands == [{"table": "t", "epoch": 3}]
+
+    def recover(command):
+        west.on_status = west.on_put = lambda *_: None
+        raise error("UNAVAILABLE", "EPOCH_AHEAD")
+
+    west.on_status = west.on_put = fail()
+    east.on_put = recover
+    t.write(DATA)
+    assert east.commands[-1]["epoch"] == 3
+    assert (len(east.written), len(west.written)) == (1, 2)
+
+
+def test_a_write_without_a_reachable_primary_names_it(fake):
+    west = fake("west", owner="east", writable=False)
+    for address, reason in [({}, "NOT_PRIMARY"), ({"east": free_address()}, "REGION_NOT_SERVING")]:
+        with pytest.raises(tidemark.TidemarkError, match="primary, east") as raised:
+            tidemark.connect({"west": west.address, **address}, timeout=0.2).table("t").write(DATA)
+        assert raised.value.reason == reason
+
+
+def test_a_write_from_a_generator_repeats_only_the_failed_request(fake, monkeypatch):
+    monkeypatch.setattr(_convert, "CHUNK_BYTES", 1)
+    east = fake()
+    east.on_put = fail("UNKNOWN_OUTCOME", "LEADER_CHANGED", lambda _: len(east.commands) == 2)
+    assert table(east).write(batch for batch in DATA.to_batches(1)) == tidemark.Written(3, 3)
+    assert pa.concat_tables(east.written) == DATA
+
+
+def test_a_rejection_reaches_a_client_that_is_still_sending(fake):
+    east = fake()
+    east.on_put = fail("INVALID_ARGUMENT", "TYPE_MISMATCH", lambda _: east.written)
+    with pytest.raises(tidemark.InvalidArgumentError, match="after the first 8 records") as raised:
+        table(east).write(pa.table({"row": ["x" * (1 << 20)] * 16}))
+    assert raised.value.reason == "TYPE_MISMATCH"
+
+
+def test_an_unconfirmed_write_is_finished_before_it_is_reported(fake, monkeypatch):
+    monkeypatch.setattr(_convert, "CHUNK_BYTES", 1)
+    east = fake()
+    east.on_put = fail("DEADLINE_EXCEEDED", "PEER_PENDING", lambda command: "wait_for_peer_ms" in command)
+    with pytest.raises(tidemark.PeerPendingError):
+        table(east).write(DATA.to_batches(1), wait_for_peer=1.5)
+    assert [command.get("wait_for_peer_ms") for command in east.commands] == [1500, None, None]
+
+
+def test_an_abandoned_scan_leaves_no_thread(fake):
+    east = fake()
+    east.on_batch = lambda n: n == 2 and east.block()
+    reader = table(east).scan().to_reader()
+    reader.read_next_batch()
+    del reader
+    wait_for("the threads to end", lambda: not [t for t in threading.enumerate() if t.name.startswith("tidemark")])
+
+
+@pytest.mark.parametrize(
+    "hook, call",
+    [
+        ("on_plan", "scan().to_arrow()"),
+        ("on_batch", "scan().to_arrow()"),
+        ("on_batch", "scan().to_reader().read_all()"),
+        ("on_put", "write(pyarrow.table({'row': ['a']}))"),
+    ],
+)
+def test_ctrl_c_interrupts_a_blocked_call(fake, hook, call):
+    east = fake()
+    setattr(east, hook, east.block)
+    script = f"""
+import pyarrow, signal, tidemark
+signal.signal(signal.SIGINT, signal.default_int_handler)
+try:
+    tidemark.connect("{east.address}", timeout=3600).table("t").{call}
+except KeyboardInterrupt:
+    raise SystemExit(42)
+"""
+    child = subprocess.Popen([sys.executable, "-c", script])
+    try:
+        assert east.blocked.wait(LIMIT)
+        child.send_signal(signal.SIGINT)
+        assert child.wait(LIMIT / 2) == 42
+    finally:
+        child.kill()
+        child.wait()
