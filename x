@@ -21,12 +21,15 @@ HELM_VERSION=4.2.0
 SEAWEEDFS_VERSION=4.18
 # For bindgen and the compression libraries.
 BUILD_PACKAGES=(clang libclang-dev g++ make pkg-config)
+# For librdkafka, which tidemark-kafka and therefore every build of the whole workspace compiles.
+KAFKA_PACKAGES=(libssl-dev zlib1g-dev)
 # For fault injection: network namespaces, partitions and power loss.
 NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
 SEEDS_TEST=pinned_seeds_pass
+INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python kafka pipeline)
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -38,6 +41,7 @@ Examples:
   ./x demo --keep              the same, then leave the regions running and print the URL of their web console
   ./x check engine             format, lint and test one crate
   ./x test                     run the gate that CI runs
+  ./x interop pipeline         ingest from Kafka, destroy a region, and check the other with Spark and DuckDB
   ./x install --prefix ~/opt   install tidemarkd and tidemark
 
 Usage: ./x COMMAND [ARGUMENTS]
@@ -46,8 +50,8 @@ Use
   demo [--seconds N] [--csv DIR] [--seed S] [--json FILE] [--keep] [--dir DIR]
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
-  install [--prefix DIR]
-           build release binaries and install them into DIR/bin (default: ~/.local)
+  install [--prefix DIR] [--kafka]
+           build release binaries and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka
 
 Develop
   check [CRATE]
@@ -58,7 +62,8 @@ Develop
 
 Test for longer
   interop [NAME]
-           install other programs and check Tidemark against them; NAME: prometheus, console, haproxy, helm, s3, systemd
+           install other programs and check Tidemark against them
+           NAME: prometheus, console, haproxy, helm, s3, systemd, python, kafka, pipeline
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -79,6 +84,8 @@ Measure
            load the same rows into Tidemark and other stores, and compare ingest, size and query times
   floors [NAME...] [--devices N] [--scale F] [--runs N] [--tidemarkd PATH] [--baseline DIR] [--json FILE]
            measure how cost and latency change with devices, tablets, history and load; --help lists the NAMEs
+  kafka-rate [--points N]
+           compare the ingest rate of tidemark-kafka, from a real broker, with that of the Rust client
 
 RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or conda-forge's build if micromamba, mamba or conda is on the PATH.
 Otherwise, or with ROCKSDB_COMPILE=1, it compiles RocksDB, which takes about 25 minutes on two cores.
@@ -192,9 +199,12 @@ setup() {
     select_rocksdb
 }
 
+# Like setup, for a build that includes tidemark-kafka.
+setup_with_kafka() { setup "${KAFKA_PACKAGES[@]}" "$@"; }
+
 # Only root can use the nemesis's tools, so other users are not asked to install them. Anyone can fake a clock.
 setup_for_faults() {
-    if [[ $EUID -eq 0 ]]; then setup faketime "${NEMESIS_PACKAGES[@]}"; else setup faketime; fi
+    if [[ $EUID -eq 0 ]]; then setup_with_kafka faketime "${NEMESIS_PACKAGES[@]}"; else setup_with_kafka faketime; fi
 }
 
 # rustup's minimal profile has neither rustfmt nor clippy.
@@ -233,17 +243,20 @@ run_demo() {
 }
 
 run_install() {
-    local prefix="$HOME/.local" binary library
-    case "$#:${1:-}" in
-        0:) ;;
-        1:--prefix=?*) prefix="${1#--prefix=}" ;;
-        2:--prefix) prefix="${2:?the prefix is empty}" ;;
-        *) die "usage: ./x install [--prefix DIR]" ;;
-    esac
+    local prefix="$HOME/.local" binary library crates=(node cli) binaries=(tidemarkd tidemark) packages=()
+    while (($#)); do
+        case "$1" in
+            --prefix=?*) prefix="${1#--prefix=}" ;;
+            --prefix) prefix="${2:?--prefix needs a directory}" && shift ;;
+            --kafka) crates+=(kafka) binaries+=(tidemark-kafka) packages=("${KAFKA_PACKAGES[@]}") ;;
+            *) die "usage: ./x install [--prefix DIR] [--kafka]" ;;
+        esac
+        shift
+    done
     prefix="$(absolute "$prefix")"
     mkdir -p "$prefix/bin" && [[ -w "$prefix/bin" ]] || die "cannot write to $prefix/bin; choose another --prefix"
-    setup
-    build_crates --release node cli
+    setup "${packages[@]}"
+    build_crates --release "${crates[@]}"
     # Copies RocksDB and its dependencies, so that the installation works without the clone and the download cache.
     if [[ -n "${ROCKSDB_LIB_DIR:-}" && "$ROCKSDB_LIB_DIR" != /usr/lib* ]]; then
         for library in $(ldd "$TARGET/release/tidemarkd" | awk '$2 == "=>" { print $1 }'); do
@@ -251,18 +264,18 @@ run_install() {
                 install -D -m 644 "$ROCKSDB_LIB_DIR/$library" "$prefix/lib/tidemark/$library"
         done
     fi
-    for binary in tidemarkd tidemark; do
+    for binary in "${binaries[@]}"; do
         install -m 755 "$TARGET/release/$binary" "$prefix/bin/$binary"
         "$prefix/bin/$binary" --version >&2 || die "$prefix/bin/$binary does not start"
     done
-    say "installed tidemarkd and tidemark into $prefix/bin"
+    say "installed ${binaries[*]} into $prefix/bin"
     [[ ":$PATH:" == *":$prefix/bin:"* ]] || say "add $prefix/bin to your PATH"
 }
 
 run_check() {
     (($# <= 1)) || die "usage: ./x check [CRATE]"
     local package="${1:+tidemark-${1#tidemark-}}"
-    setup
+    setup_with_kafka
     [[ -z "$package" ]] || grep -qxF "name = \"$package\"" Cargo.lock ||
         die "no crate '$1'; choose one of: $(sed -n 's/^name = "tidemark-\(.*\)"/\1/p' Cargo.lock | xargs)"
     check_formatting
@@ -333,11 +346,64 @@ install_seaweedfs() {
         die "Debian has no SeaweedFS; install weed or micromamba, and run this again"
 }
 
-# Runs the tests of tests/interop, whose module names are the NAMEs.
+# Installs a JDK and Maven unless they are on the PATH. Kafka, Spark and Cassandra all run on Java 17.
+install_java() {
+    if ! command -v javac >/dev/null; then
+        if apt-cache show openjdk-17-jdk-headless >/dev/null 2>&1; then
+            install_packages openjdk-17-jdk-headless
+        else
+            install_packages default-jdk-headless
+        fi
+    fi
+    command -v mvn >/dev/null || install_packages maven
+}
+
+# Downloads the jars of tests/interop/pom.xml. The copy of that file is written last and marks a complete download.
+install_kafka_broker() {
+    local dir="$CACHE/kafka" pom=tests/interop/pom.xml
+    install_java
+    export TIDEMARK_TEST_KAFKA="$dir"
+    if cmp -s "$pom" "$dir/pom.xml"; then return; fi
+    say "downloading the Kafka broker with Maven into $dir"
+    rm -rf "$dir"
+    mvn --batch-mode --quiet --file "$pom" dependency:copy-dependencies -DincludeScope=runtime \
+        -DoutputDirectory="$dir" >&2 || die "Maven could not download the Kafka broker"
+    cp "$pom" "$dir/pom.xml"
+}
+
+# Creates a virtual environment with the pinned packages, and installs client/python into it as a user would.
+install_python() {
+    local dir="$CACHE/python" requirements=tests/interop/requirements.txt
+    # For Spark.
+    install_java
+    export TIDEMARK_TEST_PYTHON="$dir/bin/python"
+    if ! "$TIDEMARK_TEST_PYTHON" -c 'import pip' 2>/dev/null; then
+        python3 -c 'import ensurepip' 2>/dev/null || install_packages python3 python3-venv
+        python3 -m venv --clear "$dir"
+    fi
+    local pip=("$TIDEMARK_TEST_PYTHON" -m pip install --quiet --disable-pip-version-check)
+    say "installing $requirements and client/python into $dir"
+    "${pip[@]}" --requirement "$requirements" >&2 || die "pip failed; the pinned packages need Python 3.11 or later"
+    "${pip[@]}" ./client/python >&2
+}
+
+# Checks the installed package, not the source directory, so that a file that is missing from it is noticed.
+check_python() {
+    local binaries failed=0
+    binaries="$(realpath "$TARGET/debug")"
+    say "mypy"
+    (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) || failed=1
+    say "pytest"
+    (cd client/python && TIDEMARK_BIN_DIR="$binaries" PYSPARK_PYTHON="$TIDEMARK_TEST_PYTHON" \
+        "$TIDEMARK_TEST_PYTHON" -m pytest tests) || failed=1
+    return "$failed"
+}
+
+# Each NAME but `python` is a module of tests/interop.
 run_interop() {
     (($# <= 1)) || die "usage: ./x interop [NAME]"
-    local name names=("$@") packages=()
-    (($#)) || names=(prometheus console haproxy helm s3 systemd)
+    local name names=("$@") packages=() modules=() failed=()
+    (($#)) || names=("${INTEROP_CHECKS[@]}")
     for name in "${names[@]}"; do
         case "$name" in
             prometheus) packages+=(prometheus) ;;
@@ -346,12 +412,23 @@ run_interop() {
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
             helm) packages+=(curl jq openssl iproute2 util-linux) && install_helm ;;
             s3) install_seaweedfs ;;
-            *) die "unknown check '$name'; choose one of: prometheus console haproxy helm s3 systemd" ;;
+            python) install_python ;;
+            kafka) install_kafka_broker ;;
+            pipeline) install_kafka_broker; install_python ;;
+            *) die "unknown check '$name'; choose one of: ${INTEROP_CHECKS[*]}" ;;
         esac
+        [[ $name == python ]] || modules+=("$name::")
     done
-    setup "${packages[@]}"
+    # Cargo runs the tests in another directory.
+    if [[ -n "${TIDEMARK_TEST_SENSORS:-}" ]]; then TIDEMARK_TEST_SENSORS="$(absolute "$TIDEMARK_TEST_SENSORS")"; fi
+    setup_with_kafka "${packages[@]}"
     build_tests
-    cargo test "${TEST_BUILD[@]}" --features interop --test interop -- --test-threads 1 "${names[@]/%/::}"
+    if ((${#modules[@]})); then
+        cargo test "${TEST_BUILD[@]}" --features interop --test interop -- --test-threads 1 "${modules[@]}" ||
+            failed+=(tests/interop)
+    fi
+    if [[ " ${names[*]} " == *" python "* ]]; then check_python || failed+=(client/python); fi
+    ((${#failed[@]} == 0)) || die "failed: ${failed[*]}"
 }
 
 # Runs every stage even after a failure, and names the failed ones at the end.
@@ -402,19 +479,9 @@ run_link() {
 }
 
 run_compare() {
-    local packages=(util-linux)
     # These stores and their clients come from Maven. Cassandra 5.0 needs Java 11 or 17 and is skipped otherwise.
-    if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then
-        packages+=(maven)
-        if ! command -v javac >/dev/null; then
-            if apt-cache show openjdk-17-jdk-headless >/dev/null 2>&1; then
-                packages+=(openjdk-17-jdk-headless)
-            else
-                packages+=(default-jdk-headless)
-            fi
-        fi
-    fi
-    setup "${packages[@]}"
+    if [[ "$*" != *--store* || "$*" =~ questdb|hbase|cassandra ]]; then install_java; fi
+    setup util-linux
     build_crates --release node cli compare
     say "comparing; keep other load off this machine"
     exec "$TARGET/release/tidemark-compare" --packages "$TARGET/compare" "$@"
@@ -425,6 +492,22 @@ run_floors() {
     build_crates --release node cli compare
     say "measuring; keep other load off this machine"
     exec "$TARGET/release/tidemark-floors" "$@"
+}
+
+run_kafka_rate() {
+    case "$#:${1:-}" in
+        0:) ;;
+        2:--points) export TIDEMARK_TEST_POINTS="$2" ;;
+        *) die "usage: ./x kafka-rate [--points N]" ;;
+    esac
+    install_kafka_broker
+    setup_with_kafka
+    # Both commands select the same packages, so that they share their compilation.
+    local build=(--locked --release --features tidemark-interop/interop --package=tidemark-{node,cli,kafka,interop})
+    say "building the release binaries"
+    cargo build "${build[@]}" --bins --test interop
+    say "measuring; keep other load off this machine"
+    TIDEMARK_TEST_PREBUILT=1 cargo test "${build[@]}" --test interop -- kafka_rate::
 }
 
 # The wrapper adds coverage instrumentation to the workspace crates only; dependencies are reused.
@@ -443,7 +526,7 @@ run_fuzz() {
     if [[ "${1:-}" == --seconds && "${2:-}" =~ ^[0-9]+$ && $# -eq 2 ]]; then seconds="$2"; elif [[ $# -gt 0 ]]; then
         die "usage: ./x fuzz [TARGET] --seconds N"
     fi
-    setup
+    setup_with_kafka
     say "building the fuzzer (recompiles the workspace crates with coverage)"
     RUSTC_WORKSPACE_WRAPPER="$PWD/tests/decoders/with-coverage" \
         cargo build --locked --workspace --bin tidemark-fuzz --features tidemark-decoders/fuzzing
@@ -474,7 +557,7 @@ case "$command" in
     check) run_check "$@" ;;
     test) run_tests "$@" ;;
     fmt) find_cargo; install_linters; cargo fmt --all ;;
-    docs) setup; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests reference_page_is_current ;;
+    docs) setup_with_kafka; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests reference_page_is_current ;;
     interop) run_interop "$@" ;;
     soak) run_soak "$@" ;;
     simulate) run_simulation "$@" ;;
@@ -483,6 +566,7 @@ case "$command" in
     link) run_link "$@" ;;
     compare) run_compare "$@" ;;
     floors) run_floors "$@" ;;
+    kafka-rate) run_kafka_rate "$@" ;;
     help | --help | -h) help ;;
     *) help >&2; die "unknown command '$command'" ;;
 esac

@@ -5,6 +5,16 @@
 mod console;
 mod haproxy;
 mod helm;
+mod kafka;
+mod kafka_rate;
+mod pipeline;
 mod prometheus;
 mod s3;
 mod systemd;
+
+use std::io::Write;
+
+/// Prints a line even if the test passes: libtest captures `println!` but not direct writes.
+fn report(line: &str) -> anyhow::Result<()> {
+    Ok(writeln!(std::io::stdout(), "{line}")?)
+}
