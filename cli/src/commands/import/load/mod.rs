@@ -198,7 +198,7 @@ impl Loader {
                         noun: "cell",
                         count: *cells,
                         cause: cause(&error),
-                        failure: source.locate(error.into(), pending.line),
+                        failure: source.locate(error, pending.line),
                     }),
                 }
                 pending.writes -= 1;
