@@ -1,1 +1,32 @@
-//! The Arrow Flight service: typed columnar scans, aggregates and writes.
+//! # tidemark-flight: the Arrow Flight service
+//!
+//! Typed columnar scans, aggregates and writes on the gRPC port (ADR 55). docs/reference/flight.md is the protocol.
+//! Requests pass the same layers as those of `tidemark-services`: TLS, grants, memory limits and metrics.
+//!
+//! **Must not depend on:** RocksDB or openraft.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `service` | Parses and authorizes each request, and dispatches it |
+//! | [`command`] | The JSON of descriptors and tickets |
+//! | `columns` | Finds the columns of a selection, and checks their types |
+//! | `info` | Schemas, endpoints and tickets |
+//! | `list` | The list of tables |
+//! | `scan` | `DoGet` of cells |
+//! | `aggregate` | `DoGet` of aggregates |
+//! | `stream` | Record batches as a response stream with keepalives |
+//! | `put` | `DoPut` |
+//! | `action` | The `status` action |
+
+mod action;
+mod aggregate;
+mod columns;
+pub mod command;
+mod info;
+mod list;
+mod put;
+mod scan;
+mod service;
+mod stream;
+
+pub use service::routes;

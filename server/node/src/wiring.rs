@@ -192,16 +192,17 @@ pub(crate) fn spawn_tasks(
     crate::certificates::spawn(shared, layers, status);
     spawn_controllers(shared, layers, &context, console);
     spawn_memory_control(settings, shared, layers, &context);
+    let flight = tidemark_flight::routes(context.clone());
     match grpc {
         Listener::Socket(socket) => tasks.spawn(
             "grpc",
-            tidemark_services::serve(socket, listeners.grpc, context, stop()),
+            tidemark_services::serve(socket, listeners.grpc, context, flight, stop()),
         ),
         Listener::Connections(accepted) => {
             let accepted = accepted.map_ok(|socket| (socket, None));
             tasks.spawn(
                 "grpc",
-                tidemark_services::serve_connections(accepted, listeners.grpc, context, stop()),
+                tidemark_services::serve_connections(accepted, listeners.grpc, context, flight, stop()),
             );
         }
     }

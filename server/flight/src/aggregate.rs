@@ -1,0 +1,365 @@
+//! `DoGet` of an aggregate: the groups of `Data.Aggregate` as record batches.
+
+use crate::columns::{named, whole_families};
+use crate::command::{Aggregate, Command, Condition, Function, Key, Op, Operand, invalid};
+use crate::stream::{arrow_error, respond};
+use arrow_array::{
+    ArrayRef, BinaryArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
+};
+use arrow_flight::FlightData;
+use arrow_schema::{DataType, Field, Schema, SchemaRef};
+use bytes::Bytes;
+use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidemark_arrow::layout::{Families, RowType, TIME_ZONE, row_field, row_text, timestamp_field};
+use tidemark_base::aggregate::{GroupKey, Number, Sample, SampleValue, Stats, unpack_groups};
+use tidemark_base::value::excerpt;
+use tidemark_base::{Error, Reason, Result};
+use tidemark_proto::v1;
+use tidemark_proto::v1::aggregate_request::Interval;
+use tidemark_services::context::TableView;
+use tidemark_services::convert;
+use tidemark_services::data::query::{Responses, truncated};
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::errors::from_status;
+use tidemark_services::{Failure, ServiceContext};
+
+/// The groups of an aggregation that this node coordinates. Dropping it cancels the work.
+pub(crate) struct Groups {
+    /// `None` after the last message.
+    messages: Option<Responses<v1::AggregateResponse>>,
+}
+
+/// Consecutive groups.
+pub(crate) struct Page {
+    pub(crate) groups: Vec<(GroupKey, Stats)>,
+    /// `None` if no groups follow.
+    next: Option<v1::GroupPosition>,
+}
+
+impl Groups {
+    /// A request for one group per column, over the command's rows.
+    pub(crate) fn request(command: &Command) -> Result<v1::AggregateRequest> {
+        Ok(v1::AggregateRequest {
+            table: command.table.clone(),
+            ranges: command.ranges()?,
+            now_micros: command.now.map_or(0, |time| time.0),
+            consistency: v1::Consistency::from(command.consistency).into(),
+            packed: true,
+            ..v1::AggregateRequest::default()
+        })
+    }
+
+    pub(crate) async fn start(
+        context: &ServiceContext,
+        call: &Call,
+        request: v1::AggregateRequest,
+    ) -> std::result::Result<Groups, Failure> {
+        let messages = Some(tidemark_services::data::aggregate::aggregate(context, call, request).await?);
+        Ok(Groups { messages })
+    }
+
+    /// The next page; `None` only once all groups have been returned.
+    pub(crate) async fn next(&mut self) -> std::result::Result<Option<Page>, Failure> {
+        while let Some(messages) = &mut self.messages {
+            let message = messages.next().await.unwrap_or_else(|| Err(truncated()));
+            let message = message.map_err(|status| from_status(&status))?;
+            if message.complete {
+                self.messages = None;
+            } else if message.resume_at.is_none() {
+                // A keepalive.
+                continue;
+            }
+            let mut groups = Vec::new();
+            unpack_groups(&message.packed, |key, stats| groups.push((key, stats)))
+                .map_err(|e| Error::internal(format!("the aggregation returned {e}")))?;
+            let next = message.resume_at.filter(|_| !message.complete);
+            return Ok(Some(Page { groups, next }));
+        }
+        Ok(None)
+    }
+}
+
+/// Where an aggregate resumes.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+enum Position {
+    /// The first group that has not been sent, and the time at which TTLs were evaluated.
+    Group {
+        row: Key,
+        bucket: i64,
+        family: String,
+        qualifier: Key,
+        now: i64,
+    },
+    End,
+}
+
+impl Position {
+    fn of(next: Option<v1::GroupPosition>, now: i64) -> Position {
+        next.map_or(Position::End, |next| Position::Group {
+            row: Key(next.row),
+            bucket: next.bucket,
+            family: next.family,
+            qualifier: Key(next.qualifier),
+            now,
+        })
+    }
+
+    /// The rest of a request; `None` if nothing is left.
+    fn resume(self, request: v1::AggregateRequest) -> Option<v1::AggregateRequest> {
+        let Position::Group {
+            row,
+            bucket,
+            family,
+            qualifier,
+            now,
+        } = self
+        else {
+            return None;
+        };
+        let (row, qualifier) = (row.0, qualifier.0);
+        Some(v1::AggregateRequest {
+            start_at: Some(v1::GroupPosition {
+                row,
+                bucket,
+                family,
+                qualifier,
+            }),
+            now_micros: now,
+            ..request
+        })
+    }
+}
+
+/// A validated aggregate.
+pub(crate) struct Plan {
+    pub(crate) schema: SchemaRef,
+    /// `None` if no column is selected.
+    request: Option<v1::AggregateRequest>,
+    aggregate: Aggregate,
+    row_type: RowType,
+    families: Families,
+    /// The names under which columns were requested.
+    names: BTreeMap<(Arc<str>, Bytes), String>,
+}
+
+impl Plan {
+    pub(crate) fn new(table: &TableView, command: &Command, aggregate: &Aggregate) -> Result<Plan> {
+        let families = Families::of(&table.schema);
+        let columns = named(&families, command)?;
+        let wire_columns = columns.iter().map(|column| v1::Column {
+            family: column.family.clone(),
+            qualifier: column.qualifier.clone(),
+        });
+        let filter = v1::Filter {
+            families: whole_families(&families, command),
+            columns: wire_columns.collect(),
+            value: value_filter(&command.conditions)?,
+            ..command.time_filter()
+        };
+        convert::filter(Some(&filter), &table.schema, &table.name)?;
+        let selects_columns = !filter.families.is_empty() || !filter.columns.is_empty();
+        let request = v1::AggregateRequest {
+            filter: Some(filter),
+            interval: aggregate.every.as_deref().map(interval).transpose()?,
+            timezone: aggregate.timezone.clone().unwrap_or_default(),
+            by_row: aggregate.by_row,
+            ..Groups::request(command)?
+        };
+        convert::aggregate::spec(&request)?;
+        let names = columns
+            .into_iter()
+            .map(|c| ((Arc::from(c.family), c.qualifier), c.name));
+        Ok(Plan {
+            schema: schema(aggregate, command.row_type)?,
+            request: selects_columns.then_some(request),
+            aggregate: aggregate.clone(),
+            row_type: command.row_type,
+            families,
+            names: names.collect(),
+        })
+    }
+
+    fn batch(&self, groups: &[(GroupKey, Stats)]) -> Result<RecordBatch> {
+        let keys = || groups.iter().map(|(key, _)| key);
+        let mut arrays: Vec<ArrayRef> = Vec::new();
+        match (self.aggregate.by_row, self.row_type) {
+            (false, _) => {}
+            (true, RowType::Binary) => arrays.push(Arc::new(BinaryArray::from_iter_values(keys().map(|key| &key.row)))),
+            (true, RowType::String) => {
+                let rows: Vec<&str> = keys().map(|key| row_text(&key.row)).collect::<Result<_>>()?;
+                arrays.push(Arc::new(StringArray::from(rows)));
+            }
+        }
+        if self.aggregate.every.is_some() {
+            let starts = TimestampMicrosecondArray::from_iter_values(keys().map(|key| key.bucket));
+            arrays.push(Arc::new(starts.with_timezone(TIME_ZONE)));
+        }
+        let names: Vec<String> = keys().map(|key| self.name(key)).collect::<Result<_>>()?;
+        arrays.push(Arc::new(StringArray::from(names)));
+        arrays.extend(
+            self.aggregate
+                .functions
+                .iter()
+                .map(|function| values(*function, groups)),
+        );
+        RecordBatch::try_new(self.schema.clone(), arrays).map_err(arrow_error)
+    }
+
+    fn name(&self, key: &GroupKey) -> Result<String> {
+        match self.names.get(&(key.family.clone(), key.qualifier.clone())) {
+            Some(name) => Ok(name.clone()),
+            None => Ok(self.families.column(&key.family, &key.qualifier)?.name),
+        }
+    }
+}
+
+/// Handles `DoGet` for a command with an aggregate.
+pub(crate) async fn do_get(
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    aggregate: &Aggregate,
+) -> std::result::Result<Responses<FlightData>, Failure> {
+    let prepare = |table: &TableView| Ok(Plan::new(table, command, aggregate)?);
+    let mut plan = context.with_table(&command.table, prepare).await?;
+    let query = command.query(context, call).await?;
+    let mut request = plan.request.take().map(|request| v1::AggregateRequest {
+        now_micros: query.now_micros,
+        ..request
+    });
+    if let Some(after) = &command.after {
+        let position = Position::deserialize(after).map_err(|_| {
+            Error::invalid(
+                Reason::ResumeTokenInvalid,
+                "\"after\" is not a position in an aggregate",
+            )
+            .action("use the app_metadata of the last batch that this ticket returned")
+        })?;
+        request = request.and_then(|request| position.resume(request));
+    }
+    let (schema, after) = (plan.schema.clone(), command.after.clone());
+    let responses = respond(query, schema, after, move |query, out| async move {
+        let Some(request) = request else { return Ok(()) };
+        let now = request.now_micros;
+        let mut groups = Groups::start(&query.context, &query.call, request).await?;
+        while let Some(page) = groups.next().await? {
+            let (batch, position) = (plan.batch(&page.groups)?, Position::of(page.next, now));
+            out.send(&batch, &position).await?;
+        }
+        Ok(())
+    });
+    Ok(responses.await)
+}
+
+fn schema(aggregate: &Aggregate, row_type: RowType) -> Result<SchemaRef> {
+    let mut fields = Vec::new();
+    fields.extend(aggregate.by_row.then(|| row_field(row_type)));
+    fields.extend(aggregate.every.is_some().then(timestamp_field));
+    fields.push(Field::new("column", DataType::Utf8, false));
+    for (at, function) in aggregate.functions.iter().enumerate() {
+        let name = format!("{function:?}").to_lowercase();
+        if aggregate.functions[..at].contains(function) {
+            return Err(invalid(format!("the function {name} is given twice")).action("name each function once"));
+        }
+        fields.push(match function {
+            Function::Count => Field::new(name, DataType::Int64, false),
+            _ => Field::new(name, DataType::Float64, true),
+        });
+    }
+    Ok(Arc::new(Schema::new(fields)))
+}
+
+fn values(function: Function, groups: &[(GroupKey, Stats)]) -> ArrayRef {
+    fn number(sample: Option<&Sample>) -> Option<f64> {
+        match &sample?.value {
+            SampleValue::Number(number) => Some(number.to_f64()),
+            SampleValue::String(_) => None,
+        }
+    }
+    let stats = groups.iter().map(|(_, stats)| stats);
+    let value: fn(&Stats) -> Option<f64> = match function {
+        Function::Count => return Arc::new(Int64Array::from_iter_values(stats.map(|stats| stats.count as i64))),
+        Function::Sum => |stats| stats.sum.map(|sum| sum.value().to_f64()),
+        Function::Mean => Stats::mean,
+        Function::Min => |stats| stats.min.map(Number::to_f64),
+        Function::Max => |stats| stats.max.map(Number::to_f64),
+        Function::First => |stats| number(stats.first.as_ref()),
+        Function::Last => |stats| number(stats.last.as_ref()),
+    };
+    Arc::new(stats.map(value).collect::<Float64Array>())
+}
+
+fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueFilter>> {
+    use v1::compare::{Data, Op as Wire};
+    let condition = match conditions {
+        [] => return Ok(None),
+        [condition] if condition.column.is_none() && !condition.or_nan => condition,
+        _ => {
+            let message = "an aggregate takes one condition, which applies to every cell and has no column or or_nan";
+            return Err(Error::invalid(Reason::FilterInvalid, message)
+                .action("select the column with \"columns\", or scan the records and aggregate them in the client"));
+        }
+    };
+    let op = match condition.op {
+        Op::Equal => Wire::Equal,
+        Op::NotEqual => Wire::NotEqual,
+        Op::Less => Wire::Less,
+        Op::LessOrEqual => Wire::LessOrEqual,
+        Op::Greater => Wire::Greater,
+        Op::GreaterOrEqual => Wire::GreaterOrEqual,
+    };
+    let data = Some(match condition.value.clone() {
+        Operand::Bool(flag) => Data::BoolOperand(flag),
+        Operand::Integer(number) => Data::Int64Operand(number),
+        Operand::Float(number) => Data::Float64Operand(number),
+        Operand::Bytes(Key(bytes)) => Data::Operand(bytes),
+    });
+    let filter = Some(v1::value_filter::Filter::Compare(v1::Compare { op: op.into(), data }));
+    Ok(Some(v1::ValueFilter { filter }))
+}
+
+/// Parses a count and a unit. Days and longer units follow the calendar.
+fn interval(text: &str) -> Result<Interval> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let count = digits.parse::<i64>().ok();
+    let micros = |each: i64| count?.checked_mul(each).map(Interval::BucketMicros);
+    let calendar = |each: u32| u32::try_from(count?).ok()?.checked_mul(each);
+    let interval = match unit {
+        "us" => micros(1),
+        "ms" => micros(1_000),
+        "s" => micros(1_000_000),
+        "m" | "min" => micros(60_000_000),
+        "h" => micros(3_600_000_000),
+        "d" => calendar(1).map(Interval::BucketDays),
+        "w" => calendar(1).map(Interval::BucketWeeks),
+        "mo" | "month" | "months" => calendar(1).map(Interval::BucketMonths),
+        "q" | "quarter" | "quarters" => calendar(3).map(Interval::BucketMonths),
+        "y" | "year" | "years" => calendar(12).map(Interval::BucketMonths),
+        _ => None,
+    };
+    interval.ok_or_else(|| {
+        let message = format!("\"{}\" is not a bucket length", excerpt(text.as_bytes()));
+        Error::invalid(Reason::BucketInvalid, message)
+            .action("use a count and one of the units us, ms, s, m, h, d, w, month, quarter and y, as in 15m")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_lengths_are_fixed_up_to_hours_and_then_follow_the_calendar() {
+        assert_eq!(interval("15m").unwrap(), Interval::BucketMicros(900_000_000));
+        assert_eq!(interval("24h").unwrap(), Interval::BucketMicros(86_400_000_000));
+        assert_eq!(interval("1d").unwrap(), Interval::BucketDays(1));
+        assert_eq!(interval("2quarters").unwrap(), Interval::BucketMonths(6));
+        for text in ["", "h", "60", "-1h", "1.5h", "1M", "9999999999999h", "400000000y"] {
+            assert_eq!(interval(text).unwrap_err().reason(), Reason::BucketInvalid, "{text}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Finds the columns of a selection, and checks that a ticket's columns still have their types.
+//!
+//! The wide form needs its columns before the first record, but a table declares only families. An aggregate over the
+//! selection finds exactly the columns that have cells, mostly from the summaries of blocks.
+
+use crate::aggregate::Groups;
+use crate::command::Command;
+use tidemark_arrow::layout::{COLUMNS_MAX, Column, Families, Form, too_many_columns};
+use tidemark_base::{Error, ErrorKind, Reason, Result, ValueType};
+use tidemark_proto::v1;
+use tidemark_services::context::TableView;
+use tidemark_services::rpc::call::Call;
+use tidemark_services::{Failure, ServiceContext};
+
+/// Makes a wide scan name all its columns and their types. Returns other commands unchanged.
+pub(crate) async fn resolve(
+    context: &ServiceContext,
+    call: &Call,
+    mut command: Command,
+) -> std::result::Result<Command, Failure> {
+    if command.form != Form::Wide || command.aggregate.is_some() {
+        return Ok(command);
+    }
+    let prepare = |table: &TableView| {
+        let families = Families::of(&table.schema);
+        let named = named(&families, &command)?;
+        Ok((families, named))
+    };
+    let (families, mut columns) = context.with_table(&command.table, prepare).await?;
+    let whole = whole_families(&families, &command);
+    if !whole.is_empty() {
+        let mut found = discover(context, call, &command, whole).await?;
+        found.retain(|(family, qualifier)| !columns.iter().any(|c| c.family == *family && c.qualifier == *qualifier));
+        for (family, qualifier) in found {
+            columns.push(families.column(&family, &qualifier)?);
+        }
+    }
+    let types: String = columns.iter().map(|column| letter(column.value_type)).collect();
+    if command.types.as_ref().is_some_and(|issued| *issued != types) {
+        let message = format!(
+            "the column types of table {} differ from those in the ticket",
+            command.table
+        );
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::TypeMismatch, message);
+        return Err(error.action("request a new ticket with GetFlightInfo").into());
+    }
+    command.columns = Some(columns.into_iter().map(|column| column.name).collect());
+    (command.families, command.types) = (None, Some(types));
+    Ok(command)
+}
+
+/// The columns that a command names.
+pub(crate) fn named(families: &Families, command: &Command) -> Result<Vec<Column>> {
+    let names = command.columns.as_deref().unwrap_or_default();
+    if names.len() > COLUMNS_MAX {
+        return Err(too_many_columns());
+    }
+    names.iter().map(|name| families.resolve(name, None)).collect()
+}
+
+/// The families of which a command selects every column.
+pub(crate) fn whole_families(families: &Families, command: &Command) -> Vec<String> {
+    match (&command.families, &command.columns) {
+        (Some(named), _) => named.clone(),
+        (None, Some(_)) => Vec::new(),
+        (None, None) => families.visible().map(str::to_owned).collect(),
+    }
+}
+
+/// The columns of `families` that have a cell in the selected rows and time range, in order.
+async fn discover(
+    context: &ServiceContext,
+    call: &Call,
+    command: &Command,
+    families: Vec<String>,
+) -> std::result::Result<Vec<(String, bytes::Bytes)>, Failure> {
+    let request = v1::AggregateRequest {
+        filter: Some(v1::Filter {
+            families,
+            ..command.time_filter()
+        }),
+        ..Groups::request(command)?
+    };
+    let mut groups = Groups::start(context, call, request).await?;
+    let mut found = Vec::new();
+    while let Some(page) = groups.next().await? {
+        found.extend(
+            page.groups
+                .into_iter()
+                .map(|(key, _)| (key.family.to_string(), key.qualifier)),
+        );
+        if found.len() > COLUMNS_MAX {
+            return Err(too_many_columns().into());
+        }
+    }
+    Ok(found)
+}
+
+fn letter(value_type: ValueType) -> char {
+    match value_type {
+        ValueType::Float64 => 'f',
+        ValueType::Int64 => 'i',
+        ValueType::Bool => 'b',
+        ValueType::String => 's',
+        ValueType::Bytes => 'x',
+    }
+}

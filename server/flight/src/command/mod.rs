@@ -1,0 +1,298 @@
+//! [`Command`]: the JSON that selects cells, in a descriptor and in a ticket.
+//!
+//! A ticket is a command that names its columns and is limited to a tablet's key range. It names no tablet, node or
+//! table ID, so it remains valid after splits and leader changes, and in a peer region.
+
+#[cfg(test)]
+mod tests;
+mod values;
+
+pub use values::{Key, Op, Operand, Time};
+
+use arrow_flight::FlightDescriptor;
+use arrow_flight::flight_descriptor::DescriptorType;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidemark_arrow::layout::{Form, RowType};
+use tidemark_base::limits::READ_RANGES_MAX;
+use tidemark_base::read::ValueFilter;
+use tidemark_base::value::Number;
+use tidemark_base::{Error, Reason, Result, RowRange};
+use tidemark_proto::v1;
+use tidemark_services::convert::{row_key, row_range, wire_range};
+use tidemark_services::data::query::{Query, Selection};
+use tidemark_services::rpc::call::Call;
+use tidemark_services::{Failure, ServiceContext};
+
+/// The size limit of a command. Parsed JSON takes many times the memory of its text.
+pub const COMMAND_BYTES_MAX: usize = 4 << 20;
+/// The most entries of `where`, each of which is evaluated for every record.
+const CONDITIONS_MAX: usize = 256;
+
+/// What to read. docs/reference/flight.md describes the keys.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Command {
+    /// The table's name.
+    pub table: String,
+    /// Only the rows that begin with this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Key>,
+    /// The first row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<Key>,
+    /// The row after the last. An empty key is the end of the table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end: Option<Key>,
+    /// Only these rows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rows: Option<Vec<Key>>,
+    /// The first timestamp.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since: Option<Time>,
+    /// The timestamp after the last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<Time>,
+    /// Columns, by field name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub columns: Option<Vec<String>>,
+    /// Whole families, in addition to `columns`. Without either, all visible families are read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub families: Option<Vec<String>>,
+    /// Conditions that must all hold.
+    #[serde(rename = "where", default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+    /// The shape of the records.
+    #[serde(default, with = "values::FormName")]
+    pub form: Form,
+    /// The type of the row field.
+    #[serde(default, with = "values::RowTypeName")]
+    pub row_type: RowType,
+    /// Which replicas may be read.
+    #[serde(default)]
+    pub consistency: Consistency,
+    /// Returns statistics instead of cells.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aggregate: Option<Aggregate>,
+    /// The time at which TTLs are evaluated; `None` is the time of the request.
+    pub now: Option<Time>,
+    /// The types of `columns` when the ticket was issued, one letter each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub types: Option<String>,
+    /// The metadata of the batch after which to resume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<serde_json::Value>,
+}
+
+/// A comparison of values with an operand.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Condition {
+    /// The column to compare in the wide form. Otherwise every cell is compared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub column: Option<String>,
+    /// The operator.
+    pub op: Op,
+    /// The right-hand side.
+    pub value: Operand,
+    /// Whether NaN matches too, for engines that order it above all numbers.
+    #[serde(default)]
+    pub or_nan: bool,
+}
+
+impl Condition {
+    /// The comparison, without `or_nan`.
+    pub fn filter(&self) -> ValueFilter {
+        let op = self.op.into();
+        match &self.value {
+            Operand::Bool(flag) => ValueFilter::Bool(op, *flag),
+            Operand::Integer(number) => ValueFilter::Number(op, Number::Int64(*number)),
+            Operand::Float(number) => ValueFilter::Number(op, Number::Float64(*number)),
+            Operand::Bytes(Key(bytes)) => ValueFilter::Compare(op, bytes.clone()),
+        }
+    }
+}
+
+/// Which replicas may be read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Consistency {
+    /// Only leaders, which have every acknowledged write.
+    #[default]
+    Leader,
+    /// Any replica.
+    Local,
+}
+
+impl From<Consistency> for v1::Consistency {
+    fn from(consistency: Consistency) -> v1::Consistency {
+        match consistency {
+            Consistency::Leader => v1::Consistency::Linearizable,
+            Consistency::Local => v1::Consistency::Local,
+        }
+    }
+}
+
+/// How to group cells, and what to compute for each group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Aggregate {
+    /// The length of a time bucket, such as `1h`; `None` is a single bucket.
+    pub every: Option<String>,
+    /// The time zone of the buckets; `None` is UTC.
+    pub timezone: Option<String>,
+    /// Whether each row has its own groups.
+    pub by_row: bool,
+    /// One field each.
+    pub functions: Vec<Function>,
+}
+
+impl Default for Aggregate {
+    fn default() -> Aggregate {
+        use Function::{Count, First, Last, Max, Mean, Min, Sum};
+        Aggregate {
+            every: None,
+            timezone: None,
+            by_row: true,
+            functions: vec![Count, Sum, Mean, Min, Max, First, Last],
+        }
+    }
+}
+
+/// A statistic of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs)]
+pub enum Function {
+    Count,
+    Sum,
+    Mean,
+    Min,
+    Max,
+    First,
+    Last,
+}
+
+impl Command {
+    /// Selects a whole table.
+    pub fn table(name: &str) -> Command {
+        Command {
+            table: name.to_owned(),
+            ..Command::default()
+        }
+    }
+
+    /// Parses a command or a ticket. Fails with `REQUEST_INVALID` or `MESSAGE_TOO_LARGE`.
+    pub fn parse(json: &[u8]) -> Result<Command> {
+        let command: Command = parse_json("command", json)?;
+        if command.conditions.len() > CONDITIONS_MAX {
+            let message = format!("\"where\" has more than {CONDITIONS_MAX} conditions");
+            return Err(Error::invalid(Reason::FilterInvalid, message).action("apply the others in the client"));
+        }
+        Ok(command)
+    }
+
+    /// The command of a descriptor, whose path may name a whole table instead.
+    pub(crate) fn of(descriptor: &FlightDescriptor) -> Result<Command> {
+        match (descriptor.r#type(), &descriptor.path[..]) {
+            (DescriptorType::Cmd, _) => Command::parse(&descriptor.cmd),
+            (DescriptorType::Path, [table]) => Ok(Command::table(table)),
+            _ => Err(invalid("the descriptor is neither a command nor a path of one element")
+                .action("use the path [TABLE], or a JSON command such as {\"table\": \"TABLE\"}")),
+        }
+    }
+
+    /// The inverse of [`Command::parse`].
+    pub fn to_json(&self) -> Result<Bytes> {
+        let json = serde_json::to_vec(self).map_err(|e| Error::internal(format!("cannot encode a ticket: {e}")))?;
+        Ok(json.into())
+    }
+
+    /// The intersection of `prefix`, `start` and `end`.
+    fn bounds(&self) -> Result<RowRange> {
+        let bounds = row_range(&v1::RowRange {
+            start: self.start.clone().unwrap_or_default().0,
+            end: self.end.clone().map(|key| key.0),
+        })?;
+        Ok(bounds.intersect(&RowRange::prefix(&self.prefix.clone().unwrap_or_default().0)))
+    }
+
+    /// The selected rows. The list is never empty, because that would select all rows.
+    pub(crate) fn ranges(&self) -> Result<Vec<v1::RowRange>> {
+        let bounds = self.bounds()?;
+        let mut ranges = Vec::new();
+        match &self.rows {
+            None => ranges.extend((!bounds.is_empty()).then(|| wire_range(&bounds))),
+            Some(rows) if rows.len() > READ_RANGES_MAX => {
+                let message = format!("\"rows\" has more than {READ_RANGES_MAX} keys");
+                return Err(Error::invalid(Reason::RowsTooMany, message).action("use a prefix, or several requests"));
+            }
+            Some(rows) => {
+                for Key(row) in rows {
+                    row_key(row)?;
+                    ranges.extend(bounds.contains(row).then(|| wire_range(&RowRange::row(row))));
+                }
+            }
+        }
+        if ranges.is_empty() {
+            let start = Bytes::from_static(&[0]);
+            let end = Some(start.clone());
+            ranges.push(v1::RowRange { start, end });
+        }
+        Ok(ranges)
+    }
+
+    /// The same command for the rows that are also in `range`, which must include some of them.
+    pub(crate) fn within(&self, range: &RowRange) -> Result<Command> {
+        let bounds = self.bounds()?.intersect(range);
+        let inside = |rows: &Vec<Key>| rows.iter().filter(|row| bounds.contains(&row.0)).cloned().collect();
+        Ok(Command {
+            rows: self.rows.as_ref().map(inside),
+            prefix: None,
+            start: Some(Key(bounds.start)),
+            end: bounds.end.map(Key),
+            ..self.clone()
+        })
+    }
+
+    /// A filter with only the time range.
+    pub(crate) fn time_filter(&self) -> v1::Filter {
+        v1::Filter {
+            timestamps: Some(v1::TimestampRange {
+                start: self.since.map(|time| time.0),
+                end: self.until.map(|time| time.0),
+            }),
+            ..v1::Filter::default()
+        }
+    }
+
+    /// Plans the read of the selected rows and timestamps, in all columns.
+    pub(crate) async fn query(&self, context: &ServiceContext, call: &Call) -> std::result::Result<Query, Failure> {
+        let (ranges, filter) = (self.ranges()?, self.time_filter());
+        let selection = Selection {
+            table: &self.table,
+            ranges: &ranges,
+            filter: Some(&filter),
+            consistency: v1::Consistency::from(self.consistency).into(),
+            now_micros: self.now.map_or(0, |time| time.0),
+        };
+        Query::plan(context, call, selection).await
+    }
+}
+
+/// Parses at most [`COMMAND_BYTES_MAX`] of JSON. `what` is the noun for the error.
+pub(crate) fn parse_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T> {
+    if json.len() > COMMAND_BYTES_MAX {
+        let message = format!("the {what} is larger than {} MiB", COMMAND_BYTES_MAX >> 20);
+        return Err(Error::invalid(Reason::MessageTooLarge, message).action("name fewer rows or columns at a time"));
+    }
+    serde_json::from_slice(json).map_err(|e| {
+        invalid(format!("the {what} is invalid: {e}")).action("correct its JSON: docs/reference/flight.md")
+    })
+}
+
+/// A `REQUEST_INVALID` error.
+pub(crate) fn invalid(message: impl Into<String>) -> Error {
+    Error::invalid(Reason::RequestInvalid, message)
+}
