@@ -384,6 +384,8 @@ install_python() {
     local pip=("$TIDEMARK_TEST_PYTHON" -m pip install --quiet --disable-pip-version-check)
     say "installing $requirements and client/python into $dir"
     "${pip[@]}" --requirement "$requirements" >&2 || die "pip failed; the pinned packages need Python 3.11 or later"
+    # setuptools would package the files of an earlier build, even those whose source has been deleted.
+    rm -rf client/python/build
     "${pip[@]}" ./client/python >&2
 }
 
