@@ -1,0 +1,171 @@
+"""The Spark data source, with real pyspark and a real node."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import sys
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from conftest import LIMIT, REPOSITORY, Node, cli
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import datasource as api
+from pyspark.sql.pandas.types import from_arrow_schema
+
+import tidemark
+import tidemark.spark
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+FAMILY = "m:type=float64,type.starts=int64,type.status=string,layout=series"
+VALUES = [-1.5, 0.0, 20.5, math.nan, None, 40.0, math.inf]
+READINGS = pa.Table.from_pylist(
+    [
+        {
+            "row": f"device-{device}",
+            "timestamp": START + timedelta(minutes=20 * tick),
+            "starts": 2**53 + tick,
+            "status": "on" if tick % 2 else None,
+            "temperature": VALUES[(device + tick) % len(VALUES)],
+        }
+        for device in range(9)
+        for tick in range(6)
+    ]
+)
+
+
+@pytest.fixture(scope="module")
+def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
+    os.environ["PYSPARK_PYTHON"] = sys.executable
+    session = (
+        SparkSession.builder.master("local[2,2]")
+        .config("spark.ui.enabled", "false")
+        .config("spark.driver.host", "127.0.0.1")
+        .config("spark.sql.shuffle.partitions", "2")
+        .config("spark.sql.warehouse.dir", str(tmp_path_factory.mktemp("warehouse")))
+        # Not UTC, so that a time that loses its zone shows.
+        .config("spark.sql.session.timeZone", "Asia/Kolkata")
+        .getOrCreate()
+    )
+    tidemark.spark.register(session)
+    yield session
+    session.stop()
+
+
+@pytest.fixture(scope="module")
+def options(node: Node) -> dict[str, str]:
+    create(node, "telemetry")
+    tidemark.connect(node.address).table("telemetry").write(READINGS)
+    return {"address": node.address, "table": "telemetry"}
+
+
+def create(node: Node, table: str) -> None:
+    cli(node, "table", "create", table, "--family", FAMILY, "--split-at", "device-3", "--split-at", "device-6")
+
+
+def records(data: DataFrame | pa.Table) -> list[str]:
+    """In a form in which NaN equals NaN."""
+    table = data.toArrow() if isinstance(data, DataFrame) else data
+    return sorted(map(repr, table.select(READINGS.schema.names).cast(READINGS.schema).to_pylist()))
+
+
+def stored(node: Node, table: str) -> list[str]:
+    return records(tidemark.connect(node.address).table(table).scan().to_arrow())
+
+
+def test_a_read_has_a_partition_per_tablet(spark: SparkSession, options: dict[str, str]) -> None:
+    frame = spark.read.format("tidemark").options(**options).load()
+    assert frame.rdd.getNumPartitions() == 3
+    assert records(frame) == records(READINGS)
+    assert frame.where("row = 'device-4'").rdd.getNumPartitions() == 1
+
+
+def test_filters_mean_the_same_as_in_spark(spark: SparkSession, options: dict[str, str]) -> None:
+    """All queries share one frame, so a filter that outlives its query shows too."""
+    frame, local = spark.read.format("tidemark").options(**options).load(), spark.createDataFrame(READINGS)
+    for condition in [
+        "temperature > 20.5D and row like 'device-1%'",
+        "true",
+        "temperature <= 0D and timestamp <= timestamp'2026-01-01 00:40:00Z' and row > 'device-2' and row <= 'device-7'",
+        f"starts > {2**53 + 2} and status = 'on' and row in ('device-0', 'device-8', '')",
+        "timestamp > timestamp'2026-01-02 00:00:00Z' and timestamp < timestamp'2026-01-01 00:00:00Z'",
+        "temperature = double('nan') or status is null",
+    ]:
+        assert records(frame.where(condition)) == records(local.where(condition)), condition
+
+
+def test_the_server_applies_the_filters(options: dict[str, str]) -> None:
+    source = tidemark.spark.TidemarkDataSource({**options, "start": "device-1"})
+    reader = source.reader(source.schema())
+    reader.pushFilters(
+        [
+            api.LessThan(("row",), "device-3"),
+            api.GreaterThan(("timestamp",), START),
+            api.GreaterThan(("temperature",), 30.0),
+        ]
+    )
+    batches = [batch for partition in reader.partitions() for batch in reader.read(partition)]
+    expected = [
+        record
+        for record in READINGS.to_pylist()
+        if "device-1" <= record["row"] < "device-3" and record["timestamp"] > START
+        if record["temperature"] is not None and not record["temperature"] <= 30
+    ]
+    assert records(pa.Table.from_batches(batches)) == records(pa.Table.from_pylist(expected, READINGS.schema))
+
+
+def test_a_task_that_runs_again_changes_nothing(spark: SparkSession, node: Node, tmp_path: Path) -> None:
+    create(node, "retried")
+    address, marker = node.address, str(tmp_path / "failed")
+
+    def fail_once(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """The first attempt stores its records and then fails, like an executor that is lost before it reports."""
+        data = list(batches)
+        if not os.path.exists(marker):
+            tidemark.connect(address).table("retried").write(data)
+            Path(marker).touch()
+            raise RuntimeError("the executor is lost")
+        yield from data
+
+    frame = spark.createDataFrame(READINGS).coalesce(1)
+    writer = frame.mapInArrow(fail_once, frame.schema).write.format("tidemark").mode("append")
+    writer.options(address=address, table="retried").save()
+    assert os.path.exists(marker) and stored(node, "retried") == records(READINGS)
+
+
+def test_a_replayed_micro_batch_changes_nothing(spark: SparkSession, node: Node, tmp_path: Path) -> None:
+    create(node, "streamed")
+    (tmp_path / "in").mkdir()
+    pq.write_table(READINGS, tmp_path / "in" / "part.parquet")
+    commit = tmp_path / "checkpoint" / "commits" / "0"
+    for _ in range(2):
+        stream = spark.readStream.schema(from_arrow_schema(READINGS.schema)).parquet(str(tmp_path / "in"))
+        writer = stream.writeStream.format("tidemark").options(address=node.address, table="streamed")
+        query = writer.option("checkpointLocation", str(tmp_path / "checkpoint")).trigger(availableNow=True).start()
+        assert query.awaitTermination(int(LIMIT))
+        assert stored(node, "streamed") == records(READINGS)
+        # Without its commit, Spark runs the micro-batch again.
+        commit.unlink()
+        commit.with_name(".0.crc").unlink(missing_ok=True)
+
+
+def test_mistakes_are_rejected(options: dict[str, str]) -> None:
+    with pytest.raises(ValueError, match="unknown option 'prefx'"):
+        tidemark.spark.TidemarkDataSource({**options, "prefx": "a"}).schema()
+    with pytest.raises(ValueError, match="'table' is required"):
+        tidemark.spark.TidemarkDataSource({"address": options["address"]}).schema()
+    with pytest.raises(ValueError, match="append"):
+        tidemark.spark.TidemarkDataSource(options).writer(from_arrow_schema(READINGS.schema), overwrite=True)
+
+
+def test_the_guide_runs(spark: SparkSession, options: dict[str, str], node: Node) -> None:
+    cli(node, "table", "create", "hourly", "--family", "m:type=float64")
+    guide = (REPOSITORY / "docs" / "spark.md").read_text().replace("127.0.0.1:7311", node.address)
+    exec("\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), {})
+    hourly = tidemark.connect(node.address).table("hourly").scan(rows=["device-0"]).to_arrow()
+    assert hourly["mean"].to_pylist() == [10.25, 40.0]
