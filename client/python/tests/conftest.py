@@ -43,14 +43,14 @@ def environment() -> dict[str, str]:
 class Node:
     """A `tidemarkd --dev` process. `cli` adds `cli_args` to each command, for example for TLS."""
 
-    def __init__(self, directory: Path, args: tuple[str, ...], env: Mapping[str, str]) -> None:
-        self.address = free_address()
+    def __init__(self, directory: Path, args: tuple[str, ...], env: Mapping[str, str], address: str | None = None) -> None:
+        self.address = address or free_address()
         self.host = self.address.split(":")[0]
         self.admin_address = free_address()
         self.directory = directory
         self.log = directory / "tidemarkd.log"
         self.cli_args: list[str] = []
-        self._args = args
+        self.args = args
         self._env = {**environment(), "TIDEMARK_NODE__MEMORY": "1GiB", **env}
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -58,7 +58,7 @@ class Node:
         """Starts the process and waits until it listens. It exits with the test process."""
         command = [str(BIN_DIR / "tidemarkd"), "--dev", "--until-stdin-closes"]
         command += ["--data-dir", str(self.directory / "data")]
-        command += ["--listen", self.address, "--admin-listen", self.admin_address, *self._args]
+        command += ["--listen", self.address, "--admin-listen", self.admin_address, *self.args]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, env=self._env)
         wait_for(f"the node at {self.address}", self._listens)
@@ -101,11 +101,10 @@ def cli_fixture() -> Callable[..., str]:
     return cli
 
 
-def _start(nodes: list[Node], directory: Path, args: tuple[str, ...], env: Mapping[str, str]) -> Node:
-    node = Node(directory, args, env)
+def _start(nodes: list[Node], node: Node) -> Node:
     nodes.append(node)
     node.start()
-    if "--tls-ca" not in args:
+    if "--tls-ca" not in node.args:
         wait_for("the catalog", lambda: cli(node, "table", "list", "--output", "json", check=False))
     return node
 
@@ -115,8 +114,8 @@ def start_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..
     """`start_node(*tidemarkd_args, env={...})` starts a node that is killed when the test ends."""
     nodes: list[Node] = []
 
-    def start(*args: object, env: Mapping[str, str] | None = None) -> Node:
-        return _start(nodes, tmp_path_factory.mktemp("node"), tuple(map(str, args)), env or {})
+    def start(*args: object, env: Mapping[str, str] | None = None, address: str | None = None) -> Node:
+        return _start(nodes, Node(tmp_path_factory.mktemp("node"), tuple(map(str, args)), env or {}, address))
 
     yield start
     for node in nodes:
@@ -128,7 +127,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """A node that the tests of one file share. Give each test its own table, and use `start_node` to kill a node."""
     nodes: list[Node] = []
     try:
-        yield _start(nodes, tmp_path_factory.mktemp("node"), (), {})
+        yield _start(nodes, Node(tmp_path_factory.mktemp("node"), (), {}))
     finally:
         for node in nodes:
             node.kill()

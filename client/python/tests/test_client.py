@@ -1,0 +1,213 @@
+"""The package against real nodes."""
+
+import json
+import math
+import pickle
+import re
+
+import duckdb
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+from conftest import LIMIT, cli, free_address
+
+import tidemark
+
+TYPED = "m:type=float64,layout=series,type.count=int64,type.on=bool,type.state=string,type.raw=bytes"
+START = pd.Timestamp("2026-01-01", tz="UTC").as_unit("us")
+
+
+@pytest.fixture
+def create(node, request):
+    """Creates a table that is named after the test."""
+
+    def create(*args):
+        name = re.sub(r"\W", "_", request.node.name)[:60]
+        cli(node, "table", "create", name, *(args or ["--family", TYPED, "--split-at", "b"]))
+        return client.table(name)
+
+    with tidemark.connect(node.address) as client:
+        yield create
+
+
+def readings(rows="abc", ticks=4):
+    """Column `t` counts from 0 in scan order. The ticks are 30 minutes apart."""
+    times = pd.date_range(START, periods=ticks, freq="30min", unit="us")
+    index = pd.MultiIndex.from_product([list(rows), times], names=["row", "timestamp"])
+    return pd.DataFrame({"t": np.arange(len(index), dtype=float)}, index)
+
+
+def test_every_type_survives_a_round_trip(node, create):
+    table = create()
+    frame = pd.DataFrame(
+        {
+            "row": ["a", "a", "é"],
+            "timestamp": [START, START + pd.Timedelta(1, "us"), START],
+            "count": pd.array([2**63 - 1, None, -1], "Int64"),
+            "on": pd.array([True, False, None], "boolean"),
+            "raw": [b"\x00\xff", None, b""],
+            "state": ["", "ok", None],
+            "t": [0.1, np.nan, -math.inf],
+        }
+    )
+    assert table.write(frame) == tidemark.Written(3, 10)
+    pd.testing.assert_frame_equal(table.scan().to_pandas(), frame)
+    assert json.loads(cli(node, "count", table.name))["cells"] == 10
+    assert table.name in tidemark.connect(node.address).tables()
+
+
+def test_selections(create):
+    table = create()
+    table.write(readings())
+
+    def values(**selection):
+        return table.scan(columns=["t"], **selection).to_arrow()["t"].to_pylist()
+
+    assert values() == list(range(12))
+    assert values(prefix="b") == values(start="b", end=b"c") == values(rows="b") == [4, 5, 6, 7]
+    assert values(rows=[]) == values(prefix="z") == []
+    assert values(since="2026-01-01T00:30Z", until=START + pd.Timedelta("1h")) == [1, 5, 9]
+    assert values(where=[("t", ">", np.int64(2)), ("m:t", "<=", 4.0)]) == [3, 4]
+    assert values(where=[("t", "<", math.inf), ("t", "==", 7)]) == [7]
+    assert list(table.scan(prefix="z").to_pandas()) == ["row", "timestamp"]
+
+
+def test_nan_and_exact_floats_in_conditions(create):
+    table = create()
+    table.write(pa.table({"row": ["a", "b", "c"], "timestamp": [START] * 3, "t": [math.nan, 0.1 + 0.2, 0.3]}))
+    for condition, rows in [(("t", ">", 0.3), "b"), (("t", ">", 0.3, True), "ab"), (("t", "=", 0.1 + 0.2), "b")]:
+        assert table.scan(where=[condition]).to_arrow()["row"].to_pylist() == list(rows)
+
+
+def test_the_long_form_and_binary_keys(create):
+    table = create("--family", "m:type=float64", "--family", "n:type=int64")
+    table.write(pa.table({"row": [b"\xff"], "timestamp": [START], "t": [1.5], "n:i": [2]}), family="m")
+    long = table.scan(prefix=b"\xff", form="long", row_type="binary").to_arrow()
+    assert (long["value_float64"].to_pylist(), long["value_int64"].to_pylist()) == ([1.5, None], [None, 2])
+    assert table.write(long).cells == 2
+    assert table.scan(row_type="binary").schema.names == ["row", "timestamp", "m:t", "n:i"]
+    with pytest.raises(tidemark.TidemarkError, match="UTF-8"):
+        table.scan().to_arrow()
+
+
+def test_aggregates_equal_those_of_pandas(create):
+    table, frame = create(), readings()
+    table.write(frame)
+    functions = ["count", "sum", "mean", "min", "max", "first", "last"]
+    expected = frame.groupby(["row", pd.Grouper(level="timestamp", freq="1h")])["t"].agg(functions).reset_index()
+    actual = table.aggregate(functions, every="1h").to_pandas()
+    pd.testing.assert_frame_equal(actual.drop(columns="column"), expected, check_dtype=False)
+    assert table.aggregate("sum", by_row=False, prefix="a").to_arrow().to_pylist() == [{"column": "t", "sum": 6}]
+
+
+def test_duckdb_and_polars(create):
+    table = create()
+    table.write(pl.from_pandas(readings().reset_index()))
+    scan = table.scan()
+    for _ in range(2):
+        assert duckdb.sql("SELECT count(*), sum(t) FROM scan").fetchone() == (12, 66)
+    assert pl.DataFrame(scan)["t"].to_list() == list(range(12))
+
+
+def test_partitions_survive_pickling_and_a_split(node, create):
+    table = create()
+    table.write(readings())
+    partitions = pickle.loads(pickle.dumps(table.scan().partitions()))
+    cli(node, "table", "split", table.name, "--at", "c")
+    with tidemark.connect(node.address) as other:
+        assert [sum(batch.num_rows for batch in other.read(partition)) for partition in partitions] == [4, 8]
+
+
+def test_errors_have_the_servers_reason(node, create):
+    table = create()
+    with pytest.raises(tidemark.NotFoundError) as raised:
+        tidemark.connect(node.address).table("missing").scan().to_arrow()
+    assert raised.value.reason == "TABLE_NOT_FOUND"
+    with pytest.raises(tidemark.InvalidArgumentError) as raised:
+        table.write(readings().assign(count=0.5))
+    assert raised.value.reason == "TYPE_MISMATCH" and "gRPC" not in str(raised.value)
+
+
+def test_tls_certificates_tokens_and_grants(node, start_node, tmp_path):
+    cli(node, "cert", "ca", "--cluster", "prod", "--dir", tmp_path)
+    cli(node, "cert", "ca", "--cluster", "prod", "--dir", tmp_path / "other")
+    address = free_address()
+    cli(node, "cert", "node", "--region", "east", "--host", address.split(":")[0], "--name", "node", "--dir", tmp_path)
+    cli(node, "cert", "admin", "ana", "--dir", tmp_path)
+    ca, admin = tmp_path / "ca.crt", tmp_path / "admin-ana.crt"
+    secure = start_node("--tls-ca", ca, "--tls-cert", tmp_path / "node.crt", address=address)
+    secure.cli_args = ["--ca", str(ca), "--cert", str(admin)]
+    cli(secure, "table", "create", "t", "--family", TYPED)
+    tokens = {name: cli(secure, "token", "create", name, "--grant", f"{name}:t") for name in ("read", "write")}
+
+    def connect(**credentials):
+        return tidemark.connect(secure.address, **{"ca": ca, **credentials}).table("t")
+
+    file = tmp_path / "token"
+    file.write_text(tokens["read"])
+    table = connect(token=file)
+    assert table.scan().to_arrow().num_rows == 0
+    with pytest.raises(tidemark.AccessError):
+        table.write(readings())
+    file.write_text(tokens["write"])
+    table.write(readings())
+    connect(token=tokens["write"]).write(readings())
+    assert connect(cert=admin).scan().to_arrow().num_rows == 12
+    rejected = {
+        "CREDENTIALS_MISSING": {},
+        "TOKEN_REJECTED": {"token": "wrong"},
+        "TLS_FAILED": {"ca": tmp_path / "other" / "ca.crt"},
+    }
+    for reason, credentials in rejected.items():
+        with pytest.raises(tidemark.TidemarkError) as raised:
+            connect(**credentials).scan().to_arrow()
+        assert raised.value.reason == reason
+
+
+def bulky():
+    """One tablet's worth that exceeds all buffers between server and client, so that a failure hits mid-stream."""
+    frame = readings("ab", 600)
+    return frame.assign(raw=[bytes([n % 251]) * 65_536 for n in range(len(frame))])
+
+
+def assert_complete(first, reader):
+    assert pa.Table.from_batches([first, *reader])["t"].to_pylist() == list(range(1200))
+
+
+def test_a_scan_survives_a_restart(start_node):
+    node = start_node()
+    cli(node, "table", "create", "t", "--family", "m:type=float64,type.raw=bytes")
+    table = tidemark.connect(node.address, timeout=LIMIT).table("t")
+    table.write(bulky())
+    reader = table.scan().to_reader()
+    first = reader.read_next_batch()
+    node.restart()
+    assert_complete(first, reader)
+
+
+def test_reads_and_writes_follow_a_switchover_and_survive_a_frozen_primary(start_node, caplog):
+    east, west = start_node("--region", "east"), start_node("--region", "west", "--region-id", 2)
+    cli(east, "peer", "add", "west", "--addresses", west.address)
+    cli(west, "peer", "add", "east", "--addresses", east.address)
+    cli(east, "table", "create", "t", "--family", "m:type=float64,type.raw=bytes")
+    cli(east, "replication", "enable", "t", "--peer", "west", "--mode", "active-passive")
+    table = tidemark.connect({"east": east.address, "west": west.address}, timeout=15).table("t")
+    frame = bulky()
+    table.write(frame[:10], wait_for_peer=20)
+    cli(east, "dr", "switchover", "t", "--to", "west", "--yes")
+    table.write(frame[10:])
+    cli(west, "replication", "wait", "t")
+
+    reader = table.scan().to_reader()
+    first = reader.read_next_batch()
+    assert "using region east" not in caplog.text
+    west.freeze()
+    assert_complete(first, reader)
+    assert "using region east" in caplog.text
+
+    west.kill()
+    cli(east, "dr", "failover", "t", "--yes")
+    assert table.write(readings("c")).records == 4
+    assert table.scan(columns=["t"]).to_arrow().num_rows == 1204

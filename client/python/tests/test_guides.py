@@ -1,0 +1,36 @@
+"""Runs the `python` and `sh` blocks of the guides, in order, against a new node.
+
+A comment on the line before a block changes that: `<!-- not run -->` or `<!-- run first -->`.
+"""
+
+import os
+import re
+import subprocess
+import sys
+
+from conftest import BIN_DIR, LIMIT, REPOSITORY, environment
+
+BLOCK = re.compile(r"^(?:<!-- (not run|run first) -->\n)?```(python|sh)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def run(page, node, directory):
+    """Runs the blocks as one script, so that the Python blocks share their variables."""
+    text = (REPOSITORY / page).read_text().replace("127.0.0.1:7311", node.address)
+    blocks = sorted((b for b in BLOCK.findall(text) if b[0] != "not run"), key=lambda block: block[0] != "run first")
+    assert blocks
+    script = directory / "guide.py"
+    shell = "__import__('subprocess').run(['bash', '-euo', 'pipefail', '-c', {!r}], check=True)\n"
+    script.write_text("".join(code if language == "python" else shell.format(code) for _, language, code in blocks))
+    env = environment() | {
+        "PATH": f"{BIN_DIR}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
+        "XDG_CONFIG_HOME": str(directory),
+        "TIDEMARK_ADDRESS": node.address,
+        "MPLBACKEND": "agg",
+    }
+    subprocess.run([sys.executable, script], cwd=directory, env=env, check=True, timeout=3 * LIMIT)
+
+
+def test_the_analysts_guide(start_node, tmp_path):
+    run("docs/analysts.md", start_node(), tmp_path)
+    assert (tmp_path / "temperature.png").read_bytes().startswith(b"\x89PNG")
