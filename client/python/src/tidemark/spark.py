@@ -138,7 +138,8 @@ class _Pushdown:
     where: list[tuple[Any, ...]] = field(default_factory=list)
 
     def add(self, condition: api.Filter) -> None:
-        path, value = getattr(condition, "attribute", ()), getattr(condition, "value", None)
+        path: Sequence[str] = getattr(condition, "attribute", ())
+        value = getattr(condition, "value", None)
         if len(path) != 1 or value is None:
             return
         operator = _OPERATORS.get(type(condition))
