@@ -1,22 +1,245 @@
-//! `DoGet` of cells.
+//! `DoGet` of cells: a sequence of pages, each read by one tablet's replica (INV-84).
+//!
+//! ```text
+//! position -> the tablet that holds it now -> one page, built locally or by the leader -> its batches, next position
+//! ```
+//! Only the position connects two pages, so a split or a leader change repeats at most one page, before any of it is
+//! sent. No thread, snapshot or permit is held while the caller reads.
 
-use crate::command::Command;
+mod forward;
+mod position;
+
+use crate::columns::{named, whole_families};
+use crate::command::{Command, Time};
+use crate::stream::{self, Batches, encode};
+use arrow_array::RecordBatch;
 use arrow_flight::FlightData;
 use arrow_schema::SchemaRef;
-use tidemark_base::{Error, Result};
+use position::PositionJson;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_arrow::layout::{Families, Form};
+use tidemark_arrow::page::{Condition, Limits, PageBuilder, Position, Request, Selection};
+use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TimestampRange};
+use tidemark_catalog::TabletRecord;
 use tidemark_services::context::TableView;
-use tidemark_services::data::query::Responses;
+use tidemark_services::data::query::{Query, Responses};
 use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::forward::{Forwarding, at_leader_on_channel};
 use tidemark_services::{Failure, ServiceContext};
+use tidemark_tablet::Tablet;
+use tonic::transport::Channel;
 
-pub(crate) fn schema(_: &TableView, _: &Command) -> Result<SchemaRef> {
-    Err(Error::internal("scans are not implemented"))
+/// How long a page is retried after its first failure. It covers an election, and leaves time to try another region.
+const RETRY_MAX: Duration = Duration::from_secs(8);
+/// The pause before a retry.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The schema of a command whose columns are resolved. Fails if the command does not fit the table.
+pub(crate) fn schema(table: &TableView, command: &Command) -> Result<SchemaRef> {
+    Ok(selection(table, command)?.schema())
 }
 
+fn selection(table: &TableView, command: &Command) -> Result<Selection> {
+    let families = Families::of(&table.schema);
+    let mut conditions = Vec::new();
+    for condition in &command.conditions {
+        let column = condition.column.as_deref().map(|name| families.resolve(name, None));
+        conditions.push(Condition {
+            column: column.transpose()?,
+            filter: condition.filter(),
+            or_nan: condition.or_nan,
+        });
+    }
+    let request = Request {
+        columns: named(&families, command)?,
+        families: whole_families(&families, command),
+        form: command.form,
+        row_type: command.row_type,
+        timestamps: TimestampRange::for_read(command.since.map(|time| time.0), command.until.map(|time| time.0))?,
+        conditions,
+    };
+    Selection::new(&table.schema, request)
+}
+
+/// Streams the records of a command whose columns are resolved. A forwarded request gets one page.
 pub(crate) async fn do_get(
-    _: &ServiceContext,
-    _: &Call,
-    _: Command,
+    context: &ServiceContext,
+    call: &Call,
+    mut command: Command,
 ) -> std::result::Result<Responses<FlightData>, Failure> {
-    Err(Error::internal("scans are not implemented").into())
+    // This also brings the catalog view up to date if it lacks a family.
+    let check = |table: &TableView| schema(table, &command).map_err(Failure::from);
+    context.with_table(&command.table, check).await?;
+    let query = command.query(context, call).await?;
+    let selection = Arc::new(selection(&query.table, &command)?);
+    let after = command.after.take();
+    let start = position::parse(after.as_ref(), query.table.id)?;
+    // Other nodes must read the same families at the same time.
+    command.now = Some(Time(query.now_micros));
+    if command.form == Form::Long {
+        command.families = Some(whole_families(&Families::of(&query.table.schema), &command));
+    }
+    let schema = selection.schema();
+    let scan = move |query: Query| Scan {
+        ranges: query.parts.iter().flat_map(|part| part.ranges.clone()).collect(),
+        query,
+        command,
+        selection,
+    };
+    if call.forwarded {
+        let work = move |query, out| forward::serve(scan(query), start, out);
+        return Ok(query.respond(stream::DO_GET, FlightData::default, work).await);
+    }
+    Ok(stream::respond(query, schema, after, move |query, out| scan(query).run(start, out)).await)
+}
+
+/// The messages of a page.
+#[derive(Default)]
+struct EncodedPage {
+    batches: Vec<FlightData>,
+    /// Where the next page starts; `None` if no rows remain.
+    next: Option<Position>,
+}
+
+struct Scan {
+    query: Query,
+    /// Without `after`.
+    command: Command,
+    selection: Arc<Selection>,
+    /// The selected rows, in key order.
+    ranges: Vec<RowRange>,
+}
+
+impl Scan {
+    async fn run(self, start: Position, out: Batches) -> std::result::Result<(), Failure> {
+        let mut page = self.page_with_retries(start).await?;
+        loop {
+            let EncodedPage { mut batches, next } = page;
+            let Some(next) = next else {
+                return send(&out, batches).await;
+            };
+            if batches.is_empty() {
+                // A caller that resumes need not search the same rows again.
+                let empty = RecordBatch::new_empty(self.selection.schema());
+                batches.push(encode(&empty, &PositionJson::from(next.without_stride()))?);
+            }
+            // The page is delivered even if the next one fails, so that every attempt of the caller makes progress.
+            let mut reading = std::pin::pin!(self.page_with_retries(next));
+            let mut sending = std::pin::pin!(send(&out, batches));
+            page = tokio::select! {
+                biased;
+                sent = &mut sending => {
+                    sent?;
+                    reading.await?
+                }
+                read = &mut reading => {
+                    sending.await?;
+                    read?
+                }
+            };
+        }
+    }
+
+    async fn page_with_retries(&self, start: Position) -> std::result::Result<EncodedPage, Failure> {
+        let (clock, mut failed_at) = (&self.query.context.clock, None);
+        loop {
+            let failure = match self.page(start.clone()).await {
+                Ok(page) => return Ok(page),
+                Err(failure) => failure,
+            };
+            let (kind, now) = (failure.error.kind(), clock.monotonic());
+            let is_transient = kind.is_retryable() || kind == ErrorKind::UnknownOutcome;
+            if !is_transient || now >= *failed_at.get_or_insert(now) + RETRY_MAX {
+                return Err(failure);
+            }
+            // The cause tells the caller more than a timeout would.
+            if self.query.call.remaining() < 2 * RETRY_PAUSE {
+                return Err(failure);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The first position from `start` on that is in a selected row.
+    fn first_selected(&self, start: Position) -> Option<Position> {
+        let has_ended = |range: &RowRange| range.end.as_ref().is_some_and(|end| *end <= start.row);
+        let range = self.ranges.get(self.ranges.partition_point(has_ended))?;
+        Some(match range.start <= start.row {
+            true => start,
+            false => Position::row_start(&range.start),
+        })
+    }
+
+    /// Reads one page from the tablet that holds `start` in the current catalog view.
+    async fn page(&self, start: Position) -> std::result::Result<EncodedPage, Failure> {
+        let has_columns = !self.selection.family_ids().is_empty();
+        let Some(start) = self.first_selected(start).filter(|_| has_columns) else {
+            return Ok(EncodedPage::default());
+        };
+        let (query, start) = (&self.query, &start);
+        let view = query.context.catalog.view();
+        let tablet = view.route(query.table.id, &start.row).ok_or_else(|| self.dropped())?;
+        let local = |replica: Tablet| self.read(replica, tablet, start);
+        let remote = |channel: Channel, timeout: Duration| forward::request(self, tablet, start, channel, timeout);
+        let policy = Forwarding::read(query.replicas);
+        let served = at_leader_on_channel(&query.context, &query.call, tablet, policy, local, remote).await;
+        self.check_families()?;
+        let (page, _) = served?;
+        let after_tablet = || tablet.range.end.as_deref().map(Position::row_start);
+        let next = page.next.or_else(after_tablet);
+        Ok(EncodedPage {
+            batches: page.batches,
+            next: next.and_then(|next| self.first_selected(next)),
+        })
+    }
+
+    /// Builds a page from a local replica. It has no next position at the end of the tablet.
+    async fn read(&self, replica: Tablet, tablet: &TabletRecord, start: &Position) -> Result<EncodedPage> {
+        let ranges: Vec<RowRange> = self.ranges.iter().map(|range| range.intersect(&tablet.range)).collect();
+        let spec = self.selection.read_spec(&ranges, start);
+        let new = || PageBuilder::new(self.selection.clone(), start.clone(), Limits::default());
+        let builder = self.query.reduce(replica, spec, new).await?;
+        let encoded = tidemark_runtime::spawn_blocking(move || encode_page(builder)).await;
+        encoded.map_err(|error| Error::internal(format!("cannot build a page of the scan: {error}")))?
+    }
+
+    /// Fails if the table or a selected family was dropped. A replica would return nothing for it, without an error.
+    fn check_families(&self) -> Result<()> {
+        let table = &self.query.table;
+        let schema = self.query.context.catalog.view().schema(table.id);
+        let schema = schema.ok_or_else(|| self.dropped())?;
+        if self
+            .selection
+            .family_ids()
+            .iter()
+            .all(|id| schema.family(*id).is_some())
+        {
+            return Ok(());
+        }
+        let message = format!("a family of table {} was dropped during the scan", table.name);
+        Err(Error::invalid(Reason::FamilyNotFound, message).action("start the scan again"))
+    }
+
+    fn dropped(&self) -> Error {
+        let message = format!("table {} was dropped during the scan", self.query.table.name);
+        Error::new(ErrorKind::NotFound, Reason::TableNotFound, message).action("list the tables: tidemark table list")
+    }
+}
+
+fn encode_page(builder: PageBuilder) -> Result<EncodedPage> {
+    let page = builder.finish()?;
+    let batches = page.batches.into_iter();
+    let batches = batches.map(|batch| encode(&batch.records, &PositionJson::from(batch.next)));
+    Ok(EncodedPage {
+        batches: batches.collect::<Result<_>>()?,
+        next: page.next,
+    })
+}
+
+async fn send(out: &Batches, batches: Vec<FlightData>) -> std::result::Result<(), Failure> {
+    for batch in batches {
+        out.send_encoded(batch).await?;
+    }
+    Ok(())
 }

@@ -79,7 +79,12 @@ fn any_timestamps() -> impl Strategy<Value = TimestampRange> {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let place = || (0..ROWS.len(), prop_oneof![1 => Just(0usize), 3 => Just(1usize), 1 => Just(2usize)]);
+    let place = || {
+        (
+            0..ROWS.len(),
+            prop_oneof![1 => Just(0usize), 3 => Just(1usize), 1 => Just(2usize)],
+        )
+    };
     let start = prop_oneof![9 => 0..100i64, 1 => Just(1i64 << 50)];
     let ticks = (start, 1..70i64, 1..4i64);
     let ticks = ticks.prop_map(|(start, count, step)| (0..count).map(|n| start + n * step).collect::<Vec<i64>>());
@@ -293,7 +298,9 @@ fn check(store: &Store, request: &Request, ranges: &[RowRange], limits: Limits, 
     let selection = store.select(request.clone());
     let scan = |start: Position| {
         let mut batches = Vec::new();
-        let scanned = store.scan((&selection, ranges), start, limits, |_, page| batches.extend(page.batches));
+        let scanned = store.scan((&selection, ranges), start, limits, |_, page| {
+            batches.extend(page.batches)
+        });
         scanned.expect("a valid scan");
         batches
     };
