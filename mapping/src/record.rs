@@ -10,24 +10,29 @@ use tidemark_base::value::ValueType;
 pub enum Notation {
     /// Delimited text, with the file's decimal mark. Values of untyped columns may be escaped, unless `--literal`.
     Local {
-/// `--literal`.
-is_literal: bool },
+        /// `--literal`.
+        is_literal: bool,
+    },
     /// With a decimal point and without escapes.
     Plain,
     /// As `export` writes it: strings and untyped values are escaped, unless `--literal`.
     Exported {
-/// `--literal`.
-is_literal: bool,
-/// True for a JSON string; CSV does not tell.
-is_string: bool },
-    /// Like `Plain`, and the file states the type.
+        /// `--literal`.
+        is_literal: bool,
+        /// True for a JSON string; CSV does not tell.
+        is_string: bool,
+    },
+    /// Like `Plain`, and the file states the type. Bytes are escaped.
     Declared(ValueType),
 }
 
 impl Notation {
-    /// Whether this is an export whose escapes are interpreted.
+    /// Whether escapes are interpreted.
     pub fn is_escaped(self) -> bool {
-        matches!(self, Notation::Exported { is_literal: false, .. })
+        matches!(
+            self,
+            Notation::Exported { is_literal: false, .. } | Notation::Declared(ValueType::Bytes)
+        )
     }
 }
 

@@ -35,7 +35,7 @@ impl ParquetFile {
     }
 }
 
-/// Whether an argument is a URL, a directory, or a regular file that starts like a Parquet file.
+/// Whether an argument is a URL, a directory, or a regular file that is named or starts like a Parquet file.
 pub fn is_parquet(argument: &Path) -> bool {
     let has_magic = || {
         let mut head = [0; 5];
@@ -44,7 +44,7 @@ pub fn is_parquet(argument: &Path) -> bool {
         read.is_ok() && head.starts_with(b"PAR1") && !matches!(head[4], b' '..=b'~' | b'\t' | b'\n' | b'\r')
     };
     match argument.is_file() {
-        true => has_magic(),
+        true => argument.extension().is_some_and(|extension| extension == "parquet") || has_magic(),
         false => argument.is_dir() || argument.to_string_lossy().contains("://"),
     }
 }
@@ -71,7 +71,7 @@ pub fn list(url: &str) -> Result<Vec<ParquetFile>> {
     names.retain(|(name, size)| !name.split('/').any(is_hidden) && (*size > 0 || name.ends_with(".parquet")));
     if names.is_empty() {
         return Err(ParquetError::rejected(
-            format!("{url} has no files"),
+            format!("{url} does not exist or has no files"),
             "check the location",
         ));
     }

@@ -73,7 +73,7 @@ impl Kind {
     fn of(data_type: &DataType) -> Option<Kind> {
         use DataType::*;
         Some(match data_type {
-            Float16 | Float32 | Float64 | Null => Kind::Value(ValueType::Float64),
+            Float16 | Float32 | Float64 => Kind::Value(ValueType::Float64),
             Int8 | Int16 | Int32 | Int64 | UInt8 | UInt16 | UInt32 | UInt64 => Kind::Value(ValueType::Int64),
             Boolean => Kind::Value(ValueType::Bool),
             Utf8 | Date32 | Time32(_) | Time64(_) => Kind::Value(ValueType::String),
@@ -114,7 +114,9 @@ impl Reader {
             // Spark writes instants as INT96, which has no annotation.
             let is_int96 = stored.is_primitive() && stored.get_physical_type() == PhysicalType::INT96;
             let Some(kind) = Kind::of(field.data_type()) else {
-                unsupported.push(field.name().clone());
+                if !field.data_type().is_null() {
+                    unsupported.push(field.name().clone());
+                }
                 continue;
             };
             let annotation = annotated.as_ref().and_then(|all| all.schema().fields().get(at));
@@ -139,7 +141,7 @@ impl Reader {
         &self.fields
     }
 
-    /// The names of the other fields, such as lists and structs.
+    /// The names of the other fields, such as lists and structs, except those whose type has only nulls.
     pub fn unsupported(&self) -> &[String] {
         &self.unsupported
     }

@@ -76,8 +76,7 @@ impl Evidence {
         let text = plain_text(reading, numbers)?;
         match reading.notation {
             Notation::Exported { is_string, .. } => self.add_exported(reading, is_string),
-            Notation::Declared(ValueType::String) => (self.words, self.has_declared_strings) = (self.words + 1, true),
-            Notation::Declared(ValueType::Float64) => (self.numbers, self.has_floats) = (self.numbers + 1, true),
+            Notation::Declared(ValueType::String | ValueType::Float64 | ValueType::Bytes) => self.declare(reading),
             _ if text.parse::<f64>().is_ok() => {
                 let is_large = needs_int64(&text);
                 self.numbers += 1;
@@ -96,6 +95,17 @@ impl Evidence {
             }
         }
         Ok(())
+    }
+
+    /// Counts the type that a file states, whatever the value. Decimal numbers count as `float64`.
+    fn declare(&mut self, reading: &Reading<'_>) {
+        match reading.notation {
+            Notation::Declared(ValueType::String) => (self.words, self.has_declared_strings) = (self.words + 1, true),
+            Notation::Declared(ValueType::Bytes) => (self.words, self.has_binary) = (self.words + 1, true),
+            Notation::Declared(ValueType::Bool) => self.booleans += 1,
+            Notation::Declared(ValueType::Int64) => (self.numbers, self.wants_int64) = (self.numbers + 1, true),
+            _ => (self.numbers, self.has_floats) = (self.numbers + 1, true),
+        }
     }
 
     /// An export has no markers, and only one way to write each number and boolean. Everything else is text.
@@ -238,8 +248,20 @@ impl<'a> Inference<'a> {
         }
     }
 
-    /// Reads the rest of a source. Invalid records are left for the import to report.
+    /// Adds the columns that a source declares. Returns false if only its records tell.
+    pub(super) fn add_declared(&mut self, source: &Source) -> Result<bool> {
+        let declared = source.declared();
+        for reading in declared.iter().flatten() {
+            self.evidence(reading)?.declare(reading);
+        }
+        Ok(declared.is_some())
+    }
+
+    /// Reads the rest of a source, unless it declares its columns. Invalid records are left for the import to report.
     pub(super) fn add_source(&mut self, source: &mut Source) -> Result<()> {
+        if self.add_declared(source)? {
+            return Ok(());
+        }
         let mut record = Record::default();
         loop {
             match source.next(&mut record) {

@@ -65,7 +65,7 @@ enum OnDuplicate {
     Last,
 }
 
-/// Import CSV and other delimited text, JSON lines, or InfluxDB line protocol
+/// Import CSV and other delimited text, JSON lines, InfluxDB line protocol, or Parquet
 #[derive(Debug, Args)]
 #[command(
     args_override_self = true,
@@ -75,16 +75,18 @@ Examples:
   tidemark import readings.csv --table telemetry --create
   tidemark import *.csv.gz --table telemetry --family m --row 'sensor-{file}' --timezone Europe/Berlin
   tidemark import fleet.csv --table telemetry --row 'device-{id}' --time-column at --time-unit ms --missing -999
-  tidemark import points.lp --table telemetry --resume",
+  tidemark import points.lp --table telemetry --resume
+  tidemark import s3://lake/telemetry/ --table telemetry --create",
     after_help = "\
-In delimited text, each record is one row at one time, and every other field is a column named NAME or FAMILY:NAME. \
+In delimited text and Parquet, each record is one row at one time, and every other field is a column named NAME or \
+FAMILY:NAME. \
 Empty fields are skipped. The files that export and InfluxDB write are recognized, and so is gzip.
 
 What is unambiguous is detected. For the rest, the import stops before writing and names the flag to add. Every \
 reading is stored, or it is reported and the exit code is not 0. Importing a file again writes the same cells."
 )]
 pub(crate) struct Import {
-    /// Files to import; - is standard input
+    /// Files to import; - is standard input. Parquet can also be a directory or a URL (s3://, az://, gs://)
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Table name
@@ -134,7 +136,10 @@ impl Import {
 
 pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
     let started = Instant::now();
-    let mut inputs: Vec<Input> = import.files.iter().map(|file| Input::new(file)).collect();
+    let mut inputs = Vec::new();
+    for file in &import.files {
+        inputs.extend(Input::list(file, import.read.format)?);
+    }
     if import.dry_run {
         return preview::run(&import, &inputs, context.format);
     }
@@ -225,7 +230,7 @@ fn checkpoints(import: &Import, inputs: &[Input], table: &TableInfo, client: &Cl
     };
     inputs
         .iter()
-        .map(|input| open(input.file(), destination.clone()))
+        .map(|input| open(input.checkpoint().as_deref(), destination.clone()))
         .collect()
 }
 
@@ -244,7 +249,7 @@ fn show(bar: &ProgressBar, inputs: &[Input]) {
 
 /// The error of an import that ended early.
 fn stopped(failure: Failure, totals: &Totals, inputs: &[Input]) -> Failure {
-    let again = match inputs.iter().all(|input| input.file().is_some()) {
+    let again = match inputs.iter().all(|input| input.checkpoint().is_some()) {
         true => "rerun with --resume",
         false => "rerun the import",
     };

@@ -20,6 +20,8 @@ pub(super) enum FileFormat {
     Jsonl,
     /// InfluxDB line protocol
     LineProtocol,
+    /// Parquet files, directories and URLs
+    Parquet,
 }
 
 /// How to read the files. Whatever is not given is detected, or asked for.

@@ -29,6 +29,7 @@ pub(super) fn run(import: &Import, inputs: &[Input], format: OutputFormat) -> Re
 fn show(import: &Import, input: &Input, printer: &mut Printer) -> Result<()> {
     let mut source = Source::open(input, &import.read, &ProgressBar::hidden())?;
     let mut inference = Inference::new(import.family(), &import.types);
+    inference.add_declared(&source)?;
     let (mut records, mut bytes, mut first_error) = (Vec::new(), 0, None);
     for _ in 0..RECORDS_CHECKED {
         let mut record = Record::default();

@@ -1,19 +1,24 @@
-//! An open input: its lines, its format, and what was detected about it.
+//! An open input: its parser, and what was detected about it.
 
-use super::format::{self, Opened};
+use super::format::parquet::{self, Parquet};
+use super::format::{self, Format, Opened};
 use super::input::{Input, Lines};
 use super::options::{ReadOptions, quote};
 use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
 use tidemark_mapping::number::Numbers;
-use tidemark_mapping::record::Record;
+use tidemark_mapping::record::{Reading, Record};
 use tidemark_mapping::split_lists;
+
+enum Parser {
+    Text(Box<Lines>, Box<dyn Format>),
+    Parquet(Box<Parquet>),
+}
 
 /// Reads the records of one input.
 pub(super) struct Source {
     name: String,
-    lines: Lines,
-    opened: Opened,
+    opened: Opened<Parser>,
     /// `--columns`, if the format does not apply it.
     wanted: Vec<String>,
 }
@@ -21,31 +26,55 @@ pub(super) struct Source {
 impl Source {
     /// Opens an input and detects its format. Fails if the flags leave a question open.
     pub(super) fn open(input: &Input, options: &ReadOptions, bar: &ProgressBar) -> Result<Source> {
-        let name = input.name();
-        let lines = input.open(options.encoding, bar);
-        let source = lines.and_then(|lines| Source::new(&name, input.stem().as_deref(), lines, options));
+        let (name, stem) = (input.name(), input.stem());
+        let source = match input.parquet() {
+            Some(file) => parquet::open(file, stem.as_deref(), options, bar)
+                .map(|opened| Source::of(&name, opened.map(|file| Parser::Parquet(Box::new(file))), options)),
+            None => input
+                .open(options.encoding, bar)
+                .and_then(|lines| Source::new(&name, stem.as_deref(), lines, options)),
+        };
         source.map_err(|error| error.context(&name))
     }
 
+    /// Opens text.
     pub(super) fn new(name: &str, stem: Option<&str>, mut lines: Lines, options: &ReadOptions) -> Result<Source> {
         let opened = format::open(&mut lines, stem, options)?;
-        Ok(Source {
+        Ok(Source::of(
+            name,
+            opened.map(|format| Parser::Text(Box::new(lines), format)),
+            options,
+        ))
+    }
+
+    fn of(name: &str, opened: Opened<Parser>, options: &ReadOptions) -> Source {
+        Source {
             name: name.to_owned(),
             wanted: if opened.selects_columns {
                 Vec::new()
             } else {
                 split_lists(&options.mapping.columns)
             },
-            lines,
             opened,
-        })
+        }
+    }
+
+    /// A reading without text for each column, if the file states all its columns and their types.
+    pub(super) fn declared(&self) -> Option<Vec<Reading<'_>>> {
+        match &self.opened.format {
+            Parser::Text(..) => None,
+            Parser::Parquet(file) => file.declared(),
+        }
     }
 
     /// Reads the next record, or returns false at the end. Reading can continue after an error that is a rejection.
     pub(super) fn next(&mut self, record: &mut Record) -> Result<bool> {
         record.clear();
         let Opened { format, times, .. } = &mut self.opened;
-        let result = format.next(&mut self.lines, times, record);
+        let result = match format {
+            Parser::Text(lines, format) => format.next(lines, times, record),
+            Parser::Parquet(file) => file.next(times, record),
+        };
         if !self.wanted.is_empty() {
             record.retain(&self.wanted);
         }
@@ -57,7 +86,11 @@ impl Source {
 
     /// Prefixes an error with the file and line.
     pub(super) fn locate(&self, error: impl Into<Failure>, line: u64) -> Failure {
-        error.into().context(&format!("{}, line {line}", self.name))
+        let unit = match self.opened.format {
+            Parser::Text(..) => "line",
+            Parser::Parquet(_) => "record",
+        };
+        error.into().context(&format!("{}, {unit} {line}", self.name))
     }
 
     pub(super) fn name(&self) -> &str {

@@ -1,18 +1,19 @@
-//! The file formats, and the choice between them. A format is recognized by its content, never by the file's name.
+//! The file formats, and the choice between them. A text format is recognized by its content, not by its name.
 
 pub(super) mod delimited;
 mod influx_csv;
 mod json;
 mod line_protocol;
+pub(super) mod parquet;
 
 use super::input::{Line, Lines};
 use super::options::{FileFormat, ReadOptions};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::record::Record;
 use tidemark_mapping::time::TimeReader;
 
-/// A parser of one format.
+/// A parser of one text format.
 pub(super) trait Format {
     /// Reads the next record into the empty `record`, or returns false at the end. After an error that is a rejection,
     /// `record.line` is its line, and reading can continue.
@@ -20,8 +21,8 @@ pub(super) trait Format {
 }
 
 /// A parser, and what was detected about its file.
-pub(super) struct Opened {
-    pub(super) format: Box<dyn Format>,
+pub(super) struct Opened<F = Box<dyn Format>> {
+    pub(super) format: F,
     pub(super) times: TimeReader,
     pub(super) numbers: Numbers,
     /// Whether the parser applies `--columns` itself.
@@ -32,7 +33,21 @@ pub(super) struct Opened {
     pub(super) notes: Vec<String>,
 }
 
-/// Detects the format. `stem` is the value of `{file}`.
+impl<F> Opened<F> {
+    /// Wraps the parser.
+    pub(super) fn map<G>(self, wrap: impl FnOnce(F) -> G) -> Opened<G> {
+        Opened {
+            format: wrap(self.format),
+            times: self.times,
+            numbers: self.numbers,
+            selects_columns: self.selects_columns,
+            description: self.description,
+            notes: self.notes,
+        }
+    }
+}
+
+/// Detects the format of text. `stem` is the value of `{file}`.
 pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
     lines.skip_through(options.skip_lines.unwrap_or(0))?;
     let sample = lines.sample()?;
@@ -54,6 +69,7 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     });
     let open = match format {
         FileFormat::Jsonl => return json::open(sample, stem, options),
+        FileFormat::Parquet => return Err(Failure::usage("Parquet cannot be read from a stream")),
         FileFormat::LineProtocol => line_protocol::open,
         // This parser accepts a file without records, which has no header to detect.
         FileFormat::Csv if content.is_empty() => line_protocol::open,

@@ -4,7 +4,7 @@ mod lines;
 
 pub(super) use self::lines::{LINE_BYTES_MAX, Line, Lines};
 
-use super::options::fatal;
+use super::options::{FileFormat, fatal};
 use crate::failure::Result;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
@@ -14,30 +14,52 @@ use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
+use tidemark_parquet::{ParquetFile, is_parquet};
 
 /// The signatures of formats that are not text, each with the command that converts it.
-const BINARY_FORMATS: [(&[u8], &str, &str); 5] = [
+const BINARY_FORMATS: [(&[u8], &str, &str); 4] = [
     (b"PK\x03\x04", "a ZIP archive or a spreadsheet", "unzip -p"),
     (b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
     (b"\xfd7zXZ\0", "compressed with xz", "xz -dc"),
     (b"BZh91AY", "compressed with bzip2", "bzip2 -dc"),
-    (b"PAR1\x15", "a Parquet file", "a converter to CSV"),
 ];
 
-/// A file argument.
+/// A file to import.
 pub(super) struct Input {
     path: PathBuf,
     /// A copy of a stream that must be read twice.
     copy: Option<NamedTempFile>,
+    parquet: Option<ParquetFile>,
 }
 
 impl Input {
-    /// The file at `path`, or standard input for `-`.
-    pub(super) fn new(path: &Path) -> Input {
-        Input {
-            path: path.to_owned(),
+    /// The file at `path`, standard input for `-`, or the Parquet files of a directory or URL.
+    pub(super) fn list(path: &Path, format: Option<FileFormat>) -> Result<Vec<Input>> {
+        let input = |path: PathBuf, parquet| Input {
+            path,
             copy: None,
+            parquet,
+        };
+        let is_parquet = format.map_or_else(|| is_parquet(path), |format| format == FileFormat::Parquet);
+        if !is_parquet || path == Path::new("-") {
+            return Ok(vec![input(path.to_owned(), None)]);
         }
+        let files = tidemark_parquet::list(&path.to_string_lossy())?.into_iter();
+        Ok(files.map(|file| input(file.url().into(), Some(file))).collect())
+    }
+
+    pub(super) fn parquet(&self) -> Option<&ParquetFile> {
+        self.parquet.as_ref()
+    }
+
+    /// The path after which the checkpoint is named. Streams and objects have none. That of a Parquet file is hidden,
+    /// because query engines read every other file of a directory.
+    pub(super) fn checkpoint(&self) -> Option<PathBuf> {
+        let Some(parquet) = &self.parquet else {
+            return self.file().map(Path::to_owned);
+        };
+        let path = parquet.path()?;
+        Some(path.with_file_name(format!(".{}", path.file_name()?.display())))
     }
 
     fn is_stdin(&self) -> bool {
@@ -53,7 +75,7 @@ impl Input {
     }
 
     /// The path, unless the input is a stream such as a pipe.
-    pub(super) fn file(&self) -> Option<&Path> {
+    fn file(&self) -> Option<&Path> {
         let is_stream = self.is_stdin() || self.path.starts_with("/dev/fd") || self.path == Path::new("/dev/stdin");
         (!is_stream && (self.path.is_file() || !self.path.exists())).then_some(&self.path)
     }
@@ -67,7 +89,10 @@ impl Input {
 
     /// The size in bytes, if it is known.
     pub(super) fn size(&self) -> Option<u64> {
-        Some(std::fs::metadata(self.stored_at()?).ok()?.len())
+        match &self.parquet {
+            Some(parquet) => Some(parquet.size),
+            None => Some(std::fs::metadata(self.stored_at()?).ok()?.len()),
+        }
     }
 
     fn stored_at(&self) -> Option<&Path> {
@@ -112,6 +137,10 @@ pub(super) fn open_text(bytes: Box<dyn Read>, encoding: Option<&'static Encoding
     if let Some((_, what, tool)) = BINARY_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
         return Err(fatal(format!("the file is {what}, not text"))
             .hint(format!("pipe its text from {tool} into `tidemark import -`")));
+    }
+    if head.starts_with(b"PAR1\x15") {
+        return Err(fatal("the file is a Parquet file, not text")
+            .hint("import it by its name, without --format; Parquet cannot be read from a stream or through gzip"));
     }
     let marked = Encoding::for_bom(&head).map(|(encoding, _)| encoding);
     let encoding = marked.or(encoding).unwrap_or(match head[..] {

@@ -1,4 +1,4 @@
-//! Assigns the columns of a delimited file to the time, the row key and the readings.
+//! Assigns the columns of a delimited or Parquet file to the time, the row key and the readings.
 
 use crate::commands::import::options::{ReadOptions, ask, excerpt};
 use crate::failure::{Failure, Result};
@@ -9,29 +9,29 @@ use tidemark_mapping::time::find_time_columns;
 
 /// A field that holds readings.
 #[derive(Debug)]
-pub(super) struct ValueColumn {
-    pub(super) at: usize,
+pub(crate) struct ValueColumn {
+    pub(crate) at: usize,
     /// Empty unless the file is an export.
-    pub(super) family: String,
-    pub(super) name: Vec<u8>,
+    pub(crate) family: String,
+    pub(crate) name: Vec<u8>,
 }
 
 /// The role of each field.
 #[derive(Debug)]
-pub(super) struct Columns {
-    pub(super) names: Vec<String>,
-    pub(super) time: Vec<usize>,
-    pub(super) row: Template,
+pub(crate) struct Columns {
+    pub(crate) names: Vec<String>,
+    pub(crate) time: Vec<usize>,
+    pub(crate) row: Template,
     /// The position of each field of `row`.
-    pub(super) row_fields: Vec<usize>,
-    pub(super) values: Vec<ValueColumn>,
+    pub(crate) row_fields: Vec<usize>,
+    pub(crate) values: Vec<ValueColumn>,
     /// Whether each record names its column, as in an export with one record per cell.
-    pub(super) is_long: bool,
+    pub(crate) is_long: bool,
 }
 
 impl Columns {
     /// `sample` holds the fields of the first records.
-    pub(super) fn new(
+    pub(in crate::commands::import) fn new(
         names: Vec<String>,
         sample: &[Vec<String>],
         is_export: bool,
@@ -82,7 +82,7 @@ impl Columns {
 }
 
 /// The values of some columns in each record, joined by spaces.
-pub(super) fn joined(sample: &[Vec<String>], columns: &[usize]) -> Vec<String> {
+pub(crate) fn joined(sample: &[Vec<String>], columns: &[usize]) -> Vec<String> {
     let join = |fields: &Vec<String>| {
         let parts: Vec<&str> = columns
             .iter()

@@ -3,7 +3,7 @@
 //! `split` parses fields, `shape` finds the delimiter and the header, and `columns` gives each field its role. An
 //! export is read verbatim: nothing in it is trimmed, taken for a comment, or given another decimal mark.
 
-mod columns;
+pub(super) mod columns;
 mod shape;
 mod split;
 

@@ -1,0 +1,317 @@
+//! Parquet: both forms of an export, and any other file with flat fields, which take their roles as in delimited text.
+
+use super::Opened;
+use super::delimited::columns::{Columns, joined};
+use crate::commands::import::options::{ReadOptions, ask, excerpt, invalid};
+use crate::failure::Result;
+use indicatif::ProgressBar;
+use tidemark_client::ValueType;
+use tidemark_mapping::record::{Notation, Reading, Record};
+use tidemark_mapping::time::{Time, TimeReader};
+use tidemark_parquet::layout::{self, FAMILY, QUALIFIER, ROW, TIMESTAMP, VALUE_FIELDS};
+use tidemark_parquet::{Kind, ParquetFile, Reader};
+
+/// The number of records from which the time's fields and notation are detected.
+const SAMPLE_RECORDS: usize = 1_000;
+/// The field in which pandas stores an index without a name.
+const PANDAS_INDEX: &str = "__index_level_0__";
+
+/// The fields of a file, followed by the keys of its partition, which have the same value in every record.
+struct Fields {
+    reader: Reader,
+    partitions: Vec<(String, String)>,
+    /// The current record of the reader's batch, and the batch's length.
+    at: usize,
+    batch: usize,
+}
+
+impl Fields {
+    fn names(&self) -> Vec<String> {
+        let stored = self.reader.fields().iter().map(|field| &field.name);
+        let keys = self.partitions.iter().map(|(key, _)| key);
+        stored.chain(keys).cloned().collect()
+    }
+
+    fn kind(&self, field: usize) -> Kind {
+        let stored = self.reader.fields().get(field);
+        stored.map_or(Kind::Value(ValueType::String), |field| field.kind)
+    }
+
+    fn notation(&self, field: usize) -> Notation {
+        Notation::Declared(match self.kind(field) {
+            Kind::Value(value_type) => value_type,
+            Kind::Decimal => return Notation::Plain,
+            Kind::Instant(_) | Kind::LocalTime => ValueType::String,
+        })
+    }
+
+    /// Replaces `text` with a value of the batch. Returns false if it is null.
+    fn read(&self, field: usize, at: usize, text: &mut String) -> bool {
+        text.clear();
+        match field.checked_sub(self.reader.fields().len()) {
+            None => self.reader.text(field, at, text),
+            Some(partition) => {
+                text.push_str(&self.partitions[partition].1);
+                !text.is_empty()
+            }
+        }
+    }
+
+    /// Reads the first batch, and returns the text of its first records.
+    fn sample(&mut self) -> Result<Vec<Vec<String>>> {
+        self.batch = self.reader.next_batch()?;
+        let count = self.names().len();
+        let text = |field, at| {
+            let mut text = String::new();
+            self.read(field, at, &mut text);
+            text
+        };
+        let record = |at| (0..count).map(|field| text(field, at)).collect::<Vec<String>>();
+        Ok((0..self.batch.min(SAMPLE_RECORDS)).map(record).collect())
+    }
+}
+
+/// Reads the records of one file.
+pub(crate) struct Parquet {
+    fields: Fields,
+    columns: Columns,
+    /// The positions of `family` and `qualifier` in the long form.
+    long: Option<(usize, usize)>,
+    /// The field of the time, if its type makes parsing unnecessary.
+    instant: Option<usize>,
+    /// Records read so far.
+    count: u64,
+    bar: ProgressBar,
+    /// The file's size, and the part of it that `bar` has counted.
+    size: u64,
+    counted: u64,
+    text: String,
+    /// The values of the row key's fields.
+    row: Vec<String>,
+}
+
+/// Reads the footer, and gives each field its role. `stem` is the value of `{file}`.
+pub(in crate::commands::import) fn open(
+    file: &ParquetFile,
+    stem: Option<&str>,
+    options: &ReadOptions,
+    bar: &ProgressBar,
+) -> Result<Opened<Parquet>> {
+    let reader = Reader::open(file)?;
+    let mut partitions = file.partitions.clone();
+    partitions.retain(|(key, _)| reader.fields().iter().all(|field| field.name != *key));
+    let mut fields = Fields {
+        reader,
+        partitions,
+        at: 0,
+        batch: 0,
+    };
+    let names = fields.names();
+    let long = long_form(fields.reader.fields());
+    check_flags(file, &fields, options)?;
+    let mut options = options.clone();
+    if long.is_some() {
+        // They name columns, not fields.
+        options.mapping.columns.clear();
+    }
+    let is_instant = |at: &usize| matches!(fields.kind(*at), Kind::Instant(_));
+    let named = match &options.mapping.time_column[..] {
+        [] => Some(TIMESTAMP),
+        [name] => Some(name.as_str()),
+        _ => None,
+    };
+    let named = names.iter().position(|name| Some(name.as_str()) == named);
+    // A sample of a remote file costs a download of its first row group.
+    let sample = match named.filter(is_instant) {
+        Some(at) => {
+            options.mapping.time_column = vec![names[at].clone()];
+            Vec::new()
+        }
+        None => fields.sample()?,
+    };
+    let mut columns = Columns::new(names, &sample, false, stem, &options)?;
+    let notes = choose_values(&mut columns, &fields, long.is_some(), &options);
+    let instant = match columns.time[..] {
+        [at] if matches!(fields.kind(at), Kind::Instant(_)) => Some(at),
+        _ => None,
+    };
+    let time: Vec<&str> = columns.time.iter().map(|at| columns.names[*at].as_str()).collect();
+    Ok(Opened {
+        times: TimeReader::detect(&options.mapping, &joined(&sample, &columns.time))?,
+        numbers: options.numbers(),
+        selects_columns: long.is_none(),
+        description: format!("Parquet, with the time in {}", time.join(" and ")),
+        notes,
+        format: Parquet {
+            row: vec![String::new(); columns.row_fields.len()],
+            fields,
+            columns,
+            long,
+            instant,
+            count: 0,
+            bar: bar.clone(),
+            size: file.size,
+            counted: 0,
+            text: String::new(),
+        },
+    })
+}
+
+fn is_value_field(name: &str) -> bool {
+    VALUE_FIELDS.iter().any(|(other, _)| *other == name)
+}
+
+/// The positions of `family` and `qualifier`, if these are the fields of the long form.
+fn long_form(fields: &[tidemark_parquet::Field]) -> Option<(usize, usize)> {
+    let position = |name: &str| fields.iter().position(|field| field.name == name);
+    let has_values = fields.iter().any(|field| is_value_field(&field.name));
+    position(FAMILY).zip(position(QUALIFIER)).filter(|_| has_values)
+}
+
+/// Asks for the flags without which readings would be lost, or stored under meaningless keys.
+fn check_flags(file: &ParquetFile, fields: &Fields, options: &ReadOptions) -> Result<()> {
+    let names = fields.names();
+    let first = names.first().map_or("NAME", String::as_str);
+    if let Some(nested) = fields.reader.unsupported().first()
+        && options.mapping.columns.is_empty()
+    {
+        let message = format!(
+            "no column type can hold the field {}; choose among {} with --columns",
+            excerpt(nested),
+            names.join(", ")
+        );
+        return Err(ask(message, &["--columns", names.last().map_or(first, String::as_str)]));
+    }
+    if file.is_part && options.mapping.row.is_none() && names.iter().all(|name| name != ROW) {
+        let message = format!(
+            "there is no field row; build a row key from {} with --row",
+            names.join(", ")
+        );
+        return Err(ask(message, &["--row", &format!("{{{first}}}")]));
+    }
+    Ok(())
+}
+
+/// Keeps the fields that hold readings, and gives those of an export their columns. Returns notes on the others.
+fn choose_values(columns: &mut Columns, fields: &Fields, is_long: bool, options: &ReadOptions) -> Vec<String> {
+    let (stored, names, mut notes) = (fields.reader.fields(), &columns.names, Vec::new());
+    columns.values.retain(|column| {
+        let name = names[column.at].as_str();
+        let is_reading = match is_long {
+            true => is_value_field(name),
+            false if !options.mapping.columns.is_empty() => true,
+            false => column.at < stored.len() && name != PANDAS_INDEX,
+        };
+        let is_expected =
+            (is_long && [FAMILY, QUALIFIER].contains(&name)) || (column.at >= stored.len() && name == "date");
+        if !is_reading && !is_expected {
+            notes.push(format!(
+                "{} is not stored; it is not taken for a reading",
+                excerpt(name)
+            ));
+        }
+        is_reading
+    });
+    for column in &mut columns.values {
+        let Some((family, qualifier)) = stored.get(column.at).and_then(|field| field.column.as_ref()) else {
+            continue;
+        };
+        // `--family` applies to the fields whose names have none.
+        let given = options
+            .mapping
+            .family
+            .as_ref()
+            .filter(|_| !names[column.at].contains(':'));
+        (column.family, column.name) = (given.unwrap_or(family).clone(), qualifier.clone());
+    }
+    notes
+}
+
+impl Parquet {
+    /// A reading without text for each column, unless only the records name the columns.
+    pub(crate) fn declared(&self) -> Option<Vec<Reading<'_>>> {
+        let readings = self.columns.values.iter().map(|column| Reading {
+            family: &column.family,
+            name: &column.name,
+            text: "",
+            notation: self.fields.notation(column.at),
+        });
+        self.long.is_none().then(|| readings.collect())
+    }
+
+    /// Like [`Format::next`](super::Format::next). `record.line` counts records from 1.
+    pub(crate) fn next(&mut self, times: &mut TimeReader, record: &mut Record) -> Result<bool> {
+        if self.fields.at == self.fields.batch {
+            let share =
+                u128::from(self.size) * u128::from(self.count) / u128::from(self.fields.reader.records().max(1));
+            let share = u64::try_from(share).unwrap_or(self.size);
+            self.bar.inc(share.saturating_sub(self.counted));
+            self.counted = share;
+            (self.fields.at, self.fields.batch) = (0, self.fields.reader.next_batch()?);
+            if self.fields.batch == 0 {
+                return Ok(false);
+            }
+        }
+        let at = self.fields.at;
+        self.fields.at += 1;
+        self.count += 1;
+        record.line = self.count;
+        self.read_row(at, record)?;
+        let (family, qualifier) = self.read_column(at)?;
+        record.time = self.read_time(at, times, &[&record.row, family.as_bytes(), &qualifier])?;
+        for column in &self.columns.values {
+            if self.fields.read(column.at, at, &mut self.text) {
+                let notation = self.fields.notation(column.at);
+                match self.long {
+                    Some(_) => record.push(&family, &qualifier, &self.text, notation),
+                    None => record.push(&column.family, &column.name, &self.text, notation),
+                }
+            }
+        }
+        if self.long.is_some() && record.readings().len() > 1 {
+            return Err(invalid("the record has values of several types"));
+        }
+        Ok(true)
+    }
+
+    fn read_row(&mut self, at: usize, record: &mut Record) -> Result<()> {
+        let is_binary = |field: &usize| self.fields.kind(*field) == Kind::Value(ValueType::Bytes);
+        let is_escaped = self.columns.row_fields.iter().any(is_binary);
+        for (field, text) in self.columns.row_fields.iter().zip(&mut self.row) {
+            self.fields.read(*field, at, text);
+            if is_escaped && !is_binary(field) {
+                *text = layout::escape(text.as_bytes());
+            }
+        }
+        let mut values = self.row.iter().map(String::as_str);
+        Ok(self.columns.row.render(record, is_escaped, |_| values.next())?)
+    }
+
+    /// The family and qualifier of a record of the long form. In the wide form they are empty.
+    fn read_column(&mut self, at: usize) -> Result<(String, Vec<u8>)> {
+        let mut family = String::new();
+        let Some((family_field, qualifier_field)) = self.long else {
+            return Ok((family, Vec::new()));
+        };
+        if !self.fields.read(family_field, at, &mut family) || !self.fields.read(qualifier_field, at, &mut self.text) {
+            return Err(invalid("the record has no family or no qualifier"));
+        }
+        let qualifier = layout::unescape(&self.text).map_err(|error| invalid(error.to_string()))?;
+        Ok((family, qualifier))
+    }
+
+    fn read_time(&mut self, at: usize, times: &mut TimeReader, series: &[&[u8]]) -> Result<Time> {
+        if let Some(field) = self.instant {
+            let nanos = self.fields.reader.nanos(field, at);
+            return Ok(Time::from_nanos(
+                nanos.ok_or_else(|| invalid("the record has no time"))?,
+            )?);
+        }
+        let mut time = String::new();
+        for field in &self.columns.time {
+            self.fields.read(*field, at, &mut self.text);
+            time.extend([self.text.as_str(), " "]);
+        }
+        Ok(times.read(&time, series)?)
+    }
+}
