@@ -1,14 +1,216 @@
-//! `DoPut`.
+//! `DoPut`: writes a stream of record batches to one table.
+//!
+//! Records are written in stream order, one packed batch at a time, so a later record overwrites an earlier one. The
+//! stream is not read during a write, so HTTP/2 flow control pushes back on the client.
 
-use arrow_flight::{FlightData, PutResult};
+mod incoming;
+
+use arrow_flight::decode::DecodedPayload;
+use arrow_flight::flight_descriptor::DescriptorType;
+use arrow_flight::{FlightData, FlightDescriptor, PutResult};
+use arrow_schema::Schema;
 use futures::stream::BoxStream;
-use tidemark_services::ServiceContext;
-use tidemark_services::rpc::call::RpcResult;
+use futures::{FutureExt, StreamExt};
+use incoming::Incoming;
+use serde::Deserialize;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_arrow::decode::{Decoder, Records};
+use tidemark_arrow::layout::Families;
+use tidemark_base::{Error, FamilyId, Reason, Result, TableSchema};
+use tidemark_services::access::{Authorization, authorize_later};
+use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
+use tidemark_services::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, handle};
+use tidemark_services::rpc::errors::{deadline_exceeded, from_write_status};
+use tidemark_services::{Failure, ServiceContext};
 use tonic::{Request, Status, Streaming};
 
+/// Records are decoded on an async thread, which other tasks get after this many records and cells.
+const YIELD_INTERVAL: usize = 16_384;
+
+/// Where and how the records are written.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Target {
+    table: String,
+    /// The family of the fields that do not name one.
+    family: Option<String>,
+    wait_for_peer_ms: Option<u32>,
+    /// The latest ownership epoch that the client has seen.
+    epoch: Option<u32>,
+}
+
+impl Target {
+    fn of(descriptor: Option<&FlightDescriptor>) -> Result<Target> {
+        let invalid = |message: String| {
+            Error::invalid(Reason::RequestInvalid, message)
+                .action(r#"use the path [TABLE], or a command such as {"table": "sensors", "family": "m"}"#)
+        };
+        match descriptor.map(|descriptor| (descriptor.r#type(), &descriptor.path[..], &descriptor.cmd)) {
+            Some((DescriptorType::Path, [table], _)) => Ok(Target {
+                table: table.clone(),
+                ..Target::default()
+            }),
+            Some((DescriptorType::Cmd, _, command)) => serde_json::from_slice(command)
+                .map_err(|error| invalid(format!("the command is invalid: {:.200}", error.to_string()))),
+            _ => Err(invalid("the first message does not name one table".to_owned())),
+        }
+    }
+}
+
+/// Handles `DoPut`. The only result is sent when every record is written.
 pub(crate) async fn do_put(
-    _: &ServiceContext,
-    _: Request<Streaming<FlightData>>,
-) -> RpcResult<BoxStream<'static, Result<PutResult, Status>>> {
-    Err(Status::unimplemented("DoPut is not implemented"))
+    context: &ServiceContext,
+    request: Request<Streaming<FlightData>>,
+) -> RpcResult<BoxStream<'static, std::result::Result<PutResult, Status>>> {
+    let (metadata, authorization, messages) = authorize_later(request);
+    let work = |_| async move { put(context, &authorization, messages).await.map_err(Failure::from) };
+    let response = handle(context, "FlightService.DoPut", &metadata, QUERY_TIMEOUT, work).await?;
+    Ok(response.map(|result| futures::stream::iter([Ok(result)]).boxed()))
+}
+
+async fn put(
+    context: &ServiceContext,
+    authorization: &Authorization,
+    mut messages: Streaming<FlightData>,
+) -> Result<PutResult> {
+    let first = tokio::time::timeout(STALL_TIMEOUT, messages.message()).await;
+    let first = first.map_err(|_| deadline_exceeded(STALL_TIMEOUT))?;
+    let first = first.map_err(|status| from_write_status(&status).error)?.unwrap_or_default();
+    let target = Target::of(first.flight_descriptor.as_ref())?;
+    authorization.check_table(&target.table).await?;
+    // The families decide what the fields mean, for the whole stream. Writes continue without the catalog, though.
+    let _ = context.refresh_catalog(0).await;
+    let schema = context.with_table(&target.table, |table| Ok(table.schema.clone())).await;
+    let mut put = Put {
+        schema: schema.map_err(|failure| failure.error)?,
+        ingest: Ingest::new(context.clone(), target.table, target.epoch.unwrap_or(0)),
+        family: target.family,
+        batcher: Batcher::default(),
+        received: 0,
+        written: 0,
+        cells: 0,
+    };
+    if target.wait_for_peer_ms.is_some() {
+        put.ingest.keep_receipts();
+    }
+    let outcome = put.run(Incoming::new(first, messages)).await;
+    outcome.map_err(|error| with_progress(&error, put.written))?;
+    if let Some(timeout_ms) = target.wait_for_peer_ms {
+        put.ingest.wait_for_peers(Duration::from_millis(timeout_ms.into())).await?;
+    }
+    let result = serde_json::json!({"records": put.written, "cells": put.cells});
+    Ok(PutResult {
+        app_metadata: result.to_string().into(),
+    })
+}
+
+/// The state of one stream. Records are numbered from 0.
+struct Put {
+    schema: Arc<TableSchema>,
+    ingest: Ingest,
+    family: Option<String>,
+    batcher: Batcher,
+    /// The number of the next record.
+    received: u64,
+    /// Every record before this one is written.
+    written: u64,
+    cells: u64,
+}
+
+impl Put {
+    async fn run(&mut self, mut incoming: Incoming) -> Result<()> {
+        let mut decoder = None;
+        loop {
+            // Small batches share a write, but none waits for the client to send more.
+            let ready = incoming.next().now_or_never();
+            let next = match ready {
+                Some(next) => next,
+                None => {
+                    self.flush().await?;
+                    incoming.next().await
+                }
+            };
+            match (next?, &decoder) {
+                (None, _) => return self.flush().await,
+                (Some(DecodedPayload::Schema(schema)), _) => decoder = Some(self.decoder(&schema)?),
+                (Some(DecodedPayload::RecordBatch(batch)), Some(decoder)) => self.add(&decoder.records(&batch)?).await?,
+                (Some(DecodedPayload::RecordBatch(_)), None) => return Err(Error::internal("a batch has no schema")),
+                (Some(DecodedPayload::None), _) => {}
+            }
+        }
+    }
+
+    fn decoder(&self, schema: &Schema) -> Result<Decoder> {
+        Decoder::new(schema, &Families::of(&self.schema), self.family.as_deref())
+    }
+
+    async fn add(&mut self, records: &Records<'_>) -> Result<()> {
+        let (mut cells, mut work) = (Vec::new(), 0);
+        for index in 0..records.len() {
+            let pushed = records.get(index, &mut cells).and_then(|record| {
+                let schema = &self.schema;
+                let cells = cells.iter().map(|cell| {
+                    // The decoder knows only the families of this schema, and no family has the ID 0.
+                    let family = schema.family_named(cell.family).map_or(FamilyId(0), |family| family.id);
+                    (family, &cell.qualifier[..], &cell.value)
+                });
+                self.batcher.push(self.received, record.row, record.timestamp, cells)
+            });
+            match pushed {
+                Ok(None) => {}
+                Ok(Some(full)) => self.write(full).await?,
+                Err(error) => {
+                    self.flush().await?;
+                    return Err(at_record(&error, self.received));
+                }
+            }
+            self.received += 1;
+            work += 1 + cells.len();
+            if work >= YIELD_INTERVAL {
+                work = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        if let Some(batch) = self.batcher.finish() {
+            self.write(batch).await?;
+        }
+        self.written = self.received;
+        Ok(())
+    }
+
+    /// Writes the batch that ends before the next record.
+    async fn write(&mut self, batch: NumberedBatch) -> Result<()> {
+        let written = self.ingest.write(batch, DATA_TIMEOUT).await?;
+        if let Some((number, error)) = written.rejected.first() {
+            self.written = *number;
+            return Err(at_record(error, *number));
+        }
+        self.written = self.received;
+        self.cells += written.cells;
+        Ok(())
+    }
+}
+
+fn at_record(error: &Error, number: u64) -> Error {
+    with_message(error, format!("record {number}: {}", error.message()))
+}
+
+fn with_progress(error: &Error, written: u64) -> Error {
+    let progress = format!("the first {written} records are written, and later ones may be");
+    with_message(error, format!("{} ({progress})", error.message()))
+}
+
+fn with_message(error: &Error, message: String) -> Error {
+    let changed = Error::new(error.kind(), error.reason(), message)
+        .object(error.object_name())
+        .action(error.next_action());
+    match error.delay() {
+        Some(delay) => changed.retry_after(delay),
+        None => changed,
+    }
 }

@@ -1,0 +1,160 @@
+//! Serves HTTP/1 on the connections of the line protocol listener.
+
+use crate::body;
+use crate::response::{HttpError, json_response, no_content};
+use crate::write::write;
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, Response, StatusCode};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use serde_json::json;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tidemark_listener::{Accepted, Listener, Protocol, Request, tcp_connections};
+use tidemark_runtime::{CancellationToken, Counter, CounterFamily, Metrics};
+use tidemark_services::ServiceContext;
+use tidemark_tls::ConnectionInfo;
+use tokio::net::TcpListener;
+
+/// The largest body on any node, before and after expansion.
+const BODY_BYTES_MAX: usize = 32 << 20;
+/// A body of the shortest lines takes 9 times its size with its expansion and its batches. One that exceeded a
+/// connection's share of the memory budget would be retried forever.
+const BUDGET_PER_BODY_BYTE: usize = 16;
+/// The read buffer of a connection, which also limits the size of the headers.
+const BUFFER_BYTES: usize = 32 << 10;
+/// Time for open requests to finish after the shutdown signal.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The endpoints `/api/v2/write`, `/ping` and `/health`.
+pub struct Influx {
+    context: ServiceContext,
+    is_ready: Box<dyn Fn() -> bool + Send + Sync>,
+    body_bytes_max: usize,
+    requests: CounterFamily,
+    cells: Counter,
+    rejected_lines: Counter,
+}
+
+impl Influx {
+    /// Registers the metrics. `memory_bytes` is the listener's memory budget, and `is_ready` decides `/health`.
+    pub fn new(
+        context: ServiceContext,
+        metrics: &Metrics,
+        memory_bytes: usize,
+        is_ready: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Influx {
+        let counter = |name, help| metrics.counter(name, help, &[]).unlabelled();
+        Influx {
+            context,
+            is_ready: Box::new(is_ready),
+            body_bytes_max: (memory_bytes / BUDGET_PER_BODY_BYTE).min(BODY_BYTES_MAX),
+            requests: metrics.counter(
+                "tidemark_influx_writes",
+                "Line protocol write requests, by HTTP status",
+                &["status"],
+            ),
+            cells: counter("tidemark_influx_cells", "Cells written by completed line protocol requests"),
+            rejected_lines: counter(
+                "tidemark_influx_rejected_lines",
+                "Lines of line protocol that were rejected as invalid, in whole or in part",
+            ),
+        }
+    }
+
+    /// Serves until the shutdown signal, then lets open requests finish for a bounded time.
+    pub async fn serve(self, socket: TcpListener, listener: Listener, shutdown: CancellationToken) {
+        listener.serve(tcp_connections(socket), Http1(Arc::new(self)), shutdown).await;
+    }
+
+    async fn respond(
+        &self,
+        info: &ConnectionInfo,
+        open: &Arc<Request>,
+        head: &Parts,
+        incoming: &mut Incoming,
+    ) -> Response<Bytes> {
+        let is_read = head.method == Method::GET || head.method == Method::HEAD;
+        match head.uri.path() {
+            "/api/v2/write" if head.method == Method::POST => {
+                let written = write(&self.context, (info, open), (head, incoming), self.body_bytes_max).await;
+                let written = written.and_then(|outcome| {
+                    self.cells.add(outcome.cells);
+                    self.rejected_lines.add(outcome.rejected);
+                    outcome.into_result()
+                });
+                let response = written.map_or_else(HttpError::into_response, |()| no_content());
+                self.requests.with(&[response.status().as_str()]).inc();
+                response
+            }
+            "/ping" if is_read => no_content(),
+            "/health" if is_read => {
+                let (code, status, message) = match (self.is_ready)() {
+                    true => (StatusCode::OK, "pass", "ready for writes"),
+                    false => (StatusCode::SERVICE_UNAVAILABLE, "fail", "not ready; see: tidemark health"),
+                };
+                json_response(code, &json!({"name": "tidemark", "status": status, "message": message}))
+            }
+            path => {
+                let status = match path {
+                    "/api/v2/write" | "/ping" | "/health" => StatusCode::METHOD_NOT_ALLOWED,
+                    _ => StatusCode::NOT_FOUND,
+                };
+                let message = "this listener serves only POST /api/v2/write, GET /ping and GET /health";
+                HttpError::new(status, message).into_response()
+            }
+        }
+    }
+}
+
+struct Http1(Arc<Influx>);
+
+impl Protocol for Http1 {
+    fn serve(&self, accepted: Accepted) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let Accepted {
+            socket,
+            info,
+            connection,
+        } = accepted;
+        let (influx, shared) = (self.0.clone(), connection.clone());
+        let service = service_fn(move |request: hyper::Request<Incoming>| {
+            let (influx, info, open) = (influx.clone(), info.clone(), shared.begin_request());
+            async move {
+                let (head, mut incoming) = request.into_parts();
+                let response = influx.respond(&info, &open, &head, &mut incoming).await;
+                body::discard(incoming).await;
+                open.set_responding();
+                Ok::<_, Infallible>(response.map(|bytes| Full::new(open.track(bytes))))
+            }
+        });
+        // A connection that is slow to send its headers has no open request, so the listener's timeouts close it.
+        let serving = http1::Builder::new()
+            .header_read_timeout(None)
+            .max_buf_size(BUFFER_BYTES)
+            .serve_connection(TokioIo::new(socket), service);
+        let mut serving = Box::pin(serving);
+        Box::pin(async move {
+            let ended = tokio::select! {
+                biased;
+                ended = serving.as_mut() => ended,
+                () = connection.closing() => {
+                    serving.as_mut().graceful_shutdown();
+                    serving.await
+                }
+            };
+            if let Err(error) = ended {
+                tracing::debug!(%error, "line protocol connection ended");
+            }
+        })
+    }
+
+    fn drain_timeout(&self) -> Duration {
+        DRAIN_TIMEOUT
+    }
+}
