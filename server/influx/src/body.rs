@@ -67,7 +67,10 @@ pub(crate) fn expand(
     let (mut decoder, mut bytes) = (MultiGzDecoder::new(compressed), Vec::new());
     loop {
         reserve(EXPANSION_STEP_BYTES)?;
-        let added = decoder.by_ref().take(EXPANSION_STEP_BYTES as u64).read_to_end(&mut bytes);
+        let added = decoder
+            .by_ref()
+            .take(EXPANSION_STEP_BYTES as u64)
+            .read_to_end(&mut bytes);
         let added = added.map_err(|error| HttpError::invalid(format!("the body is not valid gzip data: {error}")))?;
         if bytes.len() > bytes_max {
             return Err(too_large(bytes_max));

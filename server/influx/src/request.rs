@@ -19,7 +19,9 @@ impl Parameters {
     pub(crate) fn of(query: &str, headers: &HeaderMap) -> Result<Parameters, HttpError> {
         let find = |wanted: &str| {
             let mut pairs = form_urlencoded::parse(query.as_bytes());
-            pairs.find(|(name, value)| name == wanted && !value.is_empty()).map(|(_, value)| value)
+            pairs
+                .find(|(name, value)| name == wanted && !value.is_empty())
+                .map(|(_, value)| value)
         };
         let bucket = find("bucket")
             .ok_or_else(|| HttpError::invalid("the request has no bucket; add bucket=TABLE or bucket=TABLE/FAMILY"))?;
@@ -84,7 +86,11 @@ mod tests {
         };
         assert_eq!(parameters, Ok(expected));
         assert_eq!(Parameters::of("bucket=t/", &HeaderMap::new()).unwrap().family, None);
-        for (query, encoding, status) in [("org=x", "", 400), ("bucket=t&precision=h", "", 400), ("bucket=t", "br", 415)] {
+        for (query, encoding, status) in [
+            ("org=x", "", 400),
+            ("bucket=t&precision=h", "", 400),
+            ("bucket=t", "br", 415),
+        ] {
             let error = Parameters::of(query, &header(CONTENT_ENCODING, encoding)).unwrap_err();
             assert_eq!(error.status, status, "{query}");
         }

@@ -60,7 +60,10 @@ impl Influx {
                 "Line protocol write requests, by HTTP status",
                 &["status"],
             ),
-            cells: counter("tidemark_influx_cells", "Cells written by completed line protocol requests"),
+            cells: counter(
+                "tidemark_influx_cells",
+                "Cells written by completed line protocol requests",
+            ),
             rejected_lines: counter(
                 "tidemark_influx_rejected_lines",
                 "Lines of line protocol that were rejected as invalid, in whole or in part",
@@ -70,7 +73,9 @@ impl Influx {
 
     /// Serves until the shutdown signal, then lets open requests finish for a bounded time.
     pub async fn serve(self, socket: TcpListener, listener: Listener, shutdown: CancellationToken) {
-        listener.serve(tcp_connections(socket), Http1(Arc::new(self)), shutdown).await;
+        listener
+            .serve(tcp_connections(socket), Http1(Arc::new(self)), shutdown)
+            .await;
     }
 
     async fn respond(
@@ -97,7 +102,11 @@ impl Influx {
             "/health" if is_read => {
                 let (code, status, message) = match (self.is_ready)() {
                     true => (StatusCode::OK, "pass", "ready for writes"),
-                    false => (StatusCode::SERVICE_UNAVAILABLE, "fail", "not ready; see: tidemark health"),
+                    false => (
+                        StatusCode::SERVICE_UNAVAILABLE,
+                        "fail",
+                        "not ready; see: tidemark health",
+                    ),
                 };
                 json_response(code, &json!({"name": "tidemark", "status": status, "message": message}))
             }

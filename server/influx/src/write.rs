@@ -95,7 +95,9 @@ pub(crate) async fn write(
         };
         pack(&mut mapper, &schema, &payload, now_micros, reserve)
     });
-    let packed = mapping.await.map_err(|_| Error::internal("the request handler failed; see the server log"))??;
+    let packed = mapping
+        .await
+        .map_err(|_| Error::internal("the request handler failed; see the server log"))??;
     open.set_received();
     if packed.uses_server_time {
         clock_check?;
@@ -217,7 +219,10 @@ mod tests {
         let error = packed.outcome.into_result().unwrap_err();
         assert_eq!((error.status.as_u16(), error.line), (400, Some(1)));
         let lines: Vec<&str> = error.message.lines().collect();
-        assert_eq!(lines[..2], ["partial write: lines rejected: 31, cells written: 0", "line 1: expired"]);
+        assert_eq!(
+            lines[..2],
+            ["partial write: lines rejected: 31, cells written: 0", "line 1: expired"]
+        );
         assert_eq!(lines.len(), 1 + CAUSES_MAX);
     }
 

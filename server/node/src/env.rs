@@ -132,8 +132,8 @@ pub trait Network: Send + Sync + 'static {
     /// Binds the gRPC listener.
     async fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
 
-    /// Binds the admin HTTP listener; `None` if this environment has none.
-    async fn listen_admin(&self, address: SocketAddr) -> io::Result<Option<TcpListener>>;
+    /// Binds an HTTP/1 listener; `None` if this environment has none.
+    async fn listen_http(&self, address: SocketAddr) -> io::Result<Option<TcpListener>>;
 }
 
 /// A source of incoming gRPC connections.
@@ -158,7 +158,7 @@ impl Network for SystemNetwork {
         tidemark_listener::bind(address).map(Listener::Socket)
     }
 
-    async fn listen_admin(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
+    async fn listen_http(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
         tidemark_listener::bind(address).map(Some)
     }
 }

@@ -15,7 +15,7 @@
 //! | [`health`] | free disk space, readiness, metrics and the status page |
 //! | `certificates` | reloading the TLS files; expiry warnings |
 //! | `admin_pages` | access control and the console's data for the admin listener |
-//! | `listeners` | the limits of both ports |
+//! | `listeners` | the limits of each port |
 //! | [`logging`], `open_files` | log output; the open file limit |
 //!
 //! To add a setting, declare it in [`settings`], use it in [`mod@env`] or `wiring`, and run `./x docs`.

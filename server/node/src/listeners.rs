@@ -1,18 +1,22 @@
-//! Creates the gRPC and admin listeners, with caps that leave most file descriptors to storage and Raft (INV-66).
+//! Creates the listeners, with caps that leave most file descriptors to storage and Raft (INV-66).
 
-use crate::settings::LimitsSection;
+use crate::env::{self, Network};
+use crate::settings::{LimitsSection, Settings};
 use crate::wiring::SharedDeps;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_listener::{Limits, Listener};
 use tidemark_tls::Protocol;
+use tokio::net::TcpListener;
 
 /// The gRPC listener may use a quarter of the open file limit, and the admin listener a thirty-second. With the
 /// connections that are closing, two thirds remain for RocksDB, the Raft log and outgoing connections.
 const GRPC_FILES_DIVISOR: u64 = 4;
 const ADMIN_FILES_DIVISOR: u64 = 32;
+/// The line protocol listener, if it is enabled, may use another eighth.
+const INFLUX_FILES_DIVISOR: u64 = 8;
 /// The admin listener serves a few scrapers, probes and browsers.
 const ADMIN_CONNECTIONS_MAX: usize = 512;
 const ADMIN_MEMORY_BYTES: usize = 128 << 20;
@@ -34,14 +38,43 @@ pub(crate) fn check(limits: &LimitsSection) -> Result<()> {
     Ok(())
 }
 
-/// The limits and TLS settings of both ports.
+/// The bound ports.
+pub(crate) struct Sockets {
+    pub(crate) grpc: env::Listener,
+    pub(crate) admin: Option<TcpListener>,
+    pub(crate) influx: Option<TcpListener>,
+}
+
+impl Sockets {
+    pub(crate) async fn bind(settings: &Settings, network: &dyn Network) -> Result<Sockets> {
+        let failed = |address| move || format!("cannot listen on {address}");
+        let (grpc, admin) = (settings.grpc, settings.admin);
+        Ok(Sockets {
+            grpc: network.listen(grpc).await.with_context(failed(grpc))?,
+            admin: network.listen_http(admin).await.with_context(failed(admin))?,
+            influx: match settings.influx {
+                Some(influx) => network.listen_http(influx).await.with_context(failed(influx))?,
+                None => None,
+            },
+        })
+    }
+}
+
+/// The part of the memory for connections that goes to line protocol instead of gRPC.
+pub(crate) fn influx_memory_bytes(settings: &Settings) -> usize {
+    settings.influx.map_or(0, |_| settings.memory.connections as usize / 4)
+}
+
+/// The limits and TLS settings of each port.
 pub(crate) struct Listeners {
     pub(crate) grpc: Listener,
     pub(crate) admin: Listener,
+    pub(crate) influx: Option<Listener>,
 }
 
 impl Listeners {
-    pub(crate) fn new(settings: &LimitsSection, memory_bytes: usize, shared: &SharedDeps) -> Result<Listeners> {
+    pub(crate) fn new(settings: &Settings, shared: &SharedDeps) -> Result<Listeners> {
+        let (configured, influx_bytes) = (&settings.raw.limits, influx_memory_bytes(settings));
         let listener = |name, protocol, connections_max: usize, divisor: u64, memory_bytes| -> Result<Listener> {
             let limits = Limits {
                 // Read each time, because an operator can change the limit of a running process.
@@ -49,20 +82,30 @@ impl Listeners {
                     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
                     (files / divisor).clamp(1, connections_max as u64) as usize
                 }),
-                handshake_timeout: settings.handshake_timeout,
-                idle_timeout: settings.idle_timeout,
+                handshake_timeout: configured.handshake_timeout,
+                idle_timeout: configured.idle_timeout,
                 memory_bytes,
             };
             let tls = shared.tls.as_ref().map(|tls| tls.acceptor(protocol)).transpose()?;
             Ok(Listener::new(name, limits, tls, &shared.metrics))
         };
+        let influx = |_| {
+            listener(
+                "influx",
+                Protocol::Http1,
+                configured.connections,
+                INFLUX_FILES_DIVISOR,
+                influx_bytes,
+            )
+        };
         Ok(Listeners {
+            influx: settings.influx.map(influx).transpose()?,
             grpc: listener(
                 "grpc",
                 Protocol::Http2,
-                settings.connections,
+                configured.connections,
                 GRPC_FILES_DIVISOR,
-                memory_bytes,
+                settings.memory.connections as usize - influx_bytes,
             )?,
             admin: listener(
                 "admin",

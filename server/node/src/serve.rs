@@ -12,7 +12,7 @@ use crate::health::metrics::NodeMetrics;
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
 use crate::join;
-use crate::listeners::Listeners;
+use crate::listeners::{Listeners, Sockets};
 use crate::logging;
 use crate::open_files;
 use crate::saved_time;
@@ -172,16 +172,9 @@ impl Node {
             tasks: Tasks::with_fatal_hook(Arc::new(move |_name, _message| fatal_hook.cancel())),
             shutdown: CancellationToken::new(),
         };
-        let listeners = Listeners::new(&settings.raw.limits, settings.memory.connections as usize, &shared)?;
+        let listeners = Listeners::new(&settings, &shared)?;
         // Bind first, so that an address in use is reported before any layer starts.
-        let grpc = network
-            .listen(settings.grpc)
-            .await
-            .with_context(|| format!("cannot listen on {}", settings.grpc))?;
-        let admin = network
-            .listen_admin(settings.admin)
-            .await
-            .with_context(|| format!("cannot listen on {}", settings.admin))?;
+        let sockets = Sockets::bind(&settings, &*network).await?;
         join::establish(&mut settings, &data, &shared.dialer).await?;
         log_start(&settings);
         let layers = Layers::build(&settings, &data, &shared).await?;
@@ -198,7 +191,7 @@ impl Node {
             (shared.clock.clone(), shared.clock_verdict.clone()),
         ));
         let collector = NodeMetrics::register(&shared.metrics, status.clone(), &layers);
-        spawn_tasks(&settings, &shared, &layers, &status, grpc, admin, listeners);
+        spawn_tasks(&settings, &shared, &layers, &status, sockets, listeners);
         let SharedDeps {
             tasks,
             shutdown,

@@ -92,6 +92,10 @@ sections! {
         /// Allows listening on non-loopback addresses without TLS, and therefore without access control.
         insecure: bool = false,
     }
+    influx: InfluxSection {
+        /// Address of the HTTP listener for InfluxDB line protocol, such as `127.0.0.1:8086`; empty for none.
+        listen: String = String::new(),
+    }
     auth: AuthSection {
         /// File with the public keys that sign JWTs, as a JWK set or PEM; reloaded when it changes. If empty, JWTs are
         /// not accepted.
@@ -110,7 +114,7 @@ sections! {
         size: ByteSize = ByteSize::mib(16),
     }
     tls: TlsSection {
-        /// PEM file of the trusted CAs. With `tls.cert`, it enables TLS and access control on both listeners.
+        /// PEM file of the trusted CAs. With `tls.cert`, it enables TLS and access control on all listeners.
         ca: PathBuf = PathBuf::new(),
         /// PEM file of this node's certificate and any intermediates. It supplies `region.cluster` and `region.name`.
         cert: PathBuf = PathBuf::new(),
@@ -161,7 +165,7 @@ sections! {
         scans: usize = 256,
         /// Cap on incoming gRPC connections; at least 64. It never exceeds a quarter of the open file limit.
         connections: usize = 10_000,
-        /// Time from accepting a connection, on either port, to its first request; at least 1s.
+        /// Time from accepting a connection, on any port, to its first request; at least 1s.
         #[serde(with = "duration")]
         handshake_timeout: Duration = Duration::from_secs(10),
         /// Time without an open request after which a client's connection is closed gracefully; at least 1s.
@@ -262,6 +266,8 @@ pub struct Settings {
     pub grpc: SocketAddr,
     /// Address of the admin HTTP listener.
     pub admin: SocketAddr,
+    /// Address of the line protocol listener, if it is enabled.
+    pub influx: Option<SocketAddr>,
     /// The address at which others reach this node.
     pub advertise: String,
     /// The configured seeds' addresses.
@@ -390,6 +396,7 @@ pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Res
     let may_expose = tls.is_some() || raw.listen.insecure;
     let grpc = listener("listen.grpc", &raw.listen.grpc, may_expose)?;
     let admin = listener("listen.admin", &raw.listen.admin, may_expose)?;
+    let influx = (!raw.influx.listen.is_empty()).then(|| listener("influx.listen", &raw.influx.listen, may_expose));
     let advertise = if raw.listen.advertise.is_empty() {
         raw.listen.grpc.clone()
     } else {
@@ -429,6 +436,7 @@ pub fn check(mut raw: RawSettings, mut origins: BTreeMap<String, String>) -> Res
         cluster,
         grpc,
         admin,
+        influx: influx.transpose()?,
         advertise,
         seeds,
         tls,

@@ -3,7 +3,7 @@
 use crate::env::{LayerSettings, Listener, Storage};
 use crate::health::status::NodeStatus;
 use crate::identity::DataDir;
-use crate::listeners::Listeners;
+use crate::listeners::{Listeners, Sockets, influx_memory_bytes};
 use crate::memory::control::{Gauges, MemoryControl};
 use crate::registration;
 use crate::saved_time;
@@ -24,6 +24,8 @@ use tidemark_control::health::HealthMonitor;
 use tidemark_control::{
     Controller, Healer, Liveness, Mover, Pong, Scrubber, Splitter, TabletDeps, TabletRegistry, schema_delivery,
 };
+use tidemark_influx::Influx;
+use tidemark_ops::Readiness;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
 use tidemark_runtime::{
@@ -34,7 +36,6 @@ use tidemark_services::data::inline_reads::InlineReads;
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
 use tidemark_tablet::EngineFactory;
-use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 /// A group id that the catalog never allocates, so a log record for it has no effect.
@@ -158,8 +159,7 @@ pub(crate) fn spawn_tasks(
     shared: &SharedDeps,
     layers: &Layers,
     status: &Arc<NodeStatus>,
-    grpc: Listener,
-    admin: Option<TcpListener>,
+    sockets: Sockets,
     listeners: Listeners,
 ) {
     let context = ServiceContext {
@@ -192,8 +192,19 @@ pub(crate) fn spawn_tasks(
     crate::certificates::spawn(shared, layers, status);
     spawn_controllers(shared, layers, &context, console);
     spawn_memory_control(settings, shared, layers, &context);
+    let node = status.clone();
+    let is_ready = move || node.ready().is_ok();
+    let influx = Influx::new(
+        context.clone(),
+        &shared.metrics,
+        influx_memory_bytes(settings),
+        is_ready,
+    );
+    if let Some((socket, listener)) = sockets.influx.zip(listeners.influx) {
+        tasks.spawn("influx-http", influx.serve(socket, listener, stop()));
+    }
     let flight = tidemark_flight::routes(context.clone());
-    match grpc {
+    match sockets.grpc {
         Listener::Socket(socket) => tasks.spawn(
             "grpc",
             tidemark_services::serve(socket, listeners.grpc, context, flight, stop()),
@@ -206,9 +217,15 @@ pub(crate) fn spawn_tasks(
             );
         }
     }
-    if let Some(admin) = admin {
+    if let Some(admin) = sockets.admin {
         tasks.spawn("admin-http", tidemark_ops::serve(admin, listeners.admin, ops, stop()));
     }
+    spawn_maintenance(shared, layers, status);
+}
+
+/// Spawns the loops that maintain the local tablets and the node's registration.
+fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStatus>) {
+    let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
     let registry = &layers.registry;
     tasks.spawn(
         "disk",

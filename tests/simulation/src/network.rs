@@ -122,7 +122,7 @@ impl Network for SimulatedNetwork {
     }
 
     /// Simulated nodes serve no HTTP.
-    async fn listen_admin(&self, _address: SocketAddr) -> io::Result<Option<tokio::net::TcpListener>> {
+    async fn listen_http(&self, _address: SocketAddr) -> io::Result<Option<tokio::net::TcpListener>> {
         Ok(None)
     }
 }

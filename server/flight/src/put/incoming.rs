@@ -29,7 +29,9 @@ impl Incoming {
             .try_filter(|message| future::ready(!message.data_header.is_empty()))
             .map(move |message| -> std::result::Result<FlightData, FlightError> {
                 let message = message?;
-                limits.check(&message).map_err(|error| Status::from(Failure::from(error)))?;
+                limits
+                    .check(&message)
+                    .map_err(|error| Status::from(Failure::from(error)))?;
                 Ok(message)
             });
         Incoming(FlightDataDecoder::new(messages))
@@ -80,13 +82,18 @@ impl Limits {
         let unused = buffers.try_fold(data.data_body.len(), |unused, buffer| {
             unused.checked_sub(usize::try_from(buffer.length()).ok()?)
         });
-        unused.map(|_| ()).ok_or_else(|| malformed("the buffers are larger than the body"))
+        unused
+            .map(|_| ())
+            .ok_or_else(|| malformed("the buffers are larger than the body"))
     }
 }
 
 fn malformed(cause: &str) -> Error {
-    Error::invalid(Reason::RequestInvalid, format!("a message is not valid Arrow data: {cause:.300}"))
-        .action("send a schema, and then record batches of that schema")
+    Error::invalid(
+        Reason::RequestInvalid,
+        format!("a message is not valid Arrow data: {cause:.300}"),
+    )
+    .action("send a schema, and then record batches of that schema")
 }
 
 #[cfg(test)]
@@ -101,7 +108,7 @@ mod tests {
     fn messages() -> Vec<FlightData> {
         let rows: DictionaryArray<Int32Type> = ["a", "b", "a"].into_iter().collect();
         let batch = RecordBatch::try_from_iter([("row", Arc::new(rows) as ArrayRef)]).unwrap();
-        batches_to_flight_data(&batch.schema(), vec![batch]).unwrap()
+        batches_to_flight_data(&batch.schema(), [&batch]).unwrap()
     }
 
     #[test]

@@ -76,12 +76,16 @@ async fn put(
 ) -> Result<PutResult> {
     let first = tokio::time::timeout(STALL_TIMEOUT, messages.message()).await;
     let first = first.map_err(|_| deadline_exceeded(STALL_TIMEOUT))?;
-    let first = first.map_err(|status| from_write_status(&status).error)?.unwrap_or_default();
+    let first = first
+        .map_err(|status| from_write_status(&status).error)?
+        .unwrap_or_default();
     let target = Target::of(first.flight_descriptor.as_ref())?;
     authorization.check_table(&target.table).await?;
     // The families decide what the fields mean, for the whole stream. Writes continue without the catalog, though.
     let _ = context.refresh_catalog(0).await;
-    let schema = context.with_table(&target.table, |table| Ok(table.schema.clone())).await;
+    let schema = context
+        .with_table(&target.table, |table| Ok(table.schema.clone()))
+        .await;
     let mut put = Put {
         schema: schema.map_err(|failure| failure.error)?,
         ingest: Ingest::new(context.clone(), target.table, target.epoch.unwrap_or(0)),
@@ -97,7 +101,9 @@ async fn put(
     let outcome = put.run(Incoming::new(first, messages)).await;
     outcome.map_err(|error| with_progress(&error, put.written))?;
     if let Some(timeout_ms) = target.wait_for_peer_ms {
-        put.ingest.wait_for_peers(Duration::from_millis(timeout_ms.into())).await?;
+        put.ingest
+            .wait_for_peers(Duration::from_millis(timeout_ms.into()))
+            .await?;
     }
     let result = serde_json::json!({"records": put.written, "cells": put.cells});
     Ok(PutResult {
@@ -134,7 +140,9 @@ impl Put {
             match (next?, &decoder) {
                 (None, _) => return self.flush().await,
                 (Some(DecodedPayload::Schema(schema)), _) => decoder = Some(self.decoder(&schema)?),
-                (Some(DecodedPayload::RecordBatch(batch)), Some(decoder)) => self.add(&decoder.records(&batch)?).await?,
+                (Some(DecodedPayload::RecordBatch(batch)), Some(decoder)) => {
+                    self.add(&decoder.records(&batch)?).await?
+                }
                 (Some(DecodedPayload::RecordBatch(_)), None) => return Err(Error::internal("a batch has no schema")),
                 (Some(DecodedPayload::None), _) => {}
             }

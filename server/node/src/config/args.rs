@@ -79,6 +79,9 @@ pub struct Options {
     /// Address of the admin HTTP listener (metrics and health).
     #[arg(long, global = true, value_name = "IP:PORT")]
     pub admin_listen: Option<String>,
+    /// Address of the HTTP listener for InfluxDB line protocol, which is off by default.
+    #[arg(long, global = true, value_name = "IP:PORT")]
+    pub influx_listen: Option<String>,
     /// PEM file of the trusted CAs. With --tls-cert, it enables TLS and access control.
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_ca: Option<String>,
@@ -134,6 +137,7 @@ impl Options {
         set("region.id", self.region_id.map(Value::from));
         set("listen.grpc", self.listen.as_deref().map(Value::from));
         set("listen.admin", self.admin_listen.as_deref().map(Value::from));
+        set("influx.listen", self.influx_listen.as_deref().map(Value::from));
         set("listen.insecure", self.insecure.then(|| Value::from(true)));
         set("tls.ca", self.tls_ca.as_deref().map(Value::from));
         set("tls.cert", self.tls_cert.as_deref().map(Value::from));
