@@ -119,7 +119,7 @@ pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 pub use table::count::Count;
 pub use table::digest::Digest;
 pub use table::export::{ExportMark, ExportPage, ExportPosition};
-pub use table::peer_wait::Durable;
+pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
 pub use table::{Rule, Table};

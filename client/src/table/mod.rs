@@ -118,6 +118,13 @@ impl Table {
         &self.name
     }
 
+    /// The name of the region that puts are sent to now, apart from [weights](Table::set_region_weights): the primary,
+    /// or else the active region. It is empty if that region is unnamed and has never responded.
+    pub async fn write_region(&self) -> String {
+        let placement = self.placement(Idempotency::Idempotent, self.shared.deadline()).await;
+        self.shared.regions[placement.table.region].name().to_string()
+    }
+
     /// The value types of each family, by name. They come from the cached routing, so this rarely sends a request, and
     /// may miss a recent schema change. [`Admin::get_table`](crate::Admin::get_table) does not use the cache.
     pub async fn column_types(&self) -> Result<BTreeMap<String, ColumnTypes>> {

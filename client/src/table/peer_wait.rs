@@ -47,16 +47,18 @@ struct Origin {
     epoch: u32,
 }
 
-/// The receipts of completed writes. Their size depends on the number of tablets, not of writes.
-#[derive(Debug, Default)]
-pub(crate) struct Receipts {
+/// The receipts of completed writes; see [`Table::collecting_receipts`]. Their size depends on the number of tablets,
+/// not of writes.
+#[derive(Clone, Debug, Default)]
+pub struct Receipts {
     ranges: BTreeMap<Origin, BTreeSet<(Bytes, Option<Bytes>)>>,
     /// A server acknowledged a write without a receipt.
     is_incomplete: bool,
 }
 
 impl Receipts {
-    pub(crate) fn merge(&mut self, other: Receipts) {
+    /// Adds the receipts of other writes to the same table.
+    pub fn merge(&mut self, other: Receipts) {
         self.is_incomplete |= other.is_incomplete;
         for (origin, ranges) in other.ranges {
             self.ranges.entry(origin).or_default().extend(ranges);
@@ -95,15 +97,21 @@ impl Table {
         Ok(Durable { value, peer })
     }
 
-    /// A handle whose writes ask for receipts.
-    pub(crate) fn collecting_receipts(&self) -> Table {
+    /// Returns a handle that collects the receipts of its writes, and of those of its clones and of its writers that do
+    /// not wait for the peers themselves. [`Table::confirm`] can then wait for the peers any time later, so a long
+    /// outage of a peer neither stops the writes nor takes memory.
+    ///
+    /// On a table without a live link, the writes fail with `NOT_REPLICATED` and have no effect.
+    pub fn collecting_receipts(&self) -> Table {
         Table {
             receipts: Some(Arc::new(Mutex::default())),
             ..self.clone()
         }
     }
 
-    pub(crate) fn take_receipts(&self) -> Receipts {
+    /// Removes and returns the receipts of the writes that have completed since the last call. There are none unless
+    /// the handle is [collecting them](Table::collecting_receipts).
+    pub fn take_receipts(&self) -> Receipts {
         let receipts = self.receipts.as_ref();
         receipts
             .map(|receipts| std::mem::take(&mut *receipts.lock()))
@@ -133,8 +141,12 @@ impl Table {
         receipts.ranges.entry(origin).or_default().extend(ranges);
     }
 
-    /// Waits until the peers have the writes. Every error is `PEER_PENDING`.
-    pub(crate) async fn confirm(&self, receipts: Receipts, timeout: Duration) -> Result<()> {
+    /// Waits up to `timeout` (at most a day) until every peer region has the writes. The wait can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// Every error has the reason `PEER_PENDING`.
+    pub async fn confirm(&self, receipts: Receipts, timeout: Duration) -> Result<()> {
         if receipts.is_incomplete {
             return Err(self.pending("the server returned no receipt"));
         }
