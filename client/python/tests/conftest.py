@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
@@ -43,7 +43,7 @@ def environment() -> dict[str, str]:
 class Node:
     """A `tidemarkd --dev` process. `cli` adds `cli_args` to each command, for example for TLS."""
 
-    def __init__(self, directory: Path, args: tuple[str, ...], env: Mapping[str, str], address: str | None = None) -> None:
+    def __init__(self, directory: Path, args: Sequence[str], env: Mapping[str, str], address: str | None = None):
         self.address = address or free_address()
         self.host = self.address.split(":")[0]
         self.admin_address = free_address()

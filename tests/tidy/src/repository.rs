@@ -31,8 +31,17 @@ pub struct Repository {
     files: Vec<File>,
 }
 
-/// Build output, version control, editor state and the local cargo configuration that `./x` writes.
-const SKIPPED: &[&str] = &["target", ".git", ".idea", ".vscode", ".cargo"];
+/// Build output, caches, version control, editor state and the local cargo configuration that `./x` writes.
+const SKIPPED: &[&str] = &[
+    "target",
+    ".git",
+    ".idea",
+    ".vscode",
+    ".cargo",
+    "__pycache__",
+    ".mypy_cache",
+    ".pytest_cache",
+];
 
 /// Larger files are assumed to be data.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -23,6 +23,8 @@ BATCH_BYTES = 1 << 20
 #: The data of one request, which is kept until it is acknowledged.
 CHUNK_BYTES = 8 << 20
 
+# Arrow's default allocator keeps the memory of other threads after it is freed, which doubles the peak.
+_POOL = pa.system_memory_pool()
 _UNITS = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
@@ -73,7 +75,7 @@ def condition(entry: Condition) -> dict[str, object]:
 
 def detach(batch: pa.RecordBatch) -> list[pa.Array]:
     """Copies the columns. Those of a received batch share one buffer, so none could be freed before the others."""
-    return [pa.concat_arrays([column]) for column in batch.columns]
+    return [pa.concat_arrays([column], _POOL) for column in batch.columns]
 
 
 def to_pandas(schema: pa.Schema, batches: list[list[pa.Array]]) -> pandas.DataFrame:
@@ -83,11 +85,16 @@ def to_pandas(schema: pa.Schema, batches: list[list[pa.Array]]) -> pandas.DataFr
     # By default, a missing value turns integers into floats, which cannot hold all of them.
     types = {pa.int64(): pandas.Int64Dtype(), pa.bool_(): pandas.BooleanDtype()}
     columns = {}
+    freed, total = 0, _POOL.bytes_allocated()
     for field in schema:
         column = pa.table([pa.chunked_array([batch.pop(0) for batch in batches], field.type)], names=[field.name])
-        columns[field.name] = column.to_pandas(types_mapper=types.get, use_threads=False)[field.name]
+        columns[field.name] = column.to_pandas(_POOL, types_mapper=types.get, use_threads=False)[field.name]
+        freed += column.get_total_buffer_size()
         del column
-        pa.default_memory_pool().release_unused()
+        # Each release walks the heap, which is too slow to repeat for thousands of columns.
+        if freed > max(total // 16, 1 << 20):
+            _POOL.release_unused()
+            freed = 0
     return pandas.DataFrame(columns, copy=False)
 
 

@@ -66,7 +66,7 @@ def from_flight(error: Exception, details: bytes | None, address: str) -> Tidema
         message = f"{address}: {message}; check `ca`, and that the node's certificate lists this host"
     else:
         kind, reason = _TRANSPORT.get(type(error).__name__, ("UNKNOWN_OUTCOME", "CONNECTION_LOST"))
-        message = f"{address}: {message}"
+        message = f"{address}: {message or 'no Tidemark Flight service; check the port and the release'}"
     cls = PeerPendingError if reason == "PEER_PENDING" else _CLASSES.get(kind, TidemarkError)
     return cls(message, kind, reason)
 
