@@ -156,7 +156,7 @@ def test_a_write_from_a_generator_repeats_only_the_failed_request(fake, monkeypa
 def test_a_rejection_reaches_a_client_that_is_still_sending(fake):
     east = fake()
     east.on_put = fail("INVALID_ARGUMENT", "TYPE_MISMATCH", lambda _: east.written)
-    with pytest.raises(tidemark.InvalidArgumentError, match="after the first 8 records") as raised:
+    with pytest.raises(tidemark.InvalidArgumentError, match="the first 8 records") as raised:
         table(east).write(pa.table({"row": ["x" * (1 << 20)] * 16}))
     assert raised.value.reason == "TYPE_MISMATCH"
 

@@ -239,7 +239,7 @@ class Table:
                 pending = error
             except TidemarkError as error:
                 if records:
-                    error.args = (f"after the first {records} records, which are written: {error}",)
+                    error.args = (f"the first {records} records are written; of the rest: {error}",)
                 raise
             records += sum(batch.num_rows for batch in chunk)
         if pending:

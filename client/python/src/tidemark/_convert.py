@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import operator
 import re
 import sys
@@ -93,9 +94,15 @@ def to_pandas(schema: pa.Schema, batches: list[list[pa.Array]]) -> pandas.DataFr
         del column
         # Each release walks the heap, which is too slow to repeat for thousands of columns.
         if freed > max(total // 16, 1 << 20):
-            _POOL.release_unused()
+            _trim_heap()
             freed = 0
     return pandas.DataFrame(columns, copy=False)
+
+
+def _trim_heap() -> None:
+    """Returns freed memory to the system. `MemoryPool.release_unused` would act on the default pool instead."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(ctypes.c_size_t(0))
 
 
 def chunks(data: object) -> Iterator[list[pa.RecordBatch]]:
