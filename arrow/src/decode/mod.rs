@@ -4,6 +4,8 @@
 //! integers that a float holds exactly and the reverse, and any encoding of text or bytes. A timestamp may have any
 //! unit and time zone; without a zone it is UTC.
 
+#[cfg(test)]
+mod tests;
 mod values;
 
 use crate::layout::{self, Column, FAMILY, FAMILY_KEY, Families, QUALIFIER, ROW, TIMESTAMP, VALUE_FIELDS};

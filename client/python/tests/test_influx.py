@@ -1,0 +1,163 @@
+"""Line protocol over HTTP, with InfluxDB's official client."""
+
+from __future__ import annotations
+
+import gzip
+import http.client
+import json
+import subprocess
+from collections.abc import Callable, Iterable
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any
+
+import pytest
+from conftest import BIN_DIR, LIMIT, REPOSITORY, Node, cli, environment, free_address, wait_for
+from influxdb_client import InfluxDBClient, Point
+from influxdb_client.client.write_api import SYNCHRONOUS
+from influxdb_client.rest import ApiException
+
+import tidemark
+
+FAMILY = "m:type=float64,type.status=string,type.count=int64,type.on=bool,layout=series"
+SECONDS = 1_700_000_000
+TIME = datetime.fromtimestamp(SECONDS, timezone.utc)
+#: 1/256 of the memory of a test's node.
+BODY_MAX = 4 << 20
+
+
+@pytest.fixture
+def address() -> str:
+    return free_address()
+
+
+@pytest.fixture
+def server(start_node: Callable[..., Node], address: str) -> Node:
+    node = start_node("--influx-listen", address)
+    cli(node, "table", "create", "t", "--family", FAMILY)
+    return node
+
+
+def records(node: Node, table: str = "t") -> list[dict[str, Any]]:
+    client = tidemark.connect(node.address)
+    try:
+        found = client.table(table).scan().to_arrow().to_pylist()
+    finally:
+        client.close()
+    return [{name: value for name, value in record.items() if value is not None} for record in found]
+
+
+def write(url: str, record: object, bucket: str = "t", precision: str = "s", **options: Any) -> None:
+    with InfluxDBClient(url, org="any", timeout=int(LIMIT * 1000), **options) as client:
+        client.write_api(SYNCHRONOUS).write(bucket, record=record, write_precision=precision)
+
+
+def failure(url: str, record: object, **options: Any) -> tuple[int, dict[str, Any]]:
+    with pytest.raises(ApiException) as raised:
+        write(url, record, **options)
+    return raised.value.status, json.loads(raised.value.body)
+
+
+def post(address: str, body: bytes | Iterable[bytes], headers: dict[str, str] | None = None) -> int:
+    connection = http.client.HTTPConnection(address, timeout=LIMIT)
+    try:
+        connection.request("POST", "/api/v2/write?bucket=t&precision=s", body, headers or {})
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+def test_points_keep_their_types_and_times(server: Node, address: str) -> None:
+    url = f"http://{address}"
+    fields = {"pressure": 2.5, "status": 'a "b"\nc', "count": 2**53 + 1, "on": True}
+    for precision, use_gzip in [("s", False), ("ms", True), ("us", False), ("ns", True)]:
+        point = Point("pump").tag("unit", precision).tag("id", "7").time(TIME, precision)
+        for name, value in fields.items():
+            point.field(name, value)
+        write(url, point, precision=precision, enable_gzip=use_gzip)
+    expected = [{"row": f"pump,id=7,unit={unit}", "timestamp": TIME, **fields} for unit in ["ms", "ns", "s", "us"]]
+    assert records(server) == expected
+
+    before = datetime.now(timezone.utc)
+    write(url, "untimed v=1")
+    slack = timedelta(seconds=1)
+    assert before - slack <= records(server)[-1]["timestamp"] <= datetime.now(timezone.utc) + slack
+    with InfluxDBClient(url) as client:
+        assert client.ping()
+
+
+def test_a_partial_write_stores_the_valid_lines(server: Node, address: str) -> None:
+    lines = [f"a v=1 {SECONDS}", "nonsense", f'b v="text",w=2 {SECONDS}', f"c v=3 {SECONDS * 3}", f"d v=4 {SECONDS}"]
+    status, body = failure(f"http://{address}", lines)
+    assert (status, body["code"], body["line"]) == (400, "invalid", 2)
+    summary, *causes = body["message"].splitlines()
+    assert summary == "partial write: lines rejected: 3, cells written: 3"
+    assert [cause.split(":")[0] for cause in causes] == ["line 2", "line 3", "line 4"]
+    assert [record["row"] for record in records(server)] == ["a", "b", "d"]
+
+    connection = http.client.HTTPConnection(server.admin_address, timeout=LIMIT)
+    connection.request("GET", "/metrics")
+    metrics = connection.getresponse().read().decode().splitlines()
+    connection.close()
+    assert {"tidemark_influx_rejected_lines_total 3", 'tidemark_influx_writes_total{status="400"} 1'} <= set(metrics)
+
+
+def test_the_bucket_selects_the_table_and_the_family(server: Node, address: str) -> None:
+    url, line = f"http://{address}", f"a v=1 {SECONDS}"
+    cli(server, "table", "alter", "t", "--add-family", "n:type=float64")
+    for bucket in ["missing", "t", "t/missing"]:
+        status, body = failure(url, line, bucket=bucket)
+        assert (status, body["code"]) == (404, "not found") and "tidemark table" in body["message"]
+    write(url, line, bucket="t/n")
+    assert records(server) == [{"row": "a", "timestamp": TIME, "n:v": 1.0}]
+
+
+def test_a_rejected_request_writes_nothing(server: Node, address: str) -> None:
+    line = f"a v=1 {SECONDS}\n".encode()
+    largest = line + b"#" * (BODY_MAX - len(line))
+    compressed = {"Content-Encoding": "gzip"}
+    assert post(address, largest + b"#") == 413
+    assert post(address, iter([largest, b"#"])) == 413
+    assert post(address, gzip.compress(largest + b"#"), compressed) == 413
+    assert post(address, gzip.compress(line)[:-4], compressed) == 400
+    assert post(address, line, {"Origin": "https://example.com"}) == 403
+    assert records(server) == []
+    assert post(address, gzip.compress(largest), compressed) == 204
+    assert len(records(server)) == 1
+
+
+def test_tokens_and_certificates_need_the_grant(start_node: Callable[..., Node], address: str, tmp_path: Path) -> None:
+    def cert(*args: str) -> None:
+        command = [str(BIN_DIR / "tidemark"), "cert", *args, "--dir", str(tmp_path)]
+        subprocess.run(command, check=True, capture_output=True, timeout=LIMIT, env=environment())
+
+    cert("ca", "--cluster", "test")
+    cert("node", "--region", "east", "--name", "node", "--host", address.split(":")[0])
+    cert("admin", "alice")
+    ca, admin = str(tmp_path / "ca.crt"), str(tmp_path / "admin-alice.crt")
+    node = start_node("--influx-listen", address, "--tls-ca", ca, "--tls-cert", tmp_path / "node.crt")
+    node.cli_args = ["--ca", ca, "--cert", admin]
+    wait_for("the catalog", lambda: cli(node, "table", "list", "--output", "json", check=False))
+    cli(node, "table", "create", "t", "--family", FAMILY)
+    writer, reader = (cli(node, "token", "create", name, "--grant", f"{name}:t").strip() for name in ["write", "read"])
+
+    url, line = f"https://{address}", f"denied v=1 {SECONDS}"
+    assert failure(url, line, ssl_ca_cert=ca)[0] == 401
+    assert failure(url, line, ssl_ca_cert=ca, token="wrong")[0] == 401
+    assert failure(url, line, ssl_ca_cert=ca, token=reader)[0] == 403
+    assert failure(url, line, ssl_ca_cert=ca, token=writer, bucket="missing")[0] == 403
+    write(url, f"by-token v=1 {SECONDS}", ssl_ca_cert=ca, token=writer)
+    write(url, f"by-cert v=1 {SECONDS}", ssl_ca_cert=ca, cert_file=admin, cert_key_file=admin[:-3] + "key")
+    cli(node, "token", "revoke", "write", "--yes")
+    assert failure(url, line, ssl_ca_cert=ca, token=writer)[0] == 401
+    stored = cli(node, "scan", "t")
+    assert "by-token" in stored and "by-cert" in stored and "denied" not in stored
+
+
+def test_the_example_of_the_guide(server: Node, address: str) -> None:
+    page = (REPOSITORY / "docs/operations/line-protocol.md").read_text()
+    script = page.split("```sh\n")[1].split("```")[0].replace("127.0.0.1:8086", address)
+    env = {**environment(), "TIDEMARK_ADDRESS": server.address, "HOME": str(server.directory), "no_proxy": "*"}
+    env["PATH"] = f"{BIN_DIR}:{env['PATH']}"
+    subprocess.run(["sh", "-ec", script], check=True, timeout=LIMIT, env=env)
+    assert [(record["row"], record["status"]) for record in records(server, "metrics")] == [("pump,id=7,site=oslo", "ok")]
