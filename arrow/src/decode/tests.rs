@@ -37,7 +37,10 @@ fn cells_of(batch: &RecordBatch, families: &Families, family: Option<&str>) -> R
     for index in 0..records.len() {
         let Record { row, timestamp } = records.get(index, &mut cells)?;
         for cell in &cells {
-            assert_eq!(cell.value.value_type(), families.types(cell.family)?.of(&cell.qualifier));
+            assert_eq!(
+                cell.value.value_type(),
+                families.types(cell.family)?.of(&cell.qualifier)
+            );
             let column = column_name(cell.family, &cell.qualifier);
             shown.push(format!("{}@{timestamp} {column}={}", excerpt(row), cell.value));
         }
@@ -70,7 +73,10 @@ fn nulls_are_no_cells_in_any_encoding() {
         ("a", array(Float32Array::from(vec![Some(9.0), Some(0.5), None, None]))),
         ("text", array(dictionary)),
         ("raw", array(empty)),
-        ("flag", array(BooleanArray::from(vec![Some(true), None, None, Some(false)]))),
+        (
+            "flag",
+            array(BooleanArray::from(vec![Some(true), None, None, Some(false)])),
+        ),
         ("nothing", array(NullArray::new(4))),
         (ROW, array(StringViewArray::from(vec!["w", "x", "y", "z"]))),
     ]);
@@ -115,11 +121,23 @@ fn timestamps_are_exact_microseconds_since_1970() {
         (array(TimestampSecondArray::from(vec![2])), Ok(2_000_000)),
         (array(zoned), Ok(2_000)),
         (array(TimestampNanosecondArray::from(vec![2_000])), Ok(2)),
-        (array(TimestampNanosecondArray::from(vec![2_001])), Err(Reason::TimestampInvalid)),
-        (array(TimestampSecondArray::from(vec![i64::MAX])), Err(Reason::TimestampInvalid)),
+        (
+            array(TimestampNanosecondArray::from(vec![2_001])),
+            Err(Reason::TimestampInvalid),
+        ),
+        (
+            array(TimestampSecondArray::from(vec![i64::MAX])),
+            Err(Reason::TimestampInvalid),
+        ),
         // In a packed batch this would ask for the server's time.
-        (array(TimestampMicrosecondArray::from(vec![-1])), Err(Reason::TimestampInvalid)),
-        (array(TimestampSecondArray::from(vec![None])), Err(Reason::RequestInvalid)),
+        (
+            array(TimestampMicrosecondArray::from(vec![-1])),
+            Err(Reason::TimestampInvalid),
+        ),
+        (
+            array(TimestampSecondArray::from(vec![None])),
+            Err(Reason::RequestInvalid),
+        ),
         (array(Int64Array::from(vec![2])), Err(Reason::TypeMismatch)),
     ] {
         let expected = expected.map(|micros: i64| vec![format!("r@{micros} m:a=1.0")]);
@@ -131,9 +149,18 @@ fn timestamps_are_exact_microseconds_since_1970() {
 fn the_name_of_a_field_decides_its_column() {
     let (one, two) = (families(&["m"]), families(&["m", "n"]));
     let plain = batch(vec![("a", floats(&[1.0])), (r"m:b\x21", floats(&[2.0]))]);
-    assert_eq!(cells_of(&plain, &two, Some("n")).unwrap(), ["r@0 n:a=1.0", "r@0 m:b!=2.0"]);
-    assert_eq!(cells_of(&plain, &two, None).unwrap_err().reason(), Reason::RequestInvalid);
-    assert_eq!(cells_of(&plain, &one, Some("n")).unwrap_err().reason(), Reason::FamilyNotFound);
+    assert_eq!(
+        cells_of(&plain, &two, Some("n")).unwrap(),
+        ["r@0 n:a=1.0", "r@0 m:b!=2.0"]
+    );
+    assert_eq!(
+        cells_of(&plain, &two, None).unwrap_err().reason(),
+        Reason::RequestInvalid
+    );
+    assert_eq!(
+        cells_of(&plain, &one, Some("n")).unwrap_err().reason(),
+        Reason::FamilyNotFound
+    );
 
     let mut fields = plain.schema().fields().to_vec();
     fields[0] = Arc::new(two.column("n", b"old").unwrap().field().with_name("new"));

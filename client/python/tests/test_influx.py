@@ -131,11 +131,12 @@ def test_tokens_and_certificates_need_the_grant(start_node: Callable[..., Node],
         command = [str(BIN_DIR / "tidemark"), "cert", *args, "--dir", str(tmp_path)]
         subprocess.run(command, check=True, capture_output=True, timeout=LIMIT, env=environment())
 
+    grpc = free_address(address.split(":")[0])
     cert("ca", "--cluster", "test")
     cert("node", "--region", "east", "--name", "node", "--host", address.split(":")[0])
     cert("admin", "alice")
     ca, admin = str(tmp_path / "ca.crt"), str(tmp_path / "admin-alice.crt")
-    node = start_node("--influx-listen", address, "--tls-ca", ca, "--tls-cert", tmp_path / "node.crt")
+    node = start_node("--influx-listen", address, "--tls-ca", ca, "--tls-cert", tmp_path / "node.crt", address=grpc)
     node.cli_args = ["--ca", ca, "--cert", admin]
     wait_for("the catalog", lambda: cli(node, "table", "list", "--output", "json", check=False))
     cli(node, "table", "create", "t", "--family", FAMILY)
@@ -160,4 +161,5 @@ def test_the_example_of_the_guide(server: Node, address: str) -> None:
     env = {**environment(), "TIDEMARK_ADDRESS": server.address, "HOME": str(server.directory), "no_proxy": "*"}
     env["PATH"] = f"{BIN_DIR}:{env['PATH']}"
     subprocess.run(["sh", "-ec", script], check=True, timeout=LIMIT, env=env)
-    assert [(record["row"], record["status"]) for record in records(server, "metrics")] == [("pump,id=7,site=oslo", "ok")]
+    [record] = records(server, "metrics")
+    assert (record["row"], record["pressure"], record["status"]) == ("pump,id=7,site=oslo", 2.5, "ok")
