@@ -63,7 +63,9 @@ type Batches = Box<dyn Iterator<Item = Result<RecordBatch>>>;
 pub struct Reader {
     fields: Vec<Field>,
     unsupported: Vec<String>,
+    /// The records that the footer counts, and those read so far.
     records: u64,
+    read: u64,
     batches: Batches,
     /// The current batch, in the types of [`Kind::data_type`].
     arrays: Vec<ArrayRef>,
@@ -131,6 +133,7 @@ impl Reader {
             fields,
             unsupported,
             records: u64::try_from(footer.file_metadata().num_rows()).map_err(ParquetError::unreadable)?,
+            read: 0,
             batches: batches(file, metadata, positions)?,
             arrays: Vec::new(),
         })
@@ -154,8 +157,15 @@ impl Reader {
     /// Reads the next batch, and returns its number of records: 0 at the end of the file.
     pub fn next_batch(&mut self) -> Result<usize> {
         let Some(batch) = self.batches.next().transpose()? else {
-            return Ok(0);
+            return match self.read == self.records {
+                true => Ok(0),
+                false => Err(ParquetError::unreadable(format!(
+                    "it has {} of {} records",
+                    self.read, self.records
+                ))),
+            };
         };
+        self.read += batch.num_rows() as u64;
         let strict = CastOptions {
             safe: false,
             ..CastOptions::default()

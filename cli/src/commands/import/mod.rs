@@ -79,8 +79,7 @@ Examples:
   tidemark import s3://lake/telemetry/ --table telemetry --create",
     after_help = "\
 In delimited text and Parquet, each record is one row at one time, and every other field is a column named NAME or \
-FAMILY:NAME. \
-Empty fields are skipped. The files that export and InfluxDB write are recognized, and so is gzip.
+FAMILY:NAME. Empty fields are skipped. The files that export and InfluxDB write are recognized, and so is gzip.
 
 What is unambiguous is detected. For the rest, the import stops before writing and names the flag to add. Every \
 reading is stored, or it is reported and the exit code is not 0. Importing a file again writes the same cells."

@@ -1,4 +1,4 @@
-//! Backs up to the S3 API of SeaweedFS, and restores from it.
+//! Backs up to the S3 API of SeaweedFS, and restores from it; exports Parquet to it, and imports that.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -140,5 +140,28 @@ async fn backups_are_created_verified_restored_and_pruned() -> Result<()> {
     );
     let left = cli.ok(&list).await?;
     ensure!(left.len() == 1 && left[0]["backup"] == full["backup"], "{left:?}");
+    parquet_round_trips(&cli).await
+}
+
+/// Shares the server of the backup test, which takes long to start.
+async fn parquet_round_trips(cli: &Cli) -> Result<()> {
+    let cells = cli.ok("scan t").await?;
+    for (copy, url, flags) in [
+        ("file", "s3://backups/lake/t.parquet", ""),
+        ("days", "s3://backups/lake/t", " --wide --partition-by day"),
+    ] {
+        let exported = cli.ok(&format!("export t --to {url}{flags}")).await?;
+        ensure!(exported[0]["cells"] == 2, "{exported:?}");
+        cli.ok(&format!("import {url} --table {copy} --create")).await?;
+        let imported = cli.ok(&format!("scan {copy}")).await?;
+        ensure!(imported == cells, "{imported:?}");
+        let denied = cli.run(&format!("import {url} --dry-run"), "wrong").await?;
+        ensure!(denied.status.code() == Some(3), "{denied:?}");
+    }
+    let again = cli.run("export t --to s3://backups/lake/t/", SECRET).await?;
+    ensure!(
+        String::from_utf8_lossy(&again.stderr).contains("not empty"),
+        "{again:?}"
+    );
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod aggregates;
 mod import;
+mod parquet;
 mod reads;
 mod retention;
 mod types;

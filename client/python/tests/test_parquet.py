@@ -1,0 +1,143 @@
+"""Other tools read what `tidemark export` writes, and `tidemark import` reads what they write."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import duckdb
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from conftest import BIN_DIR, LIMIT, Node, cli, environment
+
+READINGS = """\
+row,timestamp,temperature,starts,on,state,raw
+a,2024-02-29T23:59:59.999999Z,21.5,9007199254740993,true,idle,\\xff
+a,2024-03-01T00:00:00Z,22.5,,,,
+b,2024-03-01T12:00:00Z,-1,3,false,busy,x
+"""
+
+
+@pytest.fixture(scope="module")
+def source(node: Node) -> str:
+    family = "m:layout=series,type=float64,type.starts=int64,type.on=bool,type.state=string,type.raw=bytes"
+    cli(node, "table", "create", "source", "--family", family)
+    cli(node, "import", "-", "--table", "source", input=READINGS)
+    return "source"
+
+
+def cells(node: Node, table: str) -> list[tuple[object, ...]]:
+    records = map(json.loads, cli(node, "export", table, "--format", "jsonl").splitlines())
+    return sorted((cell["row"], cell["qualifier"], cell["timestamp"], cell["value"]) for cell in records)
+
+
+def failure(node: Node, *args: object) -> tuple[int, str]:
+    command = [str(BIN_DIR / "tidemark"), "--address", node.address, *map(str, args)]
+    env = {**environment(), "HOME": str(node.directory), "XDG_CONFIG_HOME": str(node.directory)}
+    done = subprocess.run(command, input="", capture_output=True, text=True, timeout=LIMIT, env=env)
+    return done.returncode, done.stderr
+
+
+def test_duckdb_reads_a_partitioned_export_with_the_right_types(node: Node, source: str, tmp_path: Path) -> None:
+    cli(node, "export", source, "--wide", "--partition-by", "day", "--to", tmp_path)
+    export = duckdb.sql(f"from '{tmp_path}/*/*.parquet'")
+    assert dict(zip(export.columns, map(str, export.types))) == {
+        "row": "VARCHAR",
+        "timestamp": "TIMESTAMP WITH TIME ZONE",
+        "on": "BOOLEAN",
+        "raw": "BLOB",
+        "starts": "BIGINT",
+        "state": "VARCHAR",
+        "temperature": "DOUBLE",
+        "date": "DATE",
+    }
+    fields = '"row", epoch_us("timestamp"), temperature, starts, "on", state, raw, date::text'
+    assert export.order('"timestamp"').select(fields).fetchall() == [
+        ("a", 1709251199999999, 21.5, 9007199254740993, True, "idle", b"\xff", "2024-02-29"),
+        ("a", 1709251200000000, 22.5, None, None, None, None, "2024-03-01"),
+        ("b", 1709294400000000, -1.0, 3, False, "busy", b"x", "2024-03-01"),
+    ]
+    assert len(pd.read_parquet(tmp_path)) == 3
+
+
+def test_a_long_export_survives_a_rewrite_by_duckdb(node: Node, source: str, tmp_path: Path) -> None:
+    cli(node, "export", source, "--to", tmp_path / "long.parquet")
+    duckdb.sql(f"copy (from '{tmp_path}/long.parquet') to '{tmp_path}/rewritten.parquet'")
+    cli(node, "import", tmp_path / "rewritten.parquet", "--table", "rewritten", "--create")
+    assert cells(node, "rewritten") == cells(node, source)
+
+
+def test_readers_fail_on_an_interrupted_export(node: Node, tmp_path: Path) -> None:
+    readings = "row,timestamp,m:v\na,2024-01-01T00:00:00Z,1\n\\xff,2024-01-02T00:00:00Z,2\n"
+    cli(node, "import", "-", "--table", "interrupted", "--create", input=readings)
+    assert failure(node, "export", "interrupted", "--partition-by", "day", "--to", tmp_path)[0] == 1
+    assert pq.read_table(tmp_path / "date=2024-01-01" / "part-00000.parquet").num_rows == 1
+    for pattern in ["**/*.parquet", "*/*.parquet", "date=2024-01-01/*"]:
+        with pytest.raises(duckdb.Error, match="INCOMPLETE"):
+            duckdb.sql(f"select count(*) from read_parquet('{tmp_path}/{pattern}')").fetchall()
+    with pytest.raises(pa.ArrowInvalid, match="INCOMPLETE"):
+        pd.read_parquet(tmp_path)
+
+
+@pytest.mark.parametrize("codec", ["snappy", "zstd", "gzip", "lz4"])
+def test_files_of_pandas_are_imported(node: Node, tmp_path: Path, codec: str) -> None:
+    frame = pd.DataFrame(
+        {
+            "id": pd.Series([7, 8], dtype="int16"),
+            "at": pd.to_datetime(["2024-07-01 12:00:00.25", "2024-01-01 12:00:00.00"]),
+            "level": pd.Series([1.5, None], dtype="float32"),
+            "count": pd.Series([None, 4], dtype="UInt64"),
+            "state": pd.Series(["007", "NA"], dtype="category"),
+            "nothing": [None, None],
+        }
+    ).set_axis([5, 3])
+    path = tmp_path / "frame.parquet"
+    frame.to_parquet(path, compression=codec, index=True)
+    flags = ["--row", "tank-{id}", "--timezone", "Europe/Berlin"]
+    assert "tank-7" in cli(node, "import", path, *flags, "--dry-run")
+    cli(node, "import", path, *flags, "--table", codec, "--create")
+    assert cells(node, codec) == [
+        ("tank-7", "level", "2024-07-01T10:00:00.25Z", 1.5),
+        ("tank-7", "state", "2024-07-01T10:00:00.25Z", "007"),
+        ("tank-8", "count", "2024-01-01T11:00:00Z", 4),
+        ("tank-8", "state", "2024-01-01T11:00:00Z", "NA"),
+    ]
+
+
+def test_partitions_give_row_keys_and_nested_fields_need_a_choice(node: Node, tmp_path: Path) -> None:
+    query = "select 'a/b' as site, 1709251200 as ts, 1.25::decimal(5, 2) as price, [1] as list"
+    duckdb.sql(f"copy ({query}) to '{tmp_path}/lake' (format parquet, partition_by (site))")
+    command: list[object] = ["import", tmp_path / "lake", "--table", "lake", "--create"]
+    for flag, value in [("--columns", "price"), ("--row", "{site}"), ("--time-unit", "s")]:
+        code, message = failure(node, *command)
+        assert code == 2 and flag in message, message
+        command += [flag, value]
+    cli(node, *command)
+    assert cells(node, "lake") == [("a/b", "price", "2024-03-01T00:00:00Z", 1.25)]
+
+
+def test_int96_times_are_instants(node: Node, tmp_path: Path) -> None:
+    table = pa.table({"at": pa.array([1709251200], pa.timestamp("s", "UTC")), "v": [1.0]})
+    pq.write_table(table, tmp_path / "spark.parquet", use_deprecated_int96_timestamps=True)
+    cli(node, "import", tmp_path / "spark.parquet", "--table", "int96", "--create", "--timezone", "Asia/Tokyo")
+    assert cells(node, "int96") == [("spark", "v", "2024-03-01T00:00:00Z", 1.0)]
+
+
+def test_bad_records_are_reported_and_an_import_resumes(node: Node, tmp_path: Path) -> None:
+    times = pa.array([1, None, 3, 3], pa.timestamp("s", "UTC"))
+    path = tmp_path / "bad.parquet"
+    pq.write_table(pa.table({"row": ["a"] * 4, "timestamp": times, "v": [1.0, 2.0, 3.0, 4.0]}), path)
+    command = ["import", tmp_path, "--table", "bad", "--create"]
+    code, message = failure(node, *command)
+    assert code == 5 and "record 2: the record has no time" in message, message
+    assert pq.read_table(tmp_path).num_rows == 4, "the checkpoint must not disturb readers"
+    code, message = failure(node, *command, "--resume", "--on-error", "skip")
+    assert code == 5 and "skipped 1 record" in message and "replaced 1 reading" in message, message
+    assert [cell[3] for cell in cells(node, "bad")] == [1.0, 4.0]
+
+    path.write_bytes(path.read_bytes()[:-10])
+    code, message = failure(node, *command, "--on-error", "skip")
+    assert code == 1 and "cannot read the file as Parquet" in message, message
