@@ -139,10 +139,19 @@ def test_writes_follow_the_owner_and_carry_the_highest_epoch(fake):
 
 def test_a_write_without_a_reachable_primary_names_it(fake):
     west = fake("west", owner="east", writable=False)
-    for address, reason in [({}, "NOT_PRIMARY"), ({"east": free_address()}, "REGION_NOT_SERVING")]:
+    for other, reason in [("north", "NOT_PRIMARY"), ("east", "REGION_NOT_SERVING")]:
         with pytest.raises(tidemark.TidemarkError, match="primary, east") as raised:
-            tidemark.connect({"west": west.address, **address}, timeout=0.2).table("t").write(DATA)
+            tidemark.connect({"west": west.address, other: free_address()}, timeout=0.2).table("t").write(DATA)
         assert raised.value.reason == reason
+
+
+@pytest.mark.parametrize("kind, reason", [("STORAGE_FULL", "DISK_FULL"), ("FAILED_PRECONDITION", "NOT_PRIMARY")])
+def test_the_only_region_explains_why_it_takes_no_writes(fake, kind, reason):
+    east = fake(writable=False)
+    east.on_put = fail(kind, reason)
+    with pytest.raises(tidemark.TidemarkError) as raised:
+        table(east).write(DATA)
+    assert (raised.value.reason, len(east.commands)) == (reason, 1)
 
 
 def test_a_write_from_a_generator_repeats_only_the_failed_request(fake, monkeypatch):

@@ -41,6 +41,10 @@ class Status:
     epoch: int
     owner: str | None
 
+    @property
+    def is_owner(self) -> bool:
+        return self.owner in (None, self.region)
+
 
 Survey = Mapping[Node, Status | TidemarkError]
 
@@ -54,15 +58,19 @@ def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None,
         found = ", ".join(f"{node.address} is in {s.cluster}/{s.region}" for node, s in statuses.items())
         message = f"{found}; give the addresses of one cluster, as {{region: [addresses]}}"
         raise TidemarkError(message, "FAILED_PRECONDITION", "WRONG_CLUSTER")
-    # A client with one region was pointed at it on purpose, and reads what it has.
-    pinned = len({node.region for node in survey}) == 1
-    usable = [node for node, status in statuses.items() if (status.writable if write else status.complete or pinned)]
+    usable = [node for node, status in statuses.items() if (status.writable if write else status.complete)]
+    if not usable and len({node.region for node in survey}) == 1:
+        # The user chose this region: read what it has, and let it explain why it rejects a write.
+        usable = list(statuses)
+    elif not usable and write:
+        usable = [node for node, status in statuses.items() if status.complete and status.is_owner]
     if not usable:
         raise _explain(survey, statuses, write)
 
-    def rank(node: Node) -> tuple[float, bool, bool, bool]:
-        status = statuses[node]
-        return avoided.get(node.region, 0), status.epoch < epoch, not status.writable, not status.complete
+    def rank(node: Node) -> tuple[float, bool, bool, bool, bool]:
+        s = statuses[node]
+        standby = not s.writable and not s.is_owner
+        return avoided.get(node.region, 0), s.epoch < epoch, standby, not s.writable, not s.complete
 
     best = min(usable, key=rank)
     return [node for node in usable if node.region == best.region]
@@ -85,10 +93,10 @@ def _explain(survey: Survey, statuses: Mapping[Node, Status], write: bool) -> Ti
     if not write:
         message = f"the copy in {newest.region} is incomplete, and no other region serves the table{others}; "
         return UnavailableError(message + "to read it anyway, connect to it alone", "UNAVAILABLE", "COPY_INCOMPLETE")
-    if newest.owner not in {None, newest.region, *(node.region for node in survey)}:
+    if not newest.is_owner and newest.owner not in {node.region for node in survey}:
         message = f"{newest.region} is a standby; give the client the addresses of the primary, {newest.owner}"
         return TidemarkError(message, "FAILED_PRECONDITION", "NOT_PRIMARY")
-    message = f"the primary, {newest.owner}, takes no writes{others}; if it is lost, run `tidemark dr failover`"
+    message = f"no region takes the writes{others}; the primary, {newest.owner}, may be lost: `tidemark dr status`"
     return UnavailableError(message, "UNAVAILABLE", "REGION_NOT_SERVING")
 
 
@@ -149,7 +157,8 @@ class Router:
                 return
             except TidemarkError as error:
                 self._surveys.pop(table or "", None)
-                if not isinstance(error, UnavailableError) and not (node and error.reason == "NOT_PRIMARY"):
+                moved = node and error.reason == "NOT_PRIMARY" and any(n.region != node.region for n in self.nodes)
+                if not isinstance(error, UnavailableError) and not moved:
                     raise
                 now = time.monotonic()
                 if position() != before:
