@@ -1,0 +1,72 @@
+//! Aggregates as record batches.
+
+use crate::common::{Cluster, Reader, descriptor, get, names, read, status};
+use anyhow::Result;
+use serde_json::{Value, json};
+use tidemark_client::RowMutation;
+use tidemark_harness::WorldOptions;
+use tonic::Code;
+
+const HOUR: i64 = 3_600_000_000;
+
+#[tokio::test]
+async fn groups_have_the_requested_functions_across_tablets() -> Result<()> {
+    let cluster = Cluster::start(WorldOptions::one(1)).await?;
+    cluster.create("t", &["b"]).await?;
+    let temps = [(1, 4.0), (2, 1.0), (3, f64::NAN), (4, 10.0), (5, 5.0), (23 * HOUR, 7.0)];
+    let a = temps.iter().fold(RowMutation::new("a"), |row, (at, temp)| row.put("m", "temp", *at, *temp));
+    let b = RowMutation::new("b").put("m", "temp", 9, 3.0).put("m", "note", 9, "ok");
+    cluster.client.table("t").mutate_rows(&[a, b]).await?;
+    let mut flight = cluster.flight(0)?;
+
+    let hourly = json!({"table": "t", "aggregate": {"every": "1h"}});
+    let schema = flight.get_schema(descriptor(&hourly)).await?;
+    assert_eq!(names(&schema).join(" "), "row timestamp column count sum mean min max first last");
+    let expected = json!([
+        ["a", 0, "temp", 4, 20.0, 5.0, 1.0, 10.0, 4.0, 5.0],
+        ["a", 23 * HOUR, "temp", 1, 7.0, 7.0, 7.0, 7.0, 7.0, 7.0],
+        ["b", 0, "note", 1, null, null, null, null, null, null],
+        ["b", 0, "temp", 1, 3.0, 3.0, 3.0, 3.0, 3.0, 3.0],
+    ]);
+    assert_eq!(read(&mut flight, &hourly).await?, expected);
+
+    let daily = json!({"every": "1d", "timezone": "+02:00", "by_row": false, "functions": ["sum"]});
+    let daily = json!({"table": "t", "columns": ["m:temp"], "aggregate": daily});
+    let expected = json!([[-2 * HOUR, "m:temp", 23.0], [22 * HOUR, "m:temp", 7.0]]);
+    assert_eq!(read(&mut flight, &daily).await?, expected);
+
+    let mut warm = json!({
+        "table": "t", "prefix": "a", "until": HOUR, "where": [{"op": ">", "value": 4}],
+        "aggregate": {"functions": ["max", "count"]},
+    });
+    assert_eq!(read(&mut flight, &warm).await?, json!([["a", "temp", 10.0, 2]]));
+    warm["where"][0]["column"] = "temp".into();
+    assert_eq!(status(read(&mut flight, &warm).await)?.code(), Code::InvalidArgument);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_aggregate_resumes_after_every_batch() -> Result<()> {
+    let cluster = Cluster::start(WorldOptions::one(1)).await?;
+    cluster.create("t", &["b"]).await?;
+    let row = |key| (0..3_000).fold(RowMutation::new(key), |row, at| row.put("m", "count", at, at));
+    cluster.client.table("t").mutate_rows(&[row("a"), row("b")]).await?;
+    let mut flight = cluster.flight(0)?;
+    let mut command = json!({"table": "t", "aggregate": {"every": "1us", "functions": ["sum"]}});
+    let groups = |key: &'static str| (0..3_000).map(move |at| json!([key, at, "count", f64::from(at)]));
+    let expected: Vec<Value> = groups("a").chain(groups("b")).collect();
+
+    let mut reader = Reader::open(&mut flight, &command).await?;
+    let (mut received, mut batches) = (0, 0);
+    while received < expected.len() {
+        let (records, position) = reader.next_records().await?;
+        assert_eq!(records, expected[received..received + records.len()]);
+        (received, batches) = (received + records.len(), batches + 1);
+        command["after"] = position;
+        assert_eq!(get(&mut flight, &command).await?, expected[received..]);
+    }
+    assert!(batches > 1);
+    command["after"] = json!({"row": "a"});
+    assert_eq!(status(get(&mut flight, &command).await)?.code(), Code::InvalidArgument);
+    Ok(())
+}
