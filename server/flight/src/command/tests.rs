@@ -66,6 +66,16 @@ fn key() -> impl Strategy<Value = Key> {
 
 proptest! {
     #[test]
+    fn damaged_commands_never_panic(at in any::<prop::sample::Index>(), damage in any::<Vec<u8>>(), cut in 0..4usize) {
+        let mut json = br#"{"table":"t","rows":[{"hex":"00ff"}],"since":"2026-01-01T00:00:00Z","until":5}"#.to_vec();
+        let at = at.index(json.len() - cut);
+        json.splice(at..at + cut, damage.iter().copied().take(cut + 1));
+        for bytes in [json, damage] {
+            let _ = Command::parse(&bytes).and_then(|command| command.ranges());
+        }
+    }
+
+    #[test]
     fn key_selections_intersect(
         (prefix, start, end) in (prop::option::of(key()), prop::option::of(key()), prop::option::of(key())),
         rows in prop::option::of(prop::collection::vec(key(), 0..6)),

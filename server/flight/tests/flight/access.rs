@@ -1,6 +1,6 @@
 //! INV-64 for Flight: every method as every kind of caller, over TLS.
 
-use crate::common::{Cluster, Reader, channel, descriptor, get, status, table_status};
+use crate::common::{Cluster, Reader, TIMEOUT, channel, descriptor, get, status, table_status};
 use crate::failures::write_large_rows;
 use anyhow::Result;
 use arrow_flight::error::FlightError;
@@ -8,6 +8,7 @@ use arrow_flight::{FlightClient, FlightData, FlightDescriptor, FlightInfo};
 use futures::{TryStreamExt, stream};
 use serde_json::json;
 use tidemark_client::Permission;
+use tidemark_harness::ready::wait_for;
 use tidemark_harness::{TlsFiles, WorldOptions};
 use tonic::Code;
 
@@ -25,12 +26,19 @@ const METHODS: [&str; 10] = [
 ];
 
 fn connect(cluster: &Cluster, tls: TlsFiles) -> Result<FlightClient> {
-    Ok(FlightClient::new(channel(&cluster.world.regions[0].addresses()[0], Some(tls))?))
+    Ok(FlightClient::new(channel(
+        &cluster.world.regions[0].addresses()[0],
+        Some(tls),
+    )?))
 }
 
 /// A client with a certificate, and this grant.
 async fn granted(cluster: &Cluster, name: &str, permission: Permission, table: Option<&str>) -> Result<FlightClient> {
-    cluster.client.admin().grant(&format!("cert:{name}"), &[permission], table).await?;
+    cluster
+        .client
+        .admin()
+        .grant(&format!("cert:{name}"), &[permission], table)
+        .await?;
     connect(cluster, cluster.world.certs()?.client(name)?)
 }
 
@@ -79,11 +87,23 @@ async fn every_method_allows_exactly_the_expected_callers() -> Result<()> {
     assert!(!format!("{missing:?}").contains("secrets"), "{missing:?}");
 
     let callers = [
-        ("anonymous", connect(&cluster, certs.anonymous())?, METHODS[..0].to_vec()),
-        ("no grant", connect(&cluster, certs.client("nobody")?)?, METHODS[..4].to_vec()),
+        (
+            "anonymous",
+            connect(&cluster, certs.anonymous())?,
+            METHODS[..0].to_vec(),
+        ),
+        (
+            "no grant",
+            connect(&cluster, certs.client("nobody")?)?,
+            METHODS[..4].to_vec(),
+        ),
         ("peer", connect(&cluster, certs.node("west")?)?, METHODS[..4].to_vec()),
         ("other table", misspelt, METHODS[..5].to_vec()),
-        ("monitor", granted(&cluster, "monitor", Permission::Monitor, None).await?, METHODS[..6].to_vec()),
+        (
+            "monitor",
+            granted(&cluster, "monitor", Permission::Monitor, None).await?,
+            METHODS[..6].to_vec(),
+        ),
         ("reader", bearer, METHODS[..9].to_vec()),
         ("writer", writer, [&METHODS[..6], &METHODS[9..]].concat()),
         ("admin", cluster.flight(0)?, METHODS.to_vec()),
@@ -91,7 +111,11 @@ async fn every_method_allows_exactly_the_expected_callers() -> Result<()> {
     for (caller, mut flight, allowed) in callers {
         for method in METHODS {
             let result = call(&mut flight, method).await;
-            let code = if result.is_ok() { Code::Ok } else { status(result)?.code() };
+            let code = if result.is_ok() {
+                Code::Ok
+            } else {
+                status(result)?.code()
+            };
             let expected: &[Code] = match (allowed.contains(&method), method) {
                 (true, "Handshake" | "PollFlightInfo" | "DoExchange") => &[Code::Unimplemented],
                 // The stream has no schema.
@@ -115,12 +139,19 @@ async fn a_revocation_ends_an_open_stream() -> Result<()> {
     let mut flight = granted(&cluster, "reader", Permission::Read, Some("t")).await?;
     let mut reader = Reader::open(&mut flight, &json!({"table": "t"})).await?;
     reader.next_records().await?;
-    cluster.client.admin().revoke("cert:reader", &[Permission::Read], Some("t")).await?;
-    let audit = cluster.world.regions[0].nodes[0].log_path();
-    tidemark_harness::ready::wait_for("the end of the stream", crate::common::TIMEOUT, || async {
-        Ok(std::fs::read_to_string(&audit)?.contains("ACCESS_REVOKED").then_some(()))
+    cluster
+        .client
+        .admin()
+        .revoke("cert:reader", &[Permission::Read], Some("t"))
+        .await?;
+    let audit = cluster.world.regions[0].nodes[0].data_dir().join("audit.log");
+    wait_for("the end of the stream", TIMEOUT, || async {
+        Ok(std::fs::read_to_string(&audit)?
+            .contains("ACCESS_REVOKED")
+            .then_some(()))
     })
     .await?;
-    assert!(reader.rest().await.is_err());
+    let ended = status(reader.rest().await)?;
+    assert!(ended.message().contains("the stream was ended"), "{ended}");
     Ok(())
 }

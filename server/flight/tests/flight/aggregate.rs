@@ -14,14 +14,19 @@ async fn groups_have_the_requested_functions_across_tablets() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &["b"]).await?;
     let temps = [(1, 4.0), (2, 1.0), (3, f64::NAN), (4, 10.0), (5, 5.0), (23 * HOUR, 7.0)];
-    let a = temps.iter().fold(RowMutation::new("a"), |row, (at, temp)| row.put("m", "temp", *at, *temp));
+    let a = temps.iter().fold(RowMutation::new("a"), |row, (at, temp)| {
+        row.put("m", "temp", *at, *temp)
+    });
     let b = RowMutation::new("b").put("m", "temp", 9, 3.0).put("m", "note", 9, "ok");
     cluster.client.table("t").mutate_rows(&[a, b]).await?;
     let mut flight = cluster.flight(0)?;
 
     let hourly = json!({"table": "t", "aggregate": {"every": "1h"}});
     let schema = flight.get_schema(descriptor(&hourly)).await?;
-    assert_eq!(names(&schema).join(" "), "row timestamp column count sum mean min max first last");
+    assert_eq!(
+        names(&schema).join(" "),
+        "row timestamp column count sum mean min max first last"
+    );
     let expected = json!([
         ["a", 0, "temp", 4, 20.0, 5.0, 1.0, 10.0, 4.0, 5.0],
         ["a", 23 * HOUR, "temp", 1, 7.0, 7.0, 7.0, 7.0, 7.0, 7.0],

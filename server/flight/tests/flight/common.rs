@@ -42,7 +42,10 @@ impl Cluster {
     /// Creates a table with the family `m`, whose columns are floats except `count` (int64) and `note` (string).
     pub async fn create(&self, table: &str, split_at: &[&str]) -> Result<()> {
         let mut family = Family::typed("m", ValueType::Float64);
-        family.types = family.types.with("count", ValueType::Int64).with("note", ValueType::String);
+        family.types = family
+            .types
+            .with("count", ValueType::Int64)
+            .with("note", ValueType::String);
         let mut spec = TableSpec::new(table, [family]);
         spec.split_at = split_at.iter().map(|key| key.as_bytes().to_vec()).collect();
         self.client.admin().create_table(spec).await?;
@@ -52,7 +55,10 @@ impl Cluster {
     /// A client of the node at this index in the first region; an administrator if the region is secure.
     pub fn flight(&self, node: usize) -> Result<FlightClient> {
         let tls = self.world.certs().ok().map(|certs| certs.admin());
-        Ok(FlightClient::new(channel(&self.world.regions[0].addresses()[node], tls)?))
+        Ok(FlightClient::new(channel(
+            &self.world.regions[0].addresses()[node],
+            tls,
+        )?))
     }
 }
 
@@ -62,7 +68,9 @@ pub fn channel(address: &str, tls: Option<TlsFiles>) -> Result<Channel> {
     let mut dialer = Dialer::system();
     if let Some(files) = tls {
         let (cluster, region) = (Some(SECURE_CLUSTER.to_owned()), None);
-        dialer = dialer.with_tls(Tls::load(files)?).expecting(ExpectedServer { cluster, region });
+        dialer = dialer
+            .with_tls(Tls::load(files)?)
+            .expecting(ExpectedServer { cluster, region });
     }
     Ok(dialer.channel(&endpoint))
 }
@@ -77,8 +85,13 @@ pub fn ticket(command: &Value) -> Ticket {
 
 /// The tickets of a flight, as JSON.
 pub fn tickets(info: &FlightInfo) -> Result<Vec<Value>> {
-    let tickets = info.endpoint.iter().map(|endpoint| endpoint.ticket.as_ref().context("no ticket"));
-    tickets.map(|ticket| Ok(serde_json::from_slice(&ticket?.ticket)?)).collect()
+    let tickets = info
+        .endpoint
+        .iter()
+        .map(|endpoint| endpoint.ticket.as_ref().context("no ticket"));
+    tickets
+        .map(|ticket| Ok(serde_json::from_slice(&ticket?.ticket)?))
+        .collect()
 }
 
 pub fn names(schema: &Schema) -> Vec<&str> {

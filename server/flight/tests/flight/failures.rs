@@ -32,7 +32,9 @@ fn keys(records: &[Value]) -> Vec<&str> {
 async fn last_leader(cluster: &Cluster) -> Result<usize> {
     wait_for("a leader", TIMEOUT, || async {
         let tablets = cluster.client.admin().cluster_status(true).await?.tablets;
-        let last = tablets.iter().find(|tablet| tablet.table == "t" && tablet.range.end.is_none());
+        let last = tablets
+            .iter()
+            .find(|tablet| tablet.table == "t" && tablet.range.end.is_none());
         Ok((last.context("no tablet")?.leader as usize).checked_sub(1))
     })
     .await
@@ -62,7 +64,10 @@ async fn a_stream_and_its_ticket_survive_a_split_and_the_loss_of_the_leader() ->
 
     ticket["after"] = position;
     let other = (leader + 2) % 3;
-    assert_eq!(keys(&get(&mut cluster.flight(other)?, &ticket).await?), expected[first..]);
+    assert_eq!(
+        keys(&get(&mut cluster.flight(other)?, &ticket).await?),
+        expected[first..]
+    );
 
     // Without a quorum there are keepalives that repeat the position, and then an error instead of a short result.
     cluster.world.regions[0].nodes[other].kill()?;

@@ -30,8 +30,13 @@ async fn fleet() -> Result<(Cluster, FlightClient)> {
 #[tokio::test]
 async fn a_flight_has_exactly_the_selected_columns_and_one_endpoint_per_tablet() -> Result<()> {
     let (cluster, mut flight) = fleet().await?;
-    let info = flight.get_flight_info(FlightDescriptor::new_path(vec!["t".into()])).await?;
-    assert_eq!(names(&info.clone().try_decode_schema()?), ["row", "timestamp", "rare", "temp"]);
+    let info = flight
+        .get_flight_info(FlightDescriptor::new_path(vec!["t".into()]))
+        .await?;
+    assert_eq!(
+        names(&info.clone().try_decode_schema()?),
+        ["row", "timestamp", "rare", "temp"]
+    );
     let mut counts = Vec::new();
     for ticket in tickets(&info)? {
         counts.push(get(&mut flight, &ticket).await?.len());
@@ -44,8 +49,14 @@ async fn a_flight_has_exactly_the_selected_columns_and_one_endpoint_per_tablet()
         (json!({"table": "t", "until": 20}), &["temp"][..]),
         (json!({"table": "t", "prefix": "d0"}), &["temp"]),
         (json!({"table": "t", "prefix": "e"}), &[]),
-        (json!({"table": "t", "columns": ["m:temp", "absent"]}), &["m:temp", "absent"]),
-        (json!({"table": "t", "columns": ["m:temp"], "families": ["m", "_own"]}), &["m:temp", "_own:x", "rare"]),
+        (
+            json!({"table": "t", "columns": ["m:temp", "absent"]}),
+            &["m:temp", "absent"],
+        ),
+        (
+            json!({"table": "t", "columns": ["m:temp"], "families": ["m", "_own"]}),
+            &["m:temp", "_own:x", "rare"],
+        ),
     ] {
         let schema = flight.get_schema(descriptor(&command)).await?;
         assert_eq!(&names(&schema)[2..], fields, "{command}");
@@ -53,7 +64,11 @@ async fn a_flight_has_exactly_the_selected_columns_and_one_endpoint_per_tablet()
 
     let some = json!({"table": "t", "rows": ["d149", "d001", "d060", "d149"], "start": "d002"});
     assert_eq!(flight.get_flight_info(descriptor(&some)).await?.endpoint.len(), 2);
-    let expected = json!([["d060", 10, null, 60.0], ["d149", 10, null, 149.0], ["d149", 20, 0.5, null]]);
+    let expected = json!([
+        ["d060", 10, null, 60.0],
+        ["d149", 10, null, 149.0],
+        ["d149", 20, 0.5, null]
+    ]);
     assert_eq!(read(&mut flight, &some).await?, expected);
     assert_eq!(Value::from(get(&mut flight, &some).await?), expected);
     for nothing in [
@@ -100,9 +115,18 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
         (json!({"table": "t"}), ["QUALIFIERS_TOO_MANY", "long form"]),
         (json!({"table": "u"}), ["TABLE_NOT_FOUND", "ListFlights"]),
         (json!({"table": "t", "prefx": "d"}), ["REQUEST_INVALID", "`prefix`"]),
-        (json!({"table": "t", "families": ["n"], "form": "long"}), ["FAMILY_NOT_FOUND", "tidemark table"]),
-        (json!({"table": "t", "since": 2, "until": 1, "form": "long"}), ["RANGE_INVERTED", "swap"]),
-        (json!({"table": "t", "aggregate": {"every": "often"}}), ["BUCKET_INVALID", "15m"]),
+        (
+            json!({"table": "t", "families": ["n"], "form": "long"}),
+            ["FAMILY_NOT_FOUND", "tidemark table"],
+        ),
+        (
+            json!({"table": "t", "since": 2, "until": 1, "form": "long"}),
+            ["RANGE_INVERTED", "swap"],
+        ),
+        (
+            json!({"table": "t", "aggregate": {"every": "often"}}),
+            ["BUCKET_INVALID", "15m"],
+        ),
     ] {
         let planning = status(flight.get_flight_info(descriptor(&command)).await)?;
         for status in [planning, status(get(&mut flight, &command).await)?] {
@@ -110,11 +134,20 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
         }
     }
 
-    let old = tickets(&flight.get_flight_info(descriptor(&json!({"table": "t", "prefix": "d"}))).await?)?;
+    let old = tickets(
+        &flight
+            .get_flight_info(descriptor(&json!({"table": "t", "prefix": "d"})))
+            .await?,
+    )?;
     let admin = cluster.client.admin();
     admin.drop_table("t").await?;
-    admin.create_table(TableSpec::new("t", [Family::typed("m", ValueType::Int64)])).await?;
-    assert_eq!(status(get(&mut flight, &old[0]).await)?.code(), Code::FailedPrecondition);
+    admin
+        .create_table(TableSpec::new("t", [Family::typed("m", ValueType::Int64)]))
+        .await?;
+    assert_eq!(
+        status(get(&mut flight, &old[0]).await)?.code(),
+        Code::FailedPrecondition
+    );
     Ok(())
 }
 
@@ -141,7 +174,11 @@ async fn a_ticket_works_in_a_standby_region_whose_status_says_that_it_takes_no_w
     let admin = cluster.client.admin();
     admin.enable_replication("t", "west").await?;
     wait_for("the change of mode", TIMEOUT, || async {
-        Ok(Some(admin.set_mode("t", tidemark_client::ReplicationMode::ActivePassive).await?))
+        Ok(Some(
+            admin
+                .set_mode("t", tidemark_client::ReplicationMode::ActivePassive)
+                .await?,
+        ))
     })
     .await?;
     let west = channel(&regions[1].addresses()[0], None)?;
@@ -157,6 +194,9 @@ async fn a_ticket_works_in_a_standby_region_whose_status_says_that_it_takes_no_w
     })
     .await?;
     let issued = tickets(&east.get_flight_info(descriptor(&json!({"table": "t"}))).await?)?;
-    assert_eq!(get(&mut FlightClient::new(west), &issued[1]).await?, [json!(["z", 1, 1.5])]);
+    assert_eq!(
+        get(&mut FlightClient::new(west), &issued[1]).await?,
+        [json!(["z", 1, 1.5])]
+    );
     Ok(())
 }

@@ -1,0 +1,8 @@
+//! Tests of the Flight service, most of them against real `tidemarkd` processes.
+
+mod access;
+mod aggregate;
+mod common;
+mod failures;
+mod info;
+mod pages;
