@@ -1,1 +1,33 @@
-//! Ingests Kafka topics into Tidemark.
+//! Ingests Kafka topics into Tidemark (ADR 57). docs/operations/kafka.md describes its use.
+//!
+//! ```text
+//! poll ─▶ map ─▶ chunk ─▶ Writer ─▶ dead letters ─▶ wait for the peers ─▶ commit
+//! ```
+//! One thread polls, maps and commits, and tasks wait for the results. A *run* is one membership in the consumer group
+//! with one destination. Any failure ends it, and the next run starts at the committed offsets.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `arguments`, `properties` | The command line, and the settings of librdkafka |
+//! | `service` | Starts runs until the process is stopped |
+//! | `destination` | The region and table that take the writes, and changes to them |
+//! | `consumer` | The poll loop and the callbacks of librdkafka |
+//! | `pipeline` | The messages of a run, from the poll to the commit |
+//! | `chunk`, `dead_letters` | Maps and writes messages, and sets aside those that cannot be stored |
+//! | `ledger` | Decides which offsets may be committed |
+//! | `failure`, `metrics` | Why a run ends, and what is exported |
+
+mod arguments;
+mod chunk;
+mod consumer;
+mod dead_letters;
+mod destination;
+mod failure;
+mod ledger;
+mod metrics;
+mod pipeline;
+mod properties;
+mod service;
+
+pub use arguments::Arguments;
+pub use service::serve;

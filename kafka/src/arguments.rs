@@ -1,0 +1,171 @@
+//! The command line.
+
+use anyhow::{Result, bail, ensure};
+use clap::{Args, Parser, ValueEnum};
+use std::path::PathBuf;
+use tidemark_client::{ClientOptions, RegionEndpoints, TlsFiles};
+use tidemark_mapping::MessageFormat;
+
+const HELP_TEMPLATE: &str = "{about}
+
+Examples:
+  tidemark-kafka --brokers kafka:9092 --topic readings --group tidemark --table telemetry --row '{device}' \\
+      --dead-letter-topic readings-rejected --address east:7311 --region-addresses west:7311
+  tidemark-kafka --brokers kafka:9093 --kafka-config sasl.properties --topic metrics --group tidemark \\
+      --table metrics --format line-protocol --commit local
+
+{usage-heading} {usage}
+
+{all-args}";
+
+/// Ingests Kafka topics into a Tidemark table
+#[derive(Parser)]
+#[command(name = "tidemark-kafka", version, about, long_about = None, help_template = HELP_TEMPLATE)]
+pub struct Arguments {
+    /// Comma-separated addresses (host:port) of Kafka brokers
+    #[arg(long, value_name = "ADDRESSES")]
+    pub(crate) brokers: String,
+    /// Topic to read; can be repeated
+    #[arg(long = "topic", value_name = "TOPIC", required = true, value_parser = topic_name)]
+    pub(crate) topics: Vec<String>,
+    /// Consumer group; its members share the partitions and must have the same flags
+    #[arg(long)]
+    pub(crate) group: String,
+    /// Table to write to
+    #[arg(long)]
+    pub(crate) table: String,
+    /// Format of the messages
+    #[arg(long, value_enum, default_value = "json")]
+    pub(crate) format: MessageFormat,
+    /// Existing topic for messages that cannot be stored; without it, such a message stops the process
+    #[arg(long, value_name = "TOPIC", value_parser = topic_name)]
+    pub(crate) dead_letter_topic: Option<String>,
+    /// When to commit a message's offset
+    #[arg(long, value_enum, default_value = "peer")]
+    pub(crate) commit: Commit,
+    /// File with a librdkafka property (KEY=VALUE) on each line, for example for TLS and SASL
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kafka_config: Option<PathBuf>,
+    /// librdkafka property, which overrides the file; can be repeated
+    #[arg(short = 'X', value_name = "KEY=VALUE")]
+    pub(crate) properties: Vec<String>,
+    /// Address (host:port) at which to serve /metrics, without TLS or authentication
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) metrics_listen: Option<String>,
+    #[command(flatten)]
+    pub(crate) mapping: tidemark_mapping::Options,
+    #[command(flatten, next_help_heading = "Connection options")]
+    pub(crate) connection: Connection,
+}
+
+/// When an offset is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Commit {
+    /// Once every peer region has the readings, so that the loss of a region loses none
+    Peer,
+    /// Once one region has them on disk
+    Local,
+}
+
+#[derive(Args)]
+#[command(about = None, long_about = None)]
+pub(crate) struct Connection {
+    /// Comma-separated addresses (host:port) of any nodes of the region
+    #[arg(
+        long,
+        env = "TIDEMARK_ADDRESS",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:7311"
+    )]
+    address: Vec<String>,
+    /// Comma-separated addresses of a second region, for failover
+    #[arg(long, env = "TIDEMARK_REGION_ADDRESSES", value_delimiter = ',')]
+    region_addresses: Vec<String>,
+    /// Use only --address, because it is a load balancer or a forwarded port and the nodes are unreachable
+    #[arg(long)]
+    load_balanced: bool,
+    /// Name of the cluster that the servers must belong to
+    #[arg(long, env = "TIDEMARK_CLUSTER", value_name = "NAME")]
+    cluster: Option<String>,
+    /// Name of the region at --address and, after a comma, of the one at --region-addresses
+    #[arg(long, env = "TIDEMARK_EXPECT_REGION", value_name = "NAME", value_delimiter = ',')]
+    expect_region: Vec<String>,
+    /// CA certificate that the servers' certificates are signed with; turns on TLS
+    #[arg(long, env = "TIDEMARK_CA", value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Client certificate to authenticate with
+    #[arg(long, env = "TIDEMARK_CERT", value_name = "FILE", requires = "ca")]
+    cert: Option<PathBuf>,
+    /// Its private key [default: the certificate's path with .key]
+    #[arg(
+        long,
+        env = "TIDEMARK_KEY",
+        hide_env_values = true,
+        value_name = "FILE",
+        requires = "cert"
+    )]
+    key: Option<PathBuf>,
+    /// File with an API token or JWT to authenticate with; or put the token in TIDEMARK_TOKEN
+    #[arg(long, env = "TIDEMARK_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+impl Connection {
+    pub(crate) fn options(&self) -> Result<ClientOptions> {
+        let paths = [&self.ca, &self.cert, &self.key, &self.token_file];
+        ensure!(
+            !paths
+                .into_iter()
+                .flatten()
+                .any(|path| tidemark_tls::is_file_contents(path)),
+            "the contents of a key or certificate were given in place of its path; give the file's path"
+        );
+        let mut options = ClientOptions::builder().load_balanced(self.load_balanced);
+        let mut names = self.expect_region.iter().cloned();
+        for addresses in [&self.address, &self.region_addresses] {
+            if !addresses.is_empty() {
+                let (name, addresses) = (names.next(), addresses.clone());
+                options = options.endpoints(RegionEndpoints { name, addresses });
+            }
+        }
+        ensure!(
+            names.next().is_none(),
+            "--expect-region names too many regions; give one name for --address, and one for --region-addresses"
+        );
+        if let Some(cluster) = &self.cluster {
+            options = options.cluster(cluster);
+        }
+        if let Some(ca) = self.ca.clone() {
+            let (cert, key) = (self.cert.clone(), self.key.clone());
+            options = options.tls(TlsFiles { ca, cert, key });
+        }
+        let token = std::env::var("TIDEMARK_TOKEN").ok().filter(|token| !token.is_empty());
+        options = match (&self.token_file, token) {
+            (Some(_), Some(_)) => bail!("both a token file and TIDEMARK_TOKEN are given; remove one"),
+            (Some(path), None) => options.token_file(path),
+            (None, Some(token)) => options.token(token),
+            (None, None) => options,
+        };
+        Ok(options.build()?)
+    }
+}
+
+/// librdkafka would take a pattern too, which could match the dead-letter topic.
+fn topic_name(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    match !text.is_empty() && text.chars().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("give the name of one topic, which consists of letters, digits, '.', '_' and '-'"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn the_flags_do_not_collide_with_those_of_the_mapping() {
+        Arguments::command().debug_assert();
+    }
+}

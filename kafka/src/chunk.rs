@@ -1,0 +1,170 @@
+//! Consecutive messages that are mapped, written and accounted for together.
+
+use crate::dead_letters::DeadLetters;
+use crate::destination::moved_to;
+use crate::failure::{Failure, is_bad_reading};
+use crate::metrics::Metrics;
+use rdkafka::Message;
+use rdkafka::message::OwnedMessage;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidemark_client::{RowMutation, WriteTicket, Writer};
+use tidemark_mapping::{Defaults, Mapper, Point};
+
+/// The size at which a chunk is written without waiting for more messages.
+const FULL_BYTES: usize = 256 << 10;
+/// The memory of a message or a row beyond its contents.
+const OVERHEAD_BYTES: usize = 160;
+/// The longest cause of a dead letter, in characters.
+const CAUSE_CHARS_MAX: usize = 1_000;
+
+/// What the chunks of a run share.
+pub(crate) struct Outputs {
+    pub(crate) region: String,
+    pub(crate) dead_letters: Option<DeadLetters>,
+    pub(crate) metrics: Arc<Metrics>,
+}
+
+/// Where a row comes from.
+struct Source {
+    /// The index in the chunk.
+    message: usize,
+    line: u64,
+    cells: usize,
+}
+
+/// The bad readings of one message.
+struct Rejection {
+    line: u64,
+    cause: String,
+    count: u64,
+}
+
+/// By the message's index in the chunk.
+#[derive(Default)]
+struct Rejections(BTreeMap<usize, Rejection>);
+
+impl Rejections {
+    fn add(&mut self, message: usize, line: u64, cause: &str) {
+        let first = || Rejection {
+            line,
+            cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
+            count: 0,
+        };
+        self.0.entry(message).or_insert_with(first).count += 1;
+    }
+}
+
+/// Mapped messages. They are kept until they are written, because a server may still reject a reading.
+#[derive(Default)]
+pub(crate) struct Chunk {
+    messages: Vec<OwnedMessage>,
+    rows: Vec<(Source, RowMutation)>,
+    rejections: Rejections,
+    bytes: usize,
+}
+
+impl Chunk {
+    /// Maps a message. One without a value, such as a tombstone, has no readings.
+    pub(crate) fn push(&mut self, mapper: &mut Mapper, message: OwnedMessage, header_bytes: usize) {
+        let (at, key, payload) = (
+            self.messages.len(),
+            message.key(),
+            message.payload().unwrap_or_default(),
+        );
+        self.bytes += OVERHEAD_BYTES + header_bytes + payload.len() + key.map_or(0, <[u8]>::len);
+        let time_micros = message.timestamp().to_millis().map(|ms| ms.saturating_mul(1_000));
+        if !payload.is_empty() {
+            mapper.map(payload, Defaults { time_micros, key }, |point| match point {
+                Ok(point) => {
+                    let source = Source {
+                        message: at,
+                        line: point.line,
+                        cells: point.cells.len(),
+                    };
+                    let row = mutation(&point);
+                    self.bytes += OVERHEAD_BYTES + row.bytes_len();
+                    self.rows.push((source, row));
+                }
+                Err(rejected) => self.rejections.add(at, rejected.line, &rejected.cause),
+            });
+        }
+        self.messages.push(message);
+    }
+
+    /// The approximate memory in use; 0 only without messages.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes >= FULL_BYTES
+    }
+
+    /// Queues the rows in order. Waits while the writer's buffer is full.
+    pub(crate) async fn write(self, writer: &Writer) -> Result<QueuedChunk, Failure> {
+        let mut tickets = Vec::with_capacity(self.rows.len());
+        for (source, row) in self.rows {
+            tickets.push((source, writer.write(row).await?));
+        }
+        Ok(QueuedChunk {
+            messages: self.messages,
+            tickets,
+            rejections: self.rejections,
+        })
+    }
+}
+
+fn mutation(point: &Point<'_>) -> RowMutation {
+    let bytes = point.cells.iter().map(|cell| cell.qualifier.len() + 8).sum();
+    let mut row = RowMutation::with_capacity(point.row, point.cells.len(), bytes);
+    for cell in point.cells {
+        row = row.put(cell.family, cell.qualifier, point.timestamp, cell.value.clone());
+    }
+    row
+}
+
+/// A chunk whose rows the writer has accepted.
+pub(crate) struct QueuedChunk {
+    messages: Vec<OwnedMessage>,
+    tickets: Vec<(Source, WriteTicket)>,
+    rejections: Rejections,
+}
+
+impl QueuedChunk {
+    /// Succeeds once each reading is durable in the run's region, or its message is in the dead-letter topic (INV-85).
+    pub(crate) async fn complete(mut self, outputs: Arc<Outputs>) -> Result<(), Failure> {
+        let mut cells = 0;
+        for (source, ticket) in self.tickets {
+            match ticket.await {
+                Ok(written) if written.region == outputs.region => cells += source.cells as u64,
+                Ok(written) => return Err(moved_to(&written.region)),
+                Err(error) if is_bad_reading(error.reason()) => {
+                    let cause = format!("{}: {}", error.reason(), error.message());
+                    self.rejections.add(source.message, source.line, &cause);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        outputs.metrics.cells.inc_by(cells);
+        let mut letters = Vec::new();
+        for (at, Rejection { line, cause, count }) in self.rejections.0 {
+            let cause = match count {
+                1 => format!("line {line}: {cause}"),
+                _ => format!("line {line}: {cause} (and {} more)", count - 1),
+            };
+            letters.push((&self.messages[at], cause));
+        }
+        match (&outputs.dead_letters, letters.first()) {
+            (_, None) => Ok(()),
+            (Some(dead_letters), Some(_)) => dead_letters.send(&letters).await,
+            (None, Some((message, cause))) => Err(Failure::Fatal(format!(
+                "the message at offset {} of topic {}, partition {}, cannot be stored: {cause}; correct the mapping \
+                 options, or add --dead-letter-topic",
+                message.offset(),
+                message.topic(),
+                message.partition()
+            ))),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! The poll loop of a run, and the callbacks of librdkafka, which are called from within a poll.
+
+use crate::failure::Failure;
+use crate::metrics::Metrics;
+use crate::pipeline::Pipeline;
+use parking_lot::Mutex;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::{ClientConfig, ClientContext, Statistics, TopicPartitionList};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a message waits for its chunk to fill, and how often results are collected.
+const TICK: Duration = Duration::from_millis(25);
+
+/// Reads the topics until `outcome` returns something or the pipeline fails, and leaves the group.
+pub(crate) fn consume(
+    config: &ClientConfig,
+    topics: &[String],
+    pipeline: Pipeline,
+    metrics: Arc<Metrics>,
+    outcome: impl FnMut() -> Option<Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let member = Member {
+        state: Mutex::new(State::Running(Box::new(pipeline))),
+        metrics,
+    };
+    let consumer: BaseConsumer<Member> = config
+        .create_with_context(member)
+        .map_err(|error| Failure::Setup(format!("cannot create the Kafka consumer: {error}")))?;
+    let member = consumer.context();
+    let result = poll(&consumer, topics, outcome);
+    member.end(result.err());
+    let state = std::mem::replace(&mut *member.state.lock(), State::Ended(None));
+    match state {
+        State::Ended(Some(failure)) => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+fn poll(
+    consumer: &BaseConsumer<Member>,
+    topics: &[String],
+    mut outcome: impl FnMut() -> Option<Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
+    let subscribed = consumer.subscribe(&topics);
+    subscribed.map_err(|error| Failure::Setup(error.to_string()))?;
+    let member = consumer.context();
+    let mut tick_at = Instant::now();
+    loop {
+        match consumer.poll(TICK) {
+            Some(Ok(message)) => member.with_pipeline(|pipeline| pipeline.push(&message)),
+            // librdkafka skips a batch that it cannot decode, so reading on would commit past it (INV-85).
+            Some(Err(error)) if !is_about_connection(&error) => {
+                let cause = format!("cannot read from Kafka: {error}; check the topics and this client's permissions");
+                return Err(Failure::Transient(cause));
+            }
+            Some(Err(_)) | None => {}
+        }
+        if Instant::now() < tick_at {
+            continue;
+        }
+        if let Some(outcome) = outcome() {
+            outcome?;
+            member.with_pipeline(|pipeline| pipeline.drain(consumer));
+            return Ok(());
+        }
+        member.with_pipeline(|pipeline| pipeline.advance(consumer));
+        if matches!(*member.state.lock(), State::Ended(_)) {
+            return Ok(());
+        }
+        tick_at = Instant::now() + TICK;
+    }
+}
+
+/// librdkafka reconnects after these errors by itself.
+fn is_about_connection(error: &KafkaError) -> bool {
+    use RDKafkaErrorCode::{AllBrokersDown, Authentication, BrokerTransportFailure, OperationTimedOut, Resolve, SSL};
+    matches!(
+        error,
+        KafkaError::MessageConsumption(
+            AllBrokersDown | Authentication | BrokerTransportFailure | OperationTimedOut | Resolve | SSL
+        )
+    )
+}
+
+enum State {
+    Running(Box<Pipeline>),
+    Ended(Option<Failure>),
+}
+
+/// A member of the consumer group.
+struct Member {
+    /// Only the polling thread takes the lock, and never holds it during a poll.
+    state: Mutex<State>,
+    metrics: Arc<Metrics>,
+}
+
+impl Member {
+    /// The first failure closes the pipeline, so that nothing is committed after it (INV-85).
+    fn with_pipeline(&self, work: impl FnOnce(&mut Pipeline) -> Result<(), Failure>) {
+        let failure = match &mut *self.state.lock() {
+            State::Running(pipeline) => work(pipeline).err(),
+            State::Ended(_) => None,
+        };
+        if failure.is_some() {
+            self.end(failure);
+        }
+    }
+
+    /// Does nothing if the run has ended already.
+    fn end(&self, failure: Option<Failure>) {
+        let mut state = self.state.lock();
+        match std::mem::replace(&mut *state, State::Ended(failure)) {
+            State::Running(pipeline) => pipeline.close(),
+            earlier => *state = earlier,
+        }
+    }
+}
+
+impl ConsumerContext for Member {
+    fn pre_rebalance(&self, consumer: &BaseConsumer<Member>, rebalance: &Rebalance<'_>) {
+        match rebalance {
+            Rebalance::Assign(partitions) if partitions.count() > 0 => {
+                tracing::info!("assigned: {}", names(partitions));
+            }
+            Rebalance::Revoke(partitions) if partitions.count() > 0 => self.with_pipeline(|pipeline| {
+                tracing::info!("revoked: {}", names(partitions));
+                pipeline.drain(consumer)?;
+                pipeline.revoke(partitions);
+                Ok(())
+            }),
+            Rebalance::Error(error) => self.end(Some(Failure::Transient(error.to_string()))),
+            _ => {}
+        }
+    }
+}
+
+fn names(partitions: &TopicPartitionList) -> String {
+    let elements = partitions.elements();
+    let names = elements.iter().map(|it| format!("{}/{}", it.topic(), it.partition()));
+    names.collect::<Vec<_>>().join(", ")
+}
+
+impl ClientContext for Member {
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        // librdkafka has no event for an offset that is out of range.
+        if matches!(level, RDKafkaLogLevel::Warning) && facility == "OFFSET" && text.contains("offset reset") {
+            self.metrics.offset_resets.inc();
+            tracing::error!(
+                "Kafka no longer has the next message of a partition, so readings may be lost; continuing with its \
+                 oldest message. Check the topic's retention: {text}"
+            );
+        } else {
+            Log.log(level, facility, text);
+        }
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        Log.error(error, reason);
+    }
+
+    fn stats(&self, statistics: Statistics) {
+        let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
+        let (mut assigned, mut lag, mut is_known) = (0, 0, true);
+        for partition in partitions.filter(|it| !matches!(it.fetch_state.as_str(), "none" | "stopping" | "stopped")) {
+            let position = match partition.app_offset {
+                ..0 => partition.next_offset,
+                read => read,
+            };
+            let end = match partition.ls_offset {
+                ..0 => partition.hi_offset,
+                stable => stable,
+            };
+            assigned += 1;
+            match position.min(end) {
+                ..0 => is_known = false,
+                position => lag += end - position,
+            }
+            // The end of a partition is only as current as the last response of its leader.
+            let mut brokers = statistics.brokers.values();
+            is_known &= brokers.any(|broker| broker.nodeid == partition.broker && broker.state == "UP");
+        }
+        self.metrics.partitions.set(assigned);
+        self.metrics.lag.set(lag);
+        let group = statistics.cgrp.as_ref();
+        let is_member = group.is_some_and(|group| group.state == "up" && group.join_state == "steady");
+        if is_member && is_known && lag == 0 && self.metrics.uncommitted.get() == 0 {
+            self.metrics.record_progress();
+        }
+    }
+}
+
+/// Passes the messages of librdkafka to the log.
+pub(crate) struct Log;
+
+impl ClientContext for Log {
+    fn log(&self, _: RDKafkaLogLevel, facility: &str, text: &str) {
+        // The consumer and the producer share their properties, and a failed connection is also reported as an error.
+        let is_foreign = facility == "CONFWARN" && text.contains("will be ignored by this");
+        if !is_foreign && facility != "FAIL" {
+            tracing::warn!("Kafka: {facility} {text}");
+        }
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        tracing::warn!("Kafka: {reason} ({error})");
+    }
+
+    fn stats_raw(&self, _: &[u8]) {}
+}

@@ -1,0 +1,117 @@
+//! The region and table that take the writes, and changes to them.
+
+use crate::failure::Failure;
+use std::time::Duration;
+use tidemark_client::{Client, ColumnTypes, ReplicationMode, Table};
+
+/// How often the client is asked for its region, which sends no request.
+const REGION_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the table is fetched.
+const TABLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Where a run writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Destination {
+    pub(crate) region: String,
+    pub(crate) families: Vec<(String, ColumnTypes)>,
+    /// Whether the table has a link, live or not.
+    pub(crate) has_peers: bool,
+    table_id: u64,
+    epoch: Option<u32>,
+    revision: u64,
+}
+
+impl Destination {
+    /// Asks the region that takes the writes now. Fails if that is a standby.
+    pub(crate) async fn find(client: &Client, table: &Table) -> Result<Destination, Failure> {
+        let region = table.write_region().await;
+        if region.is_empty() {
+            return Err(Failure::Transient(format!(
+                "the table's primary does not respond; if it is lost, run: tidemark dr failover {}",
+                table.name()
+            )));
+        }
+        tokio::select! {
+            found = describe(client, table.name(), &region) => found,
+            changed = region_change(table, &region) => Err(changed),
+        }
+    }
+
+    /// Resolves when the run must end, even if it is idle: its last writes may have been lost with their region.
+    ///
+    /// A link that becomes live changes the revision, so `any_revision` is for a run without one.
+    pub(crate) async fn change(self, client: Client, table: Table, any_revision: bool) -> Failure {
+        let table_change = async {
+            loop {
+                tokio::time::sleep(TABLE_INTERVAL).await;
+                // A region that stays unreachable may come back rebuilt, so an error ends the run too.
+                match describe(&client, table.name(), &self.region).await {
+                    Ok(now) => {
+                        if let Some(change) = self.difference(&now, any_revision) {
+                            return Failure::Changed(change.to_owned());
+                        }
+                    }
+                    Err(failure) => return failure,
+                }
+            }
+        };
+        tokio::select! {
+            changed = table_change => changed,
+            changed = region_change(&table, &self.region) => changed,
+        }
+    }
+
+    fn difference(&self, now: &Destination, any_revision: bool) -> Option<&'static str> {
+        let changes = [
+            (now.table_id != self.table_id, "the table has been replaced"),
+            (now.epoch != self.epoch, "the table's owner or mode has changed"),
+            (now.families != self.families, "the table's families have changed"),
+            (
+                any_revision && now.revision != self.revision,
+                "the table may have a live link again",
+            ),
+        ];
+        changes
+            .into_iter()
+            .find_map(|(differs, change)| differs.then_some(change))
+    }
+}
+
+/// The failure for writes that go to `region` instead of the run's.
+pub(crate) fn moved_to(region: &str) -> Failure {
+    Failure::Changed(format!("the writes now go to region {region}"))
+}
+
+async fn region_change(table: &Table, region: &str) -> Failure {
+    loop {
+        tokio::time::sleep(REGION_INTERVAL).await;
+        let now = table.write_region().await;
+        if now != region {
+            return moved_to(&now);
+        }
+    }
+}
+
+async fn describe(client: &Client, table: &str, region: &str) -> Result<Destination, Failure> {
+    let info = client.admin().in_region(region)?.get_table(table).await?;
+    if let Some(ownership) = &info.ownership
+        && ownership.mode == ReplicationMode::ActivePassive
+        && ownership.owner != region
+    {
+        return Err(Failure::Transient(format!(
+            "region {region} is a standby of table {table}, whose primary is {}; give the addresses of both regions, \
+             and see: tidemark dr status {table}",
+            ownership.owner
+        )));
+    }
+    let mut families: Vec<_> = info.families.into_iter().map(|it| (it.name, it.types)).collect();
+    families.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(Destination {
+        region: region.to_owned(),
+        families,
+        has_peers: !info.peers.is_empty(),
+        table_id: info.id,
+        epoch: info.ownership.map(|ownership| ownership.epoch),
+        revision: info.revision,
+    })
+}

@@ -1,0 +1,50 @@
+//! Why a run ends.
+
+use tidemark_client::{ClientError, ErrorKind, Reason};
+
+/// What ended a run, with the cause for the log.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// Another region or table takes the writes, and may lack those that are not committed.
+    Changed(String),
+    /// The table has no live link, so writes that ask for a receipt are rejected.
+    NotReplicated,
+    /// It may end by itself.
+    Transient(String),
+    /// It needs an operator. This ends a process that has yet to start its first run, and is retried otherwise.
+    Setup(String),
+    /// It ends the process.
+    Fatal(String),
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Failure {
+        match error.kind() {
+            _ if error.reason() == Reason::NotReplicated => Failure::NotReplicated,
+            ErrorKind::InvalidArgument
+            | ErrorKind::NotFound
+            | ErrorKind::FailedPrecondition
+            | ErrorKind::Unauthenticated
+            | ErrorKind::PermissionDenied => Failure::Setup(error.to_string()),
+            _ => Failure::Transient(error.to_string()),
+        }
+    }
+}
+
+/// Whether a write failed because of the reading itself. Reasons are listed rather than kinds, so that an error of the
+/// table or the cluster never sends good messages to the dead-letter topic.
+pub(crate) fn is_bad_reading(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::CellExpired
+            | Reason::TimestampInvalid
+            | Reason::TimestampTooFarAhead
+            | Reason::TypeMismatch
+            | Reason::RowEmpty
+            | Reason::RowKeyTooLarge
+            | Reason::RowTooLarge
+            | Reason::RowTooManyMutations
+            | Reason::QualifierTooLarge
+            | Reason::ValueTooLarge
+    )
+}

@@ -1,0 +1,125 @@
+//! The metrics, and the listener that serves them. docs/operations/kafka.md lists them.
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+const CONNECTIONS_MAX: usize = 16;
+const REQUEST_BYTES_MAX: u64 = 16 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after a connection could not be accepted, which usually means that there are too many open files.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// See [`Metrics::encode`] for their meanings.
+#[derive(Default)]
+pub(crate) struct Metrics {
+    pub(crate) messages: Counter,
+    pub(crate) cells: Counter,
+    pub(crate) dead_letters: Counter,
+    pub(crate) rewinds: Counter,
+    pub(crate) offset_resets: Counter,
+    pub(crate) uncommitted: Gauge,
+    pub(crate) lag: Gauge,
+    pub(crate) partitions: Gauge,
+    progress_at: Mutex<Option<Instant>>,
+}
+
+impl Metrics {
+    /// Records that offsets have been committed, or that there is nothing to read or commit.
+    pub(crate) fn record_progress(&self) {
+        *self.progress_at.lock() = Some(Instant::now());
+    }
+
+    fn encode(&self) -> Result<String, std::fmt::Error> {
+        // Computed here, so that it grows while the polling thread is blocked.
+        let stalled: Gauge = Gauge::default();
+        stalled.set(self.progress_at.lock().map_or(0, |at| at.elapsed().as_secs() as i64));
+        let mut registry = Registry::with_prefix("tidemark_kafka");
+        for (name, help, counter) in [
+            ("messages", "Messages read, including replays", &self.messages),
+            ("cells", "Cells written, including replays", &self.cells),
+            (
+                "dead_letters",
+                "Messages sent to the dead-letter topic",
+                &self.dead_letters,
+            ),
+            ("rewinds", "Returns to the committed offsets", &self.rewinds),
+            ("offset_resets", "Offsets that Kafka no longer had", &self.offset_resets),
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        for (name, help, gauge) in [
+            (
+                "uncommitted_messages",
+                "Messages read and not committed",
+                &self.uncommitted,
+            ),
+            ("lag_messages", "Messages not read yet", &self.lag),
+            ("partitions", "Partitions assigned to this process", &self.partitions),
+            (
+                "stalled_seconds",
+                "Time since the last commit, or since nothing was left to do",
+                &stalled,
+            ),
+        ] {
+            registry.register(name, help, gauge.clone());
+        }
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry)?;
+        Ok(text)
+    }
+}
+
+/// Serves `GET /metrics`, one request per connection.
+pub(crate) async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                connections.spawn(tokio::time::timeout(REQUEST_TIMEOUT, respond(stream, metrics.clone())));
+            }
+            Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
+        }
+    }
+}
+
+async fn respond(mut stream: TcpStream, metrics: Arc<Metrics>) -> io::Result<()> {
+    let (reader, mut writer) = stream.split();
+    let mut lines = BufReader::new(reader.take(REQUEST_BYTES_MAX)).lines();
+    let request = lines.next_line().await?.unwrap_or_default();
+    while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
+    let (status, content_type, body) = match request.split([' ', '?']).take(2).eq(["GET", "/metrics"]) {
+        true => ("200 OK", CONTENT_TYPE, metrics.encode().map_err(io::Error::other)?),
+        false => ("404 Not Found", "text/plain", "use GET /metrics\n".to_owned()),
+    };
+    let length = body.len();
+    let headers = format!("Content-Type: {content_type}\r\nContent-Length: {length}\r\nConnection: close\r\n");
+    let response = format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}");
+    writer.write_all(response.as_bytes()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_metric_is_documented() {
+        let guide = include_str!("../../docs/operations/kafka.md");
+        let text = Metrics::default().encode().unwrap();
+        for sample in text.lines().filter(|line| !line.starts_with('#')) {
+            let name = sample.split(' ').next().unwrap();
+            assert!(guide.contains(&format!("`{name}`")), "{name}");
+        }
+    }
+}

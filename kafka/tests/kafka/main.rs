@@ -1,0 +1,5 @@
+//! Runs `tidemark-kafka` between librdkafka's mock broker and real regions. `./x interop kafka` uses a real broker.
+
+mod fixture;
+mod messages;
+mod regions;

@@ -1,0 +1,117 @@
+//! What becomes of good and bad messages in one region.
+
+use crate::fixture::{Broker, DEAD_LETTERS, Ingest, RECORD_MS, TOPIC, connect, create_table, rows, wait_devices};
+use anyhow::{Context, Result, ensure};
+use rdkafka::Message;
+use rdkafka::message::{Headers, OwnedMessage};
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use tidemark_client::Value;
+use tidemark_harness::{World, WorldOptions};
+
+const LOCAL: [&str; 4] = ["--commit", "local", "--dead-letter-topic", DEAD_LETTERS];
+
+fn header(message: &OwnedMessage, name: &str) -> String {
+    let mut headers = message.headers().into_iter().flat_map(Headers::iter);
+    let value = headers.find(|header| header.key == name).and_then(|it| it.value);
+    String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
+}
+
+/// INV-85
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_committed_message_is_stored_or_a_dead_letter() -> Result<()> {
+    let (world, broker) = (World::start(WorldOptions::one(1)).await?, Broker::start()?);
+    let client = connect(&world.regions[0]).await?;
+    create_table(&client).await?;
+    let large = "x".repeat(30_000);
+    let messages = [
+        Some(r#"{"v": 1}"#),
+        Some("not JSON"),
+        None,
+        Some(r#"{"v": 2}"#),
+        Some(r#"{"time": "2200-01-01T00:00:00Z", "v": 3}"#),
+        Some(r#"{"time": "2020-01-01T00:00:00Z", "v": 4, "w": "text"}"#),
+        Some(large.as_str()),
+    ];
+    for message in messages {
+        broker.send(0, "pump", message).await?;
+    }
+
+    // While dead letters fail, nothing after the first bad message is committed.
+    let denied = [RDKafkaRespErr::RD_KAFKA_RESP_ERR_POLICY_VIOLATION; 1_000];
+    broker.cluster.request_errors(RDKafkaApiKey::Produce, &denied);
+    let flags = [&LOCAL[..], &["-X", "message.max.bytes=20000"]].concat();
+    let ingest = Ingest::start(&broker, &world.regions, &flags)?;
+    ingest.wait_metric("rewinds_total", |rewinds| rewinds > 0).await?;
+    ensure!(broker.committed()? <= 1);
+    broker.cluster.clear_request_errors(RDKafkaApiKey::Produce);
+    broker.wait_committed(7).await?;
+    ingest.stop().await?;
+
+    let stored = rows(&client, "").await?;
+    let cells = stored.iter().flat_map(|row| &row.cells);
+    let cells: Vec<_> = cells.map(|cell| (cell.timestamp, cell.typed())).collect();
+    let expected = [
+        (RECORD_MS * 1_000, Value::from(2.0)),
+        (1_577_836_800_000_000, Value::from(4.0)),
+    ];
+    ensure!(cells == expected, "{cells:?}");
+
+    let letters = broker.dead_letters()?;
+    let offset = |letter: &OwnedMessage| header(letter, "tidemark.offset");
+    let offsets: std::collections::BTreeSet<String> = letters.iter().map(offset).collect();
+    ensure!(offsets.iter().eq(["1", "4", "5", "6"]), "{offsets:?}");
+    let letter = |at: &str| letters.iter().find(|it| offset(it) == at).context("no letter");
+    let malformed = letter("1")?;
+    ensure!(malformed.payload() == Some(b"not JSON".as_slice()) && malformed.key() == Some(b"pump".as_slice()));
+    ensure!(malformed.timestamp().to_millis() == Some(RECORD_MS) && header(malformed, "tidemark.topic") == TOPIC);
+    ensure!(header(letter("4")?, "tidemark.cause").contains("TIMESTAMP_TOO_FAR_AHEAD"));
+    ensure!(letter("6")?.payload().is_none() && !header(letter("6")?, "tidemark.omitted").is_empty());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_setup_or_a_bad_message_without_a_topic_stops_the_process() -> Result<()> {
+    let (world, broker) = (World::start(WorldOptions::one(1)).await?, Broker::start()?);
+    let start = |flags: &[&str]| Ingest::start(&broker, &world.regions, flags);
+    start(&LOCAL)?.expect_failure("TABLE_NOT_FOUND").await?;
+    create_table(&connect(&world.regions[0]).await?).await?;
+    start(&[])?.expect_failure("use --commit local").await?;
+    broker.send(1, "pump", Some("not JSON")).await?;
+    let cause = "offset 0 of topic readings, partition 1";
+    start(&["--commit", "local"])?.expect_failure(cause).await?;
+    ensure!(broker.committed()? == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ingest_outlasts_a_missing_offset_a_rebalance_and_a_dropped_table() -> Result<()> {
+    let (world, broker) = (World::start(WorldOptions::one(1)).await?, Broker::start()?);
+    let client = connect(&world.regions[0]).await?;
+    create_table(&client).await?;
+    broker.send_readings(0..10).await?;
+    broker.commit(0, 1_000)?;
+    let first = Ingest::start(&broker, &world.regions, &LOCAL)?;
+    first.wait_metric("offset_resets_total", |resets| resets > 0).await?;
+    broker.wait_committed(10).await?;
+    wait_devices(&client, 10).await?;
+
+    let second = Ingest::start(&broker, &world.regions, &LOCAL)?;
+    broker.send_readings(10..20).await?;
+    second.wait_metric("partitions", |count| count == 1).await?;
+    broker.send_readings(20..30).await?;
+    second.wait_metric("cells_total", |cells| cells > 0).await?;
+    broker.wait_committed(30).await?;
+    wait_devices(&client, 30).await?;
+    drop(second);
+
+    client.admin().drop_table(crate::fixture::TABLE).await?;
+    broker.send_readings(30..40).await?;
+    first.wait_metric("rewinds_total", |rewinds| rewinds > 0).await?;
+    first.wait_metric("stalled_seconds", |seconds| seconds > 0).await?;
+    ensure!(broker.committed()? == 30);
+    create_table(&client).await?;
+    broker.wait_committed(40).await?;
+    wait_devices(&connect(&world.regions[0]).await?, 10).await?;
+    ensure!(broker.dead_letters()?.is_empty());
+    first.stop().await
+}

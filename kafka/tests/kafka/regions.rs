@@ -1,0 +1,94 @@
+//! Offsets and rewinds with two regions.
+
+use crate::fixture::{Broker, Ingest, TABLE, TIMEOUT, connect, create_table, rows, wait_devices};
+use anyhow::{Result, ensure};
+use tidemark_client::{Client, FailoverOptions, LinkOptions, Peer, ReplicationMode};
+use tidemark_harness::ready::wait_for;
+use tidemark_harness::{World, WorldOptions};
+
+async fn replicated(mode: ReplicationMode) -> Result<(World, Client, Client)> {
+    let world = World::start(WorldOptions::two(1)).await?;
+    let (east, west) = (connect(&world.regions[0]).await?, connect(&world.regions[1]).await?);
+    for (client, remote) in [(&east, &world.regions[1]), (&west, &world.regions[0])] {
+        let peer = Peer {
+            name: remote.name.clone(),
+            region_id: remote.id.into(),
+            addresses: remote.addresses(),
+        };
+        client.admin().add_peer(peer).await?;
+    }
+    create_table(&east).await?;
+    let options = LinkOptions {
+        mode: Some(mode),
+        ..LinkOptions::default()
+    };
+    east.admin().enable_replication_with(TABLE, "west", options).await?;
+    Ok((world, east, west))
+}
+
+/// INV-85
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_primary_loses_no_reading() -> Result<()> {
+    let (mut world, east, west) = replicated(ReplicationMode::ActivePassive).await?;
+    let broker = Broker::start()?;
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    broker.send_readings(0..10).await?;
+    broker.wait_committed(10).await?;
+    ensure!(rows(&west, "").await?.len() == 10);
+
+    // Not even the last commit of a process includes what the peer lacks.
+    world.regions[1].kill_all()?;
+    broker.send_readings(10..20).await?;
+    wait_devices(&east, 20).await?;
+    ingest.stop().await?;
+    ensure!(broker.committed()? == 10);
+
+    // No message follows the failover, so only the rewind can bring the readings to west.
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    ingest.wait_metric("cells_total", |cells| cells >= 10).await?;
+    world.regions[0].kill_all()?;
+    world.regions[1].start_all()?;
+    let options = FailoverOptions {
+        dry_run: false,
+        force: true,
+    };
+    wait_for("the failover", TIMEOUT, || async {
+        Ok(Some(west.admin().failover(TABLE, options).await?))
+    })
+    .await?;
+    wait_devices(&west, 20).await?;
+
+    // Ingest continues without a live link too.
+    west.admin().disable_replication(TABLE, "east", true).await?;
+    broker.send_readings(20..30).await?;
+    wait_devices(&west, 30).await?;
+    ingest.stop().await?;
+    ensure!(broker.committed()? == 10);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offsets_follow_a_returning_peer_and_an_active_active_table_rewinds_by_itself() -> Result<()> {
+    let (mut world, east, west) = replicated(ReplicationMode::ActiveActive).await?;
+    let broker = Broker::start()?;
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    broker.send_readings(0..10).await?;
+    broker.wait_committed(10).await?;
+
+    world.regions[1].kill_all()?;
+    broker.send_readings(10..20).await?;
+    ingest.wait_metric("uncommitted_messages", |count| count == 10).await?;
+    wait_devices(&east, 20).await?;
+    world.regions[1].start_all()?;
+    broker.wait_committed(20).await?;
+    ensure!(rows(&west, "").await?.len() == 20);
+
+    world.regions[1].kill_all()?;
+    broker.send_readings(20..30).await?;
+    wait_devices(&east, 30).await?;
+    world.regions[0].kill_all()?;
+    world.regions[1].start_all()?;
+    wait_devices(&west, 30).await?;
+    ensure!(broker.committed()? == 20);
+    Ok(())
+}
