@@ -6,3 +6,4 @@ mod common;
 mod failures;
 mod info;
 mod pages;
+mod put;
