@@ -93,6 +93,37 @@ pub fn header(message: &OwnedMessage, name: &str) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_example_of_the_ingest_guide_works() -> Result<()> {
+    let guide = include_str!("../../../../docs/operations/ingest.md");
+    let example = |start: &str| {
+        let block = guide.split("```").find_map(|block| block.strip_prefix(start));
+        block.with_context(|| format!("the guide has no block {start:?}"))
+    };
+    let Fixture { broker, cluster } = &Fixture::start().await?;
+    let create: Vec<&str> = example("sh\ntidemark ")?.split_whitespace().collect();
+    cluster.cli(0)?.ok(&create).await?;
+    broker.create_topic("rejected", 1).await?;
+    let topic = broker.create_topic("readings", 1).await?;
+    topic
+        .produce(&broker.producer("none")?, [Record::new("key", example("json\n")?)])
+        .await?;
+
+    let arguments = example("sh\ntidemark-kafka ")?
+        .replace(['\\', '\''], "")
+        .replace("127.0.0.1:9092", &broker.address())
+        .replace("127.0.0.1:7311", &cluster.world.regions[0].addresses().join(","));
+    let mut ingester = Ingester::start(&arguments)?;
+    broker.wait_committed("tidemark", &topic).await?;
+    ingester.stop().await?;
+    let cells = scan::cells(&cluster.clients[0].table("pumps")).await?;
+    ensure!(cells.len() == 2, "{cells:?}");
+    for ((row, _, _, micros), _) in cells {
+        ensure!(row[..] == *b"pump-7" && micros == 1_772_366_400_000_000);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compressed_topics_are_read_with_tls_and_sasl() -> Result<()> {
     let fixture = Fixture::start().await?;
     let broker = &fixture.broker;
