@@ -288,3 +288,48 @@ pub fn unescape(text: &str) -> Result<Vec<u8>> {
         rest = tail;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn families(names: &[&str]) -> Families {
+        let types = ColumnTypes::all(ValueType::Float64).with("n", ValueType::Int64);
+        Families::new(names.iter().map(|name| ((*name).to_owned(), types.clone())).collect())
+    }
+
+    #[test]
+    fn a_field_name_is_bare_only_if_that_is_unambiguous_and_resolves_to_its_column() {
+        let (one, two) = (families(&["m", "_own"]), families(&["m", "x"]));
+        let cases: [(&Families, &str, &[u8], &str); 8] = [
+            (&one, "m", b"n", "n"),
+            (&one, "m", b"a\\\n\xff", r"a\\\x0a\xff"),
+            (&one, "m", b"row", "m:row"),
+            (&one, "m", b"timestamp", "m:timestamp"),
+            (&one, "m", b"a:b", "m:a:b"),
+            (&one, "m", b"", "m:"),
+            (&one, "_own", b"n", "_own:n"),
+            (&two, "m", b"n", "m:n"),
+        ];
+        for (families, family, qualifier, name) in cases {
+            let column = families.column(family, qualifier).unwrap();
+            assert_eq!(column.name, name);
+            assert_eq!(families.resolve(name, None).unwrap(), column);
+        }
+        assert_eq!(two.resolve("n", Some("x")).unwrap().value_type, ValueType::Int64);
+        assert_eq!(two.resolve("n", None).unwrap_err().reason(), Reason::RequestInvalid);
+        assert_eq!(one.resolve("y:n", None).unwrap_err().reason(), Reason::FamilyNotFound);
+        assert_eq!(one.resolve(r"a\x0", None).unwrap_err().reason(), Reason::RequestInvalid);
+    }
+
+    #[test]
+    fn a_wide_schema_has_each_name_and_column_once() {
+        let schema = |names: &[&str]| {
+            let columns = names.iter().map(|name| families(&["m"]).resolve(name, None).unwrap());
+            wide_schema(RowType::String, &columns.collect::<Vec<_>>())
+        };
+        assert_eq!(schema(&["n", "m:row"]).unwrap().field(2).data_type(), &DataType::Int64);
+        assert!(schema(&["n", "m:n"]).is_err());
+        assert!(schema(&["row"]).is_err());
+    }
+}
