@@ -7,3 +7,4 @@ mod failures;
 mod info;
 mod pages;
 mod put;
+mod scan;
