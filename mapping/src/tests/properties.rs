@@ -3,6 +3,7 @@
 use super::*;
 use crate::json::Object;
 use proptest::prelude::*;
+use serde_json::{Map, Value};
 
 const EXAMPLES: [&str; 7] = [
     r#"{"row":"é","time":"2023-10-29 02:30:00","a":-1.5e3,"s":"\u00e9\n","x":{"y":[null,true]}}"#,
@@ -62,7 +63,7 @@ proptest! {
         let text = text.trim_ascii();
         match Object::parse(text) {
             Ok(_) => prop_assert!(serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()),
-            Err(_) => prop_assert!(!serde_json::from_str::<serde_json::Value>(text).is_ok_and(|value| value.is_object())),
+            Err(_) => prop_assert!(serde_json::from_str::<Map<String, Value>>(text).is_err()),
         }
     }
 }
