@@ -298,15 +298,20 @@ async fn aborted_transactions_are_skipped_and_removed_messages_are_reported() ->
     let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings";
     let mut ingester = Ingester::start(&arguments)?;
     broker.wait_committed("t", &topic).await?;
+    ensure!(
+        ingester.metric("offset_resets_total").await? == 0.0,
+        "a new group has lost nothing"
+    );
     ingester.stop().await?;
     fixture.expect_cells("t", &expected).await?;
 
-    let committed = broker.committed("t", &topic)?;
     topic.produce(&producer, readings(101..110, &mut Cells::new())).await?;
     broker.truncate(&topic).await?;
-    topic.produce(&producer, readings(110..120, &mut Cells::new())).await?;
+    topic.produce(&producer, readings(110..120, &mut expected)).await?;
     let mut ingester = Ingester::start(&arguments)?;
-    ensure!(!ingester.wait_exit().await?.success() && ingester.log().contains("retention"));
-    ensure!(broker.committed("t", &topic)? == committed, "the gap was skipped");
-    Ok(())
+    broker.wait_committed("t", &topic).await?;
+    ingester.wait_metric("offset_resets_total", 1).await?;
+    ensure!(ingester.log().contains("retention"), "the loss is not in the log");
+    ingester.stop().await?;
+    fixture.expect_cells("t", &expected).await
 }

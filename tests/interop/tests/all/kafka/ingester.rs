@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use tempfile::NamedTempFile;
 use tidemark_harness::LoopbackNet;
 use tidemark_harness::ready::{http_get, wait_for};
@@ -72,17 +72,12 @@ impl Ingester {
         .await
     }
 
-    /// Waits until the process exits.
-    pub async fn wait_exit(&mut self) -> Result<ExitStatus> {
-        let exited = tokio::time::timeout(TIMEOUT, self.process.wait()).await;
-        Ok(exited.context("tidemark-kafka did not exit")??)
-    }
-
     /// Sends SIGTERM, upon which the process must commit what it may and exit successfully.
     pub async fn stop(&mut self) -> Result<()> {
         let pid = self.process.id().context("tidemark-kafka has exited")?;
         kill_process(Pid::from_raw(i32::try_from(pid)?).context("pid 0")?, Signal::TERM)?;
-        let status = self.wait_exit().await?;
+        let exited = tokio::time::timeout(TIMEOUT, self.process.wait()).await;
+        let status = exited.context("tidemark-kafka did not exit")??;
         ensure!(status.success(), "tidemark-kafka exited with {status}");
         Ok(())
     }
