@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import http.client
 import json
+import socket
 import subprocess
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta, timezone
@@ -124,6 +125,54 @@ def test_a_rejected_request_writes_nothing(server: Node, address: str) -> None:
     assert records(server) == []
     assert post(address, gzip.compress(largest), compressed) == 204
     assert len(records(server)) == 1
+
+
+def test_a_standby_asks_for_a_retry_that_succeeds_after_a_switchover(start_node: Callable[..., Node]) -> None:
+    address = free_address()
+    east = start_node("--region", "east")
+    west = start_node("--region", "west", "--region-id", 2, "--influx-listen", address)
+    cli(east, "peer", "add", "west", "--addresses", west.address)
+    cli(west, "peer", "add", "east", "--addresses", east.address)
+    cli(east, "table", "create", "t", "--family", FAMILY)
+    cli(east, "replication", "enable", "t", "--peer", "west", "--mode", "active-passive")
+    url, line = f"http://{address}", f"a v=1 {SECONDS}"
+    # The invalid line must not make the agent discard the valid one.
+    status, body = failure(url, [line, "nonsense"])
+    assert (status, body["code"]) == (503, "unavailable") and "region east" in body["message"]
+    cli(east, "dr", "switchover", "t", "--to", "west", "--yes")
+    write(url, line)
+    assert len(records(west)) == 1
+
+
+def test_a_node_without_a_quorum_is_not_healthy(server: Node, address: str, tmp_path: Path) -> None:
+    def health(address: str) -> int:
+        with socket.socket() as probe:
+            if probe.connect_ex((address.split(":")[0], int(address.split(":")[1]))):
+                return 0
+        connection = http.client.HTTPConnection(address, timeout=LIMIT)
+        try:
+            connection.request("GET", "/health")
+            return connection.getresponse().status
+        finally:
+            connection.close()
+
+    wait_for("readiness", lambda: health(address) == 200)
+    other = free_address()
+    alone = Node(tmp_path, ("--influx-listen", other, "--config", str(tmp_path / "seeds.toml")), {})
+    seeds = enumerate([alone.address, free_address(), free_address()], 1)
+    (tmp_path / "seeds.toml").write_text("".join(f'[[seeds]]\nid = {n}\naddress = "{seed}"\n' for n, seed in seeds))
+    try:
+        alone.start()
+        wait_for("the listener", lambda: health(other))
+        assert health(other) == 503
+    finally:
+        alone.kill()
+
+
+def test_only_loopback_is_allowed_without_tls() -> None:
+    command = [str(BIN_DIR / "tidemarkd"), "config", "check", "--influx-listen", "0.0.0.0:8086"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, env=environment())
+    assert done.returncode != 0 and "influx.listen is 0.0.0.0:8086" in done.stderr
 
 
 def test_tokens_and_certificates_need_the_grant(start_node: Callable[..., Node], address: str, tmp_path: Path) -> None:

@@ -8,7 +8,8 @@ use arrow_flight::{FlightClient, FlightDescriptor};
 use futures::{TryStreamExt, stream};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use tidemark_harness::{WorldOptions, wait_for};
+use tidemark_harness::WorldOptions;
+use tidemark_harness::ready::wait_for;
 use tonic::Code;
 
 /// Writes `count` to one row of each tablet, and returns the result.
