@@ -155,7 +155,7 @@ async fn row_groups_leave_memory_and_files_are_cut_at_their_limit() {
     const CELLS: u64 = 100;
     let dir = tempfile::tempdir().unwrap();
     let mut target = Target::open(dir.path().to_str().unwrap(), false).unwrap();
-    target.file_bytes = 1;
+    target.file_bytes = 1 << 20;
     let mut export = Export::start(target, Shape::Long, RowType::String).unwrap();
     // Snappy finds no repetition in this sequence.
     let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));

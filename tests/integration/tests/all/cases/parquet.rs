@@ -57,7 +57,7 @@ async fn exports_import_to_the_same_cells() {
         fixture.round_trip("long", "long.parquet", "", "").await?;
         fixture.round_trip("wide", "wide/", "", " --wide").await?;
         fixture.round_trip("days", "days", "", " --partition-by day").await?;
-        let window = format!(" --since {} --until {}", MIDNIGHT - 2, MIDNIGHT + 2);
+        let window = format!(" --since {}us --until {}us", MIDNIGHT - 2, MIDNIGHT + 2);
         fixture
             .round_trip("window", "window", &window, " --wide --partition-by day")
             .await?;
