@@ -107,7 +107,7 @@ def test_duckdb_and_polars(create):
     table.write(pl.from_pandas(readings().reset_index()))
     scan = table.scan()
     for _ in range(2):
-        assert duckdb.sql("SELECT count(*), sum(t) FROM scan").fetchone() == (12, 66)
+        assert duckdb.sql("SELECT count(*), sum(t) FROM scan").fetchall() == [(12, 66)]
     assert pl.DataFrame(scan)["t"].to_list() == list(range(12))
 
 

@@ -109,9 +109,11 @@ def test_a_table_is_not_reported_missing_while_a_region_is_down(fake):
         numbers(tidemark.connect([free_address(), west.address]).table("t"))
 
 
-def test_addresses_of_two_clusters_are_rejected(fake):
+@pytest.mark.parametrize("other", [{"cluster": "other"}, {"region": "west"}])
+def test_the_addresses_of_a_region_must_agree(fake, monkeypatch, other):
+    monkeypatch.setattr(_routing, "PROBE_GRACE", LIMIT)
     with pytest.raises(tidemark.TidemarkError) as raised:
-        numbers(table(fake(), fake("west", cluster="other")))
+        numbers(tidemark.connect([fake().address, fake(**other).address]).table("t"))
     assert raised.value.reason == "WRONG_CLUSTER"
 
 

@@ -52,11 +52,11 @@ Survey = Mapping[Node, Status | TidemarkError]
 def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None, float]) -> list[Node]:
     """The responsive nodes of the best region. `survey` is in order of preference, and `epoch` is the highest seen."""
     statuses = {node: status for node, status in survey.items() if isinstance(status, Status)}
-    clusters = {status.cluster for status in statuses.values()}
-    unnamed = {status.region for node, status in statuses.items() if node.region is None}
-    if len(clusters) > 1 or len(unnamed) > 1:
+    # Only the nodes of one region must agree: peer regions may have different cluster names.
+    identities = {(node.region, status.cluster, status.region) for node, status in statuses.items()}
+    if len(identities) > len({node.region for node in statuses}):
         found = ", ".join(f"{node.address} is in {s.cluster}/{s.region}" for node, s in statuses.items())
-        message = f"{found}; give the addresses of one cluster, as {{region: [addresses]}}"
+        message = f"{found}; correct the addresses, and give several regions as {{region: [addresses]}}"
         raise TidemarkError(message, "FAILED_PRECONDITION", "WRONG_CLUSTER")
     usable = [node for node, status in statuses.items() if (status.writable if write else status.complete)]
     if not usable and len({node.region for node in survey}) == 1:
