@@ -21,7 +21,7 @@ async fn every_node_returns_a_row_that_is_longer_than_a_page_and_resumes_within_
     let cluster = Cluster::start(WorldOptions::one(3)).await?;
     cluster.create("t", &["c", "d"]).await?;
     let (table, note) = (cluster.client.table("t"), "x".repeat(64 << 10));
-    let cell = |row: &str, tick: i64| RowMutation::new(row.to_owned()).put("m", "note", tick, note.as_str());
+    let cell = |row: &str, tick: i64| RowMutation::new(row).put("m", "note", tick, note.as_str());
     let mut cells = vec![("a", 1)];
     cells.extend((1..=TICKS).map(|tick| ("b", tick)));
     cells.extend([("bb", 1), ("e", 1)]);
