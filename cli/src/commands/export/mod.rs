@@ -55,7 +55,8 @@ Examples:
   tidemark export telemetry --wide --partition-by day --to s3://lake/telemetry/",
     after_help = "\
 By default, each record is one cell (row,family,qualifier,timestamp,value), which import reads back unchanged. \
-With --wide, each record is one row at one timestamp, with a field per column. A wide export first scans for columns.
+With --wide, each record is one row at one timestamp, with a field per column. A wide export first scans for \
+columns.
 
 A Parquet export is one file or a directory, which must be empty. Either can be local or in an object store (s3://, \
 az://, gs://), with the credentials in the environment."
@@ -96,7 +97,9 @@ impl Export {
         let name = to.to_string_lossy().to_ascii_lowercase();
         let is_dataset = self.partition_by.is_some() || name.contains("://") || name.ends_with('/') || to.is_dir();
         // Such as the prefix s3://bucket/t.csv, which is hardly meant as a directory.
-        let is_named_text = [".csv", ".jsonl", ".ndjson", ".json", ".gz"].iter().any(|end| name.ends_with(end));
+        let is_named_text = [".csv", ".jsonl", ".ndjson", ".json", ".gz"]
+            .iter()
+            .any(|end| name.ends_with(end));
         let is_parquet = match self.format {
             Some(format) => format == ExportFormat::Parquet,
             None => name.ends_with(".parquet") || (is_dataset && !is_named_text),
