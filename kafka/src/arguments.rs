@@ -20,7 +20,7 @@ Examples:
 
 /// Ingests Kafka topics into a Tidemark table
 #[derive(Parser)]
-#[command(name = "tidemark-kafka", version, about, long_about = None, help_template = HELP_TEMPLATE)]
+#[command(name = "tidemark-kafka", version, help_template = HELP_TEMPLATE)]
 pub struct Arguments {
     /// Comma-separated addresses (host:port) of Kafka brokers
     #[arg(long, value_name = "ADDRESSES")]

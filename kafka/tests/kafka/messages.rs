@@ -94,6 +94,9 @@ async fn ingest_outlasts_a_missing_offset_a_rebalance_and_a_dropped_table() -> R
     first.wait_metric("offset_resets_total", |resets| resets > 0).await?;
     broker.wait_committed(10).await?;
     wait_devices(&client, 10).await?;
+    // An idle process commits nothing, and must not count as stalled.
+    first.wait_metric("stalled_seconds", |seconds| seconds > 0).await?;
+    first.wait_metric("stalled_seconds", |seconds| seconds == 0).await?;
 
     let second = Ingest::start(&broker, &world.regions, &LOCAL)?;
     broker.send_readings(10..20).await?;

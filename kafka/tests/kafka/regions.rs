@@ -92,3 +92,23 @@ async fn offsets_follow_a_returning_peer_and_an_active_active_table_rewinds_by_i
     ensure!(broker.committed()? == 20);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offsets_are_committed_again_once_the_link_is_back() -> Result<()> {
+    let (world, east, west) = replicated(ReplicationMode::ActiveActive).await?;
+    let broker = Broker::start()?;
+    let ingest = Ingest::start(&broker, &world.regions, &[])?;
+    broker.send_readings(0..10).await?;
+    broker.wait_committed(10).await?;
+
+    east.admin().disable_replication(TABLE, "west", false).await?;
+    broker.send_readings(10..20).await?;
+    wait_devices(&east, 20).await?;
+    ingest.wait_metric("stalled_seconds", |seconds| seconds > 2).await?;
+    ensure!(broker.committed()? == 10);
+
+    east.admin().enable_replication(TABLE, "west").await?;
+    broker.wait_committed(20).await?;
+    ensure!(rows(&west, "").await?.len() == 20);
+    Ok(())
+}
