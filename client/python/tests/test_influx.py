@@ -68,6 +68,15 @@ def post(address: str, body: bytes | Iterable[bytes], headers: dict[str, str] | 
         connection.close()
 
 
+def failure_without_precision(address: str, line: str) -> str:
+    connection = http.client.HTTPConnection(address, timeout=LIMIT)
+    try:
+        connection.request("POST", "/api/v2/write?bucket=t", line)
+        return connection.getresponse().read().decode()
+    finally:
+        connection.close()
+
+
 def test_points_keep_their_types_and_times(server: Node, address: str) -> None:
     url = f"http://{address}"
     fields = {"pressure": 2.5, "status": 'a "b"\nc', "count": 2**53 + 1, "on": True}
@@ -100,7 +109,8 @@ def test_a_partial_write_stores_the_valid_lines(server: Node, address: str) -> N
     connection.request("GET", "/metrics")
     metrics = connection.getresponse().read().decode().splitlines()
     connection.close()
-    assert {"tidemark_influx_rejected_lines_total 3", 'tidemark_influx_writes_total{status="400"} 1'} <= set(metrics)
+    assert {"tidemark_influx_rejected_lines_total{} 3", 'tidemark_influx_writes_total{status="400"} 1'} <= set(metrics)
+    assert "the parameter precision" in failure_without_precision(address, f"a v=1 {SECONDS}")
 
 
 def test_the_bucket_selects_the_table_and_the_family(server: Node, address: str) -> None:

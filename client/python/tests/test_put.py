@@ -72,6 +72,12 @@ def test_an_error_names_its_record_and_keeps_earlier_ones(node: Node, table: str
     assert get(node, table)["v"].to_pylist() == [0, 1, 2]
 
 
+def test_an_oversized_batch_is_not_a_transient_error(node: Node) -> None:
+    cli(node, "table", "create", "large", "--family", FAMILY)
+    with pytest.raises(pa.ArrowInvalid, match="MESSAGE_TOO_LARGE.*max_chunksize"):
+        put(node, "large", readings(25, status=["x" * (1 << 20)] * 25))
+
+
 def test_a_record_does_not_wait_for_the_end_of_the_stream(node: Node) -> None:
     cli(node, "table", "create", "open", "--family", FAMILY)
     with flight.connect(f"grpc://{node.address}") as client:

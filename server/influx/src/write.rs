@@ -168,7 +168,10 @@ fn pack(
     };
     mapper.map(payload, defaults, |mapped| match mapped {
         _ if reserved.is_err() => {}
-        Err(rejected) => packed.outcome.reject(rejected.line, rejected.cause),
+        Err(rejected) => {
+            let cause = rejected.cause.replace("--time-unit", "the parameter precision");
+            packed.outcome.reject(rejected.line, cause);
+        }
         Ok(point) => {
             packed.uses_server_time |= point.timestamp == now_micros;
             let cells = point.cells.iter().map(|cell| {

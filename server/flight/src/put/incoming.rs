@@ -9,7 +9,7 @@ use tidemark_base::{Error, Reason, Result};
 use tidemark_services::Failure;
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
 use tidemark_services::rpc::errors::from_write_status;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// A message's header, in bytes: enough for a schema with the most columns and their metadata.
 const HEADER_BYTES_MAX: usize = 4 << 20;
@@ -41,7 +41,7 @@ impl Incoming {
     pub(super) async fn next(&mut self) -> Result<Option<DecodedPayload>> {
         match self.0.next().await.transpose() {
             Ok(decoded) => Ok(decoded.map(|decoded| decoded.payload)),
-            Err(FlightError::Tonic(status)) => Err(from_write_status(&status).error),
+            Err(FlightError::Tonic(status)) => Err(receive_error(&status)),
             Err(error) => Err(malformed(&error.to_string())),
         }
     }
@@ -86,6 +86,17 @@ impl Limits {
             .map(|_| ())
             .ok_or_else(|| malformed("the buffers are larger than the body"))
     }
+}
+
+/// The error for a message that could not be received.
+pub(super) fn receive_error(status: &Status) -> Error {
+    // This is how tonic reports its size limit. As a lost connection, clients would retry it in vain.
+    if status.code() == Code::OutOfRange {
+        let message = format!("a record batch exceeds {} MiB", MESSAGE_BYTES_MAX >> 20);
+        let action = "send smaller batches; in pyarrow, pass max_chunksize to write_table";
+        return Error::invalid(Reason::MessageTooLarge, message).action(action);
+    }
+    from_write_status(status).error
 }
 
 fn malformed(cause: &str) -> Error {

@@ -11,7 +11,7 @@ use arrow_flight::{FlightData, FlightDescriptor, PutResult};
 use arrow_schema::Schema;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use incoming::Incoming;
+use incoming::{Incoming, receive_error};
 use serde::Deserialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tidemark_base::{Error, FamilyId, Reason, Result, TableSchema};
 use tidemark_services::access::{Authorization, authorize_later};
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
 use tidemark_services::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, handle};
-use tidemark_services::rpc::errors::{deadline_exceeded, from_write_status};
+use tidemark_services::rpc::errors::deadline_exceeded;
 use tidemark_services::{Failure, ServiceContext};
 use tonic::{Request, Status, Streaming};
 
@@ -76,9 +76,7 @@ async fn put(
 ) -> Result<PutResult> {
     let first = tokio::time::timeout(STALL_TIMEOUT, messages.message()).await;
     let first = first.map_err(|_| deadline_exceeded(STALL_TIMEOUT))?;
-    let first = first
-        .map_err(|status| from_write_status(&status).error)?
-        .unwrap_or_default();
+    let first = first.map_err(|status| receive_error(&status))?.unwrap_or_default();
     let target = Target::of(first.flight_descriptor.as_ref())?;
     authorization.check_table(&target.table).await?;
     // The families decide what the fields mean, for the whole stream. Writes continue without the catalog, though.
