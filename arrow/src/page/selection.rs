@@ -19,8 +19,6 @@ pub struct Condition {
     pub column: Option<Column>,
     /// The comparison, with the meaning that it has in a cell scan. Regular expressions are not supported.
     pub filter: ValueFilter,
-    /// Whether NaN matches too.
-    pub or_nan: bool,
 }
 
 impl Condition {
@@ -36,8 +34,7 @@ impl Condition {
             ValueFilter::Compare(op, operand) => op.holds(Some(stored.cmp(&operand[..]))),
             ValueFilter::Number(op, operand) => {
                 let number = Number::read(value_type, stored).ok_or_else(|| not_a_number(stored))?;
-                let is_nan = matches!(number, Number::Float64(float) if float.is_nan());
-                (self.or_nan && is_nan) || op.holds(number.compare(*operand))
+                op.holds(number.compare(*operand))
             }
             ValueFilter::Bool(op, operand) => {
                 let operand: &[u8] = match (value_type, *operand) {
@@ -219,7 +216,7 @@ impl Selection {
     fn engine_filter(&self) -> ValueFilter {
         let applies_to_all = self.form == Form::Long || self.sources.len() == 1;
         let first = self.conditions.first().map(|(_, condition)| condition);
-        let usable = first.filter(|condition| applies_to_all && !condition.or_nan);
+        let usable = first.filter(|_| applies_to_all);
         usable.map_or(ValueFilter::Any, |condition| condition.filter.clone())
     }
 

@@ -77,7 +77,7 @@ def test_selections(create):
 def test_nan_and_exact_floats_in_conditions(create):
     table = create()
     table.write(pa.table({"row": ["a", "b", "c"], "timestamp": [START] * 3, "t": [math.nan, 0.1 + 0.2, 0.3]}))
-    for condition, rows in [(("t", ">", 0.3), "b"), (("t", ">", 0.3, True), "ab"), (("t", "=", 0.1 + 0.2), "b")]:
+    for condition, rows in [(("t", ">", 0.3), "b"), (("t", "=", 0.1 + 0.2), "b")]:
         assert table.scan(where=[condition]).to_arrow()["row"].to_pylist() == list(rows)
 
 

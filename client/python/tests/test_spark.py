@@ -15,7 +15,6 @@ import pyarrow.parquet as pq
 import pytest
 from conftest import LIMIT, REPOSITORY, Node, cli
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql import datasource as api
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import tidemark
@@ -48,6 +47,7 @@ def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
         .config("spark.driver.host", "127.0.0.1")
         .config("spark.sql.shuffle.partitions", "2")
         .config("spark.sql.warehouse.dir", str(tmp_path_factory.mktemp("warehouse")))
+        .config("spark.sql.python.filterPushdown.enabled", "true")
         # Not UTC, so that a time that loses its zone shows.
         .config("spark.sql.session.timeZone", "Asia/Kolkata")
         .getOrCreate()
@@ -82,41 +82,22 @@ def test_a_read_has_a_partition_per_tablet(spark: SparkSession, options: dict[st
     frame = spark.read.format("tidemark").options(**options).load()
     assert frame.rdd.getNumPartitions() == 3
     assert records(frame) == records(READINGS)
-    assert frame.where("row = 'device-4'").rdd.getNumPartitions() == 1
 
 
-def test_filters_mean_the_same_as_in_spark(spark: SparkSession, options: dict[str, str]) -> None:
-    """All queries share one frame, so a filter that outlives its query shows too."""
-    frame, local = spark.read.format("tidemark").options(**options).load(), spark.createDataFrame(READINGS)
-    for condition in [
-        "temperature > 20.5D and row like 'device-1%'",
-        "true",
-        "temperature <= 0D and timestamp <= timestamp'2026-01-01 00:40:00Z' and row > 'device-2' and row <= 'device-7'",
-        f"starts > {2**53 + 2} and status = 'on' and row in ('device-0', 'device-8', '')",
-        "timestamp > timestamp'2026-01-02 00:00:00Z' and timestamp < timestamp'2026-01-01 00:00:00Z'",
-        "temperature = double('nan') or status is null",
-    ]:
-        assert records(frame.where(condition)) == records(local.where(condition)), condition
+def test_the_server_applies_the_filter_options(spark: SparkSession, options: dict[str, str]) -> None:
+    where = f"temperature >= 20.5 AND `m:starts` > {2**53 + 1} and status = 'on'"
+    filters = {"start": "device-1", "end": "device-3", "since": "2026-01-01T06:00:00+05:30", "where": where}
+    frame = spark.read.format("tidemark").options(**options, **filters).load()
+    assert frame.rdd.getNumPartitions() == 1
+    assert records(frame) == records(READINGS.take([6 + 5, 12 + 3]))
+    assert spark.read.format("tidemark").options(**options, prefix="none").load().count() == 0
 
 
-def test_the_server_applies_the_filters(options: dict[str, str]) -> None:
-    source = tidemark.spark.TidemarkDataSource({**options, "start": "device-1"})
-    reader = source.reader(source.schema())
-    reader.pushFilters(
-        [
-            api.LessThan(("row",), "device-3"),
-            api.GreaterThan(("timestamp",), START),
-            api.GreaterThan(("temperature",), 30.0),
-        ]
-    )
-    batches = [batch for partition in reader.partitions() for batch in reader.read(partition)]
-    expected = [
-        record
-        for record in READINGS.to_pylist()
-        if "device-1" <= record["row"] < "device-3" and record["timestamp"] > START
-        if record["temperature"] is not None and not record["temperature"] <= 30
-    ]
-    assert records(pa.Table.from_batches(batches)) == records(pa.Table.from_pylist(expected, READINGS.schema))
+def test_a_filter_affects_only_its_own_query(spark: SparkSession, options: dict[str, str]) -> None:
+    """This fails with a reader that implements `pushFilters`."""
+    frame = spark.read.format("tidemark").options(**options).load()
+    assert frame.where("row = 'device-0'").union(frame.where("row = 'device-8'")).select("row").distinct().count() == 2
+    assert frame.count() == READINGS.num_rows
 
 
 def test_a_task_that_runs_again_changes_nothing(spark: SparkSession, node: Node, tmp_path: Path) -> None:
@@ -159,6 +140,9 @@ def test_mistakes_are_rejected(options: dict[str, str]) -> None:
         tidemark.spark.TidemarkDataSource({**options, "prefx": "a"}).schema()
     with pytest.raises(ValueError, match="'table' is required"):
         tidemark.spark.TidemarkDataSource({"address": options["address"]}).schema()
+    for where in ["t > 1 or t < 0", "t > 1 and", "t > 007", "t = on", "t > 1e"]:
+        with pytest.raises(ValueError, match="cannot parse"):
+            tidemark.spark.TidemarkDataSource({**options, "where": where}).schema()
     with pytest.raises(ValueError, match="append"):
         tidemark.spark.TidemarkDataSource(options).writer(from_arrow_schema(READINGS.schema), overwrite=True)
 

@@ -297,9 +297,9 @@ fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueFilter>> {
     use v1::compare::{Data, Op as Wire};
     let condition = match conditions {
         [] => return Ok(None),
-        [condition] if condition.column.is_none() && !condition.or_nan => condition,
+        [condition] if condition.column.is_none() => condition,
         _ => {
-            let message = "an aggregate takes one condition, which applies to every cell and has no column or or_nan";
+            let message = "an aggregate takes one condition, which applies to every cell and has no column";
             return Err(Error::invalid(Reason::FilterInvalid, message)
                 .action("select the column with \"columns\", or scan the records and aggregate them in the client"));
         }

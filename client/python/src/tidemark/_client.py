@@ -173,7 +173,7 @@ class Table:
             columns: Qualifiers or `family:qualifier`. Without them, the server first reads the selection to find them.
             families: Family names.
             where: Conditions `(column, op, value)` with `= != < <= > >=`. A missing value never matches. NaN matches
-                only `!=`, unless a fourth element is true. In the long form, `column` is None.
+                only `!=`. In the long form, `column` is None.
             form: `"wide"` (default) has a record per row and timestamp, and `"long"` a record per cell.
             row_type: `"binary"` if the row keys are not UTF-8.
             consistency: `"local"` lets any replica serve the scan, which may then miss the latest writes.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 Key = str | bytes
 Time = datetime | date | str | int
-Condition = tuple[str | None, str, Any] | tuple[str | None, str, Any, bool]
+Condition = tuple[str | None, str, Any]
 
 BATCH_RECORDS = 65_536
 BATCH_BYTES = 1 << 20
@@ -60,9 +60,9 @@ def micros(value: Time) -> int:
 
 
 def condition(entry: Condition) -> dict[str, object]:
-    if isinstance(entry, str) or len(entry) not in (3, 4):
+    if isinstance(entry, str) or len(entry) != 3:
         raise ValueError('`where` is a list of (column, operator, value), such as [("temperature", ">", 20)]')
-    column, op, value, *or_nan = entry
+    column, op, value = entry
     if hasattr(value, "item"):  # A NumPy scalar.
         value = value.item()
     if isinstance(value, bytes):
@@ -71,7 +71,7 @@ def condition(entry: Condition) -> dict[str, object]:
         # A JSON number cannot be NaN or infinite, and parsers may round its last digit.
         value = {"float": repr(value)}
     result = {"op": "=" if op == "==" else op, "value": value}
-    return result | ({} if column is None else {"column": column}) | ({"or_nan": True} if any(or_nan) else {})
+    return result | ({} if column is None else {"column": column})
 
 
 def detach(batch: pa.RecordBatch) -> list[pa.Array]:

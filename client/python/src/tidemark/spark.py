@@ -11,11 +11,10 @@ docs/spark.md lists the options.
 
 from __future__ import annotations
 
-import datetime
 import itertools
-import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -24,7 +23,7 @@ from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
 from ._client import Client, connect
-from ._convert import micros
+from ._convert import Condition
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -32,25 +31,21 @@ if TYPE_CHECKING:
 __all__ = ["TidemarkDataSource", "register"]
 
 _CONNECTION = {"address", "table", "token", "ca", "cert", "key", "timeout"}
-_READ = {"prefix", "start", "end", "since", "until", "columns", "families", "form", "row_type", "consistency"}
+_FILTERS = {"prefix", "start", "end", "rows", "since", "until", "columns", "families", "where"}
+_READ = _FILTERS | {"form", "row_type", "consistency"}
 _WRITE = {"family", "wait_for_peer"}
 # Spark passes these options of a streaming query on to the sink.
 _SPARK = {"checkpointlocation", "queryname"}
-_KEYS = ("row", "timestamp")
-_OPERATORS: dict[type, str] = {
-    api.EqualTo: "=",
-    api.LessThan: "<",
-    api.LessThanOrEqual: "<=",
-    api.GreaterThan: ">",
-    api.GreaterThanOrEqual: ">=",
-}
-# The server's limit on the row keys of one scan.
-_ROWS_MAX = 10_000
+_CONDITION = re.compile(
+    r"""\s*(`[^`]+`|[\w:.]+)?\s*(<=|>=|!=|=|<|>)\s*
+    ('(?:[^']|'')*'|true|false|-?(?:0|[1-9]\d*)(?:\.\d+)?(?:e[-+]?\d+)?)
+    (?:\s+and\s+(?=\S)|\s*$)""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 def register(spark: SparkSession) -> None:
-    """Adds the format ``tidemark`` to a session, and enables filter pushdown for Python data sources."""
-    spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
+    """Adds the format ``tidemark`` to a session."""
     spark.dataSource.register(TidemarkDataSource)
 
 
@@ -108,8 +103,10 @@ class _Options:
 
     def selection(self) -> dict[str, Any]:
         selection = self.pick(*_READ)
-        for name in selection.keys() & {"columns", "families"}:
+        for name in selection.keys() & {"rows", "columns", "families"}:
             selection[name] = _split(selection[name])
+        if "where" in selection:
+            selection["where"] = _conditions(selection["where"])
         return selection
 
 
@@ -125,112 +122,38 @@ def _addresses(text: str) -> list[str] | dict[str, list[str]]:
     return {name.strip(): _split(addresses) for name, _, addresses in regions}
 
 
-@dataclass
-class _Pushdown:
-    """A selection that includes every record that passes Spark's filters. Spark applies them again."""
-
-    schema: pa.Schema
-    start: bytes | None = None
-    end: bytes | None = None
-    rows: set[bytes] | None = None
-    since: int | None = None
-    until: int | None = None
-    where: list[tuple[Any, ...]] = field(default_factory=list)
-
-    def add(self, condition: api.Filter) -> None:
-        path: Sequence[str] = getattr(condition, "attribute", ())
-        value = getattr(condition, "value", None)
-        if len(path) != 1 or value is None:
-            return
-        operator = _OPERATORS.get(type(condition))
-        if path[0] == "row":
-            self._add_row(condition, operator, value)
-        elif path[0] == "timestamp":
-            if operator and isinstance(value, datetime.datetime) and value.tzinfo:
-                self._add_time(operator, micros(value))
-        elif operator and self._is_comparable(path[0], value):
-            # Spark orders NaN above every number.
-            or_nan = isinstance(value, float) and operator.startswith(">")
-            self.where.append((path[0], operator, value, or_nan))
-
-    def _is_comparable(self, column: str, value: object) -> bool:
-        if column not in self.schema.names or isinstance(value, float) and not math.isfinite(value):
-            return False
-        types = {float: pa.float64(), int: pa.int64(), bool: pa.bool_(), str: pa.string()}
-        return bool(types.get(type(value)) == self.schema.field(column).type)
-
-    def _add_row(self, condition: api.Filter, operator: str | None, value: Any) -> None:
-        if isinstance(condition, api.StringStartsWith):
-            # UTF-8 has no byte 0xff.
-            self.narrow_rows(_key(value), _key(value) + b"\xff")
-        elif isinstance(condition, (api.In, api.EqualTo)):
-            values = value if isinstance(condition, api.In) else [value]
-            keys = {_key(key) for key in values if key is not None}
-            self.rows = keys if self.rows is None else self.rows & keys
-        elif operator in (">", ">="):
-            self.narrow_rows(_key(value), None)
-        elif operator in ("<", "<="):
-            self.narrow_rows(None, _key(value) + (b"\0" if operator == "<=" else b""))
-
-    def narrow_rows(self, start: bytes | None, end: bytes | None) -> None:
-        self.start = _tighter(max, self.start, start)
-        self.end = _tighter(min, self.end, end)
-
-    def _add_time(self, operator: str, time: int) -> None:
-        if operator in ("=", ">", ">="):
-            self.since = _tighter(max, self.since, time + (operator == ">"))
-        if operator in ("=", "<", "<="):
-            self.until = _tighter(min, self.until, time + (operator != "<"))
-
-    def selection(self) -> dict[str, Any] | None:
-        """The arguments of the scan, or None if no record can match."""
-        rows = None if self.rows is None else sorted(self.rows - {b""})
-        no_times = self.since is not None and self.until is not None and self.since >= self.until
-        if rows == [] or no_times or self.end is not None and (self.start or b"") >= self.end:
-            return None
-        return {
-            "start": self.start or None,
-            "end": self.end,
-            "rows": rows if rows and len(rows) <= _ROWS_MAX else None,
-            "since": self.since,
-            "until": self.until,
-            "where": self.where or None,
-        }
-
-
-def _key(value: str | bytes | bytearray) -> bytes:
-    return value.encode() if isinstance(value, str) else bytes(value)
-
-
-def _tighter(choose: Any, first: Any, second: Any) -> Any:
-    return choose((bound for bound in (first, second) if bound is not None), default=None)
+def _conditions(text: str) -> list[Condition]:
+    """Parses `COLUMN OP VALUE and ...`."""
+    conditions: list[Condition] = []
+    position = 0
+    while position < len(text):
+        if not (found := _CONDITION.match(text, position)):
+            raise ValueError(f"cannot parse the option 'where' at {text[position:]!r}; use: t > 20 and status = 'on'")
+        column, operator, literal = found.groups()
+        value = literal[1:-1].replace("''", "'") if literal.startswith("'") else json.loads(literal.lower())
+        conditions.append((column and column.strip("`"), operator, value))
+        position = found.end()
+    return conditions
 
 
 class _Reader(api.DataSourceReader):
+    """It has no `pushFilters` on purpose (ADR 55).
+
+    Spark keeps one reader per `load()`. The filters of one query would therefore also remove records from the other
+    queries on that frame, and from the other side of a union or join.
+    """
+
     def __init__(self, options: _Options, schema: pa.Schema) -> None:
         self.options, self.schema = options, schema
-        self.selection = options.selection()
-        is_wide = self.selection.get("form", "wide") == "wide"
-        if is_wide and (columns := [name for name in schema.names if name not in _KEYS]):
-            # The schema has fixed the columns, so the server need not search for them again.
-            self.selection.pop("families", None)
-            self.selection["columns"] = columns
-        self.pushdown = _Pushdown(schema if is_wide else pa.schema([]))
-        start, end = self.selection.pop("start", None), self.selection.pop("end", None)
-        self.pushdown.narrow_rows(_key(start) if start else None, _key(end) if end else None)
-        for name in self.selection.keys() & {"since", "until"}:
-            setattr(self.pushdown, name, micros(self.selection.pop(name)))
-
-    def pushFilters(self, filters: list[api.Filter]) -> Iterable[api.Filter]:
-        for condition in filters:
-            self.pushdown.add(condition)
-        return filters
 
     def partitions(self) -> Sequence[api.InputPartition]:
-        parts = []
-        if (pushed := self.pushdown.selection()) is not None:
-            with self.options.connect() as client:
-                parts = client.table(self.options.table).scan(**self.selection, **pushed).partitions()
+        selection = self.options.selection()
+        columns = [name for name in self.schema.names if name not in ("row", "timestamp")]
+        if columns and selection.get("form", "wide") == "wide":
+            # The schema has fixed the columns, so the server need not search for them again.
+            selection |= {"columns": columns, "families": None}
+        with self.options.connect() as client:
+            parts = client.table(self.options.table).scan(**selection).partitions()
         # Spark needs at least one partition.
         return [api.InputPartition(part) for part in parts] or [api.InputPartition(None)]
 

@@ -96,13 +96,10 @@ pub struct Condition {
     pub op: Op,
     /// The right-hand side.
     pub value: Operand,
-    /// Whether NaN matches too, for engines that order it above all numbers.
-    #[serde(default)]
-    pub or_nan: bool,
 }
 
 impl Condition {
-    /// The comparison, without `or_nan`.
+    /// The comparison.
     pub fn filter(&self) -> ValueFilter {
         let op = self.op.into();
         match &self.value {

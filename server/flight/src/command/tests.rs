@@ -18,7 +18,7 @@ fn a_command_keeps_its_meaning_as_a_ticket() {
         "table": "t", "prefix": {"hex": "00Ff"}, "rows": ["é"], "since": "1970-01-01T01:00:01.0000001+01:00",
         "until": 7, "form": "long", "row_type": "binary", "consistency": "local", "aggregate": {"every": "1h"},
         "where": [
-            {"op": "<", "value": {"float": "0.30000000000000004"}, "or_nan": true},
+            {"op": "<", "value": {"float": "0.30000000000000004"}},
             {"op": "=", "value": 9_007_199_254_740_993_i64},
             {"op": "!=", "value": {"float": "-inf"}},
             {"op": ">=", "value": 2.0},

@@ -48,7 +48,6 @@ fn selection(table: &TableView, command: &Command) -> Result<Selection> {
         conditions.push(Condition {
             column: column.transpose()?,
             filter: condition.filter(),
-            or_nan: condition.or_nan,
         });
     }
     let request = Request {

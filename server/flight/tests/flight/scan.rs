@@ -63,12 +63,10 @@ async fn conditions_keep_whole_records_or_single_cells() -> Result<()> {
     let counts = |condition: Value| json!({"table": "t", "columns": ["count"], "where": [condition]});
 
     let hot = json!({"column": "temp", "op": ">", "value": 20});
-    let hot_or_nan = json!({"column": "temp", "op": ">", "value": 20, "or_nan": true});
     let other = json!({"column": "temp", "op": "!=", "value": 30});
     let exact = json!({"column": "count", "op": "=", "value": large});
     for (condition, expected) in [
         (hot.clone(), json!([["r", 2, large - 1]])),
-        (hot_or_nan, json!([["r", 2, large - 1], ["r", 3, 3]])),
         (other, json!([["r", 1, large], ["r", 3, 3]])),
         (exact, json!([["r", 1, large]])),
     ] {

@@ -155,7 +155,7 @@ fn any_condition() -> impl Strategy<Value = Condition> {
     let op = select(vec![Equal, NotEqual, Less, LessOrEqual, Greater, GreaterOrEqual]);
     let floats = [1.5, 0.0, LARGE as f64, f64::NAN].map(Number::Float64);
     let number = select([&floats[..], &[Number::Int64(LARGE), Number::Int64(2)][..]].concat());
-    (any_column(), op, number, any::<bool>(), 0..4u8).prop_map(|(column, op, number, flag, nan)| Condition {
+    (any_column(), op, number, any::<bool>()).prop_map(|(column, op, number, flag)| Condition {
         filter: match column.value_type {
             ValueType::Bool => ValueFilter::Bool(op, flag),
             ValueType::String => ValueFilter::Compare(op, Bytes::from("éé")),
@@ -163,7 +163,6 @@ fn any_condition() -> impl Strategy<Value = Condition> {
             _ => ValueFilter::Number(op, number),
         },
         column: Some(column),
-        or_nan: nan == 0,
     })
 }
 
@@ -238,10 +237,6 @@ fn type_of(key: &Key) -> ValueType {
 /// The records according to cell scans, which also evaluate the conditions.
 fn expected(store: &Store, ranges: &[RowRange], request: &Request) -> Vec<Record> {
     let cells = cell_scan(store, ranges, request, ValueFilter::Any);
-    let is_nan = |key: &Key| {
-        let number = cells.get(key).and_then(|value| Number::read(type_of(key), value));
-        matches!(number, Some(Number::Float64(float)) if float.is_nan())
-    };
     let scan = |condition: &Condition| cell_scan(store, ranges, request, condition.filter.clone());
     let matching: Vec<_> = request.conditions.iter().map(scan).collect();
     let key_in = |key: &Key, column: &Column| (key.0.clone(), key.1, column.family.clone(), column.qualifier.to_vec());
@@ -250,8 +245,7 @@ fn expected(store: &Store, ranges: &[RowRange], request: &Request) -> Vec<Record
         let is_named = request.columns.iter().any(|column| key_in(key, column) == *key);
         let holds = request.conditions.iter().zip(&matching).all(|(condition, matching)| {
             let key = condition.column.as_ref().map_or(key.clone(), |c| key_in(key, c));
-            let is_numeric = matches!(condition.filter, ValueFilter::Number(..));
-            matching.contains_key(&key) || (condition.or_nan && is_numeric && is_nan(&key))
+            matching.contains_key(&key)
         });
         if !holds || !(is_named || request.families.contains(&key.2)) {
             continue;
