@@ -1,3 +1,5 @@
+//! Tests of parsing commands, and of the rows that they select.
+
 use super::*;
 use proptest::prelude::*;
 use serde_json::{Value, json};

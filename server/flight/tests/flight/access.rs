@@ -1,6 +1,6 @@
 //! INV-64 for Flight: every method as every kind of caller, over TLS.
 
-use crate::common::{Cluster, Reader, TIMEOUT, channel, descriptor, get, status, table_status};
+use crate::cluster::{Cluster, Reader, TIMEOUT, channel, descriptor, get, status, table_status};
 use crate::failures::write_large_rows;
 use anyhow::Result;
 use arrow_flight::error::FlightError;

@@ -1,6 +1,6 @@
 //! Aggregates as record batches.
 
-use crate::common::{Cluster, Reader, descriptor, get, names, read, status};
+use crate::cluster::{Cluster, Reader, descriptor, get, names, read, status};
 use anyhow::Result;
 use serde_json::{Value, json};
 use tidemark_client::RowMutation;

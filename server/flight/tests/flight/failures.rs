@@ -1,6 +1,6 @@
 //! Splits, leader changes and outages during a stream.
 
-use crate::common::{Cluster, Reader, TIMEOUT, descriptor, get, status, tickets};
+use crate::cluster::{Cluster, Reader, TIMEOUT, descriptor, get, status, tickets};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use tidemark_client::RowMutation;

@@ -1,6 +1,6 @@
 //! Schemas, endpoints, tickets, the list of tables and the status action.
 
-use crate::common::{Cluster, TIMEOUT, channel, descriptor, get, names, read, status, table_status, tickets};
+use crate::cluster::{Cluster, TIMEOUT, channel, descriptor, get, names, read, status, table_status, tickets};
 use anyhow::Result;
 use arrow_flight::{FlightClient, FlightDescriptor, FlightInfo};
 use futures::TryStreamExt;

@@ -2,7 +2,7 @@
 
 mod access;
 mod aggregate;
-mod common;
+mod cluster;
 mod failures;
 mod info;
 mod pages;

@@ -1,6 +1,6 @@
 //! `DoPut` on a region that loses nodes.
 
-use crate::common::{Cluster, TIMEOUT, get, status};
+use crate::cluster::{Cluster, TIMEOUT, get, status};
 use anyhow::{Context, Result};
 use arrow_array::{ArrayRef, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray};
 use arrow_flight::encode::FlightDataEncoderBuilder;

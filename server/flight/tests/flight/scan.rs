@@ -1,6 +1,6 @@
 //! Scans through real nodes: long rows, conditions, and resuming.
 
-use crate::common::{Cluster, Reader, get, read, status};
+use crate::cluster::{Cluster, Reader, get, read, status};
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tidemark_client::RowMutation;
