@@ -71,8 +71,8 @@ pub(crate) struct Export {
     /// Write one record per row and timestamp
     #[arg(long)]
     wide: bool,
-    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip. A name
-    /// ending in .parquet, a directory and a URL select Parquet
+    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip.
+    /// A name ending in .parquet, a directory and a URL select Parquet
     #[arg(long, value_name = "FILE|DIR/|URL")]
     to: Option<PathBuf>,
     /// File format [default: by --output or --to, otherwise csv]
