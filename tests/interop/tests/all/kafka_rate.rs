@@ -14,8 +14,8 @@ use tidemark_harness::WorldOptions;
 use tidemark_integration::cluster::{TABLE, TestCluster};
 
 const DEVICES: u64 = 2_000;
-/// Enough that starting the process and joining the group, which are included in its time, matter little.
-const DEFAULT_POINTS: u64 = 1_500;
+/// The ingester's time includes its start and up to two commit intervals, which would dominate a short run.
+const DEFAULT_POINTS: u64 = 2_500;
 const TABLETS: u64 = 4;
 const PARTITIONS: i32 = 8;
 const FORMATS: [&str; 2] = ["json", "line-protocol"];
