@@ -1,3 +1,5 @@
+//! Tests of the conversions and of the choice of columns.
+
 use super::*;
 use arrow_array::types::Int8Type;
 use arrow_array::{

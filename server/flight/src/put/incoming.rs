@@ -112,14 +112,17 @@ mod tests {
     use super::*;
     use arrow_array::types::Int32Type;
     use arrow_array::{ArrayRef, DictionaryArray, RecordBatch};
-    use arrow_flight::utils::batches_to_flight_data;
+    use arrow_flight::encode::{DictionaryHandling, FlightDataEncoderBuilder};
+    use futures::FutureExt;
     use std::sync::Arc;
 
     /// A schema, a dictionary and a record batch.
     fn messages() -> Vec<FlightData> {
         let rows: DictionaryArray<Int32Type> = ["a", "b", "a"].into_iter().collect();
         let batch = RecordBatch::try_from_iter([("row", Arc::new(rows) as ArrayRef)]).unwrap();
-        batches_to_flight_data(&batch.schema(), [&batch]).unwrap()
+        let encoder = FlightDataEncoderBuilder::new().with_dictionary_handling(DictionaryHandling::Resend);
+        let messages = encoder.build(stream::iter([Ok(batch)])).try_collect::<Vec<_>>();
+        messages.now_or_never().unwrap().unwrap()
     }
 
     #[test]
