@@ -8,7 +8,7 @@
 
 use arrow_schema::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::Arc;
 use tidemark_base::value::excerpt;
@@ -136,7 +136,7 @@ impl Families {
             qualifier: Bytes::copy_from_slice(qualifier),
             value_type: self.types(family)?.of(qualifier),
         };
-        let is_ambiguous = matches!(&column.name[..], "" | ROW | TIMESTAMP) || column.name.contains(':');
+        let is_ambiguous = matches!(&column.name.to_lowercase()[..], "" | ROW | TIMESTAMP) || column.name.contains(':');
         if is_ambiguous || self.default_family() != Some(family) {
             column.name = column.full_name();
         }
@@ -195,21 +195,26 @@ pub fn timestamp_field() -> Field {
 }
 
 /// The schema of the wide form. Fails with `QUALIFIERS_TOO_MANY` above [`COLUMNS_MAX`], and with `REQUEST_INVALID` if a
-/// field name or a column occurs twice.
+/// column occurs twice, or two field names are equal apart from case: SQL engines would read one field for both.
 pub fn wide_schema(row_type: RowType, columns: &[Column]) -> Result<SchemaRef> {
     if columns.len() > COLUMNS_MAX {
         return Err(too_many_columns());
     }
-    let (mut names, mut seen) = (BTreeSet::from([ROW, TIMESTAMP]), BTreeSet::new());
+    let mut names = BTreeMap::from([ROW, TIMESTAMP].map(|name| (name.to_owned(), name)));
+    let mut seen = BTreeSet::new();
     for column in columns {
         let name = excerpt(column.name.as_bytes());
         if !seen.insert((&column.family, &column.qualifier)) {
             let message = format!("column {name:?} is selected twice");
             return Err(Error::invalid(Reason::RequestInvalid, message).action("name each column once"));
         }
-        if !names.insert(&column.name) {
-            let message = format!("two fields would have the name {name:?}");
-            let action = "row and timestamp are always returned; write a column of that name as FAMILY:QUALIFIER";
+        if let Some(other) = names.insert(column.name.to_lowercase(), column.name.as_str()) {
+            let action = match other {
+                ROW | TIMESTAMP => "row and timestamp are always returned; name such a column as FAMILY:QUALIFIER",
+                _ => "use the long form, or name the columns and leave out one of the two",
+            };
+            let other = excerpt(other.as_bytes());
+            let message = format!("the fields {other:?} and {name:?} have the same name in SQL, which ignores case");
             return Err(Error::invalid(Reason::RequestInvalid, message).action(action));
         }
     }
@@ -301,10 +306,11 @@ mod tests {
     #[test]
     fn a_field_name_is_bare_only_if_that_is_unambiguous_and_resolves_to_its_column() {
         let (one, two) = (families(&["m", "_own"]), families(&["m", "x"]));
-        let cases: [(&Families, &str, &[u8], &str); 8] = [
+        let cases: [(&Families, &str, &[u8], &str); 9] = [
             (&one, "m", b"n", "n"),
             (&one, "m", b"a\\\n\xff", r"a\\\x0a\xff"),
             (&one, "m", b"row", "m:row"),
+            (&one, "m", b"Row", "m:Row"),
             (&one, "m", b"timestamp", "m:timestamp"),
             (&one, "m", b"a:b", "m:a:b"),
             (&one, "m", b"", "m:"),
@@ -330,6 +336,9 @@ mod tests {
         };
         assert_eq!(schema(&["n", "m:row"]).unwrap().field(2).data_type(), &DataType::Int64);
         assert!(schema(&["n", "m:n"]).is_err());
-        assert!(schema(&["row"]).is_err());
+        for names in [&["row"][..], &["Timestamp"], &["t", "T"], &["m:é", "m:É"]] {
+            assert!(schema(names).is_err(), "{names:?}");
+        }
+        assert!(schema(&["t", "m:T", "m:Timestamp"]).is_ok());
     }
 }

@@ -106,7 +106,7 @@ impl BatchBuilder {
             ),
             Shape::Wide(columns) => (
                 layout::wide_schema(row_type, columns)
-                    .map_err(|error| ParquetError::rejected(error.to_string(), "omit --wide"))?,
+                    .map_err(|error| ParquetError::rejected(error.message(), "omit --wide, or select fewer columns"))?,
                 columns.iter().map(|column| Builder::new(column.value_type)).collect(),
             ),
         };

@@ -5,8 +5,8 @@ use crate::error::{ParquetError, Result};
 use crate::location::wait;
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int64Type};
-use arrow_array::{Array, ArrayRef, RecordBatch};
-use arrow_cast::{CastOptions, cast_with_options};
+use arrow_array::{Array, ArrayRef, Float64Array, RecordBatch};
+use arrow_cast::{CastOptions, cast, cast_with_options};
 use arrow_schema::{DataType, TimeUnit};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -62,6 +62,10 @@ type Batches = Box<dyn Iterator<Item = Result<RecordBatch>>>;
 /// An open file. It holds a page of each field of a local file, and a compressed row group of a remote one.
 pub struct Reader {
     fields: Vec<Field>,
+    /// The type of each field in the file.
+    types: Vec<DataType>,
+    /// For each field, the values that stand for a marker, with the marker's text.
+    markers: Vec<Vec<(f64, String)>>,
     unsupported: Vec<String>,
     /// The records that the footer counts, and those read so far.
     records: u64,
@@ -129,7 +133,11 @@ impl Reader {
                 column: annotation.and_then(|field| exported_column(field)),
             });
         }
+        let data_type = |at: &usize| metadata.schema().field(*at).data_type().clone();
+        let types = positions.iter().map(data_type).collect();
         Ok(Reader {
+            types,
+            markers: vec![Vec::new(); fields.len()],
             fields,
             unsupported,
             records: u64::try_from(footer.file_metadata().num_rows()).map_err(ParquetError::unreadable)?,
@@ -137,6 +145,23 @@ impl Reader {
             batches: batches(file, metadata, positions)?,
             arrays: Vec::new(),
         })
+    }
+
+    /// Makes `marker` the text of the 32-bit and 16-bit floats that are nearest to `number`. They would otherwise not
+    /// match a marker of missing readings: -99.9 is -99.9000015258789 in 32 bits.
+    pub fn add_marker(&mut self, number: f64, marker: &str) {
+        let exact = Float64Array::from(vec![number]);
+        for (data_type, markers) in self.types.iter().zip(&mut self.markers) {
+            if matches!(data_type, DataType::Float16 | DataType::Float32)
+                && let Ok(rounded) = cast(&exact, data_type).and_then(|narrow| cast(&narrow, &DataType::Float64))
+            {
+                let rounded = rounded.as_primitive::<Float64Type>().value(0);
+                // A number outside the type's range becomes zero or infinite, which are other readings.
+                if rounded.is_normal() {
+                    markers.push((rounded, marker.to_owned()));
+                }
+            }
+        }
     }
 
     /// The fields that can be read. The other methods take positions in this list.
@@ -192,7 +217,16 @@ impl Reader {
             (Some(nanos), _) if (Timestamp::MIN.as_nanosecond()..=Timestamp::MAX.as_nanosecond()).contains(&nanos) => {
                 write!(text, "{}", Timestamp::from_nanosecond(nanos).unwrap_or_default())
             }
-            (_, DataType::Float64) => write!(text, "{:?}", array.as_primitive::<Float64Type>().value(record)),
+            (_, DataType::Float64) => {
+                let value = array.as_primitive::<Float64Type>().value(record);
+                match self.markers[field]
+                    .iter()
+                    .find(|(rounded, _)| rounded.to_bits() == value.to_bits())
+                {
+                    Some((_, marker)) => text.write_str(marker),
+                    None => write!(text, "{value:?}"),
+                }
+            }
             (_, DataType::Int64) => write!(text, "{}", array.as_primitive::<Int64Type>().value(record)),
             (_, DataType::Boolean) => write!(text, "{}", array.as_boolean().value(record)),
             (_, DataType::Binary) => text.write_str(&layout::escape(array.as_binary::<i32>().value(record))),

@@ -45,7 +45,6 @@ impl Groups {
         Ok(v1::AggregateRequest {
             table: command.table.clone(),
             ranges: command.ranges()?,
-            now_micros: command.now.map_or(0, |time| time.0),
             consistency: v1::Consistency::from(command.consistency).into(),
             packed: true,
             ..v1::AggregateRequest::default()
@@ -86,25 +85,23 @@ impl Groups {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 enum Position {
-    /// The first group that has not been sent, and the time at which TTLs were evaluated.
+    /// The first group that has not been sent.
     Group {
         row: Key,
         bucket: i64,
         family: String,
         qualifier: Key,
-        now: i64,
     },
     End,
 }
 
 impl Position {
-    fn of(next: Option<v1::GroupPosition>, now: i64) -> Position {
+    fn of(next: Option<v1::GroupPosition>) -> Position {
         next.map_or(Position::End, |next| Position::Group {
             row: Key(next.row),
             bucket: next.bucket,
             family: next.family,
             qualifier: Key(next.qualifier),
-            now,
         })
     }
 
@@ -115,7 +112,6 @@ impl Position {
             bucket,
             family,
             qualifier,
-            now,
         } = self
         else {
             return None;
@@ -128,7 +124,6 @@ impl Position {
                 family,
                 qualifier,
             }),
-            now_micros: now,
             ..request
         })
     }
@@ -227,10 +222,7 @@ pub(crate) async fn do_get(
     let prepare = |table: &TableView| Ok(Plan::new(table, command, aggregate)?);
     let mut plan = context.with_table(&command.table, prepare).await?;
     let query = command.query(context, call).await?;
-    let mut request = plan.request.take().map(|request| v1::AggregateRequest {
-        now_micros: query.now_micros,
-        ..request
-    });
+    let mut request = plan.request.take();
     if let Some(after) = &command.after {
         let position = Position::deserialize(after).map_err(|_| {
             Error::invalid(
@@ -244,10 +236,9 @@ pub(crate) async fn do_get(
     let (schema, after) = (plan.schema.clone(), command.after.clone());
     let responses = respond(query, schema, after, move |query, out| async move {
         let Some(request) = request else { return Ok(()) };
-        let now = request.now_micros;
         let mut groups = Groups::start(&query.context, &query.call, request).await?;
         while let Some(page) = groups.next().await? {
-            let (batch, position) = (plan.batch(&page.groups)?, Position::of(page.next, now));
+            let (batch, position) = (plan.batch(&page.groups)?, Position::of(page.next));
             out.send(&batch, &position).await?;
         }
         Ok(())

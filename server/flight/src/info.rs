@@ -1,7 +1,7 @@
 //! `GetSchema` and `GetFlightInfo`: the schema of a command's result, and one ticket per tablet.
 
 use crate::aggregate::Plan;
-use crate::command::{COMMAND_BYTES_MAX, Command, Time, invalid};
+use crate::command::{COMMAND_BYTES_MAX, Command, invalid};
 use crate::stream::arrow_error;
 use crate::{columns, scan};
 use arrow_flight::{FlightDescriptor, FlightEndpoint, FlightInfo, SchemaResult, Ticket};
@@ -34,10 +34,8 @@ pub(crate) async fn get_flight_info(
     context: &ServiceContext,
     call: &Call,
     descriptor: FlightDescriptor,
-    mut command: Command,
+    command: Command,
 ) -> Result<FlightInfo, Failure> {
-    // The search for columns and all endpoints agree on which cells have expired.
-    command.now.get_or_insert_with(|| Time(context.clock.now_micros()));
     let (command, schema) = describe(context, call, command).await?;
     let query = command.query(context, call).await?;
     let (mut endpoints, mut bytes) = (Vec::new(), 0);

@@ -72,7 +72,10 @@ async fn flight(context: &ServiceContext, call: &Call, table: String, families: 
     }
     let columns = names.iter().take(COLUMNS_MAX);
     let columns = columns.map(|(family, qualifier)| families.column(family, qualifier));
-    let columns: Vec<Column> = columns.collect::<Result<_>>()?;
+    let mut columns: Vec<Column> = columns.collect::<Result<_>>()?;
+    // Names that differ only in case fail a read of their table, but must not fail the list.
+    let mut seen = BTreeSet::new();
+    columns.retain(|column| seen.insert(column.name.to_lowercase()));
     let schema = wide_schema(RowType::String, &columns)?.as_ref().clone();
     let schema = schema.with_metadata([(COLUMNS_KEY.to_owned(), source.to_owned())]);
     let info = with_schema(&schema)?.with_endpoint(endpoint(&Command::table(&table))?);

@@ -1,7 +1,8 @@
 //! [`Command`]: the JSON that selects cells, in a descriptor and in a ticket.
 //!
 //! A ticket is a command that names its columns and is limited to a tablet's key range. It names no tablet, node or
-//! table ID, so it remains valid after splits and leader changes, and in a peer region.
+//! table ID, so it remains valid after splits and leader changes, and in a peer region. It has no time for TTLs
+//! either: at an earlier time than the request's, it would return whichever expired cells GC has not removed yet.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,7 @@ use arrow_flight::flight_descriptor::DescriptorType;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tidemark_arrow::layout::{Form, RowType};
+use tidemark_arrow::layout::{Form, ROW, RowType, TIMESTAMP};
 use tidemark_base::limits::READ_RANGES_MAX;
 use tidemark_base::read::ValueFilter;
 use tidemark_base::value::Number;
@@ -75,8 +76,6 @@ pub struct Command {
     /// Returns statistics instead of cells.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aggregate: Option<Aggregate>,
-    /// The time at which TTLs are evaluated; `None` is the time of the request.
-    pub now: Option<Time>,
     /// The types of `columns` when the ticket was issued, one letter each.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub types: Option<String>,
@@ -187,6 +186,11 @@ impl Command {
             let message = format!("\"where\" has more than {CONDITIONS_MAX} conditions");
             return Err(Error::invalid(Reason::FilterInvalid, message).action("apply the others in the client"));
         }
+        let is_key = |condition: &Condition| matches!(condition.column.as_deref(), Some(ROW | TIMESTAMP));
+        if command.conditions.iter().any(is_key) {
+            let action = "use prefix, start, end, rows, since or until; name such a column as FAMILY:QUALIFIER";
+            return Err(invalid("\"where\" cannot compare row or timestamp").action(action));
+        }
         Ok(command)
     }
 
@@ -272,7 +276,7 @@ impl Command {
             ranges: &ranges,
             filter: Some(&filter),
             consistency: v1::Consistency::from(self.consistency).into(),
-            now_micros: self.now.map_or(0, |time| time.0),
+            now_micros: 0,
         };
         Query::plan(context, call, selection).await
     }

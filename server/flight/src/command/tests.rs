@@ -18,7 +18,7 @@ fn selects(command: &Command, row: &[u8]) -> bool {
 fn a_command_keeps_its_meaning_as_a_ticket() {
     let command = parse(&json!({
         "table": "t", "prefix": {"hex": "00Ff"}, "rows": ["é"], "since": "1970-01-01T01:00:01.0000001+01:00",
-        "until": 7, "form": "long", "row_type": "binary", "consistency": "local", "aggregate": {"every": "1h"},
+        "until": {"micros": 7}, "form": "long", "row_type": "binary", "consistency": "local", "aggregate": {"every": "1h"},
         "where": [
             {"op": "<", "value": {"float": "0.30000000000000004"}},
             {"op": "=", "value": 9_007_199_254_740_993_i64},
@@ -29,7 +29,12 @@ fn a_command_keeps_its_meaning_as_a_ticket() {
     }))
     .unwrap();
     assert_eq!(command.prefix, Some(Key(vec![0, 255].into())));
-    assert_eq!(command.since, Some(Time(1_000_001)));
+    assert_eq!((command.since, command.until), (Some(Time(1_000_001)), Some(Time(7))));
+    let bare = parse(&json!({"table": "t", "since": 0, "until": 1_900_000_000_000_000_i64})).unwrap();
+    assert_eq!(
+        (bare.since, bare.until),
+        (Some(Time(0)), Some(Time(1_900_000_000_000_000)))
+    );
     let operands: Vec<_> = command.conditions.iter().map(|c| c.value.clone()).collect();
     let expected = [
         Operand::Float(0.1 + 0.2),
@@ -51,6 +56,17 @@ fn mistakes_are_rejected_with_their_cause() {
         (json!({"table": "t", "start": 5}), "a key must be"),
         (json!({"table": "t", "since": "2026-01-01T00:00:00"}), "an offset"),
         (json!({"table": "t", "since": 1.5}), "microseconds"),
+        (json!({"table": "t", "since": 1_900_000_000}), "1980 to 2199"),
+        (json!({"table": "t", "until": 1_900_000_000_000_i64}), "1980 to 2199"),
+        (
+            json!({"table": "t", "since": 1_900_000_000_000_000_000_i64}),
+            "1980 to 2199",
+        ),
+        (json!({"table": "t", "now": 0}), "unknown field `now`"),
+        (
+            json!({"table": "t", "where": [{"column": "timestamp", "op": ">", "value": 1}]}),
+            "cannot compare",
+        ),
         (
             json!({"table": "t", "where": [{"op": "=", "value": null}]}),
             "a value must be",
@@ -69,7 +85,7 @@ fn key() -> impl Strategy<Value = Key> {
 proptest! {
     #[test]
     fn damaged_commands_never_panic(at in any::<prop::sample::Index>(), damage in any::<Vec<u8>>(), cut in 0..4usize) {
-        let mut json = br#"{"table":"t","rows":[{"hex":"00ff"}],"since":"2026-01-01T00:00:00Z","until":5}"#.to_vec();
+        let mut json = br#"{"table":"t","rows":[{"hex":"00ff"}],"since":"2026-01-01T00:00:00Z","until":0}"#.to_vec();
         let at = at.index(json.len() - cut);
         json.splice(at..at + cut, damage.iter().copied().take(cut + 1));
         for bytes in [json, damage] {

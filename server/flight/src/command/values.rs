@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use tidemark_arrow::layout::{Form, RowType};
 use tidemark_base::read::CompareOp;
 
@@ -48,19 +49,28 @@ impl From<Key> for KeyJson {
     }
 }
 
-/// Microseconds since the Unix epoch, written as an integer or in RFC 3339.
+/// The years 1980 to 2199. A current time in seconds, milliseconds or nanoseconds is outside them.
+const PLAUSIBLE_MICROS: Range<i64> = 315_532_800_000_000..7_258_118_400_000_000;
+
+/// Microseconds since the Unix epoch, written in RFC 3339 or as `{"micros": 7}`. A bare integer must be 0 or in the
+/// years 1980 to 2199.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "TimeJson")]
+#[serde(try_from = "TimeJson", into = "TimeJson")]
 pub struct Time(pub i64);
 
-#[derive(Deserialize)]
-#[serde(
-    untagged,
-    expecting = "a time must be an integer of microseconds, or a string in RFC 3339"
-)]
+#[derive(Serialize, Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+#[serde(expecting = "a time must be an integer of microseconds, or a string in RFC 3339")]
 enum TimeJson {
-    Micros(i64),
+    Bare(i64),
     Text(String),
+    Micros { micros: i64 },
+}
+
+impl From<Time> for TimeJson {
+    fn from(Time(micros): Time) -> TimeJson {
+        TimeJson::Micros { micros }
+    }
 }
 
 impl TryFrom<TimeJson> for Time {
@@ -68,8 +78,11 @@ impl TryFrom<TimeJson> for Time {
 
     fn try_from(json: TimeJson) -> Result<Time, &'static str> {
         const EXPECTED: &str = "a time needs a date, a time of day and an offset, as in 2026-01-31T12:00:00Z";
+        const IMPLAUSIBLE: &str = "an integer time is in microseconds, and this one is not in the years 1980 to 2199 \
+            (convert seconds, milliseconds or nanoseconds, or confirm the unit with {\"micros\": N})";
         let time: jiff::Timestamp = match json {
-            TimeJson::Micros(micros) => return Ok(Time(micros)),
+            TimeJson::Bare(micros) if micros != 0 && !PLAUSIBLE_MICROS.contains(&micros) => return Err(IMPLAUSIBLE),
+            TimeJson::Bare(micros) | TimeJson::Micros { micros } => return Ok(Time(micros)),
             TimeJson::Text(text) => text.parse().map_err(|_| EXPECTED)?,
         };
         // Rounding up keeps the meaning of both an inclusive start and an exclusive end.

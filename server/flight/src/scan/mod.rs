@@ -10,7 +10,7 @@ mod forward;
 mod position;
 
 use crate::columns::{named, whole_families};
-use crate::command::{Command, Time};
+use crate::command::Command;
 use crate::stream::{self, Batches, encode};
 use arrow_array::RecordBatch;
 use arrow_flight::FlightData;
@@ -74,8 +74,7 @@ pub(crate) async fn do_get(
     let selection = Arc::new(selection(&query.table, &command)?);
     let after = command.after.take();
     let start = position::parse(after.as_ref(), query.table.id)?;
-    // Other nodes must read the same families at the same time.
-    command.now = Some(Time(query.now_micros));
+    // Other nodes must read the same families.
     if command.form == Form::Long {
         command.families = Some(whole_families(&Families::of(&query.table.schema), &command));
     }

@@ -41,7 +41,7 @@ async fn groups_have_the_requested_functions_across_tablets() -> Result<()> {
     assert_eq!(read(&mut flight, &daily).await?, expected);
 
     let mut warm = json!({
-        "table": "t", "prefix": "a", "until": HOUR, "where": [{"op": ">", "value": 4}],
+        "table": "t", "prefix": "a", "until": {"micros": HOUR}, "where": [{"op": ">", "value": 4}],
         "aggregate": {"functions": ["max", "count"]},
     });
     assert_eq!(read(&mut flight, &warm).await?, json!([["a", "temp", 10.0, 2]]));

@@ -46,7 +46,7 @@ async fn a_flight_has_exactly_the_selected_columns_and_one_endpoint_per_tablet()
     assert_eq!(metadata["leader"], cluster.world.regions[0].addresses()[0]);
 
     for (command, fields) in [
-        (json!({"table": "t", "until": 20}), &["temp"][..]),
+        (json!({"table": "t", "until": {"micros": 20}}), &["temp"][..]),
         (json!({"table": "t", "prefix": "d0"}), &["temp"]),
         (json!({"table": "t", "prefix": "e"}), &[]),
         (
@@ -78,7 +78,7 @@ async fn a_flight_has_exactly_the_selected_columns_and_one_endpoint_per_tablet()
         json!({"table": "t", "families": [], "form": "long"}),
         json!({"table": "t", "columns": [], "aggregate": {}}),
         json!({"table": "t", "prefix": "d0", "start": "d1", "form": "long"}),
-        json!({"table": "t", "since": 10, "until": 10, "columns": ["temp"]}),
+        json!({"table": "t", "since": {"micros": 10}, "until": {"micros": 10}, "columns": ["temp"]}),
     ] {
         assert_eq!(read(&mut flight, &nothing).await?, json!([]), "{nothing}");
     }
@@ -91,9 +91,17 @@ async fn a_flight_has_exactly_the_selected_columns_and_one_endpoint_per_tablet()
 async fn tables_are_listed_with_declared_and_sampled_columns() -> Result<()> {
     let (cluster, mut flight) = fleet().await?;
     cluster.create("empty", &[]).await?;
+    cluster.create("cased", &[]).await?;
+    let row = RowMutation::new("r").put("m", "t", 1, 1.0).put("m", "T", 1, 2.0);
+    cluster.client.table("cased").mutate_row(row).await?;
+    let refused = status(get(&mut flight, &json!({"table": "cased"})).await)?;
+    assert!(refused.message().contains("ignores case"), "{refused}");
     let listed: Vec<FlightInfo> = flight.list_flights("").await?.try_collect().await?;
     let paths = listed.iter().flat_map(|info| &info.flight_descriptor);
-    assert_eq!(paths.map(|d| d.path.concat()).collect::<Vec<_>>(), ["empty", "t"]);
+    assert_eq!(
+        paths.map(|d| d.path.concat()).collect::<Vec<_>>(),
+        ["cased", "empty", "t"]
+    );
     // The sample has a timeout, which a busy machine may exceed.
     let schema = wait_for("a sample", TIMEOUT, || async {
         let listed: Vec<FlightInfo> = cluster.flight(0)?.list_flights("t").await?.try_collect().await?;
@@ -102,7 +110,7 @@ async fn tables_are_listed_with_declared_and_sampled_columns() -> Result<()> {
         Ok(source.is_some_and(|source| source == "sampled").then_some(schema))
     });
     assert_eq!(names(&schema.await?), ["row", "timestamp", "count", "note", "temp"]);
-    assert_eq!(get(&mut flight, &tickets(&listed[1])?[0]).await?.len(), 151);
+    assert_eq!(get(&mut flight, &tickets(&listed[2])?[0]).await?.len(), 151);
     Ok(())
 }
 
@@ -120,7 +128,7 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
             ["FAMILY_NOT_FOUND", "tidemark table"],
         ),
         (
-            json!({"table": "t", "since": 2, "until": 1, "form": "long"}),
+            json!({"table": "t", "since": {"micros": 2}, "until": 0, "form": "long"}),
             ["RANGE_INVERTED", "swap"],
         ),
         (

@@ -97,7 +97,12 @@ pub(in crate::commands::import) fn open(
     options: &ReadOptions,
     bar: &ProgressBar,
 ) -> Result<Opened<Parquet>> {
-    let reader = Reader::open(file)?;
+    let mut reader = Reader::open(file)?;
+    for marker in &options.mapping.missing {
+        if let Ok(number) = marker.replace(',', ".").parse() {
+            reader.add_marker(number, marker);
+        }
+    }
     let mut partitions = file.partitions.clone();
     partitions.retain(|(key, _)| reader.fields().iter().all(|field| field.name != *key));
     let mut fields = Fields {
@@ -130,6 +135,9 @@ pub(in crate::commands::import) fn open(
         None => fields.sample()?,
     };
     let mut columns = Columns::new(names, &sample, false, stem, &options)?;
+    if options.mapping.time_column.is_empty() {
+        check_detected_time(&columns, &fields)?;
+    }
     let notes = choose_values(&mut columns, &fields, long.is_some(), &options);
     let instant = match columns.time[..] {
         [at] if matches!(fields.kind(at), Kind::Instant(_)) => Some(at),
@@ -190,6 +198,23 @@ fn check_flags(file: &ParquetFile, fields: &Fields, options: &ReadOptions) -> Re
         return Err(ask(message, &["--row", &format!("{{{first}}}")]));
     }
     Ok(())
+}
+
+/// The time is detected by name. Asks if that prefers a date, a number or text to a field of type TIMESTAMP.
+fn check_detected_time(columns: &Columns, fields: &Fields) -> Result<()> {
+    let is_timestamp = |at: &usize| matches!(fields.kind(*at), Kind::Instant(_) | Kind::LocalTime);
+    let Some(other) = (0..columns.names.len()).find(|at| is_timestamp(at) && !columns.time.contains(at)) else {
+        return Ok(());
+    };
+    // pandas stores dates as timestamps.
+    let is_named_date = |at: &usize| ["date", "day"].contains(&columns.names[*at].to_lowercase().as_str());
+    if columns.time.iter().all(|at| is_timestamp(at) && !is_named_date(at)) {
+        return Ok(());
+    }
+    let detected: Vec<&str> = columns.time.iter().map(|at| columns.names[*at].as_str()).collect();
+    let (detected, other) = (detected.join(","), columns.names[other].as_str());
+    let message = format!("the time could be in {detected} or in {other}; choose with --time-column");
+    Err(ask(message, &["--time-column", other]))
 }
 
 /// Keeps the fields that hold readings, and gives those of an export their columns. Returns notes on the others.
