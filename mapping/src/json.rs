@@ -2,6 +2,7 @@
 
 use crate::error::{Result, excerpt, invalid};
 use crate::export::{CELL_COLUMNS, SALVAGE_COLUMNS, exported_column, exported_name, is_export};
+use crate::number::{has_leading_zero, take_number};
 use crate::record::{Notation, Record};
 use crate::row_key::Template;
 use crate::time::{Time, TimeReader};
@@ -42,7 +43,11 @@ fn take_member(text: &str) -> Option<(Option<Member<'_>>, &str)> {
         let (text, rest) = take_string(text)?;
         return Some((Some(Member { text, is_string: true }), rest));
     }
-    let (IgnoredAny, raw, rest) = take(text)?;
+    let (raw, rest) = match take_number(text) {
+        Some((number, _)) if has_leading_zero(number) => return None,
+        Some((number, rest)) => (number, rest.trim_ascii_start()),
+        None => take::<IgnoredAny>(text).map(|(_, raw, rest)| (raw, rest))?,
+    };
     let member = Member {
         text: Cow::Borrowed(raw),
         is_string: false,
@@ -53,7 +58,12 @@ fn take_member(text: &str) -> Option<(Option<Member<'_>>, &str)> {
 impl<'a> Object<'a> {
     /// Parses text that is exactly one object.
     pub fn parse(text: &'a str) -> Result<Object<'a>> {
-        match Object::take(text) {
+        Object::parse_first(text, usize::MAX)
+    }
+
+    /// Like [`Object::parse`], but keeps only the first `kept` members, which must be at least 1.
+    pub(crate) fn parse_first(text: &'a str, kept: usize) -> Result<Object<'a>> {
+        match Object::take(text, kept) {
             Some((object, "")) => Ok(object),
             _ => Err(invalid(format!("the line is not a JSON object: {}", excerpt(text)))
                 .hint("write one object per line; `jq -c '.[]'` converts an array")),
@@ -61,8 +71,8 @@ impl<'a> Object<'a> {
     }
 
     /// Parses an object from the start of `text`, and returns it with the rest. It goes member by member, because
-    /// `serde_json` would round numbers and drop repeated names.
-    pub(crate) fn take(text: &'a str) -> Option<(Object<'a>, &'a str)> {
+    /// `serde_json` would round numbers and drop repeated names. Only the first `kept` members are kept.
+    pub(crate) fn take(text: &'a str, kept: usize) -> Option<(Object<'a>, &'a str)> {
         let mut rest = text.strip_prefix('{')?.trim_ascii_start();
         let mut members = Vec::with_capacity(16);
         while !rest.starts_with('}') {
@@ -71,10 +81,16 @@ impl<'a> Object<'a> {
             }
             let (name, after) = take_string(rest)?;
             let (value, after) = take_member(after.strip_prefix(':')?.trim_ascii_start())?;
-            members.push((name, value));
+            if members.len() < kept {
+                members.push((name, value));
+            }
             rest = after;
         }
         Some((Object(members), rest[1..].trim_ascii_start()))
+    }
+
+    pub(crate) fn members_len(&self) -> usize {
+        self.0.len()
     }
 
     fn member(&self, name: &str) -> Option<&Member<'a>> {
@@ -155,6 +171,7 @@ impl Roles {
     ) -> Result<()> {
         let is_escaped = self.is_export && !self.is_literal;
         self.row.render(record, is_escaped, |name| object.get(name))?;
+        record.has_default_time = self.time.is_empty();
         let mut read_time = |series: &[&[u8]]| match default_time {
             Some(time) if self.time.is_empty() => Ok(time),
             _ => times.read(&object.joined(&self.time), series),

@@ -1,26 +1,140 @@
 //! InfluxDB line protocol. The measurement and tags form the row key, and each field is a column.
 
 use crate::error::{MappingError, excerpt, invalid};
+use crate::number::take_number;
 use crate::record::{Notation, Record};
 use crate::row_key::{Template, series_key};
 use crate::time::{Time, TimeReader};
-use influxdb_line_protocol::{FieldValue, ParsedLine, parse_lines, split_lines};
-use std::fmt::Write;
+use influxdb_line_protocol::split_lines;
+use std::borrow::Cow;
 use tidemark_base::value::ValueType;
 
 /// Maximum number of lines that a string field may span.
 const STRING_LINES_MAX: usize = 1_000;
 
-/// One point of line protocol.
+/// One point of line protocol. InfluxDB's parser is not used for it, because that rounds numbers before the column's
+/// type is known, and has no limit on fields. A property test compares the two.
 #[derive(Debug)]
-pub struct ParsedPoint<'a>(ParsedLine<'a>);
+pub struct ParsedPoint<'a> {
+    pub(crate) measurement: Cow<'a, str>,
+    pub(crate) tags: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    pub(crate) fields: Vec<Field<'a>>,
+    pub(crate) timestamp: Option<i64>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Field<'a> {
+    pub(crate) name: Cow<'a, str>,
+    /// A number has its digits as they were sent, without the suffix.
+    pub(crate) text: Cow<'a, str>,
+    pub(crate) declared: ValueType,
+}
 
 impl<'a> ParsedPoint<'a> {
     /// Parses text that is exactly one point.
     pub fn parse(text: &'a str) -> Option<ParsedPoint<'a>> {
-        let mut points = parse_lines(text.trim_end());
-        points.next()?.ok().filter(|_| points.next().is_none()).map(ParsedPoint)
+        ParsedPoint::parse_first(text, usize::MAX)
     }
+
+    /// Like [`ParsedPoint::parse`], but keeps only the first `kept` tags and fields.
+    pub(crate) fn parse_first(text: &'a str, kept: usize) -> Option<ParsedPoint<'a>> {
+        let text = text.trim_end().trim_start_matches([' ', '\t', '\n']);
+        if text.starts_with('#') {
+            return None;
+        }
+        let (measurement, mut rest) = take_name(text, b',', b", \\").filter(|(name, _)| !name.contains('\0'))?;
+        let (mut tags, mut fields) = (Vec::new(), Vec::with_capacity(16));
+        while let Some(tag) = rest.strip_prefix(',') {
+            let (name, after) = take_name(tag, b'=', ESCAPED)?;
+            let (value, after) = take_name(after.strip_prefix('=')?, b',', ESCAPED)?;
+            if tags.len() < kept {
+                tags.push((name, value));
+            }
+            rest = after;
+        }
+        let mut next = Some(rest.strip_prefix(' ')?.trim_start_matches(' '));
+        while let Some(field) = next {
+            let (name, after) = take_name(field, b'=', ESCAPED)?;
+            let (text, declared, after) = take_value(after.strip_prefix('=')?)?;
+            if tags.len() + fields.len() < kept {
+                fields.push(Field { name, text, declared });
+            }
+            (rest, next) = (after, after.strip_prefix(','));
+        }
+        let timestamp = match rest {
+            "" => None,
+            _ => {
+                let number = rest.strip_prefix(' ')?.trim_start_matches(' ');
+                Some(number.parse().ok().filter(|_| !number.starts_with('+'))?)
+            }
+        };
+        Some(ParsedPoint {
+            measurement,
+            tags,
+            fields,
+            timestamp,
+        })
+    }
+}
+
+/// What a backslash escapes in a tag and in a field's name.
+const ESCAPED: &[u8] = b",= \\";
+
+/// Splits `text` before the first unescaped byte that `is_end` accepts. Removes the backslashes before `escaped`.
+#[inline]
+fn take_escaped<'a>(text: &'a str, is_end: impl Fn(u8) -> bool, escaped: &[u8]) -> (Cow<'a, str>, &'a str) {
+    let bytes = text.as_bytes();
+    let (mut unescaped, mut copied, mut at) = (String::new(), 0, 0);
+    while at < bytes.len() && !is_end(bytes[at]) {
+        if bytes[at] == b'\\' && at + 1 < bytes.len() {
+            if escaped.contains(&bytes[at + 1]) {
+                unescaped.push_str(&text[copied..at]);
+                copied = at + 1;
+            }
+            at += 1;
+        }
+        at += 1;
+    }
+    match copied {
+        0 => (Cow::Borrowed(&text[..at]), &text[at..]),
+        _ => (Cow::Owned(unescaped + &text[copied..at]), &text[at..]),
+    }
+}
+
+/// Takes a name or a tag's value, which ends before white space or `end`.
+#[inline]
+fn take_name<'a>(text: &'a str, end: u8, escaped: &[u8]) -> Option<(Cow<'a, str>, &'a str)> {
+    let (name, rest) = take_escaped(
+        text,
+        |byte| byte == end || matches!(byte, b' ' | b'\t' | b'\n'),
+        escaped,
+    );
+    // A final backslash would escape the next separator of the series key.
+    (*name.as_bytes().last()? != b'\\').then_some((name, rest))
+}
+
+/// Takes a field's value. Returns its text, its type and the rest.
+#[inline]
+fn take_value(text: &str) -> Option<(Cow<'_, str>, ValueType, &str)> {
+    if let Some(inner) = text.strip_prefix('"') {
+        let (string, rest) = take_escaped(inner, |byte| byte == b'"', b"\"\\");
+        return Some((string, ValueType::String, rest.strip_prefix('"')?));
+    }
+    let Some((number, rest)) = take_number(text) else {
+        let (word, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_alphabetic).count());
+        let flag = match word {
+            "t" | "T" | "true" | "True" | "TRUE" => "true",
+            "f" | "F" | "false" | "False" | "FALSE" => "false",
+            _ => return None,
+        };
+        return Some((Cow::Borrowed(flag), ValueType::Bool, rest));
+    };
+    let is_valid = match rest.as_bytes().first() {
+        Some(b'i') => number.parse::<i64>().is_ok(),
+        Some(b'u') => number.parse::<u64>().is_ok(),
+        _ => return Some((Cow::Borrowed(number), ValueType::Float64, rest)),
+    };
+    is_valid.then(|| (Cow::Borrowed(number), ValueType::Int64, &rest[1..]))
 }
 
 /// The error for a line that is not a point.
@@ -68,52 +182,31 @@ impl Continuation {
 #[derive(Debug)]
 pub struct PointReader {
     row: Option<Template>,
-    /// The text of the current field.
-    text: String,
 }
 
 impl PointReader {
     /// Without a template, the row key is the series key.
     pub fn new(row: Option<Template>) -> PointReader {
-        PointReader {
-            row,
-            text: String::new(),
-        }
+        PointReader { row }
     }
 
     /// Puts a point into the empty `record`. `default_time` is called if it has no timestamp.
     pub fn fill<E: From<MappingError>>(
         &mut self,
-        ParsedPoint(point): &ParsedPoint<'_>,
+        point: &ParsedPoint<'_>,
         times: &mut TimeReader,
         default_time: impl FnOnce() -> Result<Time, E>,
         record: &mut Record,
     ) -> Result<(), E> {
-        let tags = point.series.tag_set.iter().flatten();
-        let mut tags: Vec<(&str, &str)> = tags.map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        let measurement = point.series.measurement.as_str();
-        series_key(record, self.row.as_ref(), measurement, &mut tags)?;
+        let mut tags: Vec<(&str, &str)> = point.tags.iter().map(|(name, value)| (&**name, &**value)).collect();
+        series_key(record, self.row.as_ref(), &point.measurement, &mut tags)?;
+        record.has_default_time = point.timestamp.is_none();
         record.time = match point.timestamp {
             Some(number) => times.read_number(number)?,
             None => default_time()?,
         };
-        for (name, value) in &point.field_set {
-            let text = &mut self.text;
-            text.clear();
-            let (written, declared) = match value {
-                // The protocol has no infinity, so the parser has overflowed.
-                FieldValue::F64(number) if number.is_infinite() => {
-                    let message = format!("the field {} is out of the range of float64", excerpt(name.as_str()));
-                    return Err(invalid(message).into());
-                }
-                FieldValue::F64(number) => (write!(text, "{number:?}"), ValueType::Float64),
-                FieldValue::I64(number) => (write!(text, "{number}"), ValueType::Int64),
-                FieldValue::U64(number) => (write!(text, "{number}"), ValueType::Int64),
-                FieldValue::Boolean(flag) => (write!(text, "{flag}"), ValueType::Bool),
-                FieldValue::String(string) => (text.write_str(string.as_str()), ValueType::String),
-            };
-            written.expect("writing to a string cannot fail");
-            record.push("", name.as_str().as_bytes(), text, Notation::Declared(declared));
+        for Field { name, text, declared } in &point.fields {
+            record.push("", name.as_bytes(), text, Notation::Declared(*declared));
         }
         Ok(())
     }

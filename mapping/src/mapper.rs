@@ -1,6 +1,6 @@
 //! Maps messages to cells, each message on its own.
 
-use crate::error::{MappingError, Result, invalid};
+use crate::error::{MappingError, Result, excerpt, invalid};
 use crate::json::{Object, Roles};
 use crate::line_protocol::PointReader;
 use crate::number::Numbers;
@@ -11,8 +11,23 @@ use crate::row_key::Template;
 use crate::schema::{Cell, Schema};
 use crate::time::{Time, TimeReader, named_time_columns};
 use clap::ValueEnum;
+use hashbrown::HashMap;
+use std::ops::ControlFlow;
 use tidemark_base::limits::ROW_BYTES_MAX;
 use tidemark_base::value::ColumnTypes;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// The most memory that the points of one message may take. A long key repeats in each, so the message's size alone
+/// is no useful bound.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// The memory of a point that is waiting to be written, beyond its row key and its cells.
+const POINT_BYTES: usize = 256;
+/// The memory of a cell beyond its contents, which is mostly its entry in [`Converter::untimed`] while that grows.
+const CELL_BYTES: usize = 96;
+/// The memory of a value in all stages of mapping and packing together, beyond its text.
+const VALUE_BYTES: usize = 400;
+/// How often the text of a record is copied in those stages.
+const TEXT_COPIES: usize = 6;
 
 /// The format of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,6 +58,13 @@ pub struct Point<'a> {
     pub timestamp: i64,
     /// At least one cell. They may belong to several families.
     pub cells: &'a [Cell<'a>],
+}
+
+impl Point<'_> {
+    fn memory_bytes(&self) -> usize {
+        let contents = |cell: &Cell<'_>| cell.family.len() + cell.qualifier.len() + cell.value.with_stored(<[u8]>::len);
+        POINT_BYTES + self.row.len() + self.cells.iter().map(|cell| CELL_BYTES + contents(cell)).sum::<usize>()
+    }
 }
 
 /// A record that cannot be stored, in whole or in part.
@@ -94,6 +116,7 @@ impl Mapper {
                 schema,
                 numbers: Numbers::new(&options.missing, None, None),
                 wanted: split_lists(&options.columns),
+                untimed: HashMap::new(),
             },
             record: Record::default(),
         })
@@ -104,12 +127,40 @@ impl Mapper {
     /// As in an import, a rejected reading does not affect the others of its record: `each` then gets a point with the
     /// valid ones, followed by one rejection. A record whose readings are all null, missing or not selected gives
     /// neither.
+    ///
+    /// Once the points of a message take 64 MiB, its remaining records get a single rejection.
     pub fn map(
         &mut self,
         payload: &[u8],
         defaults: Defaults<'_>,
         mut each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
     ) {
+        let held = std::cell::Cell::new(0);
+        let admit = |_| held.get() < MESSAGE_BYTES_MAX;
+        let mapped = self.map_within(payload, defaults, admit, |result| {
+            held.set(held.get() + result.as_ref().map_or(0, Point::memory_bytes));
+            each(result);
+        });
+        if let ControlFlow::Break(line) = mapped {
+            let limit = MESSAGE_BYTES_MAX >> 20;
+            let cause = format!(
+                "the message's cells take more than {limit} MiB, so this record and the later ones are not stored; \
+                 send smaller messages"
+            );
+            each(Err(Rejected { line, cause }));
+        }
+    }
+
+    /// Like [`Mapper::map`], for a caller with a memory budget of its own. Before each record, `admit` gets the total
+    /// of bytes that mapping may use until the next call, apart from what `each` keeps. If it returns false, mapping
+    /// breaks with the record's line.
+    pub fn map_within(
+        &mut self,
+        payload: &[u8],
+        defaults: Defaults<'_>,
+        mut admit: impl FnMut(usize) -> bool,
+        mut each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
+    ) -> ControlFlow<u64> {
         let Mapper {
             parser,
             times,
@@ -118,8 +169,17 @@ impl Mapper {
         } = self;
         record.message_key.clear();
         record.message_key.extend_from_slice(defaults.key.unwrap_or_default());
+        // Clearing takes time in proportion to the capacity.
+        converter.untimed.clear();
+        converter.untimed.shrink_to(256);
         let default_time = defaults.time_micros.filter(|micros| *micros >= 0);
         let default_time = default_time.map(|micros| Time { micros, nanos: 0 });
+        let untimed = std::cell::Cell::new(0);
+        let mut admit = |length: usize| {
+            // The shortest value is `a=1,`.
+            let values = (length / 4).min(payload::VALUES_MAX);
+            admit(values * VALUE_BYTES + length * TEXT_COPIES + untimed.get() * CELL_BYTES)
+        };
         let mut finish = |line: u64, filled: Result<()>, record: &mut Record| {
             record.line = line;
             if let Err(error) = filled.and_then(|()| converter.convert(record, |point| each(Ok(point)))) {
@@ -129,15 +189,20 @@ impl Mapper {
                     cause: error.message,
                 }));
             }
+            untimed.set(converter.untimed.len());
         };
         match parser {
             Parser::Json(reader) => payload::objects(payload, |line, object| {
+                if !admit(payload.len()) {
+                    return ControlFlow::Break(line);
+                }
                 record.clear();
                 let filled =
                     object.and_then(|object| reader.roles(&object)?.fill(&object, times, default_time, record));
                 finish(line, filled, record);
+                ControlFlow::Continue(())
             }),
-            Parser::LineProtocol(reader) => payload::points(payload, |line, point| {
+            Parser::LineProtocol(reader) => payload::points(payload, admit, |line, point| {
                 record.clear();
                 let time = || default_time.ok_or_else(|| invalid("the point has no timestamp"));
                 let filled = point.and_then(|point| reader.fill(&point, times, time, record));
@@ -194,11 +259,13 @@ struct Converter {
     numbers: Numbers,
     /// `--columns`.
     wanted: Vec<String>,
+    /// The hashes of the message's values that have the default time, by two hashes of their row and column.
+    untimed: HashMap<[u64; 2], u64>,
 }
 
 impl Converter {
     /// Passes the valid readings to `emit`, if there are any. Fails if there are others.
-    fn convert(&self, record: &mut Record, emit: impl FnOnce(Point<'_>)) -> Result<()> {
+    fn convert(&mut self, record: &mut Record, emit: impl FnOnce(Point<'_>)) -> Result<()> {
         if !(1..=ROW_BYTES_MAX).contains(&record.row.len()) {
             let length = record.row.len();
             return Err(invalid(format!(
@@ -211,14 +278,25 @@ impl Converter {
         let mut cells = Vec::with_capacity(record.readings().len());
         let (mut first_error, mut errors): (Option<MappingError>, usize) = (None, 0);
         for reading in record.readings() {
-            match self.schema.cell(&reading, &self.numbers) {
-                Ok(Some(cell)) => cells.push(cell),
-                Ok(None) => {}
-                Err(error) => {
-                    first_error.get_or_insert(error);
-                    errors += 1;
+            let error = match self.schema.cell(&reading, &self.numbers) {
+                Ok(Some(cell)) if record.has_default_time && collides(&mut self.untimed, &record.row, &cell) => {
+                    invalid("the message has an earlier, different value for this row, and neither has a time")
+                        .context(&reading.place())
                 }
-            }
+                Ok(Some(cell)) => {
+                    cells.push(cell);
+                    continue;
+                }
+                Ok(None) if self.numbers.is_missing(reading.text) => continue,
+                // An import counts markers such as `NA` in its summary. Here they would vanish.
+                Ok(None) => {
+                    let message = format!("TYPE_MISMATCH: {} is not a number or a boolean", excerpt(reading.text));
+                    invalid(message).context(&reading.place())
+                }
+                Err(error) => error,
+            };
+            first_error.get_or_insert(error);
+            errors += 1;
         }
         if !cells.is_empty() {
             emit(Point {
@@ -234,4 +312,12 @@ impl Converter {
             Some(error) => Err(invalid(format!("{} (and {} more)", error.message, errors - 1))),
         }
     }
+}
+
+/// Whether `untimed` has another value for the cell. If it has none, it gets this one.
+fn collides(untimed: &mut HashMap<[u64; 2], u64>, row: &[u8], cell: &Cell<'_>) -> bool {
+    let parts = [row, cell.family.as_bytes(), cell.qualifier];
+    let place = [1, 2].map(|seed| parts.iter().fold(seed, |hash, part| xxh3_64_with_seed(part, hash)));
+    let value = cell.value.with_stored(xxh3_64);
+    *untimed.entry(place).or_insert(value) != value
 }

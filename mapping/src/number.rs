@@ -1,6 +1,6 @@
 //! Numbers as a file writes them: the decimal mark, thousands separators and markers of missing readings.
 
-use crate::error::{ask, excerpt, Result, MappingError};
+use crate::error::{MappingError, Result, ask, excerpt};
 use std::borrow::Cow;
 
 /// The notation of one file's numbers.
@@ -163,4 +163,25 @@ fn is_grouped(text: &str, separator: char, decimal: char) -> bool {
 /// Whether `text` is a number with a zero that parsing would drop, as in `0870`.
 pub fn has_leading_zero(text: &str) -> bool {
     matches!(unsigned(text).as_bytes(), [b'0', b'0'..=b'9', ..])
+}
+
+/// Splits a number of JSON or line protocol from the start of `text`. It may have leading zeros.
+#[inline]
+pub(crate) fn take_number(text: &str) -> Option<(&str, &str)> {
+    let bytes = text.as_bytes();
+    let digits = |start: usize| {
+        let mut end = start;
+        while end < bytes.len() && bytes[end].is_ascii_digit() {
+            end += 1;
+        }
+        (end > start).then_some(end)
+    };
+    let mut end = digits(usize::from(bytes.first() == Some(&b'-')))?;
+    if bytes.get(end) == Some(&b'.') {
+        end = digits(end + 1)?;
+    }
+    if matches!(bytes.get(end), Some(b'e' | b'E')) {
+        end = digits(end + 1 + usize::from(matches!(bytes.get(end + 1), Some(b'+' | b'-'))))?;
+    }
+    Some(text.split_at(end))
 }

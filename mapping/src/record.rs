@@ -67,6 +67,8 @@ pub struct Record {
     pub time: Time,
     /// The value of `{key}`, which is the same for all records of a message.
     pub(crate) message_key: Vec<u8>,
+    /// Whether the time is the default one, because the record states none.
+    pub(crate) has_default_time: bool,
     spans: Vec<Spans>,
     /// The families and values.
     text: String,
@@ -91,6 +93,7 @@ impl Record {
     }
 
     /// Adds a reading.
+    #[inline]
     pub fn push(&mut self, family: &str, name: &[u8], text: &str, notation: Notation) {
         let (start, name_start) = (self.text.len(), self.names.len());
         self.text.push_str(family);

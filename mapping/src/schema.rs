@@ -1,9 +1,9 @@
 //! Finds a reading's column in the table, and converts its text to a value of the column's type.
 
-use crate::number::Numbers;
-use crate::error::{ask, excerpt, invalid, quote, Result, MappingError};
-use crate::record::{Notation, Reading};
+use crate::error::{MappingError, Result, ask, excerpt, invalid, quote};
 use crate::export::unescape_field;
+use crate::number::Numbers;
+use crate::record::{Notation, Reading};
 use std::borrow::Cow;
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
 use tidemark_base::names::check_name;
@@ -74,13 +74,16 @@ impl Schema {
     /// The name and types of a family, or of the default family for `None`. Fails if the table has no such family.
     pub fn family(&self, name: Option<&str>) -> Result<&(String, ColumnTypes)> {
         let names = || self.families.iter().map(|(name, _)| name.as_str());
-        let name = name.or(self.default.as_deref()).ok_or_else(|| {
-            match names().find(|name| !name.starts_with('_')) {
-                Some(first) => ask("the table has several families; choose one with --family", &["--family", first]),
-                None => MappingError::usage("the table has only internal families")
-                    .hint("add one with `tidemark table alter --add-family`"),
-            }
-        })?;
+        let name =
+            name.or(self.default.as_deref())
+                .ok_or_else(|| match names().find(|name| !name.starts_with('_')) {
+                    Some(first) => ask(
+                        "the table has several families; choose one with --family",
+                        &["--family", first],
+                    ),
+                    None => MappingError::usage("the table has only internal families")
+                        .hint("add one with `tidemark table alter --add-family`"),
+                })?;
         self.families.iter().find(|(other, _)| other == name).ok_or_else(|| {
             let names = names().collect::<Vec<_>>().join(", ");
             invalid(format!("the table has no family {}, only {names}", excerpt(name)))
@@ -97,8 +100,13 @@ impl Schema {
             let is_family = |name: &str| self.families.iter().any(|(other, _)| other == name);
             let (family, qualifier) = split_column(reading, self.given.is_some(), is_family);
             let (family, types) = self.family(family)?;
-            let Some(value) = value(reading, types.of(qualifier), numbers)? else {
-                return Ok(None);
+            let value_type = types.of(qualifier);
+            let value = match plain_float(reading, value_type) {
+                Some(number) => Value::Float64(number),
+                None => match value(reading, value_type, numbers)? {
+                    Some(value) => value,
+                    None => return Ok(None),
+                },
             };
             // The server would reject the reading's neighbors with it.
             if qualifier.len() > QUALIFIER_BYTES_MAX || value.with_stored(<[u8]>::len) > VALUE_BYTES_MAX {
@@ -133,6 +141,19 @@ pub fn plain_text<'a>(reading: &Reading<'a>, numbers: &Numbers) -> Result<Cow<'a
 /// Whether `text` is an integer that `float64` would round.
 pub fn needs_int64(text: &str) -> bool {
     text.len() > 15 && text.len() <= 20 && text.parse::<i128>().is_ok_and(|exact| exact as f64 as i128 != exact)
+}
+
+/// A shortcut for the most common reading: an ordinary number for a `float64` column. [`value`] decides the others.
+#[inline]
+fn plain_float(reading: &Reading<'_>, value_type: ValueType) -> Option<f64> {
+    let applies = value_type == ValueType::Float64
+        && match reading.notation {
+            Notation::Declared(ValueType::Float64) => true,
+            Notation::Plain | Notation::Declared(ValueType::Int64) => !needs_int64(reading.text),
+            _ => false,
+        };
+    let number: f64 = applies.then(|| reading.text.parse().ok())??;
+    number.is_normal().then_some(number)
 }
 
 fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {

@@ -8,6 +8,7 @@ import json
 import socket
 import subprocess
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
@@ -59,10 +60,12 @@ def failure(url: str, record: object, **options: Any) -> tuple[int, dict[str, An
     return raised.value.status, json.loads(raised.value.body)
 
 
-def post(address: str, body: bytes | Iterable[bytes], headers: dict[str, str] | None = None) -> int:
+def post(
+    address: str, body: bytes | Iterable[bytes], headers: dict[str, str] | None = None, query: str = "precision=s"
+) -> int:
     connection = http.client.HTTPConnection(address, timeout=LIMIT)
     try:
-        connection.request("POST", "/api/v2/write?bucket=t&precision=s", body, headers or {})
+        connection.request("POST", f"/api/v2/write?bucket=t&{query}", body, headers or {})
         return connection.getresponse().status
     finally:
         connection.close()
@@ -135,6 +138,46 @@ def test_a_rejected_request_writes_nothing(server: Node, address: str) -> None:
     assert records(server) == []
     assert post(address, gzip.compress(largest), compressed) == 204
     assert len(records(server)) == 1
+
+
+def test_a_body_without_a_length_is_not_acknowledged(server: Node, address: str) -> None:
+    host, port = address.split(":")
+    with socket.create_connection((host, int(port)), LIMIT) as connection, connection.makefile("rb") as response:
+        connection.sendall(b"POST /api/v2/write?bucket=t HTTP/1.0\r\n\r\na v=1")
+        assert response.readline().split()[1] == b"411"
+
+
+def test_no_reading_is_changed_or_dropped_silently(server: Node, address: str) -> None:
+    url = f"http://{address}"
+    write(url, f"a count=9007199254740993,status=1.50 {SECONDS}")
+    assert "TYPE_MISMATCH" in failure(url, f'b v="NA" {SECONDS}')[1]["message"]
+    assert "force_precision=true" in failure(url, f"b v=1 {SECONDS}", precision="ns")[1]["message"]
+    assert records(server) == [{"row": "a", "timestamp": TIME, "count": 2**53 + 1, "status": "1.50"}]
+    assert failure(url, ["c v=1", "c v=2"])[1]["line"] == 2
+
+    write(url, "d v=1 1700")
+    assert post(address, f"e v=1 {SECONDS}".encode(), query="precision=us&force_precision=true") == 204
+    old = datetime.fromtimestamp(1700, timezone.utc)
+    assert [record["timestamp"] for record in records(server)[-2:]] == [old, old]
+
+
+def test_small_requests_cannot_exhaust_the_memory(server: Node, address: str) -> None:
+    def peak() -> int:
+        assert server._process
+        status = Path(f"/proc/{server._process.pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) << 10
+
+    fields, tags = b"a " + b"v=1," * 10**6 + b"v=1", b"a" + b",t=1" * 10**6 + b" v=1"
+    too_far_ahead = f"a v=1 {SECONDS * 3}\n".encode() * 70_000
+    before = peak()
+    with ThreadPoolExecutor(8) as pool:
+        for body in map(gzip.compress, [fields, tags, too_far_ahead]):
+            statuses = [pool.submit(post, address, body, {"Content-Encoding": "gzip"}) for _ in range(8)]
+            assert {status.result() for status in statuses} <= {400, 429}
+    assert peak() - before < 200 << 20
+    # A request that is alone has enough memory, even with the shortest lines.
+    assert "more than 10000 tags and fields" in failure(f"http://{address}", fields)[1]["message"]
+    assert post(address, gzip.compress(b"a v=1\n" * (BODY_MAX // 6)), {"Content-Encoding": "gzip"}) == 204
 
 
 def test_a_standby_asks_for_a_retry_that_succeeds_after_a_switchover(start_node: Callable[..., Node]) -> None:

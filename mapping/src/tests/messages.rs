@@ -106,12 +106,7 @@ fn a_rejected_reading_does_not_affect_the_others() {
     check(Json, &[], r#"{"a":"warm","b":2,"n":1.5}"#, &expected);
     check(Json, &["--columns", "b,c"], r#"{"a":"warm","b":2}"#, &expected[..1]);
     check(Json, &["--missing", "-999"], r#"{"a":-999.0,"b":null}"#, &[]);
-    check(
-        LineProtocol,
-        &[],
-        "t a=1e999",
-        &["1! the field \"a\" is out of the range"],
-    );
+    check(LineProtocol, &[], "t a=1e999", &["1! column \"a\": TYPE_MISMATCH"]);
     check(
         LineProtocol,
         &[],
@@ -173,12 +168,12 @@ fn exported_json_is_recognized_in_each_object() {
 
 #[test]
 fn strings_span_lines_but_an_open_quote_takes_no_other_point() {
-    let text = "# comment\r\nt s=\"x\\\"\nu a=9\n\",a=1\r\n\nt s=\"open\nt a=2\nt s=\"y\nz\"\nt a=";
+    let text = "# comment\r\nt s=\"x\\\"\nu a=9\n\",a=1\r\n\nt s=\"open\nt b=2\nv s=\"y\nz\"\nt a=";
     let expected = [
         "2: t @77 m:s=x\"\nu a=9\n m:a=1.0",
         "6! \"t s=\"open\" is not line protocol",
-        "7: t @77 m:a=2.0",
-        "8: t @77 m:s=y\nz",
+        "7: t @77 m:b=2.0",
+        "8: v @77 m:s=y\nz",
         "10! \"t a=\" is not line protocol",
     ];
     check(LineProtocol, &[], text, &expected);
@@ -209,4 +204,92 @@ fn a_mapper_can_move_to_another_thread() {
     let mut mapper = mapper(LineProtocol, &[]);
     let thread = std::thread::spawn(move || map(&mut mapper, "t a=1", RECORD));
     assert_eq!(thread.join().unwrap(), ["1: t @77 m:a=1.0"]);
+}
+
+#[test]
+fn a_number_keeps_its_digits_until_its_column_is_known() {
+    let exact = ["1: t @77 m:n=9007199254740993 m:s=1.50"];
+    check(LineProtocol, &[], "t n=9007199254740993,s=1.50", &exact);
+    check(
+        LineProtocol,
+        &[],
+        "t n=2.0,a=0,b=-1e3",
+        &["1: t @77 m:n=2 m:a=0.0 m:b=-1000.0"],
+    );
+    for inexact in [
+        "t n=9007199254740992.5",
+        "t n=9223372036854775808",
+        "t a=9007199254740993i",
+    ] {
+        check(LineProtocol, &[], inexact, &["1! column"]);
+    }
+    for inexact in [r#"{"a":9007199254740993}"#, r#"{"a":1e999}"#] {
+        check(Json, &[], inexact, &["1! column \"a\": TYPE_MISMATCH"]);
+    }
+}
+
+#[test]
+fn only_given_markers_are_missing_readings() {
+    check(LineProtocol, &[], "t a=\"NA\"", &["1! column \"a\": TYPE_MISMATCH"]);
+    check(
+        Json,
+        &[],
+        r#"{"n":"null","s":"NA"}"#,
+        &["1: k @77 m:s=NA", "1! column \"n\""],
+    );
+    check(Json, &["--missing", "NA"], r#"{"a":"NA"}"#, &[]);
+}
+
+#[test]
+fn values_without_a_time_do_not_overwrite_each_other() {
+    let (first, rejected) = ("1: k @77 m:a=1.0", "1! column \"a\": the message has an earlier");
+    let objects = r#"[{"a":1},{"a":2,"b":2},{"a":1.0},{"row":"r","a":3}]"#;
+    check(
+        Json,
+        &[],
+        objects,
+        &[first, "1: k @77 m:b=2.0", rejected, first, "1: r @77 m:a=3.0"],
+    );
+    check(LineProtocol, &[], "k m:a=1,a=2", &[first, rejected]);
+    let timed = "k a=1\nk a=2 77\nk a=3 77";
+    let expected = [first, "2: k @77 m:a=2.0", "3: k @77 m:a=3.0"];
+    check(LineProtocol, &["--time-unit", "us"], timed, &expected);
+}
+
+#[test]
+fn a_record_has_a_limited_number_of_values() {
+    let too_many = "1! the record has more than 10000";
+    let most = format!("t{} {}a=1", ",x=y".repeat(10), "a=1,".repeat(9_989));
+    assert!(map(&mut mapper(LineProtocol, &[]), &most, RECORD)[0].starts_with("1: t,x=y"));
+    let (tags, fields) = (",x=y".repeat(20_000), "a=1,".repeat(20_000));
+    for line in [format!("{most},a=1"), format!("t{tags} a=1"), format!("t {fields}a=1")] {
+        let point = crate::line_protocol::ParsedPoint::parse_first(&line, 5).unwrap();
+        assert_eq!(point.tags.len() + point.fields.len(), 5);
+        check(LineProtocol, &[], line + "\nu a=1", &[too_many, "2: u @77 m:a=1.0"]);
+    }
+    check(LineProtocol, &[], format!("t s=\"\n\",{fields}a=1"), &[too_many]);
+    let object = format!("{{{}\"a\":1}}", "\"a\":1,".repeat(10_000));
+    assert_eq!(crate::json::Object::parse_first(&object, 5).unwrap().members_len(), 5);
+    check(Json, &[], &object, &[too_many]);
+    for message in [format!("[{object},\n{{\"a\":1}}]"), format!("{object}\n{{\"a\":1}}")] {
+        check(Json, &[], message, &[too_many, "2: k @77 m:a=1.0"]);
+    }
+}
+
+#[test]
+fn the_points_of_a_message_are_bounded() {
+    let defaults = Defaults {
+        key: Some(&[b'k'; 4_096]),
+        ..RECORD
+    };
+    for (format, record) in [(Json, "{\"n\":1}\n"), (LineProtocol, "t n=1\n")] {
+        let (mut points, mut rejections) = (0, Vec::new());
+        let message = record.repeat(20_000);
+        mapper(format, &["--row", "{key}"]).map(message.as_bytes(), defaults, |result| match result {
+            Ok(_) => points += 1,
+            Err(rejected) => rejections.push(rejected.line),
+        });
+        assert!((10_000..16_384).contains(&points), "{points}");
+        assert_eq!(rejections, [points + 1]);
+    }
 }

@@ -2,10 +2,14 @@
 
 use super::*;
 use crate::json::Object;
+use crate::line_protocol::ParsedPoint;
+use influxdb_line_protocol::{FieldValue, parse_lines};
 use proptest::prelude::*;
 use serde_json::{Map, Value};
 
-const EXAMPLES: [&str; 7] = [
+const EXAMPLES: [&str; 9] = [
+    r#"m\ \=é,a\,\==\é\\b,c=d=e f\ g=-1.5E+3,h="\\\"\x, ",i=TRUE,j=-7i,k=7u  -12"#,
+    "t a=0.5,b=f",
     r#"{"row":"é","time":"2023-10-29 02:30:00","a":-1.5e3,"s":"\u00e9\n","x":{"y":[null,true]}}"#,
     r#"{"date":"2024-05-01","time":"24:00","n":1}"#,
     "{\"ts\":1714557600.25,\"a\":1}\n{\"ts\":1714557600000,\"a\":1}\n",
@@ -54,6 +58,35 @@ proptest! {
             let lines = map(&mut mapper(format, &[]), [good, &line[..], good].join(&b'\n'), RECORD);
             prop_assert_eq!(&lines[0], "1: t @77 m:a=1.0");
             prop_assert_eq!(&lines[lines.len() - 1], "3: t @77 m:a=1.0");
+        }
+    }
+
+    #[test]
+    fn points_are_parsed_as_by_influxdb(payload in payloads()) {
+        for line in String::from_utf8_lossy(&payload).split('\n').map(str::trim_end) {
+            let theirs = parse_lines(line).next().and_then(Result::ok);
+            let Some(ours) = ParsedPoint::parse(line) else {
+                // That parser accepts a comma after a single field.
+                prop_assert!(theirs.is_none_or(|point| point.field_set.len() == 1
+                    && (line.ends_with(',') || line.contains(", "))));
+                continue;
+            };
+            let theirs = theirs.unwrap();
+            prop_assert_eq!(&*ours.measurement, theirs.series.measurement.as_str());
+            prop_assert_eq!(ours.timestamp, theirs.timestamp);
+            let tags = theirs.series.tag_set.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
+            prop_assert!(tags.eq(ours.tags.iter().map(|(name, value)| (&**name, &**value))));
+            prop_assert_eq!(ours.fields.len(), theirs.field_set.len());
+            for (field, (name, value)) in ours.fields.iter().zip(&theirs.field_set) {
+                let (declared, is_equal) = match value {
+                    FieldValue::F64(number) => (ValueType::Float64, field.text.parse() == Ok(*number)),
+                    FieldValue::I64(number) => (ValueType::Int64, field.text.parse() == Ok(*number)),
+                    FieldValue::U64(number) => (ValueType::Int64, field.text.parse() == Ok(*number)),
+                    FieldValue::Boolean(flag) => (ValueType::Bool, field.text.parse() == Ok(*flag)),
+                    FieldValue::String(text) => (ValueType::String, field.text == text.as_str()),
+                };
+                prop_assert!(field.name == name.as_str() && field.declared == declared && is_equal);
+            }
         }
     }
 

@@ -6,6 +6,7 @@ use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use std::io::Read;
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_listener::Request;
 
@@ -16,17 +17,42 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory is reserved for this much expanded data at a time.
 const EXPANSION_STEP_BYTES: usize = 256 << 10;
 
-/// Reserves memory until the request ends.
-pub(crate) fn reserve(open: &Request, bytes: usize) -> Result<(), HttpError> {
-    let message = "the requests in flight have used up this node's memory for line protocol; retry after the delay";
-    match open.try_reserve(bytes) {
-        true => Ok(()),
-        false => Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, message)),
+/// A request's part of the listener's memory budget.
+pub(crate) struct Memory {
+    request: Arc<Request>,
+    reserved: usize,
+    /// The most that the listener gives to one request, even if it has no others.
+    limit: usize,
+}
+
+impl Memory {
+    pub(crate) fn new(request: Arc<Request>, limit: usize) -> Memory {
+        Memory {
+            request,
+            reserved: 0,
+            limit,
+        }
+    }
+
+    /// Reserves memory until the request ends.
+    pub(crate) fn reserve(&mut self, bytes: usize) -> Result<(), HttpError> {
+        // After a 429, such a request would be retried forever.
+        if self.reserved + bytes > self.limit {
+            let message = "the lines need more memory than a request may use; nothing was written, so send fewer";
+            return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
+        if !self.request.try_reserve(bytes) {
+            let message =
+                "the requests in flight have used up this node's memory for line protocol; retry after the delay";
+            return Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, message));
+        }
+        self.reserved += bytes;
+        Ok(())
     }
 }
 
 /// Reads the whole body, so that a truncated one writes nothing.
-pub(crate) async fn read(body: &mut Incoming, open: &Request, bytes_max: usize) -> Result<Vec<u8>, HttpError> {
+pub(crate) async fn read(body: &mut Incoming, memory: &mut Memory, bytes_max: usize) -> Result<Vec<u8>, HttpError> {
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large(bytes_max));
     }
@@ -42,7 +68,7 @@ pub(crate) async fn read(body: &mut Incoming, open: &Request, bytes_max: usize) 
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large(bytes_max));
             }
-            reserve(open, data.len())?;
+            memory.reserve(data.len())?;
             bytes.extend_from_slice(data);
         }
         Ok(bytes)
@@ -62,7 +88,7 @@ pub(crate) async fn discard(mut body: Incoming) {
 pub(crate) fn expand(
     compressed: &[u8],
     bytes_max: usize,
-    reserve: impl Fn(usize) -> Result<(), HttpError>,
+    mut reserve: impl FnMut(usize) -> Result<(), HttpError>,
 ) -> Result<Vec<u8>, HttpError> {
     let (mut decoder, mut bytes) = (MultiGzDecoder::new(compressed), Vec::new());
     loop {

@@ -11,6 +11,8 @@ pub(crate) struct Parameters {
     pub(crate) table: String,
     pub(crate) family: Option<String>,
     pub(crate) precision: Option<TimeUnit>,
+    /// Whether a time is accepted although it is plausible only with another precision.
+    pub(crate) force_precision: bool,
     pub(crate) is_gzip: bool,
 }
 
@@ -50,6 +52,7 @@ impl Parameters {
             table: table.to_owned(),
             family: (!family.is_empty()).then(|| family.to_owned()),
             precision,
+            force_precision: find("force_precision").is_some_and(|value| value == "true"),
             is_gzip,
         })
     }
@@ -82,6 +85,7 @@ mod tests {
             table: "t".to_owned(),
             family: Some("f".to_owned()),
             precision: Some(TimeUnit::Ms),
+            force_precision: false,
             is_gzip: true,
         };
         assert_eq!(parameters, Ok(expected));

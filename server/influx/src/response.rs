@@ -49,6 +49,7 @@ impl HttpError {
             403 => "forbidden",
             404 => "not found",
             405 => "method not allowed",
+            411 => "length required",
             413 => "request too large",
             415 => "unsupported media type",
             429 => "too many requests",

@@ -24,8 +24,7 @@ use tokio::net::TcpListener;
 
 /// The largest body on any node, before and after expansion.
 const BODY_BYTES_MAX: usize = 32 << 20;
-/// A body of the shortest lines takes 9 times its size with its expansion and its batches. One that exceeded a
-/// connection's share of the memory budget would be retried forever.
+/// A body of the shortest lines takes about 10 times its size with its expansion and its batches.
 const BUDGET_PER_BODY_BYTE: usize = 16;
 /// The read buffer of a connection, which also limits the size of the headers.
 const BUFFER_BYTES: usize = 32 << 10;
@@ -37,6 +36,7 @@ pub struct Influx {
     context: ServiceContext,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     body_bytes_max: usize,
+    request_bytes_max: usize,
     requests: CounterFamily,
     cells: Counter,
     rejected_lines: Counter,
@@ -55,6 +55,8 @@ impl Influx {
             context,
             is_ready: Box::new(is_ready),
             body_bytes_max: (memory_bytes / BUDGET_PER_BODY_BYTE).min(BODY_BYTES_MAX),
+            // The listener gives one connection up to 3/4 of its budget, some of which is for its buffers.
+            request_bytes_max: memory_bytes / 10 * 7,
             requests: metrics.counter(
                 "tidemark_influx_writes",
                 "Line protocol write requests, by HTTP status",
@@ -88,7 +90,8 @@ impl Influx {
         let is_read = head.method == Method::GET || head.method == Method::HEAD;
         match head.uri.path() {
             "/api/v2/write" if head.method == Method::POST => {
-                let written = write(&self.context, (info, open), (head, incoming), self.body_bytes_max).await;
+                let limits = (self.body_bytes_max, self.request_bytes_max);
+                let written = write(&self.context, (info, open), (head, incoming), limits).await;
                 let written = written.and_then(|outcome| {
                     self.cells.add(outcome.cells);
                     self.rejected_lines.add(outcome.rejected);

@@ -1,12 +1,13 @@
 //! `POST /api/v2/write`: maps the lines of a request to cells and writes them.
 
-use crate::body;
+use crate::body::{self, Memory};
 use crate::request::{Parameters, authorization};
 use crate::response::HttpError;
 use http::StatusCode;
-use http::header::ORIGIN;
+use http::header::{CONTENT_LENGTH, ORIGIN, TRANSFER_ENCODING};
 use http::request::Parts;
 use hyper::body::Incoming;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tidemark_access::Permission;
 use tidemark_base::{Error, ErrorKind, FamilyId, Reason, TableSchema};
 use tidemark_listener::Request;
-use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options};
+use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options, Point};
 use tidemark_runtime::spawn_blocking;
 use tidemark_services::ServiceContext;
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
@@ -26,6 +27,13 @@ const ACTION: &str = "POST /api/v2/write";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Rejected lines that a response describes.
 const CAUSES_MAX: usize = 10;
+/// The rows of a batch. It bounds the errors that exist at a time, since each row may fail with its own.
+const BATCH_ROWS_MAX: usize = 8_192;
+/// The memory of a row while it is written, including such an error.
+const WRITING_ROW_BYTES: usize = 1 << 10;
+/// The memory of a batch that is still being filled, at most and for each byte of the body.
+const OPEN_BATCH_BYTES_MAX: usize = 3 << 20;
+const OPEN_BATCH_BYTES_PER_BYTE: usize = 8;
 
 /// The result of a request that need not be repeated.
 #[derive(Debug, Default)]
@@ -62,12 +70,13 @@ impl Outcome {
     }
 }
 
-/// Handles a write whose body may have `bytes_max` bytes, both before and after expansion.
+/// Handles a write whose body may have `bytes_max` bytes, both before and after expansion, and which may use
+/// `memory_max` bytes in all.
 pub(crate) async fn write(
     context: &ServiceContext,
     (info, open): (&ConnectionInfo, &Arc<Request>),
     (head, incoming): (&Parts, &mut Incoming),
-    bytes_max: usize,
+    (bytes_max, memory_max): (usize, usize),
 ) -> Result<Outcome, HttpError> {
     // Any web page can make a browser send this request, even to loopback and with the user's certificate.
     if head.headers.contains_key(ORIGIN) {
@@ -79,18 +88,24 @@ pub(crate) async fn write(
     let parameters = Parameters::of(head.uri.query().unwrap_or_default(), &head.headers)?;
     let table = Some(parameters.table.as_str());
     access.authorize(&caller, Permission::Write, table, ACTION).await?;
-    let payload = body::read(incoming, open, bytes_max).await?;
+    // HTTP defines the body of such a request as empty, so its lines would be acknowledged without being read.
+    if !head.headers.contains_key(CONTENT_LENGTH) && !head.headers.contains_key(TRANSFER_ENCODING) {
+        let message = "the request has no Content-Length; nothing was written, so send it again with that header";
+        return Err(HttpError::new(StatusCode::LENGTH_REQUIRED, message));
+    }
+    let mut memory = Memory::new(open.clone(), memory_max);
+    let payload = body::read(incoming, &mut memory, bytes_max).await?;
     // A body may arrive long after its headers.
     access.authorize(&caller, Permission::Write, table, ACTION).await?;
 
     let (mut mapper, schema) = mapper(context, &parameters).await?;
     let now_micros = context.clock.now_micros();
     let clock_check = context.check_clock();
-    let (request, is_gzip) = (open.clone(), parameters.is_gzip);
+    let is_gzip = parameters.is_gzip;
     let mapping = spawn_blocking(move || {
-        let reserve = |bytes: usize| body::reserve(&request, bytes);
+        let mut reserve = |bytes: usize| memory.reserve(bytes);
         let payload = match is_gzip && !payload.is_empty() {
-            true => body::expand(&payload, bytes_max, reserve)?,
+            true => body::expand(&payload, bytes_max, &mut reserve)?,
             false => payload,
         };
         pack(&mut mapper, &schema, &payload, now_micros, reserve)
@@ -120,7 +135,7 @@ async fn mapper(context: &ServiceContext, parameters: &Parameters) -> Result<(Ma
     let options = Options {
         family: parameters.family.clone(),
         time_unit: parameters.precision,
-        force_time_unit: parameters.precision.is_some(),
+        force_time_unit: parameters.force_precision,
         ..Options::default()
     };
     let found = context.with_table(&parameters.table, |table| {
@@ -153,48 +168,114 @@ struct Packed {
     uses_server_time: bool,
 }
 
+/// Packs points, and reserves the memory for that and for writing them.
+struct Packer<R> {
+    packed: Packed,
+    batcher: Batcher,
+    /// The rows in `batcher`.
+    rows: usize,
+    reserve: R,
+    /// The reservations for mapping one line and for writing one batch. Each serves all lines or batches in turn.
+    mapping_bytes: usize,
+    writing_bytes: usize,
+    refusal: Option<HttpError>,
+}
+
+impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
+    /// Whether mapping may continue with `bytes` of memory.
+    fn admit(&mut self, bytes: usize) -> bool {
+        if bytes > self.mapping_bytes {
+            self.charge(bytes - self.mapping_bytes);
+            self.mapping_bytes = bytes;
+        }
+        self.refusal.is_none()
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        if self.refusal.is_none() {
+            self.refusal = (self.reserve)(bytes).err();
+        }
+    }
+
+    fn push(&mut self, schema: &TableSchema, point: &Point<'_>) {
+        let cells = point.cells.iter().map(|cell| {
+            // The mapper knows only the families of this schema, and no family has the ID 0.
+            let family = schema.family_named(cell.family).map_or(FamilyId(0), |family| family.id);
+            (family, cell.qualifier, &cell.value)
+        });
+        match self.batcher.push(point.line, point.row, point.timestamp, cells) {
+            Ok(None) => {}
+            Ok(Some(full)) => self.keep(full),
+            Err(error) => return self.packed.outcome.reject(point.line, error.to_string()),
+        }
+        self.rows += 1;
+        if self.rows == BATCH_ROWS_MAX {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        if let Some(batch) = std::mem::take(&mut self.batcher).finish() {
+            self.keep(batch);
+        }
+    }
+
+    fn keep(&mut self, batch: NumberedBatch) {
+        // Writing splits a copy of the batch by tablet.
+        let writing = batch.bytes_len() + std::mem::take(&mut self.rows) * WRITING_ROW_BYTES;
+        self.charge(batch.bytes_len() + writing.saturating_sub(self.writing_bytes));
+        self.writing_bytes = self.writing_bytes.max(writing);
+        self.packed.batches.push(batch);
+    }
+}
+
 /// Maps a body to batches. Points without a timestamp get `now_micros`.
 fn pack(
     mapper: &mut Mapper,
     schema: &TableSchema,
     payload: &[u8],
     now_micros: i64,
-    reserve: impl Fn(usize) -> Result<(), HttpError>,
+    mut reserve: impl FnMut(usize) -> Result<(), HttpError>,
 ) -> Result<Packed, HttpError> {
-    let (mut packed, mut batcher, mut reserved) = (Packed::default(), Batcher::default(), Ok(()));
+    let open_bytes = (payload.len() * OPEN_BATCH_BYTES_PER_BYTE).min(OPEN_BATCH_BYTES_MAX);
+    reserve(open_bytes)?;
+    let packer = RefCell::new(Packer {
+        packed: Packed::default(),
+        batcher: Batcher::default(),
+        rows: 0,
+        reserve,
+        mapping_bytes: 0,
+        // No batch is open any more when the first is written.
+        writing_bytes: open_bytes,
+        refusal: None,
+    });
     let defaults = Defaults {
         time_micros: Some(now_micros),
         key: None,
     };
-    mapper.map(payload, defaults, |mapped| match mapped {
-        _ if reserved.is_err() => {}
-        Err(rejected) => {
-            let cause = rejected.cause.replace("--time-unit", "the parameter precision");
-            packed.outcome.reject(rejected.line, cause);
-        }
-        Ok(point) => {
-            packed.uses_server_time |= point.timestamp == now_micros;
-            let cells = point.cells.iter().map(|cell| {
-                // The mapper knows only the families of this schema, and no family has the ID 0.
-                let family = schema.family_named(cell.family).map_or(FamilyId(0), |family| family.id);
-                (family, cell.qualifier, &cell.value)
-            });
-            match batcher.push(point.line, point.row, point.timestamp, cells) {
-                Ok(None) => {}
-                Ok(Some(full)) => {
-                    reserved = reserve(full.bytes_len());
-                    packed.batches.push(full);
-                }
-                Err(error) => packed.outcome.reject(point.line, error.to_string()),
+    let admit = |bytes| packer.borrow_mut().admit(bytes);
+    // Mapping breaks only after a refusal.
+    let _ = mapper.map_within(payload, defaults, admit, |mapped| {
+        let mut packer = packer.borrow_mut();
+        match mapped {
+            Err(rejected) => packer.packed.outcome.reject(rejected.line, for_http(rejected.cause)),
+            Ok(point) => {
+                packer.packed.uses_server_time |= point.timestamp == now_micros;
+                packer.push(schema, &point);
             }
         }
     });
-    reserved?;
-    if let Some(last) = batcher.finish() {
-        reserve(last.bytes_len())?;
-        packed.batches.push(last);
+    let mut packer = packer.into_inner();
+    packer.close();
+    packer.refusal.map_or(Ok(packer.packed), Err)
+}
+
+/// Names this endpoint's parameters in a cause that is about the unit of times.
+fn for_http(cause: String) -> String {
+    match cause.starts_with("in the given unit") {
+        true => cause + "; correct the parameter precision, or add force_precision=true if it is right",
+        false => cause.replace("--time-unit", "the parameter precision"),
     }
-    Ok(packed)
 }
 
 #[cfg(test)]
@@ -204,7 +285,7 @@ mod tests {
 
     const NOW: i64 = 1_700_000_000_000_001;
 
-    fn packed(payload: &str, reserve: impl Fn(usize) -> Result<(), HttpError>) -> Result<Packed, HttpError> {
+    fn packed(payload: &str, reserve: impl FnMut(usize) -> Result<(), HttpError>) -> Result<Packed, HttpError> {
         let types = ColumnTypes::all(ValueType::Float64);
         let mut schema = TableSchema::new(RegionId(1));
         schema.families.push(FamilySettings::typed("m", 0, types.clone()));
@@ -227,6 +308,24 @@ mod tests {
             ["partial write: lines rejected: 31, cells written: 0", "line 1: expired"]
         );
         assert_eq!(lines.len(), 1 + CAUSES_MAX);
+    }
+
+    #[test]
+    fn a_line_and_the_errors_of_a_batch_are_charged() {
+        let charged = |payload: &str| {
+            let mut total = 0;
+            let count = |bytes| {
+                total += bytes;
+                Ok(())
+            };
+            let batches = packed(payload, count).unwrap().batches.len();
+            (batches, total)
+        };
+        let (batches, wide) = charged(&format!("t {}a=1", "a=1,".repeat(20_000)));
+        assert!(batches == 0 && wide > 3 << 20, "{wide}");
+        let (batches, short) = charged(&"t a=1\n".repeat(BATCH_ROWS_MAX + 1));
+        assert!(batches == 2 && short > BATCH_ROWS_MAX * WRITING_ROW_BYTES, "{short}");
+        assert!(charged("t a=1").1 < 4 << 10);
     }
 
     #[test]
