@@ -92,7 +92,7 @@ impl Chunk {
         self.messages.push(message);
     }
 
-    /// The approximate memory in use; 0 only without messages.
+    /// The approximate memory in use.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -3,30 +3,42 @@
 use crate::failure::Failure;
 use crate::metrics::Metrics;
 use crate::pipeline::Pipeline;
+use crate::topics::{self, REQUEST_TIMEOUT, TopicIds};
 use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext, Statistics, TopicPartitionList};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a message waits for its chunk to fill, and how often results are collected.
 const TICK: Duration = Duration::from_millis(25);
+/// The most connection errors that are logged before the subscription.
+const EARLY_ERRORS_MAX: usize = 100;
 
 /// Reads the topics until `outcome` returns something or the pipeline fails, and leaves the group.
 pub(crate) fn consume(
     config: &ClientConfig,
     topics: &[String],
     pipeline: Pipeline,
+    topic_ids: Arc<TopicIds>,
     metrics: Arc<Metrics>,
     outcome: impl FnMut() -> Option<Result<(), Failure>>,
 ) -> Result<(), Failure> {
+    let debug = config.get("debug");
     let member = Member {
         state: Mutex::new(State::Running(Box::new(pipeline))),
+        topic_ids,
         metrics,
+        is_verbose: debug.is_some(),
     };
+    // The topic IDs are in this log.
+    let debug = debug.map_or("metadata".to_owned(), |debug| format!("{debug},metadata"));
     let consumer: BaseConsumer<Member> = config
+        .clone()
+        .set("debug", debug)
+        .set_log_level(RDKafkaLogLevel::Debug)
         .create_with_context(member)
         .map_err(|error| Failure::Setup(format!("cannot create the Kafka consumer: {error}")))?;
     let member = consumer.context();
@@ -44,10 +56,21 @@ fn poll(
     topics: &[String],
     mut outcome: impl FnMut() -> Option<Result<(), Failure>>,
 ) -> Result<(), Failure> {
+    let member = consumer.context();
+    let checked = topics
+        .iter()
+        .try_for_each(|topic| topics::check(consumer.client(), "--topic", topic));
+    // Delivers the log, which has the topic IDs or the cause of the failure.
+    std::iter::from_fn(|| consumer.poll(TICK))
+        .take(EARLY_ERRORS_MAX)
+        .for_each(drop);
+    checked?;
+    if member.has_ended() {
+        return Ok(());
+    }
     let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
     let subscribed = consumer.subscribe(&topics);
     subscribed.map_err(|error| Failure::Setup(error.to_string()))?;
-    let member = consumer.context();
     let mut tick_at = Instant::now();
     loop {
         match consumer.poll(TICK) {
@@ -68,7 +91,7 @@ fn poll(
             return Ok(());
         }
         member.with_pipeline(|pipeline| pipeline.advance(consumer));
-        if matches!(*member.state.lock(), State::Ended(_)) {
+        if member.has_ended() {
             return Ok(());
         }
         tick_at = Instant::now() + TICK;
@@ -95,10 +118,29 @@ enum State {
 struct Member {
     /// Only the polling thread takes the lock, and never holds it during a poll.
     state: Mutex<State>,
+    topic_ids: Arc<TopicIds>,
     metrics: Arc<Metrics>,
+    /// Whether the user has asked for librdkafka's debug log.
+    is_verbose: bool,
 }
 
 impl Member {
+    fn has_ended(&self) -> bool {
+        matches!(*self.state.lock(), State::Ended(_))
+    }
+
+    /// Sets the offsets of an assignment that is about to take effect. librdkafka would accept those of another topic.
+    fn set_starts(&self, consumer: &BaseConsumer<Member>, partitions: &TopicPartitionList) -> KafkaResult<()> {
+        let committed = consumer.committed_offsets(partitions.clone(), REQUEST_TIMEOUT)?;
+        for mut partition in partitions.elements() {
+            let found = committed.find_partition(partition.topic(), partition.partition());
+            let found = found.ok_or(KafkaError::OffsetFetch(RDKafkaErrorCode::UnknownPartition))?;
+            found.error()?;
+            partition.set_offset(self.topic_ids.start(found.topic(), found.offset(), found.metadata()))?;
+        }
+        Ok(())
+    }
+
     /// The first failure closes the pipeline, so that nothing is committed after it (INV-85).
     fn with_pipeline(&self, work: impl FnOnce(&mut Pipeline) -> Result<(), Failure>) {
         let failure = match &mut *self.state.lock() {
@@ -125,6 +167,10 @@ impl ConsumerContext for Member {
         match rebalance {
             Rebalance::Assign(partitions) if partitions.count() > 0 => {
                 tracing::info!("assigned: {}", names(partitions));
+                if let Err(error) = self.set_starts(consumer, partitions) {
+                    let cause = format!("cannot read the group's offsets: {error}; check this client's permissions");
+                    self.end(Some(Failure::Transient(cause)));
+                }
             }
             Rebalance::Revoke(partitions) if partitions.count() > 0 => self.with_pipeline(|pipeline| {
                 tracing::info!("revoked: {}", names(partitions));
@@ -153,7 +199,14 @@ impl ClientContext for Member {
                 "Kafka no longer has the next message of a partition, so readings may be lost; continuing with its \
                  oldest message. Check the topic's retention: {text}"
             );
-        } else {
+        } else if let Some(topic) = self.topic_ids.observe(text) {
+            self.metrics.offset_resets.inc();
+            tracing::error!(
+                "the topic {topic} has been deleted and created again; continuing with its oldest message. Readings \
+                 that were still unread in the deleted topic are lost"
+            );
+            self.end(Some(Failure::Changed(format!("the topic {topic} has been replaced"))));
+        } else if self.is_verbose || level as i32 <= RDKafkaLogLevel::Warning as i32 {
             Log.log(level, facility, text);
         }
     }

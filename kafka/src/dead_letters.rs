@@ -3,16 +3,16 @@
 use crate::consumer::Log;
 use crate::failure::Failure;
 use crate::metrics::Metrics;
+use crate::topics;
 use futures::future::join_all;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders, OwnedMessage};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
-use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientConfig, Message};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long to wait for the topic's metadata, and for space in the producer's queue.
+/// How long to wait for space in the producer's queue.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A producer for the dead-letter topic.
@@ -28,24 +28,7 @@ impl DeadLetters {
         let producer: FutureProducer<Log> = config
             .create_with_context(Log)
             .map_err(|error| Failure::Setup(format!("cannot create the Kafka producer: {error}")))?;
-        let metadata = producer
-            .client()
-            .fetch_metadata(Some(topic), TIMEOUT)
-            .map_err(|error| {
-                Failure::Transient(format!(
-                    "Kafka does not respond: {error}; check --brokers and the TLS and SASL properties"
-                ))
-            })?;
-        if let Some(
-            error @ (RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART
-            | RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED),
-        ) = metadata.topics().iter().find_map(|topic| topic.error())
-        {
-            return Err(Failure::Setup(format!(
-                "cannot use the dead-letter topic {topic}: {}; create it, and allow this client to write to it",
-                RDKafkaErrorCode::from(error)
-            )));
-        }
+        topics::check(producer.client(), "--dead-letter-topic", topic)?;
         Ok(DeadLetters {
             producer,
             topic: topic.to_owned(),

@@ -30,6 +30,15 @@ impl Offsets {
         self.extend(topic, partition, Span { next, messages });
     }
 
+    /// Moves a partition on to `next`, past offsets that have no message.
+    pub(crate) fn skip_to(&mut self, topic: &str, partition: i32, next: i64) {
+        self.extend(topic, partition, Span { next, messages: 0 });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.spans().next().is_none()
+    }
+
     /// The topics and partitions, each with the offset to commit.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, i32, i64)> {
         self.spans().map(|(topic, at, span)| (topic, at, span.next))
@@ -50,7 +59,7 @@ impl Offsets {
             None => self.0.entry(topic.to_owned()).or_default(),
         };
         let span = spans.entry(partition).or_default();
-        // Not the maximum: the offsets of a recreated topic start again.
+        // Not the maximum: offsets go back when a partition is reset.
         span.next = later.next;
         span.messages += later.messages;
     }
@@ -90,7 +99,7 @@ impl Ledger {
     /// Begins a wait for the peers, which replaces any earlier one. Returns whether there is anything to wait for.
     pub(crate) fn begin_wait(&mut self) -> bool {
         self.waiting.append(&std::mem::take(&mut self.durable));
-        self.waiting.messages() > 0
+        !self.waiting.is_empty()
     }
 
     /// Ends the wait.
@@ -239,6 +248,24 @@ mod tests {
                 let committed: usize = model.committed.iter().sum();
                 prop_assert_eq!(model.ledger.uncommitted() as usize, read - committed);
             }
+        }
+    }
+
+    /// INV-85
+    #[test]
+    fn skipped_offsets_wait_for_the_messages_before_them() {
+        let (mut ledger, mut message, mut marker) = (Ledger::default(), Offsets::default(), Offsets::default());
+        message.add("t", 0, 0);
+        marker.skip_to("t", 0, 4);
+        ledger.begin(message);
+        ledger.begin(marker);
+        assert!(!ledger.begin_wait());
+        for next in [1, 4] {
+            ledger.end_oldest();
+            assert!(ledger.begin_wait() && ledger.confirmed().is_empty());
+            ledger.end_wait(true);
+            assert_eq!(ledger.confirmed().iter().collect::<Vec<_>>(), [("t", 0, next)]);
+            ledger.committed();
         }
     }
 

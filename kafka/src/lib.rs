@@ -11,6 +11,7 @@
 //! | `arguments`, `properties` | The command line, and the settings of librdkafka |
 //! | `service` | Starts runs until the process is stopped |
 //! | `destination` | The region and table that take the writes, and changes to them |
+//! | `topics` | Checks that topics exist, and notices when one is replaced |
 //! | `consumer` | The poll loop and the callbacks of librdkafka |
 //! | `pipeline` | The messages of a run, from the poll to the commit |
 //! | `chunk`, `dead_letters` | Maps and writes messages, and sets aside those that cannot be stored |
@@ -28,6 +29,7 @@ mod metrics;
 mod pipeline;
 mod properties;
 mod service;
+mod topics;
 
 pub use arguments::Arguments;
 pub use service::serve;

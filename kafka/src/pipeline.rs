@@ -3,10 +3,12 @@
 use crate::chunk::{Chunk, Outputs};
 use crate::failure::Failure;
 use crate::ledger::{Ledger, Offsets};
+use crate::topics::TopicIds;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
+use rdkafka::error::KafkaResult;
 use rdkafka::message::{BorrowedMessage, Headers};
 use rdkafka::{Message, Offset, TopicPartitionList};
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_client::{Receipts, Table, Writer, WriterOptions};
@@ -46,6 +48,9 @@ pub(crate) struct Pipeline {
     mapper: Mapper,
     outputs: Arc<Outputs>,
     confirmation: Confirmation,
+    topic_ids: Arc<TopicIds>,
+    /// The consumer's positions when they were last recorded.
+    positions: HashMap<(String, i32), Offset>,
     open: (Chunk, Offsets),
     /// The size and the task of each incomplete chunk, in the order of the ledger.
     writing: VecDeque<(usize, JoinHandle<Result<(), Failure>>)>,
@@ -66,6 +71,7 @@ impl Pipeline {
         mapper: Mapper,
         outputs: Outputs,
         confirmation: Confirmation,
+        topic_ids: Arc<TopicIds>,
     ) -> Pipeline {
         let table = match confirmation {
             Confirmation::Peer => table.collecting_receipts(),
@@ -79,6 +85,8 @@ impl Pipeline {
             mapper,
             outputs: Arc::new(outputs),
             confirmation,
+            topic_ids,
+            positions: HashMap::new(),
             open: Default::default(),
             writing: VecDeque::new(),
             writing_bytes: 0,
@@ -108,6 +116,11 @@ impl Pipeline {
 
     /// Moves everything on that is ready, and commits if that is due.
     pub(crate) fn advance<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) -> Result<(), Failure> {
+        let now = Instant::now();
+        let is_wait_due = self.wait.is_none() && now >= self.wait_at;
+        if is_wait_due {
+            self.record_positions(consumer);
+        }
         self.write_open()?;
         while self.writing.front().is_some_and(|(_, task)| task.is_finished()) {
             self.end_oldest()?;
@@ -115,8 +128,7 @@ impl Pipeline {
         if self.wait.as_ref().is_some_and(JoinHandle::is_finished) {
             self.end_wait()?;
         }
-        let now = Instant::now();
-        if self.wait.is_none() && now >= self.wait_at {
+        if is_wait_due {
             self.wait_at = now + COMMIT_INTERVAL;
             self.begin_wait(PEER_WAIT);
         }
@@ -130,6 +142,7 @@ impl Pipeline {
     /// Completes all writes and commits what it can. The next owner of a partition then neither repeats the writes nor
     /// has its own overwritten by them.
     pub(crate) fn drain<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) -> Result<(), Failure> {
+        self.record_positions(consumer);
         self.write_open()?;
         while !self.writing.is_empty() {
             self.end_oldest()?;
@@ -148,6 +161,8 @@ impl Pipeline {
     pub(crate) fn revoke(&mut self, partitions: &TopicPartitionList) {
         for partition in partitions.elements() {
             self.ledger.revoke(partition.topic(), partition.partition());
+            self.positions
+                .remove(&(partition.topic().to_owned(), partition.partition()));
         }
     }
 
@@ -159,10 +174,25 @@ impl Pipeline {
         let _ = self.runtime.block_on(self.writer.close());
     }
 
+    /// Transaction markers and aborted messages are never delivered, but the position passes them. It only moves within
+    /// a poll, so every message before it is in this chunk or an earlier one (INV-85).
+    fn record_positions<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) {
+        let Ok(positions) = consumer.position() else { return };
+        let positions = positions.to_topic_map();
+        for (key, position) in &positions {
+            if let Offset::Offset(next) = *position
+                && self.positions.get(key) != Some(position)
+            {
+                self.open.1.skip_to(&key.0, key.1, next);
+            }
+        }
+        self.positions = positions;
+    }
+
     fn write_open(&mut self) -> Result<(), Failure> {
-        let bytes = self.open.0.bytes();
-        if bytes > 0 {
+        if !self.open.1.is_empty() {
             let (chunk, offsets) = std::mem::take(&mut self.open);
+            let bytes = chunk.bytes();
             self.outputs.metrics.messages.inc_by(offsets.messages());
             let queued = self.runtime.block_on(chunk.write(&self.writer))?;
             self.ledger.begin(offsets);
@@ -224,14 +254,11 @@ impl Pipeline {
 
     /// A commit that fails, as it may during a rebalance, is repeated by the next one.
     fn commit<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) {
-        let offsets = self.ledger.confirmed().iter();
-        let list: TopicPartitionList = offsets
-            .map(|(topic, partition, next)| (topic.to_owned(), partition, Offset::Offset(next)))
-            .collect();
-        if list.count() == 0 {
+        if self.ledger.confirmed().is_empty() {
             return;
         }
-        match consumer.commit(&list, CommitMode::Sync) {
+        let list = self.confirmed_offsets();
+        match list.and_then(|list| consumer.commit(&list, CommitMode::Sync)) {
             Ok(()) => {
                 self.ledger.committed();
                 self.outputs.metrics.record_progress();
@@ -239,6 +266,19 @@ impl Pipeline {
             Err(error) => self.warn(&error.to_string()),
         }
         self.commit_at = Instant::now() + COMMIT_INTERVAL;
+    }
+
+    /// A new ID ends the run, so these are the IDs of the topics that were read.
+    fn confirmed_offsets(&self) -> KafkaResult<TopicPartitionList> {
+        let mut list = TopicPartitionList::new();
+        for (topic, partition, next) in self.ledger.confirmed().iter() {
+            let mut element = list.add_partition(topic, partition);
+            element.set_offset(Offset::Offset(next))?;
+            if let Some(label) = self.topic_ids.label(topic) {
+                element.set_metadata(label);
+            }
+        }
+        Ok(list)
     }
 
     fn warn(&mut self, cause: &str) {

@@ -6,7 +6,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
 
-const DEFAULTS: [(&str, &str); 6] = [
+const DEFAULTS: [(&str, &str); 8] = [
     ("client.id", "tidemark-kafka"),
     // librdkafka would pause for a second whenever its queue is full, and we empty the queue much sooner.
     ("fetch.queue.backoff.ms", "10"),
@@ -14,6 +14,10 @@ const DEFAULTS: [(&str, &str); 6] = [
     ("socket.keepalive.enable", "true"),
     ("allow.auto.create.topics", "false"),
     ("message.timeout.ms", "30000"),
+    // An added partition is not read until the next refresh.
+    ("topic.metadata.refresh.interval.ms", "10000"),
+    // librdkafka's default, which it would otherwise lower with the interval.
+    ("metadata.max.age.ms", "900000"),
 ];
 
 /// INV-85 or the metrics depend on these.

@@ -7,6 +7,7 @@ use crate::destination::Destination;
 use crate::failure::Failure;
 use crate::metrics::{self, Metrics};
 use crate::pipeline::{Confirmation, Pipeline, panicked};
+use crate::topics::TopicIds;
 use crate::{consumer, properties};
 use anyhow::{Context, Result, bail, ensure};
 use rdkafka::ClientConfig;
@@ -54,6 +55,7 @@ pub fn serve(arguments: Arguments) -> Result<()> {
         options,
         config,
         metrics,
+        topic_ids: Arc::default(),
         client: None,
         has_started: false,
         without_link: None,
@@ -87,6 +89,8 @@ struct Service {
     config: ClientConfig,
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
+    /// They outlive the runs, so that a topic that is replaced between two of them is reported too.
+    topic_ids: Arc<TopicIds>,
     /// It outlives the runs, because it knows the highest epoch.
     client: Option<Client>,
     /// Whether a run has passed its checks.
@@ -161,20 +165,26 @@ impl Service {
             metrics: self.metrics.clone(),
         };
         tracing::info!("writing to table {} in region {}", table.name(), destination.region);
-        let pipeline = Pipeline::new(self.runtime.clone(), &table, mapper, outputs, confirmation);
+        let (ids, metrics) = (self.topic_ids.clone(), self.metrics.clone());
+        let pipeline = Pipeline::new(self.runtime.clone(), &table, mapper, outputs, confirmation, ids.clone());
         let any_revision = confirmation == Confirmation::Impossible;
         let mut change = self
             .runtime
             .spawn(destination.clone().change(client, table, any_revision));
-        let outcome = || match change.is_finished() {
-            true => Some(Err(self.runtime.block_on(&mut change).unwrap_or_else(panicked))),
-            false => (*self.stop.borrow()).then_some(Ok(())),
+        let mut has_subscribed = false;
+        let outcome = || {
+            has_subscribed = true;
+            match change.is_finished() {
+                true => Some(Err(self.runtime.block_on(&mut change).unwrap_or_else(panicked))),
+                false => (*self.stop.borrow()).then_some(Ok(())),
+            }
         };
-        let result = consumer::consume(&self.config, topics, pipeline, self.metrics.clone(), outcome);
+        let result = consumer::consume(&self.config, topics, pipeline, ids, metrics, outcome);
         change.abort();
         self.metrics.partitions.set(0);
-        // A consumer that cannot be created, and a first write that is denied, are still mistakes of the setup.
-        self.has_started |= self.metrics.cells.get() > 0 || !matches!(result, Err(Failure::Setup(_)));
+        // A first write that is denied is still a mistake of the setup.
+        self.has_started |=
+            self.metrics.cells.get() > 0 || (has_subscribed && !matches!(result, Err(Failure::Setup(_))));
         if result.is_err() {
             self.metrics.rewinds.inc();
         }

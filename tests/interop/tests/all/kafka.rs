@@ -8,6 +8,7 @@ use broker::{Broker, PASSWORD, Record, USER};
 use ingester::Ingester;
 use rdkafka::message::{Headers, Message, OwnedMessage};
 use rdkafka::producer::{FutureProducer, Producer};
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use tidemark_harness::ready::wait_for;
@@ -288,12 +289,11 @@ async fn aborted_transactions_are_skipped_and_removed_messages_are_reported() ->
         .produce(&transactional, readings(50..100, &mut Cells::new()))
         .await?;
     transactional.abort_transaction(TIMEOUT)?;
-    // The marker that ends a transaction has an offset but is never delivered, so a message must follow it.
+    // The marker that ends a transaction has an offset but is never delivered.
     wait_for("both markers", TIMEOUT, || async {
         Ok((broker.end_offsets(&topic)? == [102]).then_some(()))
     })
     .await?;
-    topic.produce(&producer, readings(100..101, &mut expected)).await?;
 
     let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings";
     let mut ingester = Ingester::start(&arguments)?;
@@ -305,6 +305,24 @@ async fn aborted_transactions_are_skipped_and_removed_messages_are_reported() ->
     ingester.stop().await?;
     fixture.expect_cells("t", &expected).await?;
 
+    broker.truncate(&topic).await?;
+    let mut ingester = Ingester::start(&arguments)?;
+    transactional.begin_transaction()?;
+    topic
+        .produce(&transactional, readings(100..101, &mut Cells::new()))
+        .await?;
+    transactional.abort_transaction(TIMEOUT)?;
+    wait_for("the third marker", TIMEOUT, || async {
+        Ok((broker.end_offsets(&topic)? == [104]).then_some(()))
+    })
+    .await?;
+    broker.wait_committed("t", &topic).await?;
+    ensure!(
+        ingester.metric("offset_resets_total").await? == 0.0,
+        "only read messages were removed"
+    );
+    ingester.stop().await?;
+
     topic.produce(&producer, readings(101..110, &mut Cells::new())).await?;
     broker.truncate(&topic).await?;
     topic.produce(&producer, readings(110..120, &mut expected)).await?;
@@ -314,4 +332,66 @@ async fn aborted_transactions_are_skipped_and_removed_messages_are_reported() ->
     ensure!(ingester.log().contains("retention"), "the loss is not in the log");
     ingester.stop().await?;
     fixture.expect_cells("t", &expected).await
+}
+
+/// INV-85
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topics_that_are_missing_recreated_or_extended_lose_nothing() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let broker = &fixture.broker;
+    let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings";
+    let mut early = Ingester::start(&arguments)?;
+    ensure!(early.exit().await?.code() == Some(1) && early.log().contains("correct --topic"));
+
+    let (mut topic, mut expected) = (broker.create_topic("readings", 1).await?, Cells::new());
+    topic
+        .produce(&broker.producer("none")?, readings(0..10, &mut expected))
+        .await?;
+    let mut ingester = Ingester::start(&arguments)?;
+    broker.wait_committed("t", &topic).await?;
+
+    // The pause lets the new topic grow past the old offset, which is then not out of range.
+    ingester.signal(Signal::STOP)?;
+    broker.recreate_topic(&topic).await?;
+    topic
+        .produce(&broker.producer("none")?, readings(10..35, &mut expected))
+        .await?;
+    ingester.signal(Signal::CONT)?;
+    broker.wait_committed("t", &topic).await?;
+    fixture.expect_cells("t", &expected).await?;
+    ingester.wait_metric("offset_resets_total", 1).await?;
+    ensure!(ingester.log().contains("created again") && !ingester.log().contains("METADATA"));
+    ingester.stop().await?;
+
+    // The last commit of a process arrives after the topic has been replaced.
+    let late = broker.last_commit("t", &topic)?;
+    broker.recreate_topic(&topic).await?;
+    topic
+        .produce(&broker.producer("none")?, readings(35..75, &mut expected))
+        .await?;
+    broker.commit("t", &late)?;
+    let mut ingester = Ingester::start(&arguments)?;
+    broker.wait_committed("t", &topic).await?;
+    fixture.expect_cells("t", &expected).await?;
+
+    broker.add_partition(&mut topic).await?;
+    topic
+        .produce(&broker.producer("none")?, readings(75..150, &mut expected))
+        .await?;
+    ensure!(broker.end_offsets(&topic)?[1] > 0, "the new partition is empty");
+    broker.wait_committed("t", &topic).await?;
+    ingester.stop().await?;
+    fixture.expect_cells("t", &expected).await?;
+
+    // An offset of the same topic is used.
+    let mut ingester = Ingester::start(&arguments)?;
+    topic
+        .produce(&broker.producer("none")?, readings(150..151, &mut expected))
+        .await?;
+    broker.wait_committed("t", &topic).await?;
+    ensure!(
+        ingester.metric("messages_total").await? == 1.0,
+        "messages were read again"
+    );
+    ingester.stop().await
 }

@@ -3,9 +3,9 @@
 //! Some calls block. The tests await them on their main thread, which runs no other task.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
-use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::OwnedMessage;
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -153,6 +153,45 @@ impl Broker {
         })
         .await?;
         Ok(topic)
+    }
+
+    /// Deletes a topic and creates it again.
+    pub async fn recreate_topic(&self, topic: &Topic) -> Result<()> {
+        let admin: AdminClient<DefaultClientContext> = self.config().create()?;
+        for result in admin.delete_topics(&[&topic.name], &AdminOptions::new()).await? {
+            result.map_err(|(name, code)| anyhow!("cannot delete the topic {name}: {code}"))?;
+        }
+        self.create_topic(&topic.name, topic.partitions).await?;
+        wait_for("the topic to be empty", TIMEOUT, || async {
+            Ok(self.end_offsets(topic)?.iter().all(|end| *end == 0).then_some(()))
+        })
+        .await
+    }
+
+    /// Adds a partition and waits until it serves.
+    pub async fn add_partition(&self, topic: &mut Topic) -> Result<()> {
+        let admin: AdminClient<DefaultClientContext> = self.config().create()?;
+        topic.partitions += 1;
+        let new = NewPartitions::new(&topic.name, usize::try_from(topic.partitions)?);
+        for result in admin.create_partitions([&new], &AdminOptions::new()).await? {
+            result.map_err(|(name, code)| anyhow!("cannot add a partition to {name}: {code}"))?;
+        }
+        wait_for("the partition to serve", TIMEOUT, || async {
+            self.end_offsets(topic).map(|_| Some(()))
+        })
+        .await
+    }
+
+    /// The committed offsets with their metadata.
+    pub fn last_commit(&self, group: &str, topic: &Topic) -> Result<TopicPartitionList> {
+        Ok(self
+            .consumer(group)?
+            .committed_offsets(topic.at(Offset::Invalid)?, REQUEST_TIMEOUT)?)
+    }
+
+    /// Commits for a group that has no members.
+    pub fn commit(&self, group: &str, offsets: &TopicPartitionList) -> Result<()> {
+        Ok(self.consumer(group)?.commit(offsets, CommitMode::Sync)?)
     }
 
     /// A producer that keeps the order of each partition. `compression` is a value of `compression.type`.

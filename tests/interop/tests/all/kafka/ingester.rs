@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use tempfile::NamedTempFile;
 use tidemark_harness::LoopbackNet;
 use tidemark_harness::ready::{http_get, wait_for};
@@ -74,12 +74,25 @@ impl Ingester {
 
     /// Sends SIGTERM, upon which the process must commit what it may and exit successfully.
     pub async fn stop(&mut self) -> Result<()> {
-        let pid = self.process.id().context("tidemark-kafka has exited")?;
-        kill_process(Pid::from_raw(i32::try_from(pid)?).context("pid 0")?, Signal::TERM)?;
-        let exited = tokio::time::timeout(TIMEOUT, self.process.wait()).await;
-        let status = exited.context("tidemark-kafka did not exit")??;
+        self.signal(Signal::TERM)?;
+        let status = self.exit().await?;
         ensure!(status.success(), "tidemark-kafka exited with {status}");
         Ok(())
+    }
+
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        let pid = self.process.id().context("tidemark-kafka has exited")?;
+        Ok(kill_process(
+            Pid::from_raw(i32::try_from(pid)?).context("pid 0")?,
+            signal,
+        )?)
+    }
+
+    /// Waits for the process to exit.
+    pub async fn exit(&mut self) -> Result<ExitStatus> {
+        let exited = tokio::time::timeout(TIMEOUT, self.process.wait()).await;
+        Ok(exited.context("tidemark-kafka did not exit")??)
     }
 
     /// Sends SIGKILL and waits for the process to exit.

@@ -1,0 +1,102 @@
+//! Whether a topic exists, and whether it is still the one that an offset belongs to (ADR 57).
+//!
+//! A topic that is deleted and created again keeps its name, and librdkafka reads on at the old offset. Only its ID
+//! tells the two apart, so every commit carries that ID in its metadata.
+
+use crate::failure::Failure;
+use parking_lot::Mutex;
+use rdkafka::client::Client;
+use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::{ClientContext, Offset};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long to wait for a topic's metadata or the group's offsets.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a broker without topic IDs reports.
+const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
+/// Precedes the ID in the metadata of a commit.
+const LABEL: &str = "tidemark.topic-id=";
+
+/// Checks that a topic exists and is visible to the client. `flag` is the one that names it. Blocks.
+pub(crate) fn check<C: ClientContext>(client: &Client<C>, flag: &str, topic: &str) -> Result<(), Failure> {
+    use RDKafkaErrorCode::{InvalidTopic, TopicAuthorizationFailed, UnknownTopicOrPartition};
+    let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT).map_err(|error| {
+        Failure::Transient(format!(
+            "Kafka does not respond: {error}; check --brokers and the TLS and SASL properties"
+        ))
+    })?;
+    let error = metadata.topics().iter().find_map(|topic| topic.error());
+    match error.map(RDKafkaErrorCode::from) {
+        None => Ok(()),
+        Some(error @ (InvalidTopic | TopicAuthorizationFailed | UnknownTopicOrPartition)) => {
+            Err(Failure::Setup(format!(
+                "cannot use the topic {topic}: {error}; correct {flag}, or create the topic and give this client \
+                 access to it"
+            )))
+        }
+        Some(error) => Err(Failure::Transient(format!("the topic {topic} is not ready: {error}"))),
+    }
+}
+
+/// The last known ID of each topic.
+#[derive(Default)]
+pub(crate) struct TopicIds(Mutex<BTreeMap<String, String>>);
+
+impl TopicIds {
+    /// Takes a line of librdkafka's `metadata` log, because the `rdkafka` crate has no call that returns an ID. The
+    /// line is queued before any message that is fetched with the ID. Returns the topic if it has been replaced.
+    pub(crate) fn observe<'a>(&self, line: &'a str) -> Option<&'a str> {
+        let (topic, ids) = line.split_once("Topic ")?.1.split_once(" changed id from ")?;
+        let (_, id) = ids.split_once(" to ").filter(|(_, id)| *id != NO_ID)?;
+        let earlier = self.0.lock().insert(topic.to_owned(), id.to_owned())?;
+        (earlier != id).then_some(topic)
+    }
+
+    /// The metadata for a commit, or `None` if the broker has no topic IDs.
+    pub(crate) fn label(&self, topic: &str) -> Option<String> {
+        self.0.lock().get(topic).map(|id| format!("{LABEL}{id}"))
+    }
+
+    /// Where to read, given a committed offset and its metadata. An offset that an operator has set has no label.
+    pub(crate) fn start(&self, topic: &str, committed: Offset, metadata: &str) -> Offset {
+        let is_foreign = metadata.starts_with(LABEL) && self.label(topic).is_some_and(|label| label != metadata);
+        match committed {
+            Offset::Offset(_) if !is_foreign => committed,
+            _ => Offset::Beginning,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(topic: &str, id: &str) -> String {
+        format!("[thrd:main]: Topic {topic} changed id from {NO_ID} to {id}")
+    }
+
+    #[test]
+    fn only_another_id_is_a_replacement() {
+        let ids = TopicIds::default();
+        for (topic, id) in [("a", "one"), ("b", "two"), ("a", "one"), ("a", NO_ID)] {
+            assert_eq!(ids.observe(&line(topic, id)), None);
+        }
+        assert_eq!(ids.observe("[thrd:main]: Topic a with 1 partitions"), None);
+        assert_eq!(ids.observe(&line("a", "three")), Some("a"));
+    }
+
+    /// INV-85
+    #[test]
+    fn an_offset_of_an_earlier_topic_is_not_used() {
+        let (ids, ten) = (TopicIds::default(), Offset::Offset(10));
+        ids.observe(&line("a", "one"));
+        let label = ids.label("a").unwrap();
+        assert_eq!(ids.start("a", ten, &label), ten);
+        ids.observe(&line("a", "two"));
+        assert_eq!(ids.start("a", ten, &label), Offset::Beginning);
+        assert_eq!(ids.start("a", ten, ""), ten);
+        assert_eq!(ids.start("a", Offset::Invalid, ""), Offset::Beginning);
+        assert_eq!(ids.start("without-id", ten, &label), ten);
+    }
+}
