@@ -74,6 +74,46 @@ def test_selections(create):
     assert list(table.scan(prefix="z").to_pandas()) == ["row", "timestamp"]
 
 
+def test_times_before_1980_can_be_selected(create):
+    table = create()
+    table.write(pa.table({"row": ["a"] * 3, "timestamp": pa.array([1, 2, 3], pa.timestamp("us")), "t": [1.0, 2, 3]}))
+    window = {"since": np.datetime64(2, "us"), "until": "1970-01-01T00:00:00.000003"}
+    assert table.scan(**window).to_arrow()["t"].to_pylist() == [2]
+    assert table.aggregate("sum", **window).to_arrow()["sum"].to_pylist() == [2]
+
+
+def test_a_column_without_cells_gives_a_warning(create, caplog):
+    table = create()
+    table.write(readings())
+
+    def warned(scan):
+        caplog.clear()
+        scan.to_pandas()
+        return re.findall(r"'(.*?)'", " ".join(caplog.messages))
+
+    for read in (table.scan, table.aggregate, lambda **selection: table.scan(form="long", **selection)):
+        assert warned(read(columns=["t", "typo"])) == ["typo"]
+        assert warned(read(columns=["m:t"])) == []
+    assert warned(table.scan(where=[("typo", ">", 1), ("t", ">", 1)])) == ["typo"]
+    assert "typo" in warned(table.scan(columns=["t"], where=[("typo", ">", 1)]))
+    assert warned(table.scan(where=[("m:t", ">", 99)])) == []
+    with pytest.raises(tidemark.InvalidArgumentError, match="since or until"):
+        table.scan(where=[("timestamp", ">", 1)]).to_arrow()
+
+
+def test_sql_never_gets_names_that_differ_only_in_case(create):
+    table = create()
+    table.write(pa.table({"row": ["a"], "timestamp": [START], "t": [1.0], "Row": [3.0]}))
+    assert table.scan().schema.names == ["row", "timestamp", "m:Row", "t"]
+    table.write(pa.table({"row": ["a"], "timestamp": [START], "T": [2.0]}))
+    for columns in (None, ["t", "T"], ["Row"]):
+        with pytest.raises(tidemark.InvalidArgumentError, match="ignores case"):
+            table.scan(columns=columns).to_reader()
+    scan = table.scan(columns=["t", "m:T"])
+    assert duckdb.sql('SELECT t, "m:T" FROM scan').fetchall() == [(1, 2)]
+    assert scan.to_arrow().num_rows == 1 and table.scan(form="long").to_arrow().num_rows == 3
+
+
 def test_nan_and_exact_floats_in_conditions(create):
     table = create()
     table.write(pa.table({"row": ["a", "b", "c"], "timestamp": [START] * 3, "t": [math.nan, 0.1 + 0.2, 0.3]}))

@@ -19,13 +19,28 @@ def test_times_are_utc_unless_they_have_a_zone(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "Asia/Tokyo")
         time.tzset()
-        times = [DAY, np.int64(DAY), date(1970, 1, 2), datetime(1970, 1, 2), "1970-01-02", "1970-01-02T01:00+01:00"]
+        times = [date(1970, 1, 2), datetime(1970, 1, 2), "1970-01-02", "19700102", "1970-01-02T01:00+01:00"]
+        times += [np.datetime64("1970-01-02"), np.datetime64(86_400, "s")]
         results = [convert.micros(value) for value in times]
     time.tzset()
     assert results == [DAY] * len(times)
-    assert convert.micros(pd.Timestamp(1001, unit="ns")) == 2
+    assert convert.micros(pd.Timestamp(1001, unit="ns")) == convert.micros(np.datetime64(1001, "ns")) == 2
     before, value, after = time.time(), convert.micros("-2h") / 1e6 + 7200, time.time()
     assert before - 0.001 <= value <= after + 0.001
+
+
+def test_a_number_must_be_plausible_as_microseconds():
+    seconds = 1_701_011_200
+    # Spark passes every option as text.
+    for form in (int, np.int64, str):
+        assert convert.micros(form(seconds * 10**6)) == seconds * 10**6
+        for factor in (1, 10**3, 10**9):
+            with pytest.raises(ValueError, match="1980 to 2199"):
+                convert.micros(form(seconds * factor))
+    assert convert.micros(0) == convert.micros("0") == 0
+    for value in (pd.NaT, np.datetime64("NaT", "s"), f"{seconds}000.0"):
+        with pytest.raises(ValueError, match="is not a time"):
+            convert.micros(value)
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import struct
 import subprocess
+from datetime import UTC, date, datetime
 from pathlib import Path
 
 import duckdb
@@ -117,6 +119,44 @@ def test_partitions_give_row_keys_and_nested_fields_need_a_choice(node: Node, tm
         command += [flag, value]
     cli(node, *command)
     assert cells(node, "lake") == [("a/b", "price", "2024-03-01T00:00:00Z", 1.25)]
+
+
+def test_names_that_differ_only_in_case_are_not_exported_wide(node: Node, tmp_path: Path) -> None:
+    load = ["import", "-", "--table", "cased", "--create"]
+    cli(node, *load, input="row,timestamp,m:t,m:Row\na,2024-01-01T00:00:00Z,1,3\n")
+    cli(node, "export", "cased", "--wide", "--to", tmp_path / "one.parquet")
+    assert pq.read_schema(tmp_path / "one.parquet").names == ["row", "timestamp", "m:Row", "t"]
+    cli(node, *load, input="row,timestamp,m:T\na,2024-01-01T00:00:00Z,2\n")
+    code, message = failure(node, "export", "cased", "--wide", "--to", tmp_path / "two.parquet")
+    assert code == 1 and "ignores case" in message and "omit --wide" in message, message
+    assert not (tmp_path / "two.parquet").exists()
+
+
+def test_a_marker_is_compared_in_the_type_of_its_field(node: Node, tmp_path: Path) -> None:
+    values = pa.array([-99.9, 0.0])
+    fields = {"half": values.cast(pa.float16()), "single": values.cast(pa.float32()), "double": values}
+    pq.write_table(pa.table({"at": pa.array([1, 2], pa.timestamp("s", "UTC")), **fields}), tmp_path / "f.parquet")
+    cli(node, "import", tmp_path / "f.parquet", "--table", "marked", "--create", "--missing=-99.9", "--missing=1e-60")
+    assert [(cell[1], cell[3]) for cell in cells(node, "marked")] == [("double", 0), ("half", 0), ("single", 0)]
+
+
+def test_a_page_with_a_wrong_checksum_is_not_imported(node: Node, tmp_path: Path) -> None:
+    path, table = tmp_path / "crc.parquet", pa.table({"at": pa.array([1], pa.timestamp("s", "UTC")), "v": [1234.5678]})
+    pq.write_table(table, path, write_page_checksum=True, compression="none")
+    cli(node, "import", path, "--table", "checksum", "--create")
+    path.write_bytes(path.read_bytes().replace(struct.pack("<d", 1234.5678), struct.pack("<d", 99)))
+    code, message = failure(node, "import", path, "--table", "checksum")
+    assert code == 1 and "checksum mismatch" in message, message
+    assert [cell[3] for cell in cells(node, "checksum")] == [1234.5678]
+
+
+@pytest.mark.parametrize("day", [date(2024, 3, 1), datetime(2024, 3, 1), "2024-03-01"])
+def test_a_date_is_not_preferred_to_a_timestamp(node: Node, tmp_path: Path, day: object) -> None:
+    path, at = tmp_path / "dated.parquet", datetime(2024, 3, 1, 12, tzinfo=UTC)
+    pq.write_table(pa.table({"row": ["a"], "date": [day], "at": [at], "v": [1.0]}), path)
+    code, message = failure(node, "import", path, "--dry-run")
+    assert code == 2 and "--time-column at" in message, message
+    assert "2024-03-01T12:00:00Z" in cli(node, "import", path, "--dry-run", "--time-column", "at")
 
 
 def test_int96_times_are_instants(node: Node, tmp_path: Path) -> None:

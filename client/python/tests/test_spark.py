@@ -138,6 +138,8 @@ def test_a_replayed_micro_batch_changes_nothing(spark: SparkSession, node: Node,
 def test_mistakes_are_rejected(options: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="unknown option 'prefx'"):
         tidemark.spark.TidemarkDataSource({**options, "prefx": "a"}).schema()
+    with pytest.raises(ValueError, match="1980 to 2199"):
+        tidemark.spark.TidemarkDataSource({**options, "since": "1701011200000"}).schema()
     with pytest.raises(ValueError, match="'table' is required"):
         tidemark.spark.TidemarkDataSource({"address": options["address"]}).schema()
     for where in ["t > 1 or t < 0", "t > 1 and", "t > 007", "t = on", "t > 1e"]:

@@ -16,7 +16,7 @@ from pyarrow import flight
 from . import _convert as convert
 from ._convert import Condition, Key, Time
 from ._errors import PeerPendingError, TidemarkError, UnavailableError
-from ._routing import Router
+from ._routing import Router, log
 from ._transport import POLL, Call, Credentials, File, Node
 
 if TYPE_CHECKING:
@@ -168,8 +168,9 @@ class Table:
 
         Args:
             prefix, start, end, rows: Select row keys. `start` is included and `end` is not.
-            since, until: A `datetime`, a `date`, ISO 8601 text, a relative time such as `"-15m"`, or microseconds
-                since 1970. Without a zone it is UTC. `since` is included and `until` is not.
+            since, until: A `datetime`, `date` or `numpy.datetime64`, ISO 8601 text, a relative time such as `"-15m"`,
+                or microseconds since 1970, which must be 0 or in the years 1980 to 2199. Without a zone it is UTC.
+                `since` is included and `until` is not.
             columns: Qualifiers or `family:qualifier`. Without them, the server first reads the selection to find them.
             families: Family names.
             where: Conditions `(column, op, value)` with `= != < <= > >=`. A missing value never matches. NaN matches
@@ -183,8 +184,8 @@ class Table:
             "start": (start, convert.key),
             "end": (end, convert.key),
             "rows": (rows, lambda keys: [convert.key(key) for key in convert.several(keys)]),
-            "since": (since, convert.micros),
-            "until": (until, convert.micros),
+            "since": (since, convert.time),
+            "until": (until, convert.time),
             "columns": (columns, convert.several),
             "families": (families, convert.several),
             "where": (where, lambda entries: [convert.condition(entry) for entry in entries]),
@@ -319,9 +320,15 @@ class Scan:
 
     def _collect(self, keep: Callable[[pa.RecordBatch], T]) -> list[T]:
         stop = threading.Event()
+        unseen = set(self._command.get("columns", ()))
 
         def read(partition: Partition) -> list[T]:
-            return [keep(batch) for batch in self._client._read(partition, stop)]
+            kept = []
+            for batch in self._client._read(partition, stop):
+                if unseen:
+                    unseen.difference_update(convert.columns_with_cells(batch, self._command))
+                kept.append(keep(batch))
+            return kept
 
         with ThreadPoolExecutor(PARALLEL_READS, "tidemark") as pool:
             try:
@@ -331,6 +338,16 @@ class Scan:
                     done, running = wait(running, POLL, FIRST_EXCEPTION)
                     for future in done:
                         future.result()
-                return [item for future in futures for item in future.result()]
             finally:
                 stop.set()
+        items = [item for future in futures for item in future.result()]
+        if suspects := unseen | (set() if items else self._unknown_in_conditions()):
+            names = ", ".join(map(repr, sorted(suspects)))
+            log.warning("the result from table %s has no cell of %s: check the spelling", self._command["table"], names)
+        return items
+
+    def _unknown_in_conditions(self) -> set[str]:
+        """The columns of `where` that the server's search for columns has not found."""
+        found = [field for field in self.schema if field.name not in self._command.get("columns", ())]
+        compared = {condition["column"] for condition in self._command.get("where", ()) if "column" in condition}
+        return compared.difference(*map(convert.column_names, found))

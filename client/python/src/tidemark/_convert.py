@@ -26,6 +26,8 @@ CHUNK_BYTES = 8 << 20
 
 # Arrow's default allocator keeps the memory of other threads after it is freed, which doubles the peak.
 _POOL = pa.system_memory_pool()
+#: The years 1980 to 2199.
+_PLAUSIBLE_MICROS = range(315_532_800_000_000, 7_258_118_400_000_000)
 _UNITS = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
@@ -40,23 +42,50 @@ def several(values: Iterable[Any]) -> list[Any]:
     return [values] if isinstance(values, str | bytes) else list(values)
 
 
+def time(value: Time) -> object:
+    """The form that confirms the unit, so that the server also accepts times before 1980."""
+    return {"micros": micros(value)}
+
+
 def micros(value: Time) -> int:
     """Microseconds since 1970. A time without a zone is UTC."""
     if isinstance(value, str):
-        if relative := re.fullmatch(r"-(\d+)(ms|[smhdw])", value):
-            value = datetime.now(UTC) - timedelta(**{_UNITS[relative[2]]: int(relative[1])})
-        else:
-            try:
-                value = datetime.fromisoformat(value)
-            except ValueError:
-                raise ValueError(f"{value!r} is not a time; use 2026-03-01, 2026-03-01T12:00:00Z or -15m") from None
+        value = _parse_time(value)
+    if value != value:
+        raise ValueError(f"{value!r} is not a time; pass None for no limit")
+    if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].datetime64):
+        rounded = value.astype("datetime64[us]")
+        return int(rounded.astype("int64")) + bool(rounded < value)
     if not isinstance(value, date):
-        return operator.index(value)
+        return _plausible(value)
     if not isinstance(value, datetime):
         value = datetime(value.year, value.month, value.day)
     elapsed = (value if value.tzinfo else value.replace(tzinfo=UTC)) - datetime(1970, 1, 1, tzinfo=UTC)
     # Rounding a pandas.Timestamp up keeps both ends of a half-open range exact.
     return elapsed // timedelta(microseconds=1) + bool(getattr(value, "nanosecond", 0))
+
+
+def _parse_time(text: str) -> datetime | int:
+    if relative := re.fullmatch(r"-(\d+)(ms|[smhdw])", text):
+        return datetime.now(UTC) - timedelta(**{_UNITS[relative[2]]: int(relative[1])})
+    try:
+        # `fromisoformat` would read 1701011200000 as 12 January 1701. Only eight digits are a date.
+        return int(text) if re.fullmatch(r"(?!\d{8}$)\d+(\.\d*)?", text) else datetime.fromisoformat(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a time; use 2026-03-01, 2026-03-01T12:00:00Z or -15m") from None
+
+
+def _plausible(value: Any) -> int:
+    """An integer of microseconds. One in another unit would select everything or nothing."""
+    if isinstance(value, bool) or not hasattr(value, "__index__"):
+        raise TypeError(f"a time is a datetime, a date, text or an int of microseconds, not {type(value).__name__}")
+    number = operator.index(value)
+    if number and number not in _PLAUSIBLE_MICROS:
+        raise ValueError(
+            f"{number} as microseconds since 1970 is not in the years 1980 to 2199; pass a datetime or ISO 8601 text, "
+            'or state the unit, as in numpy.datetime64(number, "s")'
+        )
+    return number
 
 
 def condition(entry: Condition) -> dict[str, object]:
@@ -72,6 +101,23 @@ def condition(entry: Condition) -> dict[str, object]:
         value = {"float": repr(value)}
     result = {"op": "=" if op == "==" else op, "value": value}
     return result | ({} if column is None else {"column": column})
+
+
+def columns_with_cells(batch: pa.RecordBatch, command: dict[str, Any]) -> set[str]:
+    """The names by which `command` can refer to the columns that have a cell in `batch`."""
+    if "aggregate" in command:
+        return set(batch["column"].unique().to_pylist())
+    if command.get("form") == "long":
+        pairs = pa.Table.from_batches([batch]).group_by(["family", "qualifier"], use_threads=False).aggregate([])
+        return {name for p in pairs.to_pylist() for name in (p["qualifier"], f"{p['family']}:{p['qualifier']}")}
+    return {name for name, values in zip(batch.schema.names, batch.columns) if values.null_count < len(values)}
+
+
+def column_names(field: pa.Field) -> set[str]:
+    """The short and the full name of a field of the wide form."""
+    metadata = field.metadata or {}
+    parts = [metadata.get(key, b"").decode() for key in (b"tidemark.family", b"tidemark.qualifier")]
+    return {field.name, ":".join(parts)}
 
 
 def detach(batch: pa.RecordBatch) -> list[pa.Array]:
