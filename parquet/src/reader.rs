@@ -7,7 +7,7 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int64Type};
 use arrow_array::{Array, ArrayRef, Float64Array, RecordBatch};
 use arrow_cast::{CastOptions, cast, cast_with_options};
-use arrow_schema::{DataType, TimeUnit};
+use arrow_schema::{DataType, Schema, TimeUnit};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -20,7 +20,7 @@ use parquet::arrow::async_reader::AsyncFileReader;
 use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
 use parquet::basic::Type as PhysicalType;
 use parquet::errors::{ParquetError as FormatError, Result as FormatResult};
-use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
 use std::fmt::Write;
 use std::ops::Range;
 use std::sync::Arc;
@@ -99,6 +99,7 @@ impl Kind {
         match self {
             // A value above the range of int64 then fails by itself, instead of its whole batch.
             _ if *from == DataType::UInt64 => DataType::Utf8,
+            _ if matches!(from, DataType::Utf8View | DataType::BinaryView) => from.clone(),
             Kind::Value(value_type) => layout::data_type(value_type),
             Kind::Instant(_) => DataType::Int64,
             Kind::Decimal | Kind::LocalTime => DataType::Utf8,
@@ -142,7 +143,7 @@ impl Reader {
             unsupported,
             records: u64::try_from(footer.file_metadata().num_rows()).map_err(ParquetError::unreadable)?,
             read: 0,
-            batches: batches(file, metadata, positions)?,
+            batches: batches(file, with_views(metadata), positions)?,
             arrays: Vec::new(),
         })
     }
@@ -230,6 +231,8 @@ impl Reader {
             (_, DataType::Int64) => write!(text, "{}", array.as_primitive::<Int64Type>().value(record)),
             (_, DataType::Boolean) => write!(text, "{}", array.as_boolean().value(record)),
             (_, DataType::Binary) => text.write_str(&layout::escape(array.as_binary::<i32>().value(record))),
+            (_, DataType::BinaryView) => text.write_str(&layout::escape(array.as_binary_view().value(record))),
+            (_, DataType::Utf8View) => text.write_str(array.as_string_view().value(record)),
             _ => text.write_str(array.as_string::<i32>().value(record)),
         };
         true
@@ -254,13 +257,39 @@ fn exported_column(field: &arrow_schema::Field) -> Option<(String, Vec<u8>)> {
     Some((family.to_owned(), qualifier))
 }
 
+/// Reads text and bytes as views, so that the records of a batch share a dictionary's values instead of copying them.
+fn with_views(metadata: ArrowReaderMetadata) -> ArrowReaderMetadata {
+    let fields = metadata.schema().fields().iter().map(|field| {
+        let data_type = match field.data_type() {
+            DataType::Utf8 => DataType::Utf8View,
+            DataType::Binary => DataType::BinaryView,
+            other => other.clone(),
+        };
+        field.as_ref().clone().with_data_type(data_type)
+    });
+    let schema = Schema::new(fields.collect::<Vec<_>>());
+    let options = ArrowReaderOptions::new().with_schema(Arc::new(schema));
+    // Views only save memory, so a file whose nested fields do not accept a given schema is read without them.
+    ArrowReaderMetadata::try_new(metadata.metadata().clone(), options).unwrap_or(metadata)
+}
+
+/// The average size of a decoded record. The encoded size alone says little about values that repeat.
+fn record_bytes(group: &RowGroupMetaData) -> i64 {
+    let records = group.num_rows().max(1);
+    let value_bytes = |chunk: &ColumnChunkMetaData| {
+        let variable = chunk.unencoded_byte_array_data_bytes().unwrap_or(0);
+        let fixed = i64::from(chunk.column_descr().type_length());
+        (variable.max(chunk.uncompressed_size()) / records).max(fixed).max(8)
+    };
+    group.columns().iter().map(value_bytes).fold(0, i64::saturating_add)
+}
+
 fn batches(file: &ParquetFile, metadata: ArrowReaderMetadata, fields: Vec<usize>) -> Result<Batches> {
     fn configure<T>(builder: ArrowReaderBuilder<T>, fields: Vec<usize>) -> ArrowReaderBuilder<T> {
         let groups = builder.metadata().row_groups().iter();
-        let encoded = groups.map(|group| group.total_byte_size() / group.num_rows().max(1));
-        let record_bytes = encoded.max().unwrap_or(0).max(8 * fields.len() as i64).max(1);
+        let largest = groups.map(record_bytes).max().unwrap_or(0).max(1);
         let projection = ProjectionMask::roots(builder.parquet_schema(), fields);
-        let records = (BATCH_BYTES / record_bytes).clamp(1, BATCH_RECORDS_MAX);
+        let records = (BATCH_BYTES / largest).clamp(1, BATCH_RECORDS_MAX);
         builder.with_projection(projection).with_batch_size(records as usize)
     }
     if let Some(path) = file.path() {

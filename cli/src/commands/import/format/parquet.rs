@@ -13,6 +13,8 @@ use tidemark_parquet::{Kind, ParquetFile, Reader};
 
 /// The number of records from which the time's fields and notation are detected.
 const SAMPLE_RECORDS: usize = 1_000;
+/// The length to which sampled values are cut, which no time reaches.
+const SAMPLE_CHARS: usize = 128;
 /// The field in which pandas stores an index without a name.
 const PANDAS_INDEX: &str = "__index_level_0__";
 
@@ -64,7 +66,7 @@ impl Fields {
         let text = |field, at| {
             let mut text = String::new();
             self.read(field, at, &mut text);
-            text
+            text.chars().take(SAMPLE_CHARS).collect::<String>()
         };
         let record = |at| (0..count).map(|field| text(field, at)).collect::<Vec<String>>();
         Ok((0..self.batch.min(SAMPLE_RECORDS)).map(record).collect())
