@@ -12,6 +12,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 from conftest import LIMIT, cli, free_address
+from pyarrow import flight
 
 import tidemark
 
@@ -112,6 +113,19 @@ def test_sql_never_gets_names_that_differ_only_in_case(create):
     scan = table.scan(columns=["t", "m:T"])
     assert duckdb.sql('SELECT t, "m:T" FROM scan').fetchall() == [(1, 2)]
     assert scan.to_arrow().num_rows == 1 and table.scan(form="long").to_arrow().num_rows == 3
+
+
+def test_a_wrong_region_name_is_reported_before_a_failover(node, create, caplog, monkeypatch):
+    monkeypatch.setattr(tidemark._routing, "PROBE_TIMEOUT", LIMIT)
+    monkeypatch.setattr(tidemark._routing, "PROBE_MAX_AGE", 0)
+    name = create().name
+    action = flight.Action("status", json.dumps({"table": name}).encode())
+    [status] = flight.connect(f"grpc://{node.address}").do_action(action)
+    region = json.loads(status.body.to_pybytes())["region"]
+    with tidemark.connect({region: node.address, "misnamed": node.address}) as client:
+        assert client.table(name).scan().to_arrow().num_rows == 0
+    [warning] = caplog.messages
+    assert "expects region misnamed" in warning
 
 
 def test_nan_and_exact_floats_in_conditions(create):

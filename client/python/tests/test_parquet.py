@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import struct
 import subprocess
+import sys
 from datetime import UTC, date, datetime
 from pathlib import Path
 
@@ -157,6 +158,28 @@ def test_a_date_is_not_preferred_to_a_timestamp(node: Node, tmp_path: Path, day:
     code, message = failure(node, "import", path, "--dry-run")
     assert code == 2 and "--time-column at" in message, message
     assert "2024-03-01T12:00:00Z" in cli(node, "import", path, "--dry-run", "--time-column", "at")
+
+
+@pytest.mark.parametrize("writer", ["dictionary", "delta", "fixed", "duckdb"])
+def test_a_long_value_that_repeats_is_not_held_once_per_record(tmp_path: Path, writer: str) -> None:
+    count, size, path = 2_000, 256 << 10, tmp_path / "repeated.parquet"
+    value = pa.array([b"x" * size], pa.binary(size) if writer == "fixed" else pa.string())
+    times = pa.array(range(count), pa.timestamp("s", "UTC"))
+    table = pa.table({"at": times, "v": pa.chunked_array([value] * count)})
+    if writer == "duckdb":
+        records = f"select to_timestamp(range) as \"at\", repeat('x', {size}) as v from range({count})"
+        duckdb.sql(f"copy ({records}) to '{path}'")
+    elif writer == "delta":
+        pq.write_table(table, path, use_dictionary=False, column_encoding={"v": "DELTA_BYTE_ARRAY"})
+    else:
+        pq.write_table(table, path)
+    # A child's peak includes the memory of the process that started it, so a small process starts it.
+    script = (
+        "import resource, subprocess, sys; subprocess.run(sys.argv[1:], check=True, stdout=subprocess.DEVNULL); "
+        "print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * (1 if sys.platform == 'darwin' else 1024))"
+    )
+    command = [sys.executable, "-c", script, str(BIN_DIR / "tidemark"), "import", str(path), "--dry-run"]
+    assert int(subprocess.check_output(command, timeout=LIMIT, env=environment())) < count * size // 2
 
 
 def test_int96_times_are_instants(node: Node, tmp_path: Path) -> None:

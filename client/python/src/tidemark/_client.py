@@ -45,6 +45,7 @@ def connect(
 
     Args:
         address: `"host:port"`, several nodes of one region, or `{region: addresses}` in order of preference.
+            The keys must be the regions' real names.
         token: An API token or JWT, or the `pathlib.Path` of a file that is read for each request.
         ca: The file of the CA certificate. It turns on TLS; the nodes' certificates must list the hosts in `address`.
         cert: The file of a client certificate.

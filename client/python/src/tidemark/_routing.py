@@ -113,6 +113,7 @@ class Router:
         self._epochs: dict[str, dict[str | None, int]] = {}
         self._avoided: dict[tuple[str, bool], dict[str | None, float]] = {}
         self._reported: set[tuple[str, bool, str, bool]] = set()
+        self._misnamed: set[Node] = set()
 
     def close(self) -> None:
         self._closed = True
@@ -230,5 +231,9 @@ class Router:
         for node, result in results.items():
             if isinstance(result, Status):
                 epochs[node.region] = max(result.epoch, epochs.get(node.region, 0))
+            elif result.reason == "WRONG_CLUSTER" and node not in self._misnamed:
+                # Otherwise the mistake would show only when the other regions are lost.
+                self._misnamed.add(node)
+                log.warning("cannot use %s, not even for a failover: %s", node.address, result)
         self._epochs[table] = {**self._epochs.get(table, {}), **epochs}
         return {node: results.get(node) or timed_out(node, PROBE_TIMEOUT) for node in self.nodes}
