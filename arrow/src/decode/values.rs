@@ -1,6 +1,7 @@
 //! Reads single values from arrays of any supported type.
 //!
-//! Dictionaries and views are read in place: expanding them would let a small batch take any amount of memory.
+//! Every array is read in place. Widening numbers would multiply the memory of a batch by up to eight, and expanding
+//! dictionaries or views by any amount.
 
 use arrow_array::cast::AsArray;
 use arrow_array::types::{
@@ -32,8 +33,16 @@ pub(super) struct Values {
 enum Data {
     Null,
     Float(ScalarBuffer<f64>),
+    Float32(ScalarBuffer<f32>),
+    Float16(ScalarBuffer<<Float16Type as ArrowPrimitiveType>::Native>),
     Int(ScalarBuffer<i64>),
+    Int32(ScalarBuffer<i32>),
+    Int16(ScalarBuffer<i16>),
+    Int8(ScalarBuffer<i8>),
     Unsigned(ScalarBuffer<u64>),
+    UInt32(ScalarBuffer<u32>),
+    UInt16(ScalarBuffer<u16>),
+    UInt8(ScalarBuffer<u8>),
     Bool(BooleanArray),
     Utf8(StringArray),
     LargeUtf8(LargeStringArray),
@@ -42,7 +51,8 @@ enum Data {
     LargeBinary(LargeBinaryArray),
     BinaryView(BinaryViewArray),
     FixedBinary(FixedSizeBinaryArray),
-    Dictionary(Vec<usize>, Box<Values>),
+    /// The keys and the values.
+    Dictionary(Box<(Values, Values)>),
 }
 
 /// A value that is not null.
@@ -63,21 +73,18 @@ impl Values {
         fn same<T: ArrowPrimitiveType>(array: &dyn Array) -> ScalarBuffer<T::Native> {
             array.as_primitive::<T>().values().clone()
         }
-        fn widen<T: ArrowPrimitiveType, U: From<T::Native>>(array: &dyn Array) -> Vec<U> {
-            array.as_primitive::<T>().values().iter().map(|n| U::from(*n)).collect()
-        }
         let data = match array.data_type() {
             DataType::Float64 => Data::Float(same::<Float64Type>(array)),
-            DataType::Float32 => Data::Float(widen::<Float32Type, f64>(array).into()),
-            DataType::Float16 => Data::Float(widen::<Float16Type, f64>(array).into()),
+            DataType::Float32 => Data::Float32(same::<Float32Type>(array)),
+            DataType::Float16 => Data::Float16(same::<Float16Type>(array)),
             DataType::Int64 => Data::Int(same::<Int64Type>(array)),
-            DataType::Int32 => Data::Int(widen::<Int32Type, i64>(array).into()),
-            DataType::Int16 => Data::Int(widen::<Int16Type, i64>(array).into()),
-            DataType::Int8 => Data::Int(widen::<Int8Type, i64>(array).into()),
+            DataType::Int32 => Data::Int32(same::<Int32Type>(array)),
+            DataType::Int16 => Data::Int16(same::<Int16Type>(array)),
+            DataType::Int8 => Data::Int8(same::<Int8Type>(array)),
             DataType::UInt64 => Data::Unsigned(same::<UInt64Type>(array)),
-            DataType::UInt32 => Data::Int(widen::<UInt32Type, i64>(array).into()),
-            DataType::UInt16 => Data::Int(widen::<UInt16Type, i64>(array).into()),
-            DataType::UInt8 => Data::Int(widen::<UInt8Type, i64>(array).into()),
+            DataType::UInt32 => Data::UInt32(same::<UInt32Type>(array)),
+            DataType::UInt16 => Data::UInt16(same::<UInt16Type>(array)),
+            DataType::UInt8 => Data::UInt8(same::<UInt8Type>(array)),
             DataType::Timestamp(TimeUnit::Second, _) => Data::Int(same::<TimestampSecondType>(array)),
             DataType::Timestamp(TimeUnit::Millisecond, _) => Data::Int(same::<TimestampMillisecondType>(array)),
             DataType::Timestamp(TimeUnit::Microsecond, _) => Data::Int(same::<TimestampMicrosecondType>(array)),
@@ -93,7 +100,7 @@ impl Values {
             DataType::Dictionary(..) if !array.as_any_dictionary().values().is_empty() => {
                 let dictionary = array.as_any_dictionary();
                 let values = Values::new(dictionary.values().as_ref());
-                Data::Dictionary(dictionary.normalized_keys(), Box::new(values))
+                Data::Dictionary(Box::new((Values::new(dictionary.keys()), values)))
             }
             _ => Data::Null,
         };
@@ -109,7 +116,15 @@ impl Values {
         Some(match &self.data {
             Data::Null => return None,
             Data::Float(values) => Scalar::Float(values[index]),
+            Data::Float32(values) => Scalar::Float(values[index].into()),
+            Data::Float16(values) => Scalar::Float(values[index].into()),
             Data::Int(values) => Scalar::Int(values[index]),
+            Data::Int32(values) => Scalar::Int(values[index].into()),
+            Data::Int16(values) => Scalar::Int(values[index].into()),
+            Data::Int8(values) => Scalar::Int(values[index].into()),
+            Data::UInt32(values) => Scalar::Int(values[index].into()),
+            Data::UInt16(values) => Scalar::Int(values[index].into()),
+            Data::UInt8(values) => Scalar::Int(values[index].into()),
             Data::Unsigned(values) => i64::try_from(values[index]).map_or(Scalar::Huge(values[index]), Scalar::Int),
             Data::Bool(array) => Scalar::Bool(array.value(index)),
             Data::Utf8(array) => Scalar::Text(array.value(index)),
@@ -119,7 +134,11 @@ impl Values {
             Data::LargeBinary(array) => Scalar::Binary(array.value(index)),
             Data::BinaryView(array) => Scalar::Binary(array.value(index)),
             Data::FixedBinary(array) => Scalar::Binary(array.value(index)),
-            Data::Dictionary(keys, values) => return values.get(keys[index]),
+            // Arrow has checked that the keys are in range.
+            Data::Dictionary(dictionary) => match dictionary.0.get(index)? {
+                Scalar::Int(key) => return dictionary.1.get(key as usize),
+                _ => return None,
+            },
         })
     }
 }

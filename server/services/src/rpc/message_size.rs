@@ -17,6 +17,8 @@ use tidemark_base::{Error, Reason, Result};
 const ELEMENTS_MAX: usize = 1 << 20;
 /// The decoded size of a typical element, such as a mutation.
 const ELEMENT_BYTES: usize = 128;
+/// The packed batch that a `DoPut` stream holds, which a small message with dictionaries can fill.
+const PACKING_BYTES: usize = 3 << 20;
 /// A gRPC message starts with a compression flag and a 32-bit length.
 const PREFIX_BYTES: u32 = 5;
 
@@ -30,6 +32,8 @@ pub(crate) struct Method {
     /// The request's type in the schema; `None` if its fields are not counted.
     request: Option<usize>,
     pub(crate) streams_responses: bool,
+    /// Whether the requests hold Arrow data, which is copied for alignment and then packed into batches.
+    is_arrow: bool,
 }
 
 impl Method {
@@ -38,6 +42,7 @@ impl Method {
             request: None,
             // While its responses are not read, its requests fill the receive window.
             streams_responses: path.starts_with("/grpc.reflection."),
+            is_arrow: false,
         })
     }
 }
@@ -83,6 +88,7 @@ impl Schema {
                         Method {
                             request,
                             streams_responses,
+                            is_arrow: false,
                         },
                     );
                 }
@@ -129,6 +135,7 @@ impl Schema {
                 Method {
                     request,
                     streams_responses,
+                    is_arrow: name == "DoPut",
                 },
             );
         }
@@ -147,7 +154,7 @@ enum Expect {
 /// Follows one request's stream of messages.
 #[derive(Debug)]
 pub(crate) struct MessageMeter {
-    request: Option<usize>,
+    method: Method,
     expect: Expect,
     /// The prefix or varint that is being read, and the number of its bytes so far.
     number: (u64, u32),
@@ -163,7 +170,7 @@ pub(crate) struct MessageMeter {
 impl MessageMeter {
     pub(crate) fn new(method: Method) -> MessageMeter {
         MessageMeter {
-            request: method.request,
+            method,
             expect: Expect::Prefix,
             number: (0, 0),
             open: Vec::new(),
@@ -217,7 +224,7 @@ impl MessageMeter {
             return Ok(());
         }
         self.count_elements(0)?;
-        self.enter(self.request, self.length);
+        self.enter(self.method.request, self.length);
         Ok(())
     }
 
@@ -304,7 +311,14 @@ impl MessageMeter {
             let message = format!("the request has more than {ELEMENTS_MAX} elements in repeated fields");
             return Err(Error::invalid(Reason::MessageTooLarge, message).action("split the request"));
         }
-        self.peak_bytes = self.peak_bytes.max(self.length + self.elements * ELEMENT_BYTES);
+        let copies = if self.method.is_arrow {
+            self.length + PACKING_BYTES
+        } else {
+            0
+        };
+        self.peak_bytes = self
+            .peak_bytes
+            .max(self.length + copies + self.elements * ELEMENT_BYTES);
         Ok(())
     }
 }
@@ -380,6 +394,14 @@ mod tests {
     #[test]
     fn a_declared_length_counts_before_its_bytes_arrive() {
         assert_eq!(measure(&[0, 1, 0, 0, 0], 5), Ok((1 << 24, 0)));
+    }
+
+    /// INV-66.
+    #[test]
+    fn arrow_data_counts_with_its_copies() {
+        let mut meter = MessageMeter::new(Method::of(&format!("{FLIGHT_PATH}DoPut")));
+        meter.measure(&[0, 1, 0, 0, 0]).unwrap();
+        assert_eq!(meter.peak_bytes(), (2 << 24) + PACKING_BYTES);
     }
 
     proptest! {
