@@ -124,6 +124,11 @@ impl Disk {
     pub fn regain_power(&self) -> Result<Recovered> {
         run("umount", &[&self.mount_point.display().to_string()])?;
         self.mount()?;
+        ensure!(
+            fs::read_dir(&self.mount_point).is_ok(),
+            "{} is still shut down, so another mount namespace holds it; do not start containers during a run",
+            self.mount_point.display()
+        );
         let recovered = Recovered {
             unsynced_gone: fs::read(self.mount_point.join(LOST)).map_or(true, |bytes| bytes != b"not synced"),
             synced_kept: fs::read(self.mount_point.join(KEPT)).is_ok_and(|bytes| bytes == b"synced"),
