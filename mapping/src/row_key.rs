@@ -1,8 +1,8 @@
 //! Row keys: the `--row` template, and the series key of InfluxDB's formats.
 
-use crate::error::{ask, invalid, Result, MappingError};
-use crate::record::Record;
+use crate::error::{MappingError, Result, ask, invalid};
 use crate::export::{unescape, unescape_field};
+use crate::record::Record;
 
 /// A parsed `--row` template.
 #[derive(Clone, Debug)]
@@ -79,7 +79,9 @@ impl Template {
             match part {
                 Part::Text(text) => key.extend_from_slice(text),
                 Part::MessageKey if record.message_key.is_empty() => {
-                    return Err(invalid("the message has no key to use in the row key; choose members with --row"));
+                    return Err(invalid(
+                        "the message has no key to use in the row key; choose members with --row",
+                    ));
                 }
                 Part::MessageKey => key.extend_from_slice(&record.message_key),
                 Part::Field(name) => match field(name).filter(|value| !value.is_empty()) {

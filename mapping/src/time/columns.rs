@@ -3,7 +3,7 @@
 use super::TimeUnit;
 use super::detect;
 use super::pattern::epoch_nanos;
-use crate::error::{ask, Result, MappingError};
+use crate::error::{MappingError, Result, ask};
 
 // Names, in lower case and without punctuation or a remark in brackets.
 const WHOLE: &[&str] = &["timestamp", "datetime", "timestamputc", "datetimeutc", "timeutc"];

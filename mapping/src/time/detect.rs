@@ -2,7 +2,7 @@
 
 use super::pattern::{Parsed, Patterns, epoch_nanos};
 use super::{TimeUnit, ask_for_unit};
-use crate::error::{ask, excerpt, quote, Result, MappingError};
+use crate::error::{MappingError, Result, ask, excerpt, quote};
 
 /// The formats of dates that are detected besides ISO 8601.
 const DATES: [&str; 27] = [

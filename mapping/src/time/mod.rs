@@ -14,7 +14,7 @@ pub(crate) use self::{columns::named_time_columns, zone::zone_arg};
 
 use self::pattern::{Parsed, Patterns, epoch_nanos};
 use self::zone::Zone;
-use crate::error::{ask, excerpt, invalid, quote, Result, MappingError};
+use crate::error::{MappingError, Result, ask, excerpt, invalid, quote};
 use crate::options::Options;
 use clap::ValueEnum;
 use std::ops::Range;
@@ -166,8 +166,8 @@ impl TimeReader {
             return Ok(());
         };
         if !self.is_stateless {
- self.unchecked_unit = None;
-}
+            self.unchecked_unit = None;
+        }
         let fits = |text: &str, unit| epoch_nanos(text, unit).is_some_and(|nanos| PLAUSIBLE_NANOS.contains(&nanos));
         let fits_most = |unit: &&TimeUnit| numbers.iter().filter(|text| fits(text, **unit)).count() * 2 > numbers.len();
         let Some(example) = numbers

@@ -55,7 +55,7 @@ impl Patterns {
         Patterns {
             formats: formats.iter().cloned().map(with_words).collect(),
             is_given: true,
-adapts: false,
+            adapts: false,
         }
     }
 
@@ -71,14 +71,14 @@ adapts: false,
         Patterns {
             formats: TIMES_OF_DAY.map(|time| with_words(format!("{date}{time}"))).into(),
             is_given: false,
-adapts: true,
+            adapts: true,
         }
     }
 
     /// Makes the result of parsing independent of earlier times.
     pub(super) fn in_fixed_order(self) -> Patterns {
- Patterns { adapts: false, ..self }
-}
+        Patterns { adapts: false, ..self }
+    }
 
     pub(super) fn is_given(&self) -> bool {
         self.is_given

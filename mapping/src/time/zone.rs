@@ -5,7 +5,7 @@
 //! recognized by the record before that hour.
 
 use super::pattern::nanos_at;
-use crate::error::{invalid, Result};
+use crate::error::{Result, invalid};
 use hashbrown::HashMap;
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::DateTimeParser;
@@ -45,7 +45,7 @@ impl Zone {
     pub(super) fn new(zone: Option<TimeZone>, is_ordered: bool) -> Zone {
         Zone {
             zone,
-is_ordered,
+            is_ordered,
             assumed_utc: false,
             used_order: false,
             latest: HashMap::new(),
@@ -81,7 +81,9 @@ is_ordered,
                 );
             }
             AmbiguousOffset::Fold { .. } if !self.is_ordered => {
-                return Err(invalid(format!("{local} occurs twice in {name}; send times with their UTC offset")));
+                return Err(invalid(format!(
+                    "{local} occurs twice in {name}; send times with their UTC offset"
+                )));
             }
             AmbiguousOffset::Fold { before, after } => {
                 let both = [before, after].map(|offset| nanos_at(local, offset.seconds()));
