@@ -18,7 +18,7 @@ use parquet::arrow::arrow_reader::{
 };
 use parquet::arrow::async_reader::AsyncFileReader;
 use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
-use parquet::basic::Type as PhysicalType;
+use parquet::basic::{Encoding, Type as PhysicalType};
 use parquet::errors::{ParquetError as FormatError, Result as FormatResult};
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
 use std::fmt::Write;
@@ -30,6 +30,8 @@ use tidemark_client::ValueType;
 /// The limits of a decoded batch. The size is estimated from the file's metadata.
 const BATCH_BYTES: i64 = 8 << 20;
 const BATCH_RECORDS_MAX: i64 = 4_096;
+/// The limit if values share prefixes (`DELTA_BYTE_ARRAY`). pyarrow's size statistics omit the shared bytes.
+const BATCH_RECORDS_MAX_PREFIXED: i64 = 32;
 /// How much of a file's end is fetched with the first request.
 const FOOTER_BYTES: usize = 64 << 10;
 
@@ -273,23 +275,28 @@ fn with_views(metadata: ArrowReaderMetadata) -> ArrowReaderMetadata {
     ArrowReaderMetadata::try_new(metadata.metadata().clone(), options).unwrap_or(metadata)
 }
 
-/// The average size of a decoded record. The encoded size alone says little about values that repeat.
-fn record_bytes(group: &RowGroupMetaData) -> i64 {
+/// How many records of a row group fit in a batch. The encoded size alone says little about values that repeat.
+fn batch_records(group: &RowGroupMetaData) -> i64 {
     let records = group.num_rows().max(1);
     let value_bytes = |chunk: &ColumnChunkMetaData| {
         let variable = chunk.unencoded_byte_array_data_bytes().unwrap_or(0);
         let fixed = i64::from(chunk.column_descr().type_length());
         (variable.max(chunk.uncompressed_size()) / records).max(fixed).max(8)
     };
-    group.columns().iter().map(value_bytes).fold(0, i64::saturating_add)
+    let record_bytes = group.columns().iter().map(value_bytes).fold(1, i64::saturating_add);
+    let mut encodings = group.columns().iter().flat_map(ColumnChunkMetaData::encodings);
+    let limit = match encodings.any(|encoding| encoding == Encoding::DELTA_BYTE_ARRAY) {
+        true => BATCH_RECORDS_MAX_PREFIXED,
+        false => BATCH_RECORDS_MAX,
+    };
+    (BATCH_BYTES / record_bytes).clamp(1, limit)
 }
 
 fn batches(file: &ParquetFile, metadata: ArrowReaderMetadata, fields: Vec<usize>) -> Result<Batches> {
     fn configure<T>(builder: ArrowReaderBuilder<T>, fields: Vec<usize>) -> ArrowReaderBuilder<T> {
         let groups = builder.metadata().row_groups().iter();
-        let largest = groups.map(record_bytes).max().unwrap_or(0).max(1);
+        let records = groups.map(batch_records).min().unwrap_or(1);
         let projection = ProjectionMask::roots(builder.parquet_schema(), fields);
-        let records = (BATCH_BYTES / largest).clamp(1, BATCH_RECORDS_MAX);
         builder.with_projection(projection).with_batch_size(records as usize)
     }
     if let Some(path) = file.path() {
