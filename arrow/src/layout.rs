@@ -9,8 +9,8 @@
 use arrow_schema::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::sync::Arc;
+pub use tidemark_base::escape::{escape, unescape};
 use tidemark_base::value::excerpt;
 use tidemark_base::{ColumnTypes, Error, Reason, Result, TableSchema, ValueType};
 
@@ -247,51 +247,6 @@ pub fn row_text(row: &[u8]) -> Result<&str> {
         let message = format!("the row key \"{}\" is not UTF-8", excerpt(row));
         Error::invalid(Reason::TypeMismatch, message).action("read the keys as bytes: set row_type to \"binary\"")
     })
-}
-
-/// Formats bytes as the command line does: `\\` for a backslash, `\xNN` for control characters and invalid UTF-8.
-pub fn escape(bytes: &[u8]) -> String {
-    fn push_hex(text: &mut String, bytes: &[u8]) {
-        for byte in bytes {
-            let _ = write!(text, "\\x{byte:02x}");
-        }
-    }
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\\' => text.push_str("\\\\"),
-                _ if c.is_control() => push_hex(&mut text, c.encode_utf8(&mut [0; 4]).as_bytes()),
-                _ => text.push(c),
-            }
-        }
-        push_hex(&mut text, chunk.invalid());
-    }
-    text
-}
-
-/// The inverse of [`escape`]. Fails with `REQUEST_INVALID` at an incomplete escape sequence.
-pub fn unescape(text: &str) -> Result<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let malformed = || {
-        let message = format!("\"{}\" has an incomplete escape sequence", excerpt(text.as_bytes()));
-        Error::invalid(Reason::RequestInvalid, message).action(r"write a backslash as \\ and any other byte as \xNN")
-    };
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    loop {
-        let (byte, tail) = match rest {
-            [] => return Ok(bytes),
-            [b'\\', b'\\', tail @ ..] => (b'\\', tail),
-            [b'\\', b'x', high, low, tail @ ..] => {
-                let (high, low) = digit(high).zip(digit(low)).ok_or_else(malformed)?;
-                ((high * 16 + low) as u8, tail)
-            }
-            [b'\\', ..] => return Err(malformed()),
-            [byte, tail @ ..] => (*byte, tail),
-        };
-        bytes.push(byte);
-        rest = tail;
-    }
 }
 
 #[cfg(test)]

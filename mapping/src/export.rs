@@ -48,33 +48,8 @@ pub fn unescape_field(text: &str) -> Result<Vec<u8>> {
     unescape(text).map_err(|error| error.hint("use --literal if the file does not use escapes"))
 }
 
-/// Parses text in which `\\` is a backslash and `\xNN` is a byte. Fails on any other backslash.
+/// Parses [escaped text](tidemark_base::escape). A malformed escape sequence is a usage error.
 pub fn unescape(text: &str) -> Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        if *first != b'\\' {
-            out.push(*first);
-            rest = tail;
-            continue;
-        }
-        // `from_str_radix` alone would accept a sign.
-        let digits = tail.get(1..3).filter(|hex| hex.iter().all(u8::is_ascii_hexdigit));
-        let hex = digits.and_then(|hex| std::str::from_utf8(hex).ok());
-        match (tail.first(), hex.and_then(|hex| u8::from_str_radix(hex, 16).ok())) {
-            (Some(b'\\'), _) => {
-                out.push(b'\\');
-                rest = &tail[1..];
-            }
-            (Some(b'x'), Some(byte)) => {
-                out.push(byte);
-                rest = &tail[3..];
-            }
-            _ => {
-                let message = format!("{text:?}: a backslash must be followed by another backslash or by xNN");
-                return Err(MappingError::usage(message).hint("write a backslash as \\\\ and a byte as \\x0a"));
-            }
-        }
-    }
-    Ok(out)
+    tidemark_base::escape::unescape(text)
+        .map_err(|error| MappingError::usage(error.message()).hint(error.next_action()))
 }
