@@ -64,7 +64,7 @@ pub struct FailoverOutcome {
     pub ownership: Ownership,
     /// The promoted region, and what it may lack.
     pub candidate: Candidate,
-    /// Whether the previous owner responded, so that a switchover would lose nothing.
+    /// Whether the previous owner responded and has a quorum, so that a switchover would lose nothing.
     pub owner_reachable: bool,
     /// Side effects, for the operator.
     pub notes: Vec<String>,
@@ -86,7 +86,7 @@ pub struct TableDrStatus {
     pub table: String,
     /// The owner, as the responding region knows it.
     pub ownership: Ownership,
-    /// False if the owner is another region that did not respond.
+    /// False if the owner did not respond or has no quorum.
     pub owner_reachable: bool,
     /// The regions other than the owner.
     pub candidates: Vec<Candidate>,

@@ -568,7 +568,8 @@ pub enum Reason {
     /// deadline passed before an election or a failover. Retry. If the owner is lost, run `tidemark dr failover`.
     RegionNotServing,
     /// The client did not send the request: its preferred region cannot serve, and the other region's copy of the table
-    /// is incomplete. Restore the preferred region, or address the other one directly to use what it has.
+    /// is incomplete. Restore the preferred region, or address the other one directly to use what it has. A backup
+    /// also fails with this reason if its region's copy is incomplete.
     CopyIncomplete,
     /// A response refers to a family that the client's cached routing lacks. The client refreshes it; retry if the
     /// error persists.
