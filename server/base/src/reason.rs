@@ -16,6 +16,9 @@ pub enum Reason {
     AddressInvalid,
     /// The bucket length of an aggregation is not positive. Give a positive one, or none for a single bucket.
     BucketInvalid,
+    /// The Arrow type of an aggregate's field cannot hold an integer result exactly. Aggregate the `int64` columns
+    /// separately, or use `tidemark aggregate`.
+    ResultInexact,
     /// The time zone of an aggregation is unknown. Use an IANA name such as `Europe/Paris`, or an offset such as
     /// `+05:30`.
     TimeZoneUnknown,

@@ -51,6 +51,36 @@ async fn groups_have_the_requested_functions_across_tablets() -> Result<()> {
 }
 
 #[tokio::test]
+async fn results_keep_the_type_of_their_columns_and_are_never_rounded() -> Result<()> {
+    const LARGE: i64 = 40_000_000_000_000_001;
+    let cluster = Cluster::start(WorldOptions::one(1)).await?;
+    cluster.create("t", &[]).await?;
+    let row = |key, first: i64, last: i64| {
+        let counts = RowMutation::new(key)
+            .put("m", "count", 1, first)
+            .put("m", "count", 2, last);
+        counts.put("m", "note", 1, "on").put("m", "note", 2, "off")
+    };
+    let rows = [row("a", LARGE + 2, LARGE), row("b", i64::MAX, 1)];
+    cluster.client.table("t").mutate_rows(&rows).await?;
+    let mut flight = cluster.flight(0)?;
+    let command = |row: &str, columns: &[&str]| {
+        let functions = ["sum", "min", "max", "first", "last"];
+        json!({"table": "t", "rows": [row], "columns": columns, "aggregate": {"functions": functions}})
+    };
+
+    let integers = json!([["a", "count", 2 * LARGE + 2, LARGE, LARGE + 2, LARGE + 2, LARGE]]);
+    assert_eq!(read(&mut flight, &command("a", &["count"])).await?, integers);
+    let strings = json!([["a", "note", null, null, null, "on", "off"]]);
+    assert_eq!(read(&mut flight, &command("a", &["note"])).await?, strings);
+    for inexact in [command("a", &["count", "temp"]), command("b", &["count"])] {
+        let status = status(read(&mut flight, &inexact).await)?;
+        assert!(status.message().starts_with("RESULT_INEXACT"), "{status}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_aggregate_resumes_after_every_batch() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &["b"]).await?;

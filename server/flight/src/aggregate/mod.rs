@@ -1,11 +1,11 @@
 //! `DoGet` of an aggregate: the groups of `Data.Aggregate` as record batches.
 
+mod values;
+
 use crate::columns::{named, whole_families};
-use crate::command::{Aggregate, Command, Condition, Function, Key, Op, Operand, invalid};
+use crate::command::{Aggregate, Command, Condition, Key, Op, Operand, invalid};
 use crate::stream::{arrow_error, respond};
-use arrow_array::{
-    ArrayRef, BinaryArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
-};
+use arrow_array::{ArrayRef, BinaryArray, RecordBatch, StringArray, TimestampMicrosecondArray};
 use arrow_flight::FlightData;
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use bytes::Bytes;
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_arrow::layout::{Families, RowType, TIME_ZONE, row_field, row_text, timestamp_field};
-use tidemark_base::aggregate::{GroupKey, Number, Sample, SampleValue, Stats, unpack_groups};
+use tidemark_base::aggregate::{GroupKey, Stats, unpack_groups};
 use tidemark_base::value::excerpt;
-use tidemark_base::{Error, Reason, Result};
+use tidemark_base::{Error, Reason, Result, ValueType};
 use tidemark_proto::v1;
 use tidemark_proto::v1::aggregate_request::Interval;
 use tidemark_services::context::TableView;
@@ -156,6 +156,10 @@ impl Plan {
             ..command.time_filter()
         };
         convert::filter(Some(&filter), &table.schema, &table.name)?;
+        let mut types: Vec<ValueType> = columns.iter().map(|column| column.value_type).collect();
+        for family in &filter.families {
+            types.extend(families.types(family)?.used());
+        }
         let selects_columns = !filter.families.is_empty() || !filter.columns.is_empty();
         let request = v1::AggregateRequest {
             filter: Some(filter),
@@ -169,7 +173,7 @@ impl Plan {
             .into_iter()
             .map(|c| ((Arc::from(c.family), c.qualifier), c.name));
         Ok(Plan {
-            schema: schema(aggregate, command.row_type)?,
+            schema: schema(aggregate, command.row_type, &types)?,
             request: selects_columns.then_some(request),
             aggregate: aggregate.clone(),
             row_type: command.row_type,
@@ -195,12 +199,9 @@ impl Plan {
         }
         let names: Vec<String> = keys().map(|key| self.name(key)).collect::<Result<_>>()?;
         arrays.push(Arc::new(StringArray::from(names)));
-        arrays.extend(
-            self.aggregate
-                .functions
-                .iter()
-                .map(|function| values(*function, groups)),
-        );
+        for function in &self.aggregate.functions {
+            arrays.push(values::array(*function, self.schema.field(arrays.len()), groups)?);
+        }
         RecordBatch::try_new(self.schema.clone(), arrays).map_err(arrow_error)
     }
 
@@ -246,42 +247,20 @@ pub(crate) async fn do_get(
     Ok(responses.await)
 }
 
-fn schema(aggregate: &Aggregate, row_type: RowType) -> Result<SchemaRef> {
+fn schema(aggregate: &Aggregate, row_type: RowType, types: &[ValueType]) -> Result<SchemaRef> {
     let mut fields = Vec::new();
     fields.extend(aggregate.by_row.then(|| row_field(row_type)));
     fields.extend(aggregate.every.is_some().then(timestamp_field));
     fields.push(Field::new("column", DataType::Utf8, false));
     for (at, function) in aggregate.functions.iter().enumerate() {
-        let name = format!("{function:?}").to_lowercase();
+        let field = values::field(*function, types);
         if aggregate.functions[..at].contains(function) {
+            let name = field.name();
             return Err(invalid(format!("the function {name} is given twice")).action("name each function once"));
         }
-        fields.push(match function {
-            Function::Count => Field::new(name, DataType::Int64, false),
-            _ => Field::new(name, DataType::Float64, true),
-        });
+        fields.push(field);
     }
     Ok(Arc::new(Schema::new(fields)))
-}
-
-fn values(function: Function, groups: &[(GroupKey, Stats)]) -> ArrayRef {
-    fn number(sample: Option<&Sample>) -> Option<f64> {
-        match &sample?.value {
-            SampleValue::Number(number) => Some(number.to_f64()),
-            SampleValue::String(_) => None,
-        }
-    }
-    let stats = groups.iter().map(|(_, stats)| stats);
-    let value: fn(&Stats) -> Option<f64> = match function {
-        Function::Count => return Arc::new(Int64Array::from_iter_values(stats.map(|stats| stats.count as i64))),
-        Function::Sum => |stats| stats.sum.map(|sum| sum.value().to_f64()),
-        Function::Mean => Stats::mean,
-        Function::Min => |stats| stats.min.map(Number::to_f64),
-        Function::Max => |stats| stats.max.map(Number::to_f64),
-        Function::First => |stats| number(stats.first.as_ref()),
-        Function::Last => |stats| number(stats.last.as_ref()),
-    };
-    Arc::new(stats.map(value).collect::<Float64Array>())
 }
 
 fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueFilter>> {
