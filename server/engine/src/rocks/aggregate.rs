@@ -4,10 +4,11 @@
 //! for each row and family:
 //!   fast path   a series family without version limits, tombstones or cell records in this row:
 //!               hand each time block to `series::aggregate`, which builds no entry per cell
-//!   otherwise   read cell by cell through the scanner
+//!   cells       a family with the cells layout: read cell by cell, through one scanner for all rows
+//!   otherwise   read cell by cell, through a new scanner over both layouts
 //! ```
-//! The conformance suite checks that both paths agree (INV-71). Each family of a row is read from one snapshot, but a
-//! row that needs both paths is read twice, from two snapshots.
+//! The conformance suite checks that the paths agree (INV-71). The first two share one snapshot. The last takes a new
+//! one for each row.
 //!
 //! On the fast path a version is visible unless it has expired, and the greatest commit timestamp wins at each
 //! coordinate.
@@ -20,15 +21,16 @@ use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, Level};
 use crate::range_entry::RangeEntries;
 use crate::read::digest::aggregate_cursor;
-use crate::read::iterator::EntryIterator;
+use crate::read::iterator::{Cancellable, EntryIterator, SeekHeuristic, skip_to};
 use crate::read::plan::Plan;
+use crate::read::scanner::Scanner;
 use crate::series::aggregate::{BlockAggregator, BlockError, Target};
 use crate::series::cursor::{GroupCursor, Tier};
 use crate::series::record_key::{group_prefix, time_block};
 use std::ops::Range;
 use std::sync::Arc;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::read::ReadSpec;
+use tidemark_base::read::{ReadFilter, ReadSpec};
 use tidemark_base::{FamilyId, FamilySettings, RowRange, TimestampRange};
 
 /// The most rows that an in-memory aggregation may name.
@@ -53,6 +55,32 @@ fn names_few_rows(spec: &ReadSpec) -> bool {
     (1..=MEMORY_ROWS_MAX).contains(&spec.ranges.len()) && spec.ranges.iter().all(is_one_row)
 }
 
+fn is_series(family: &FamilySettings) -> bool {
+    family.layout.block_micros().is_some()
+}
+
+/// The part of a read that selects families with the cells layout, if there is one.
+fn cell_families(spec: &ReadSpec, plan: &Plan) -> Option<ReadSpec> {
+    let families: Vec<FamilyId> = plan.families.iter().filter(|f| !is_series(f)).map(|f| f.id).collect();
+    (!families.is_empty()).then(|| ReadSpec {
+        filter: ReadFilter {
+            families: Some(families),
+            ..spec.filter.clone()
+        },
+        ..ReadSpec::default()
+    })
+}
+
+/// Dashboards repeat queries of a few rows or a window of time. A full pass would evict their data.
+fn read_mode(spec: &ReadSpec, in_memory: bool) -> ReadMode {
+    let is_narrow = names_few_rows(spec) || spec.filter.timestamps.from > i64::MIN;
+    match (in_memory, is_narrow) {
+        (true, _) => ReadMode::MemoryOnly,
+        (false, true) => ReadMode::Normal,
+        (false, false) => ReadMode::Bulk,
+    }
+}
+
 fn not_in_memory() -> EngineError {
     EngineError::NotInMemory("the aggregation is not a small read of series data".to_owned())
 }
@@ -65,7 +93,11 @@ struct Aggregation<'a> {
     plan: &'a Plan,
     mode: ReadMode,
     should_continue: CancelCheck<'a>,
+    /// Finds the rows and families that have cell records.
     cells: CellIterator<'a>,
+    seek_heuristic: SeekHeuristic,
+    /// Reads the families with the cells layout. Opening a scanner costs far more than reading a short row.
+    cell_scanner: Option<Scanner<Cancellable<'a, CellIterator<'a>>>>,
     groups: RocksGroups<'a>,
     ranges: Arc<RangeEntries>,
     out: &'a mut dyn Accumulator,
@@ -94,30 +126,29 @@ impl RocksEngine {
         }
         let schema = self.schema.load_full();
         let plan = Plan::new(&spec.filter, schema.as_deref())?;
-        let is_series = |family: &FamilySettings| family.layout.block_micros().is_some();
         if !plan.families.iter().any(is_series) || !supports_pushdown(spec) {
             return match in_memory {
                 true => Err(not_in_memory()),
                 false => aggregate_cursor(&mut self.bulk_scanner(spec, now_micros, should_continue)?, out),
             };
         }
-        // Dashboards repeat queries of a few rows or a window of time. A full pass would evict their data.
-        let mode = match (
-            in_memory,
-            names_few_rows(spec) || spec.filter.timestamps.from > i64::MIN,
-        ) {
-            (true, _) => ReadMode::MemoryOnly,
-            (false, true) => ReadMode::Normal,
-            (false, false) => ReadMode::Bulk,
-        };
+        let mode = read_mode(spec, in_memory);
         let lower = spec.ranges.first().map(|range| key::row_prefix(&range.start));
         let upper = spec.ranges.last().and_then(|range| range.end.as_deref());
         let upper = upper.map(key::row_prefix);
-        let (cells, groups, ranges) = self.cell_and_series_iterators(ReadView {
+        let view = ReadView {
             mode,
             lower: lower.as_deref(),
             upper: upper.as_deref(),
-        });
+        };
+        let cell_spec = cell_families(spec, &plan);
+        let snapshot_guard = self.ranges.read();
+        let (cells, groups, ranges) = (self.cell_iterator(&view), self.groups(&view), snapshot_guard.clone());
+        let cell_read = cell_spec.map(|spec| (spec, Cancellable::new(self.cell_iterator(&view), should_continue)));
+        drop(snapshot_guard);
+        let cell_scanner = cell_read
+            .map(|(spec, iter)| Scanner::new(iter, &spec, schema.as_deref(), ranges.clone(), now_micros))
+            .transpose()?;
         let mut aggregation = Aggregation {
             engine: self,
             spec,
@@ -126,6 +157,8 @@ impl RocksEngine {
             mode,
             should_continue,
             cells,
+            seek_heuristic: SeekHeuristic::default(),
+            cell_scanner,
             groups,
             ranges,
             out,
@@ -161,7 +194,7 @@ impl Aggregation<'_> {
             if self.cells.entry().is_some_and(|(key, _)| key.starts_with(&self.prefix)) {
                 let mut after_row = Vec::new();
                 key::after_prefix(&self.prefix, &mut after_row);
-                self.cells.seek(&after_row);
+                skip_to(&mut self.cells, &after_row, &mut 0, &mut self.seek_heuristic);
             }
             while self.groups.group().is_some_and(|group| group.starts_with(&self.prefix)) {
                 self.groups.next_group()?;
@@ -195,13 +228,20 @@ impl Aggregation<'_> {
         let covered = has_cells && self.begins_with_tombstone()?;
         let mut rest = Vec::new();
         let plan = self.plan;
-        for family in &plan.families {
-            let fast_path = !covered && family.layout.block_micros().is_some() && !self.ranges.is_limited(family.id);
+        for family in plan.families.iter().filter(|family| is_series(family)) {
+            let fast_path = !covered && !self.ranges.is_limited(family.id);
             if fast_path && !(has_cells && self.has_cells_of(family.id)?) {
                 self.series_family(family, timestamps)?;
             } else {
                 rest.push(family.id);
             }
+        }
+        if let Some(scanner) = self.cell_scanner.as_mut().filter(|_| has_cells) {
+            if self.mode == ReadMode::MemoryOnly {
+                return Err(not_in_memory());
+            }
+            scanner.restart(&self.row, timestamps);
+            aggregate_cursor(scanner, self.out)?;
         }
         self.scan(rest, timestamps)
     }
@@ -263,11 +303,11 @@ impl Aggregation<'_> {
         Ok(tail.level == Level::Row)
     }
 
-    /// True if the row has tombstones or cell records in `family`.
+    /// True if the row has tombstones or cell records in `family`. Ask for the families in key order.
     fn has_cells_of(&mut self, family: FamilyId) -> Result<bool, EngineError> {
         let mut start = Vec::new();
         key::family_start(&mut start, &self.prefix, family);
-        self.cells.seek(&start);
+        skip_to(&mut self.cells, &start, &mut 0, &mut self.seek_heuristic);
         match self.cells.entry() {
             Some((key, _)) => Ok(key.starts_with(&start)),
             // Either the end or an unreadable block. Check now, because the next seek would clear the error.

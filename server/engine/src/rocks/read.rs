@@ -255,7 +255,7 @@ impl RocksEngine {
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }
 
-    fn cell_iterator(&self, view: &ReadView<'_>) -> CellIterator<'_> {
+    pub(super) fn cell_iterator(&self, view: &ReadView<'_>) -> CellIterator<'_> {
         let open = |at| (at, self.db.raw_iterator_cf_opt(self.entries_cf(at), view.options()));
         CellIterator::new(self, self.cell_cfs_in_use().map(open))
     }

@@ -5,6 +5,7 @@
 //! world        the fixture: an engine of any kind that can be compacted, crashed and reopened
 //! contract     each guarantee of the trait
 //! reads        every filter, order and limit against the oracle, on generated entries
+//! layouts      aggregates over families of both layouts
 //! neutral      O1, O2, O15: schedules of writes, flushes, seals, compactions, expiry, GCs, crashes, schema changes
 //! replay       version limits: histories that simpler rules get wrong; the cost of many tombstones
 //! trims        frequent and large feed trims
@@ -21,6 +22,7 @@
 mod contract;
 mod copy;
 mod disk;
+mod layouts;
 mod metamorphic;
 mod narrow;
 mod neutral;

@@ -26,7 +26,7 @@ use crate::read::visibility::Visibility;
 use position::{FamilyWalk, Resume};
 use std::sync::Arc;
 use tidemark_base::read::ReadSpec;
-use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema};
+use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema, TimestampRange};
 
 /// A cursor over visible cells.
 pub(crate) struct Scanner<S> {
@@ -167,6 +167,17 @@ impl<S: EntryIterator> Scanner<S> {
     pub(crate) fn with_cut(mut self, cut: CommitTs) -> Scanner<S> {
         self.visibility.set_as_of(cut);
         self
+    }
+
+    /// Starts again with one row and other timestamps, keeping the snapshot and the compiled filter. The iterator must
+    /// cover them, and the read must be forward and without a row limit or a resume position.
+    pub(crate) fn restart(&mut self, row: &[u8], timestamps: TimestampRange) {
+        self.end_row();
+        self.ranges.clear();
+        self.ranges.push(RowRange::row(row));
+        self.range = 0;
+        self.plan.timestamps = timestamps;
+        self.phase = Phase::Start;
     }
 
     /// True if the last row has no tombstones of its own. Above [`Scanner::row_deleted_through`], the latest version of
