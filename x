@@ -84,7 +84,7 @@ Measure
            load the same rows into Tidemark and other stores, and compare ingest, size and query times
   floors [NAME...] [--devices N] [--scale F] [--runs N] [--tidemarkd PATH] [--baseline DIR] [--json FILE]
            measure how cost and latency change with devices, tablets, history and load; --help lists the NAMEs
-  kafka-rate [--points N]
+  kafka-rate [--devices N] [--points N]
            compare the ingest rate of tidemark-kafka, from a real broker, with that of the Rust client
 
 RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or conda-forge's build if micromamba, mamba or conda is on the PATH.
@@ -497,11 +497,14 @@ run_floors() {
 }
 
 run_kafka_rate() {
-    case "$#:${1:-}" in
-        0:) ;;
-        2:--points) export TIDEMARK_TEST_POINTS="$2" ;;
-        *) die "usage: ./x kafka-rate [--points N]" ;;
-    esac
+    while (($#)); do
+        case "$1:${2:-}" in
+            --devices:[1-9]*) export TIDEMARK_TEST_DEVICES="$2" ;;
+            --points:[1-9]*) export TIDEMARK_TEST_POINTS="$2" ;;
+            *) die "usage: ./x kafka-rate [--devices N] [--points N]" ;;
+        esac
+        shift 2
+    done
     install_kafka_broker
     setup_with_kafka
     # Both commands select the same packages, so that they share their compilation.

@@ -20,16 +20,17 @@ HERE = Path(__file__).resolve()
 
 
 def stubs(address, directory):
-    """The path without Flight. It stops at a frame of cells, and is not charged for a pivot to the wide form."""
+    """The path without Flight. It reads only the metrics, and is not charged for a pivot to the wide form."""
     sys.path.insert(0, directory)
     import grpc
     from tidemark.v1 import data_pb2, data_pb2_grpc
 
     def read():
         channel = grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)])
+        request = data_pb2.ScanRequest(table="bench", filter={"families": ["m"]})
         cells = [
             (key, cell.qualifier.decode(), cell.timestamp, cell.float64_value)
-            for response in data_pb2_grpc.DataStub(channel).Scan(data_pb2.ScanRequest(table="bench"))
+            for response in data_pb2_grpc.DataStub(channel).Scan(request)
             for row in response.rows
             for key in [row.key.decode()]
             for cell in row.cells
@@ -61,17 +62,23 @@ def measure(path, address, argument):
 
 
 def load(address, options, columns):
+    """Writes tick by tick with the devices mixed, as a fleet does. Returns the number of readings."""
     import tidemark
 
     random = np.random.default_rng(0)
+    rows = pd.Series([f"device-{number:07}" for number in random.permutation(options.devices)])
     times = pd.date_range("2026-01-01", periods=options.ticks, freq="10s", tz="UTC")
 
-    def device(number):
-        # Quarters, so that the sums are exact in any order.
-        walks = {name: random.integers(-2, 3, options.ticks).cumsum() / 4 for name in columns}
-        return pd.DataFrame({"row": f"device-{number:06}", "timestamp": times, **walks})
+    def ticks():
+        walks = np.zeros((len(columns), options.devices))
+        for timestamp in times:
+            # Quarters, so that the sums are exact in any order.
+            walks = walks + random.integers(-2, 3, walks.shape) / 4
+            yield pd.DataFrame({"row": rows, "timestamp": timestamp, **dict(zip(columns, walks))})
 
-    return tidemark.connect(address).table("bench").write(map(device, range(options.devices))).cells
+    table = tidemark.connect(address).table("bench")
+    table.write(pd.DataFrame({"row": rows, "timestamp": times[0], "model": "pump"}), family="meta")
+    return table.write(ticks()).cells
 
 
 def generate_stubs(directory):
@@ -115,14 +122,15 @@ def main():
     sys.path.insert(0, str(HERE.parents[1] / "tests"))
     from conftest import Node, cli
 
-    columns = [f"metric{number}" for number in range(options.metrics)]
+    columns = [f"m:metric{number}" for number in range(options.metrics)]
     with tempfile.TemporaryDirectory() as directory:
         generate_stubs(Path(directory))
         node = Node(Path(directory), (), {"TIDEMARK_NODE__MEMORY": "4GiB"})
         try:
             node.start()
-            splits = [f"--split-at=device-{options.devices * quarter // 4:06}" for quarter in (1, 2, 3)]
-            cli(node, "table", "create", "bench", "--family", "m:type=float64,layout=series", *splits)
+            splits = [f"--split-at=device-{options.devices * quarter // 4:07}" for quarter in (1, 2, 3)]
+            families = ["--family=m:type=float64,layout=series", "--family=meta:type=string,max-versions=1"]
+            cli(node, "table", "create", "bench", *families, *splits)
             cells = load(node.address, options, columns)
             paths = {
                 "stubs": ("stubs", directory),

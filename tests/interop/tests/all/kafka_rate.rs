@@ -1,6 +1,6 @@
 //! Compares the ingest rate of `tidemark-kafka` with that of the Rust client, on the readings of `bench ingest`.
 //!
-//! It prints the rates and asserts none. `TIDEMARK_TEST_POINTS` sets the points per device.
+//! It prints the rates and asserts none. `TIDEMARK_TEST_DEVICES` and `TIDEMARK_TEST_POINTS` set the fleet's size.
 
 use crate::kafka::broker::{Broker, Record};
 use crate::kafka::ingester::Ingester;
@@ -13,9 +13,9 @@ use tidemark_client::{Count, ScanRequest};
 use tidemark_harness::WorldOptions;
 use tidemark_integration::cluster::{TABLE, TestCluster};
 
-const DEVICES: u64 = 2_000;
+const DEFAULT_DEVICES: u64 = 1_000_000;
 /// The ingester's time includes its start and up to two commit intervals, which would dominate a short run.
-const DEFAULT_POINTS: u64 = 2_500;
+const DEFAULT_POINTS: u64 = 5;
 const TABLETS: u64 = 4;
 const PARTITIONS: i32 = 8;
 const FORMATS: [&str; 2] = ["json", "line-protocol"];
@@ -70,9 +70,9 @@ async fn expect_complete(cluster: &TestCluster, fleet: &Fleet) -> Result<()> {
 /// Seconds until the Rust client's `Writer` has written the fleet's readings, and the peer, if any, has them.
 async fn client_seconds(fleet: &Fleet, is_replicated: bool) -> Result<f64> {
     let cluster = start_regions(fleet, is_replicated).await?;
-    let (cli, points) = (cluster.cli(0)?, fleet.points);
+    let (cli, devices, points) = (cluster.cli(0)?, fleet.devices, fleet.points);
     let bench = format!(
-        "--output json bench ingest --table {TABLE} --devices {DEVICES} --points {points} --layout series --no-settle"
+        "--output json bench ingest --table {TABLE} --devices {devices} --points {points} --layout series --no-settle"
     );
     let report: Value = serde_json::from_str(&cli.ok(&bench.split(' ').collect::<Vec<_>>()).await?)?;
     let mut seconds = report["seconds"]
@@ -89,8 +89,10 @@ async fn client_seconds(fleet: &Fleet, is_replicated: bool) -> Result<f64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kafka_ingest_is_compared_with_the_rust_client() -> Result<()> {
-    let points = std::env::var("TIDEMARK_TEST_POINTS").map_or(Ok(DEFAULT_POINTS), |text| text.parse())?;
-    let (fleet, broker) = (Fleet::of(DEVICES, points), Broker::start().await?);
+    let setting = |name: &str, default: u64| std::env::var(name).map_or(Ok(default), |text| text.parse());
+    let devices = setting("TIDEMARK_TEST_DEVICES", DEFAULT_DEVICES)?;
+    let points = setting("TIDEMARK_TEST_POINTS", DEFAULT_POINTS)?;
+    let (fleet, broker) = (Fleet::of(devices, points), Broker::start().await?);
     let mut topics = Vec::new();
     for format in FORMATS {
         let topic = broker.create_topic(format, PARTITIONS).await?;
@@ -103,7 +105,10 @@ async fn kafka_ingest_is_compared_with_the_rust_client() -> Result<()> {
     broker.committed("probe", &topics[0])?;
 
     let millions = fleet.samples() as f64 / 1e6;
-    let mut table = format!("\n{millions}M cells in messages of {}\n", fleet.metrics);
+    let mut table = format!(
+        "\n{millions}M cells of {devices} devices in messages of {}\n",
+        fleet.metrics
+    );
     table += "commit  source         M cells/s  of the client\n";
     for commit in ["local", "peer"] {
         let baseline = client_seconds(&fleet, commit == "peer").await?;
