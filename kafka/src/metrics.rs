@@ -29,6 +29,7 @@ pub(crate) struct Metrics {
     pub(crate) uncommitted: Gauge,
     pub(crate) lag: Gauge,
     pub(crate) partitions: Gauge,
+    pub(crate) unmatched_columns: Gauge,
     progress_at: Mutex<Option<Instant>>,
 }
 
@@ -64,6 +65,11 @@ impl Metrics {
             ),
             ("lag_messages", "Messages not read yet", &self.lag),
             ("partitions", "Partitions assigned to this process", &self.partitions),
+            (
+                "unmatched_columns",
+                "Names in --columns that no message has had",
+                &self.unmatched_columns,
+            ),
             (
                 "stalled_seconds",
                 "Time since the last commit, or since nothing was left to do",

@@ -26,7 +26,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_WAIT: Duration = Duration::from_secs(20);
 /// How long a rebalance or a shutdown waits for the peers. What they lack by then is read again.
 const LAST_PEER_WAIT: Duration = Duration::from_secs(3);
-/// The minimum time between two warnings that offsets are not being committed.
+/// The minimum time between two warnings of one kind.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a run waits for before it commits an offset.
@@ -62,6 +62,7 @@ pub(crate) struct Pipeline {
     wait_at: Instant,
     commit_at: Instant,
     warn_at: Instant,
+    warn_columns_at: Instant,
 }
 
 impl Pipeline {
@@ -96,6 +97,7 @@ impl Pipeline {
             wait_at: now,
             commit_at: now,
             warn_at: now,
+            warn_columns_at: now,
         }
     }
 
@@ -194,6 +196,9 @@ impl Pipeline {
             let (chunk, offsets) = std::mem::take(&mut self.open);
             let bytes = chunk.bytes();
             self.outputs.metrics.messages.inc_by(offsets.messages());
+            if offsets.messages() > 0 {
+                self.report_unmatched_columns();
+            }
             let queued = self.runtime.block_on(chunk.write(&self.writer))?;
             self.ledger.begin(offsets);
             let task = self.runtime.spawn(queued.complete(self.outputs.clone()));
@@ -201,6 +206,20 @@ impl Pipeline {
             self.writing_bytes += bytes;
         }
         Ok(())
+    }
+
+    /// A name may be misspelled, or its column may only be rare, so the ingest continues.
+    fn report_unmatched_columns(&mut self) {
+        let names: Vec<&str> = self.mapper.unmatched_columns().collect();
+        if !names.is_empty() && Instant::now() >= self.warn_columns_at {
+            self.warn_columns_at = Instant::now() + WARN_INTERVAL;
+            tracing::warn!(
+                "no message so far has a reading of {}; if --columns is wrong, correct it and read the topic again \
+                 with a new --group",
+                names.join(", ")
+            );
+        }
+        self.outputs.metrics.unmatched_columns.set(names.len() as i64);
     }
 
     /// Waits for the oldest chunk. After an error, only `close` may be called (INV-85).

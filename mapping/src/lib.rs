@@ -8,6 +8,7 @@
 //! [`Mapper`] runs these stages on one message at a time. `tidemark import` combines them itself, because it detects
 //! notations from the start of a file and has further formats.
 
+mod column_filter;
 mod error;
 pub mod export;
 pub mod json;
@@ -23,6 +24,7 @@ pub mod schema;
 mod tests;
 pub mod time;
 
+pub use self::column_filter::ColumnFilter;
 pub use self::error::{MappingError, NextStep, excerpt, quote};
 pub use self::mapper::{Defaults, Mapper, MessageFormat, Point, Rejected};
 pub use self::options::{Options, split_lists};

@@ -1,5 +1,6 @@
 //! Maps messages to cells, each message on its own.
 
+use crate::column_filter::ColumnFilter;
 use crate::error::{MappingError, Result, excerpt, invalid};
 use crate::json::{Object, Roles};
 use crate::line_protocol::PointReader;
@@ -115,11 +116,16 @@ impl Mapper {
             converter: Converter {
                 schema,
                 numbers: Numbers::new(&options.missing, None, None),
-                wanted: split_lists(&options.columns),
+                columns: ColumnFilter::new(&options.columns),
                 untimed: HashMap::new(),
             },
             record: Record::default(),
         })
+    }
+
+    /// The names in `--columns` that no message has had a reading for.
+    pub fn unmatched_columns(&self) -> impl Iterator<Item = &str> {
+        self.converter.columns.unmatched()
     }
 
     /// Calls `each` for the records of a message, in order.
@@ -257,8 +263,7 @@ impl ObjectReader {
 struct Converter {
     schema: Schema,
     numbers: Numbers,
-    /// `--columns`.
-    wanted: Vec<String>,
+    columns: ColumnFilter,
     /// The hashes of the message's values that have the default time, by two hashes of their row and column.
     untimed: HashMap<[u64; 2], u64>,
 }
@@ -272,9 +277,7 @@ impl Converter {
                 "the row key has {length} bytes, but must have 1 to {ROW_BYTES_MAX}"
             )));
         }
-        if !self.wanted.is_empty() {
-            record.retain(&self.wanted);
-        }
+        self.columns.apply(record);
         let mut cells = Vec::with_capacity(record.readings().len());
         let (mut first_error, mut errors): (Option<MappingError>, usize) = (None, 0);
         for reading in record.readings() {

@@ -83,6 +83,18 @@ struct Spans {
     notation: Notation,
 }
 
+impl Spans {
+    #[inline]
+    fn reading<'a>(&self, text: &'a str, names: &'a [u8]) -> Reading<'a> {
+        Reading {
+            family: &text[self.family.clone()],
+            name: &names[self.name.clone()],
+            text: &text[self.text.clone()],
+            notation: self.notation,
+        }
+    }
+}
+
 impl Record {
     /// Removes the row key and the readings.
     pub fn clear(&mut self) {
@@ -109,23 +121,11 @@ impl Record {
 
     /// The readings, in the order in which they were added.
     pub fn readings(&self) -> impl ExactSizeIterator<Item = Reading<'_>> {
-        self.spans.iter().map(|spans| Reading {
-            family: &self.text[spans.family.clone()],
-            name: &self.names[spans.name.clone()],
-            text: &self.text[spans.text.clone()],
-            notation: spans.notation,
-        })
+        self.spans.iter().map(|spans| spans.reading(&self.text, &self.names))
     }
 
-    /// Keeps the readings whose column is in `wanted`, as `NAME` or `FAMILY:NAME`.
-    pub fn retain(&mut self, wanted: &[String]) {
-        self.spans.retain(|spans| {
-            let (family, name) = (&self.text[spans.family.clone()], &self.names[spans.name.clone()]);
-            wanted.iter().any(|column| {
-                let qualifier = column.strip_prefix(family).and_then(|rest| rest.strip_prefix(':'));
-                column.as_bytes() == name || qualifier.is_some_and(|qualifier| qualifier.as_bytes() == name)
-            })
-        });
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(Reading<'_>) -> bool) {
+        self.spans.retain(|spans| keep(spans.reading(&self.text, &self.names)));
     }
 
     /// An estimate of the bytes of qualifiers and stored values.

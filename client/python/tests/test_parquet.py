@@ -204,3 +204,13 @@ def test_bad_records_are_reported_and_an_import_resumes(node: Node, tmp_path: Pa
     path.write_bytes(path.read_bytes()[:-10])
     code, message = failure(node, *command, "--on-error", "skip")
     assert code == 1 and "cannot read the file as Parquet" in message, message
+
+
+@pytest.mark.parametrize("name", ["cells.parquet", "cells.jsonl"])
+def test_a_selected_column_must_occur_in_the_input(node: Node, source: str, tmp_path: Path, name: str) -> None:
+    cli(node, "export", source, "--to", tmp_path / name)
+    command = ["import", tmp_path / name, "--table", source, "--columns"]
+    cli(node, *command, "m:starts,state")
+    for columns, expected in [("typo", 2), ("starts,typo", 5)]:
+        code, message = failure(node, *command, columns)
+        assert code == expected and "no record has a reading of typo" in message, message

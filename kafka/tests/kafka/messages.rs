@@ -118,3 +118,16 @@ async fn ingest_outlasts_a_missing_offset_a_rebalance_and_a_dropped_table() -> R
     ensure!(broker.dead_letters()?.is_empty());
     first.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_selected_column_is_reported_until_a_message_has_it() -> Result<()> {
+    let (world, broker) = (World::start(WorldOptions::one(1)).await?, Broker::start()?);
+    create_table(&connect(&world.regions[0]).await?).await?;
+    broker.send(0, "pump", Some(r#"{"v": 1}"#)).await?;
+    let ingest = Ingest::start(&broker, &world.regions, &["--commit", "local", "--columns", "v,rare"])?;
+    ingest.wait_metric("unmatched_columns", |names| names == 1).await?;
+    ensure!(ingest.log().contains("has a reading of rare;"), "{}", ingest.log());
+    broker.send(0, "pump", Some(r#"{"v": 1, "rare": 2}"#)).await?;
+    ingest.wait_metric("unmatched_columns", |names| names == 0).await?;
+    ingest.stop().await
+}

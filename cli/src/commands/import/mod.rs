@@ -43,6 +43,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tidemark_client::{Client, ErrorKind, Family, TableInfo, TableSpec, ValueType};
 use tidemark_mapping::schema::Schema;
+use tidemark_mapping::split_lists;
 
 /// The default timeout, long enough to ride out a leader election or a region failover.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -165,19 +166,35 @@ pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
 
     show(&bar, &inputs);
     let mut loader = Loader::new(&import, &client, schema, bar.clone(), context.global.verbose);
+    let mut unmatched = split_lists(&import.read.mapping.columns);
     let load = async {
         for (file, (input, stream)) in inputs.iter().zip(streams).enumerate() {
-            let source = stream.map_or_else(|| Source::open(input, &import.read, &bar), Ok)?;
-            loader.load(file, source, &checkpoints[file]).await?;
+            let mut source = stream.map_or_else(|| Source::open(input, &import.read, &bar), Ok)?;
+            loader.load(file, &mut source, &checkpoints[file]).await?;
+            unmatched.retain(|name| source.unmatched_columns().any(|other| other == name));
         }
         checkpoints.iter().try_for_each(ImportCheckpoint::clear)
     };
     let result = load.await;
     let totals = loader.finish(&inputs);
     match result {
-        Ok(()) => report(&totals?, inputs.len(), started.elapsed(), context),
+        Ok(()) => {
+            let totals = totals?;
+            report(&totals, inputs.len(), started.elapsed(), context)?;
+            check_matched(&unmatched, &totals)
+        }
         Err(failure) => Err(stopped(failure, &totals.unwrap_or_default(), &inputs)),
     }
+}
+
+/// Fails if names in `--columns` have matched nothing in any input, unless the inputs are empty.
+fn check_matched(unmatched: &[String], totals: &Totals) -> Result<()> {
+    if unmatched.is_empty() || totals.records + totals.resumed == 0 {
+        return Ok(());
+    }
+    let failure = Failure::usage(format!("no record has a reading of {}", unmatched.join(", ")))
+        .hint("correct --columns and rerun the import; --dry-run without --columns shows the names");
+    Err(if totals.cells > 0 { failure.partial() } else { failure })
 }
 
 /// Looks the table up, or creates it.

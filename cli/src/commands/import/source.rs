@@ -6,9 +6,9 @@ use super::input::{Input, Lines};
 use super::options::{ReadOptions, quote};
 use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
+use tidemark_mapping::ColumnFilter;
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::record::{Reading, Record};
-use tidemark_mapping::split_lists;
 
 enum Parser {
     Text(Box<Lines>, Box<dyn Format>),
@@ -20,7 +20,7 @@ pub(super) struct Source {
     name: String,
     opened: Opened<Parser>,
     /// `--columns`, if the format does not apply it.
-    wanted: Vec<String>,
+    columns: ColumnFilter,
 }
 
 impl Source {
@@ -50,10 +50,10 @@ impl Source {
     fn of(name: &str, opened: Opened<Parser>, options: &ReadOptions) -> Source {
         Source {
             name: name.to_owned(),
-            wanted: if opened.selects_columns {
-                Vec::new()
+            columns: if opened.selects_columns {
+                ColumnFilter::default()
             } else {
-                split_lists(&options.mapping.columns)
+                ColumnFilter::new(&options.mapping.columns)
             },
             opened,
         }
@@ -75,9 +75,7 @@ impl Source {
             Parser::Text(lines, format) => format.next(lines, times, record),
             Parser::Parquet(file) => file.next(times, record),
         };
-        if !self.wanted.is_empty() {
-            record.retain(&self.wanted);
-        }
+        self.columns.apply(record);
         result.map_err(|error| match error.is_rejection() {
             true => self.locate(error, record.line),
             false => error.context(&self.name),
@@ -91,6 +89,11 @@ impl Source {
             Parser::Parquet(_) => "record",
         };
         error.into().context(&format!("{}, {unit} {line}", self.name))
+    }
+
+    /// The names in `--columns` that no record has had so far.
+    pub(super) fn unmatched_columns(&self) -> impl Iterator<Item = &str> {
+        self.columns.unmatched()
     }
 
     pub(super) fn name(&self) -> &str {

@@ -83,12 +83,12 @@ impl Loader {
     }
 
     /// Imports the file with index `file`, starting after the records that `checkpoint` covers.
-    pub(super) async fn load(&mut self, file: usize, mut source: Source, checkpoint: &ImportCheckpoint) -> Result<()> {
+    pub(super) async fn load(&mut self, file: usize, source: &mut Source, checkpoint: &ImportCheckpoint) -> Result<()> {
         self.bar.set_message(source.name().to_owned());
-        self.replay(file, &mut source, checkpoint)?;
-        let result = self.write_records(file, &mut source, checkpoint).await;
-        self.drain(&source).await;
-        self.print_notes(&source);
+        self.replay(file, source, checkpoint)?;
+        let result = self.write_records(file, source, checkpoint).await;
+        self.drain(source).await;
+        self.print_notes(source);
         self.save(checkpoint);
         self.progress.stop.take().map_or(result, Err)
     }
