@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
-use rdkafka::{ClientConfig, ClientContext, Statistics, TopicPartitionList};
+use rdkafka::{ClientConfig, ClientContext, Offset, Statistics, TopicPartitionList};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -76,10 +76,7 @@ fn poll(
         match consumer.poll(TICK) {
             Some(Ok(message)) => member.with_pipeline(|pipeline| pipeline.push(&message)),
             // librdkafka skips a batch that it cannot decode, so reading on would commit past it (INV-85).
-            Some(Err(error)) if !is_about_connection(&error) => {
-                let cause = format!("cannot read from Kafka: {error}; check the topics and this client's permissions");
-                return Err(Failure::Transient(cause));
-            }
+            Some(Err(error)) if !is_about_connection(&error) => return Err(read_failure(consumer, &error)),
             Some(Err(_)) | None => {}
         }
         if Instant::now() < tick_at {
@@ -96,6 +93,30 @@ fn poll(
         }
         tick_at = Instant::now() + TICK;
     }
+}
+
+fn read_failure(consumer: &BaseConsumer<Member>, error: &KafkaError) -> Failure {
+    use RDKafkaErrorCode::{BadCompression, BadMessage, InvalidMessage, NotImplemented};
+    let detail = match error {
+        KafkaError::MessageConsumption(BadCompression | BadMessage | InvalidMessage | NotImplemented) => format!(
+            "a batch is corrupt or has an unknown format; the warning above has its offset, and the partitions are at \
+             {}; repair the broker's replica, or move the group's offset past the batch",
+            positions(consumer)
+        ),
+        _ => "check the topics and this client's permissions".to_owned(),
+    };
+    Failure::Transient(format!("cannot read from Kafka: {error}; {detail}"))
+}
+
+/// The next offset of each partition. rdkafka's errors do not name their partition.
+fn positions(consumer: &BaseConsumer<Member>) -> String {
+    let positions = consumer.position().unwrap_or_default();
+    let elements = positions.elements();
+    let texts = elements.iter().map(|it| match it.offset() {
+        Offset::Offset(next) => format!("{}/{}@{next}", it.topic(), it.partition()),
+        _ => format!("{}/{}@committed", it.topic(), it.partition()),
+    });
+    texts.collect::<Vec<_>>().join(", ")
 }
 
 /// librdkafka reconnects after these errors by itself.
@@ -194,6 +215,10 @@ impl ClientContext for Member {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         // librdkafka has no event for an offset that is out of range.
         if matches!(level, RDKafkaLogLevel::Warning) && facility == "OFFSET" && text.contains("offset reset") {
+            // After a corrupt batch, librdkafka requests an arbitrary offset. The next run reports a real reset.
+            if self.has_ended() {
+                return;
+            }
             self.metrics.offset_resets.inc();
             tracing::error!(
                 "Kafka no longer has the next message of a partition, so readings may be lost; continuing with its \
