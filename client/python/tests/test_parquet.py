@@ -214,3 +214,8 @@ def test_a_selected_column_must_occur_in_the_input(node: Node, source: str, tmp_
     for columns, expected in [("typo", 2), ("starts,typo", 5)]:
         code, message = failure(node, *command, columns)
         assert code == expected and "no record has a reading of typo" in message, message
+
+
+def test_parquet_is_not_gzipped(node: Node, source: str, tmp_path: Path) -> None:
+    code, message = failure(node, "export", source, "--to", tmp_path / "t.parquet.gz")
+    assert code == 2 and "remove .gz" in message and not any(tmp_path.iterdir()), message

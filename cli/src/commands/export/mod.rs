@@ -100,6 +100,9 @@ impl Export {
         let is_named_text = [".csv", ".jsonl", ".ndjson", ".json", ".gz"]
             .iter()
             .any(|end| name.ends_with(end));
+        if name.ends_with(".parquet.gz") {
+            return Err(Failure::usage("Parquet files are already compressed").hint("remove .gz from --to"));
+        }
         let is_parquet = match self.format {
             Some(format) => format == ExportFormat::Parquet,
             None => name.ends_with(".parquet") || (is_dataset && !is_named_text),
