@@ -9,6 +9,7 @@
 use arrow_schema::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 pub use tidemark_base::escape::{escape, unescape};
 use tidemark_base::value::excerpt;
@@ -38,6 +39,9 @@ pub const QUALIFIER_KEY: &str = "tidemark.qualifier";
 pub const TIME_ZONE: &str = "UTC";
 /// The most columns of the wide form.
 pub const COLUMNS_MAX: usize = 4_096;
+/// The year 1970 in microseconds, without 0, which is right in any unit. A recent time lands there if a number was
+/// converted to a timestamp with too small a unit.
+pub const WRONG_UNIT_MICROS: Range<i64> = 1..365 * 86_400_000_000;
 
 /// The shape of the records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

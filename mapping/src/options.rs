@@ -19,8 +19,8 @@ pub struct Options {
     /// Unit of times that are numbers since 1970 [default: none; ns for InfluxDB's formats]
     #[arg(long, visible_alias = "precision", value_enum, help_heading = "Times")]
     pub time_unit: Option<TimeUnit>,
-    /// Accept --time-unit although it gives implausible times
-    #[arg(long, requires = "time_unit", help_heading = "Times")]
+    /// Accept implausible times that --time-unit or the unit of a Parquet timestamp gives
+    #[arg(long, help_heading = "Times")]
     pub force_time_unit: bool,
     /// Zone of times that have none, such as Europe/Berlin or +05:30 [default: UTC]
     #[arg(long, value_name = "ZONE", value_parser = zone_arg, allow_hyphen_values = true, help_heading = "Times")]

@@ -75,9 +75,12 @@ def test_selections(create):
     assert list(table.scan(prefix="z").to_pandas()) == ["row", "timestamp"]
 
 
-def test_times_before_1980_can_be_selected(create):
+def test_times_in_1970_are_written_and_selected_on_request(create):
     table = create()
-    table.write(pa.table({"row": ["a"] * 3, "timestamp": pa.array([1, 2, 3], pa.timestamp("us")), "t": [1.0, 2, 3]}))
+    data = pa.table({"row": ["a"] * 3, "timestamp": pa.array([1, 2, 3], pa.timestamp("us")), "t": [1.0, 2, 3]})
+    with pytest.raises(tidemark.InvalidArgumentError, match="allow_1970"):
+        table.write(data)
+    table.write(data, allow_1970=True)
     window = {"since": np.datetime64(2, "us"), "until": "1970-01-01T00:00:00.000003"}
     assert table.scan(**window).to_arrow()["t"].to_pylist() == [2]
     assert table.aggregate("sum", **window).to_arrow()["sum"].to_pylist() == [2]

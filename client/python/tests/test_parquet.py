@@ -37,6 +37,10 @@ def cells(node: Node, table: str) -> list[tuple[object, ...]]:
     return sorted((cell["row"], cell["qualifier"], cell["timestamp"], cell["value"]) for cell in records)
 
 
+def seconds(*offsets: int | None) -> pa.Array:
+    return pa.array([None if offset is None else 10**9 + offset for offset in offsets], pa.timestamp("s", "UTC"))
+
+
 def failure(node: Node, *args: object) -> tuple[int, str]:
     command = [str(BIN_DIR / "tidemark"), "--address", node.address, *map(str, args)]
     env = {**environment(), "HOME": str(node.directory), "XDG_CONFIG_HOME": str(node.directory)}
@@ -136,13 +140,13 @@ def test_names_that_differ_only_in_case_are_not_exported_wide(node: Node, tmp_pa
 def test_a_marker_is_compared_in_the_type_of_its_field(node: Node, tmp_path: Path) -> None:
     values = pa.array([-99.9, 0.0])
     fields = {"half": values.cast(pa.float16()), "single": values.cast(pa.float32()), "double": values}
-    pq.write_table(pa.table({"at": pa.array([1, 2], pa.timestamp("s", "UTC")), **fields}), tmp_path / "f.parquet")
+    pq.write_table(pa.table({"at": seconds(1, 2), **fields}), tmp_path / "f.parquet")
     cli(node, "import", tmp_path / "f.parquet", "--table", "marked", "--create", "--missing=-99.9", "--missing=1e-60")
     assert [(cell[1], cell[3]) for cell in cells(node, "marked")] == [("double", 0), ("half", 0), ("single", 0)]
 
 
 def test_a_page_with_a_wrong_checksum_is_not_imported(node: Node, tmp_path: Path) -> None:
-    path, table = tmp_path / "crc.parquet", pa.table({"at": pa.array([1], pa.timestamp("s", "UTC")), "v": [1234.5678]})
+    path, table = tmp_path / "crc.parquet", pa.table({"at": seconds(1), "v": [1234.5678]})
     pq.write_table(table, path, write_page_checksum=True, compression="none")
     cli(node, "import", path, "--table", "checksum", "--create")
     path.write_bytes(path.read_bytes().replace(struct.pack("<d", 1234.5678), struct.pack("<d", 99)))
@@ -164,10 +168,10 @@ def test_a_date_is_not_preferred_to_a_timestamp(node: Node, tmp_path: Path, day:
 def test_a_long_value_that_repeats_is_not_held_once_per_record(tmp_path: Path, writer: str) -> None:
     count, size, path = 2_000, 256 << 10, tmp_path / "repeated.parquet"
     value = pa.array([b"x" * size], pa.binary(size) if writer == "fixed" else pa.string())
-    times = pa.array(range(count), pa.timestamp("s", "UTC"))
+    times = seconds(*range(count))
     table = pa.table({"at": times, "v": pa.chunked_array([value] * count)})
     if writer == "duckdb":
-        records = f"select to_timestamp(range) as \"at\", repeat('x', {size}) as v from range({count})"
+        records = f"select to_timestamp(1e9 + range) as \"at\", repeat('x', {size}) as v from range({count})"
         duckdb.sql(f"copy ({records}) to '{path}'")
     elif writer == "delta":
         pq.write_table(table, path, use_dictionary=False, column_encoding={"v": "DELTA_BYTE_ARRAY"})
@@ -190,7 +194,7 @@ def test_int96_times_are_instants(node: Node, tmp_path: Path) -> None:
 
 
 def test_bad_records_are_reported_and_an_import_resumes(node: Node, tmp_path: Path) -> None:
-    times = pa.array([1, None, 3, 3], pa.timestamp("s", "UTC"))
+    times = seconds(1, None, 3, 3)
     path = tmp_path / "bad.parquet"
     pq.write_table(pa.table({"row": ["a"] * 4, "timestamp": times, "v": [1.0, 2.0, 3.0, 4.0]}), path)
     command = ["import", tmp_path, "--table", "bad", "--create"]
@@ -219,3 +223,15 @@ def test_a_selected_column_must_occur_in_the_input(node: Node, source: str, tmp_
 def test_parquet_is_not_gzipped(node: Node, source: str, tmp_path: Path) -> None:
     code, message = failure(node, "export", source, "--to", tmp_path / "t.parquet.gz")
     assert code == 2 and "remove .gz" in message and not any(tmp_path.iterdir()), message
+
+
+@pytest.mark.parametrize("zone", [None, "UTC"])
+def test_a_timestamp_in_the_wrong_unit_is_rejected(node: Node, tmp_path: Path, zone: str | None) -> None:
+    path, table = tmp_path / "unit.parquet", f"unit_{zone}"
+    pq.write_table(pa.table({"timestamp": pa.array([1709251200], pa.timestamp("ms", zone)), "v": [1.0]}), path)
+    code, message = failure(node, "import", path, "--table", table, "--create")
+    assert code != 0 and "--force-time-unit" in message and cells(node, table) == [], message
+    cli(node, "import", path, "--table", table, "--force-time-unit")
+    cli(node, "export", table, "--wide", "--to", path)
+    cli(node, "import", path, "--table", table)
+    assert cells(node, table) == [("unit", "v", "1970-01-20T18:47:31.2Z", 1.0)]

@@ -219,7 +219,14 @@ class Table:
         aggregate = {name: value for name, value in options.items() if value is not None}
         return Scan(self._client, {**self.scan(**selection)._command, "aggregate": aggregate})
 
-    def write(self, data: object, *, family: str | None = None, wait_for_peer: bool | float | None = None) -> Written:
+    def write(
+        self,
+        data: object,
+        *,
+        family: str | None = None,
+        wait_for_peer: bool | float | None = None,
+        allow_1970: bool = False,
+    ) -> Written:
         """Writes records in the wide or long form, and returns when they are durable.
 
         A write is not atomic. After an error, some records may be stored; writing them again changes nothing.
@@ -230,13 +237,15 @@ class Table:
             family: The family of the columns that do not name one, if the table has several.
             wait_for_peer: Also wait until the peer regions have the data: 10 seconds per request if True, or this
                 many (at most 20). `PeerPendingError` means that all data is written, but not confirmed.
+            allow_1970: Accept timestamps in 1970, which usually come from numbers converted with the wrong unit.
         """
         peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
+        target = {"table": self.name, "family": family, "allow_1970": allow_1970}
         records = cells = 0
         pending = None
         for chunk in convert.chunks(data):
             try:
-                cells += self._put(chunk, family, 0 if pending else peer_wait)
+                cells += self._put(chunk, target, 0 if pending else peer_wait)
             except PeerPendingError as error:
                 pending = error
             except TidemarkError as error:
@@ -248,12 +257,12 @@ class Table:
             raise pending
         return Written(records, cells)
 
-    def _put(self, chunk: list[pa.RecordBatch], family: str | None, peer_wait: float) -> int:
+    def _put(self, chunk: list[pa.RecordBatch], target: dict[str, Any], peer_wait: float) -> int:
         router = self._client._router
         limit = router.timeout + peer_wait
 
         def put(call: Call[int]) -> Iterator[int]:
-            command = {"table": self.name, "epoch": router.epoch(self.name), "family": family}
+            command = target | {"epoch": router.epoch(self.name)}
             command["wait_for_peer_ms"] = max(1, round(peer_wait * 1000)) if peer_wait else None
             descriptor = flight.FlightDescriptor.for_command(json.dumps({k: v for k, v in command.items() if v}))
             writer, results = call.node.flight.do_put(descriptor, chunk[0].schema, call.node.options(limit))

@@ -33,7 +33,7 @@ __all__ = ["TidemarkDataSource", "register"]
 _CONNECTION = {"address", "table", "token", "ca", "cert", "key", "timeout"}
 _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "columns", "families", "where"}
 _READ = _FILTERS | {"form", "row_type", "consistency"}
-_WRITE = {"family", "wait_for_peer"}
+_WRITE = {"family", "wait_for_peer", "allow_1970"}
 # Spark passes these options of a streaming query on to the sink.
 _SPARK = {"checkpointlocation", "queryname"}
 _CONDITION = re.compile(
@@ -170,6 +170,7 @@ def _write(options: _Options, batches: Iterator[pa.RecordBatch]) -> api.WriterCo
     """Every cell has its own timestamp, so a task that runs again stores the same cells, and no commit is needed."""
     if (first := next(batches, None)) is not None:
         arguments = options.pick("family") | options.seconds("wait_for_peer")
+        arguments["allow_1970"] = options.values.get("allow_1970", "").lower() == "true"
         with options.connect() as client:
             client.table(options.table).write(itertools.chain([first], batches), **arguments)
     return api.WriterCommitMessage()

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_arrow::decode::{Decoder, Records};
-use tidemark_arrow::layout::Families;
+use tidemark_arrow::layout::{Families, WRONG_UNIT_MICROS};
 use tidemark_base::{Error, FamilyId, Reason, Result, TableSchema};
 use tidemark_services::access::{Authorization, authorize_later};
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
@@ -35,6 +35,9 @@ struct Target {
     table: String,
     /// The family of the fields that do not name one.
     family: Option<String>,
+    /// Accepts timestamps in [`WRONG_UNIT_MICROS`].
+    #[serde(default)]
+    allow_1970: bool,
     wait_for_peer_ms: Option<u32>,
     /// The latest ownership epoch that the client has seen.
     epoch: Option<u32>,
@@ -88,6 +91,7 @@ async fn put(
         schema: schema.map_err(|failure| failure.error)?,
         ingest: Ingest::new(context.clone(), target.table, target.epoch.unwrap_or(0)),
         family: target.family,
+        allow_1970: target.allow_1970,
         batcher: Batcher::default(),
         received: 0,
         written: 0,
@@ -114,6 +118,7 @@ struct Put {
     schema: Arc<TableSchema>,
     ingest: Ingest,
     family: Option<String>,
+    allow_1970: bool,
     batcher: Batcher,
     /// The number of the next record.
     received: u64,
@@ -151,10 +156,20 @@ impl Put {
         Decoder::new(schema, &Families::of(&self.schema), self.family.as_deref())
     }
 
+    fn check_unit(&self, timestamp: i64) -> Result<()> {
+        if self.allow_1970 || !WRONG_UNIT_MICROS.contains(&timestamp) {
+            return Ok(());
+        }
+        let message = format!("the timestamp {timestamp} us is in 1970, so its unit is probably wrong");
+        Err(Error::invalid(Reason::TimestampInvalid, message)
+            .action("state the unit when you convert numbers to timestamps, or set allow_1970"))
+    }
+
     async fn add(&mut self, records: &Records<'_>) -> Result<()> {
         let (mut cells, mut work) = (Vec::new(), 0);
         for index in 0..records.len() {
             let pushed = records.get(index, &mut cells).and_then(|record| {
+                self.check_unit(record.timestamp)?;
                 let schema = &self.schema;
                 let cells = cells.iter().map(|cell| {
                     // The decoder knows only the families of this schema, and no family has the ID 0.

@@ -12,12 +12,14 @@ use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tonic::Code;
 
+const TIME: i64 = 1_700_000_000_000_000;
+
 /// Writes `count` to one row of each tablet, and returns the result.
 async fn put(flight: &mut FlightClient, descriptor: FlightDescriptor, count: i64) -> Result<Value> {
     let fields: [(&str, ArrayRef); 3] = [
         ("count", Arc::new(Int64Array::from(vec![count; 3]))),
         ("row", Arc::new(StringArray::from(vec!["a", "b", "c"]))),
-        ("timestamp", Arc::new(TimestampMicrosecondArray::from(vec![7; 3]))),
+        ("timestamp", Arc::new(TimestampMicrosecondArray::from(vec![TIME; 3]))),
     ];
     let batches = stream::iter([Ok(RecordBatch::try_from_iter(fields)?)]);
     let messages = FlightDataEncoderBuilder::new().with_flight_descriptor(Some(descriptor));
@@ -51,6 +53,6 @@ async fn a_write_is_forwarded_and_outlasts_the_loss_of_a_leader() -> Result<()> 
     cluster.world.regions[0].nodes[leader].kill()?;
     assert_eq!(put(&mut flight, path, 2).await?, all);
     let stored = get(&mut flight, &json!({"table": "t", "columns": ["count"]})).await?;
-    assert_eq!(stored, ["a", "b", "c"].map(|row| json!([row, 7, 2])));
+    assert_eq!(stored, ["a", "b", "c"].map(|row| json!([row, TIME, 2])));
     Ok(())
 }

@@ -8,7 +8,7 @@ use indicatif::ProgressBar;
 use tidemark_client::ValueType;
 use tidemark_mapping::record::{Notation, Reading, Record};
 use tidemark_mapping::time::{Time, TimeReader};
-use tidemark_parquet::layout::{self, FAMILY, QUALIFIER, ROW, TIMESTAMP, VALUE_FIELDS};
+use tidemark_parquet::layout::{self, FAMILY, QUALIFIER, ROW, TIMESTAMP, VALUE_FIELDS, WRONG_UNIT_MICROS};
 use tidemark_parquet::{Kind, ParquetFile, Reader};
 
 /// The number of records from which the time's fields and notation are detected.
@@ -37,6 +37,10 @@ impl Fields {
     fn kind(&self, field: usize) -> Kind {
         let stored = self.reader.fields().get(field);
         stored.map_or(Kind::Value(ValueType::String), |field| field.kind)
+    }
+
+    fn is_timestamp(&self, field: usize) -> bool {
+        matches!(self.kind(field), Kind::Instant(_) | Kind::LocalTime)
     }
 
     fn notation(&self, field: usize) -> Notation {
@@ -81,6 +85,8 @@ pub(crate) struct Parquet {
     long: Option<(usize, usize)>,
     /// The field of the time, if its type makes parsing unnecessary.
     instant: Option<usize>,
+    /// Whether times in 1970 are rejected.
+    checks_unit: bool,
     /// Records read so far.
     count: u64,
     bar: ProgressBar,
@@ -154,6 +160,7 @@ pub(in crate::commands::import) fn open(
         notes,
         format: Parquet {
             row: vec![String::new(); columns.row_fields.len()],
+            checks_unit: !options.mapping.force_time_unit && has_foreign_timestamp(&columns, &fields),
             fields,
             columns,
             long,
@@ -165,6 +172,13 @@ pub(in crate::commands::import) fn open(
             text: String::new(),
         },
     })
+}
+
+/// True if the time has the type TIMESTAMP, and the file is not an export, which may hold any timestamp.
+fn has_foreign_timestamp(columns: &Columns, fields: &Fields) -> bool {
+    let stored = fields.reader.fields();
+    let is_export = long_form(stored).is_some() || stored.iter().any(|field| field.column.is_some());
+    !is_export && columns.time.iter().any(|at| fields.is_timestamp(*at))
 }
 
 fn is_value_field(name: &str) -> bool {
@@ -204,7 +218,7 @@ fn check_flags(file: &ParquetFile, fields: &Fields, options: &ReadOptions) -> Re
 
 /// The time is detected by name. Asks if that prefers a date, a number or text to a field of type TIMESTAMP.
 fn check_detected_time(columns: &Columns, fields: &Fields) -> Result<()> {
-    let is_timestamp = |at: &usize| matches!(fields.kind(*at), Kind::Instant(_) | Kind::LocalTime);
+    let is_timestamp = |at: &usize| fields.is_timestamp(*at);
     let Some(other) = (0..columns.names.len()).find(|at| is_timestamp(at) && !columns.time.contains(at)) else {
         return Ok(());
     };
@@ -286,6 +300,12 @@ impl Parquet {
         self.read_row(at, record)?;
         let (family, qualifier) = self.read_column(at)?;
         record.time = self.read_time(at, times, &[&record.row, family.as_bytes(), &qualifier])?;
+        if self.checks_unit && WRONG_UNIT_MICROS.contains(&record.time.micros) {
+            return Err(
+                invalid("the time is in 1970, so the file was probably written with the wrong unit")
+                    .hint("correct the file, or add --force-time-unit if the time is right"),
+            );
+        }
         for column in &self.columns.values {
             if self.fields.read(column.at, at, &mut self.text) {
                 let notation = self.fields.notation(column.at);
