@@ -94,13 +94,19 @@ impl Column {
 
 /// The families of a table. Translates between columns and field names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Families(Vec<(String, ColumnTypes)>);
+pub struct Families {
+    all: Vec<(String, ColumnTypes)>,
+    chosen: Option<String>,
+}
 
 impl Families {
     /// From the name and types of every family, including hidden ones.
     pub fn new(mut families: Vec<(String, ColumnTypes)>) -> Families {
         families.sort_by(|a, b| a.0.cmp(&b.0));
-        Families(families)
+        Families {
+            all: families,
+            chosen: None,
+        }
     }
 
     /// The families of a schema.
@@ -109,9 +115,21 @@ impl Families {
         Families::new(families.map(|f| (f.name.clone(), f.types.clone())).collect())
     }
 
-    /// The families that are not [hidden](is_hidden), in name order.
+    /// Makes `family` the only visible one, and so the default. Fails with `FAMILY_NOT_FOUND`.
+    pub fn choose(mut self, family: &str) -> Result<Families> {
+        self.types(family)?;
+        self.chosen = Some(family.to_owned());
+        Ok(self)
+    }
+
+    /// The [chosen](Families::choose) family, or else those that are not [hidden](is_hidden), in name order.
     pub fn visible(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(|(name, _)| &name[..]).filter(|name| !is_hidden(name))
+        let names = self.all.iter().map(|(name, _)| &name[..]);
+        names.filter(|name| {
+            self.chosen
+                .as_deref()
+                .map_or(!is_hidden(name), |chosen| chosen == *name)
+        })
     }
 
     /// The family that a bare qualifier belongs to: the only visible one.
@@ -122,9 +140,9 @@ impl Families {
 
     /// The types of a family. Fails with `FAMILY_NOT_FOUND`.
     pub fn types(&self, family: &str) -> Result<&ColumnTypes> {
-        let found = self.0.iter().find(|(name, _)| name == family);
+        let found = self.all.iter().find(|(name, _)| name == family);
         found.map(|(_, types)| types).ok_or_else(|| {
-            let names: Vec<&str> = self.0.iter().map(|(name, _)| &name[..]).collect();
+            let names: Vec<&str> = self.all.iter().map(|(name, _)| &name[..]).collect();
             let (family, names) = (excerpt(family.as_bytes()), names.join(", "));
             let message = format!("the table has no family {family:?}; its families are: {names}");
             Error::invalid(Reason::FamilyNotFound, message)
@@ -158,7 +176,8 @@ impl Families {
             (None, None) => {
                 let (name, families) = (excerpt(name.as_bytes()), self.visible().collect::<Vec<_>>().join(", "));
                 let message = format!("column {name:?} does not name its family; the table's families are: {families}");
-                return Err(Error::invalid(Reason::RequestInvalid, message).action(format!("write FAMILY:{name}")));
+                let action = format!("write FAMILY:{name}, or set a default with `family`");
+                return Err(Error::invalid(Reason::RequestInvalid, message).action(action));
             }
         };
         Ok(Column {

@@ -149,6 +149,18 @@ def test_the_long_form_and_binary_keys(create):
         table.scan().to_arrow()
 
 
+def test_a_default_family_applies_to_reads_and_writes(node, create):
+    name = create("--family", "m:type=float64,layout=series", "--family", "n:type=int64").name
+    table = tidemark.connect(node.address).table(name, family="m")
+    table.write(pa.table({"row": ["a"], "timestamp": [START], "t": [1.5], "n:i": [2]}))
+    assert table.scan(where=[("t", ">", 1)]).to_arrow().column_names[2:] == ["t"]
+    assert table.scan(columns="t", families="n").to_pandas()[["t", "n:i"]].values.tolist() == [[1.5, 2]]
+    assert table.scan(form="long").to_arrow()["family"].to_pylist() == ["m"]
+    assert table.aggregate("max").to_arrow().to_pylist() == [{"row": "a", "column": "t", "max": 1.5}]
+    with pytest.raises(tidemark.TidemarkError, match="FAMILY_NOT_FOUND"):
+        tidemark.connect(node.address).table(name, family="typo").scan().to_arrow()
+
+
 def test_aggregates_equal_those_of_pandas(create):
     table, frame = create(), readings()
     table.write(frame)

@@ -22,7 +22,7 @@ pub(crate) async fn resolve(
         return Ok(command);
     }
     let prepare = |table: &TableView| {
-        let families = Families::of(&table.schema);
+        let families = families(table, &command)?;
         let named = named(&families, &command)?;
         Ok((families, named))
     };
@@ -47,6 +47,15 @@ pub(crate) async fn resolve(
     command.columns = Some(columns.into_iter().map(|column| column.name).collect());
     (command.families, command.types) = (None, Some(types));
     Ok(command)
+}
+
+/// The table's families, with the command's default.
+pub(crate) fn families(table: &TableView, command: &Command) -> Result<Families> {
+    let families = Families::of(&table.schema);
+    match &command.family {
+        Some(family) => families.choose(family),
+        None => Ok(families),
+    }
 }
 
 /// The columns that a command names.

@@ -91,9 +91,12 @@ class Client:
     def __init__(self, router: Router) -> None:
         self._router = router
 
-    def table(self, name: str) -> Table:
-        """Returns a table, without checking that it exists."""
-        return Table(self, name)
+    def table(self, name: str, *, family: str | None = None) -> Table:
+        """Returns a table, without checking that it exists.
+
+        With `family`, that family's columns have no `family:` prefix, and other families are read only if named.
+        """
+        return Table(self, name, family)
 
     def tables(self) -> list[str]:
         """The names of the tables that the caller may read, in any one region."""
@@ -145,9 +148,10 @@ class Client:
 class Table:
     """A table; see `Client.table`."""
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, family: str | None = None) -> None:
         self._client = client
         self.name = name
+        self.family = family
 
     def scan(
         self,
@@ -187,6 +191,7 @@ class Table:
             "rows": (rows, lambda keys: [convert.key(key) for key in convert.several(keys)]),
             "since": (since, convert.time),
             "until": (until, convert.time),
+            "family": (self.family, str),
             "columns": (columns, convert.several),
             "families": (families, convert.several),
             "where": (where, lambda entries: [convert.condition(entry) for entry in entries]),
@@ -234,13 +239,13 @@ class Table:
         Args:
             data: A pandas or Polars frame, an Arrow table, batch or reader, or an iterable of these. It needs `row`
                 and `timestamp`, which may be in a pandas index. A null, or a NaN in pandas, writes no cell.
-            family: The family of the columns that do not name one, if the table has several.
+            family: The family of the columns that do not name one. Default: that of `Client.table`.
             wait_for_peer: Also wait until the peer regions have the data: 10 seconds per request if True, or this
                 many (at most 20). `PeerPendingError` means that all data is written, but not confirmed.
             allow_1970: Accept timestamps in 1970, which usually come from numbers converted with the wrong unit.
         """
         peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
-        target = {"table": self.name, "family": family, "allow_1970": allow_1970}
+        target = {"table": self.name, "family": family or self.family, "allow_1970": allow_1970}
         records = cells = 0
         pending = None
         for chunk in convert.chunks(data):
@@ -353,7 +358,10 @@ class Scan:
         items = [item for future in futures for item in future.result()]
         if suspects := unseen | (set() if items else self._unknown_in_conditions()):
             names = ", ".join(map(repr, sorted(suspects)))
-            log.warning("the result from table %s has no cell of %s: check the spelling", self._command["table"], names)
+            advice = "check the spelling and the selection"
+            if "where" in self._command:
+                advice += "; `where` compares only values with the same row and timestamp"
+            log.warning("the result from table %s has no cell of %s: %s", self._command["table"], names, advice)
         return items
 
     def _unknown_in_conditions(self) -> set[str]:

@@ -22,7 +22,7 @@ from pyspark.sql import datasource as api
 from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
-from ._client import Client, connect
+from ._client import Client, Table, connect
 from ._convert import Condition
 
 if TYPE_CHECKING:
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 __all__ = ["TidemarkDataSource", "register"]
 
-_CONNECTION = {"address", "table", "token", "ca", "cert", "key", "timeout"}
+_CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
 _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "columns", "families", "where"}
 _READ = _FILTERS | {"form", "row_type", "consistency"}
-_WRITE = {"family", "wait_for_peer", "allow_1970"}
+_WRITE = {"wait_for_peer", "allow_1970"}
 # Spark passes these options of a streaming query on to the sink.
 _SPARK = {"checkpointlocation", "queryname"}
 _CONDITION = re.compile(
@@ -59,7 +59,7 @@ class TidemarkDataSource(api.DataSource):
     def schema(self) -> StructType:
         options = _Options(self.options, _READ)
         with options.connect() as client:
-            return from_arrow_schema(client.table(options.table).scan(**options.selection()).schema)
+            return from_arrow_schema(options.table(client).scan(**options.selection()).schema)
 
     def reader(self, schema: StructType) -> api.DataSourceReader:
         return _Reader(_Options(self.options, _READ), to_arrow_schema(schema, timezone="UTC"))
@@ -86,7 +86,9 @@ class _Options:
         for name in ("address", "table"):
             if not self.values.get(name):
                 raise ValueError(f"the option {name!r} is required")
-        self.table = self.values["table"]
+
+    def table(self, client: Client) -> Table:
+        return client.table(self.values["table"], **self.pick("family"))
 
     def pick(self, *names: str) -> dict[str, Any]:
         return {name: self.values[name] for name in names if name in self.values}
@@ -153,7 +155,7 @@ class _Reader(api.DataSourceReader):
             # The schema has fixed the columns, so the server need not search for them again.
             selection |= {"columns": columns, "families": None}
         with self.options.connect() as client:
-            parts = client.table(self.options.table).scan(**selection).partitions()
+            parts = self.options.table(client).scan(**selection).partitions()
         # Spark needs at least one partition.
         return [api.InputPartition(part) for part in parts] or [api.InputPartition(None)]
 
@@ -169,10 +171,10 @@ class _Reader(api.DataSourceReader):
 def _write(options: _Options, batches: Iterator[pa.RecordBatch]) -> api.WriterCommitMessage:
     """Every cell has its own timestamp, so a task that runs again stores the same cells, and no commit is needed."""
     if (first := next(batches, None)) is not None:
-        arguments = options.pick("family") | options.seconds("wait_for_peer")
+        arguments = options.seconds("wait_for_peer")
         arguments["allow_1970"] = options.values.get("allow_1970", "").lower() == "true"
         with options.connect() as client:
-            client.table(options.table).write(itertools.chain([first], batches), **arguments)
+            options.table(client).write(itertools.chain([first], batches), **arguments)
     return api.WriterCommitMessage()
 
 

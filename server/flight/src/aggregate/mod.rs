@@ -2,7 +2,7 @@
 
 mod values;
 
-use crate::columns::{named, whole_families};
+use crate::columns::{families, named, whole_families};
 use crate::command::{Aggregate, Command, Condition, Key, Op, Operand, invalid};
 use crate::stream::{arrow_error, respond};
 use arrow_array::{ArrayRef, BinaryArray, RecordBatch, StringArray, TimestampMicrosecondArray};
@@ -143,7 +143,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn new(table: &TableView, command: &Command, aggregate: &Aggregate) -> Result<Plan> {
-        let families = Families::of(&table.schema);
+        let families = families(table, command)?;
         let columns = named(&families, command)?;
         let wire_columns = columns.iter().map(|column| v1::Column {
             family: column.family.clone(),

@@ -55,6 +55,9 @@ pub struct Command {
     /// The timestamp after the last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<Time>,
+    /// The family of bare qualifiers. Other families are then read only if they are named.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub family: Option<String>,
     /// Columns, by field name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub columns: Option<Vec<String>>,

@@ -9,7 +9,7 @@
 mod forward;
 mod position;
 
-use crate::columns::{named, whole_families};
+use crate::columns::{families, named, whole_families};
 use crate::command::Command;
 use crate::stream::{self, Batches, encode};
 use arrow_array::RecordBatch;
@@ -18,7 +18,7 @@ use arrow_schema::SchemaRef;
 use position::PositionJson;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_arrow::layout::{Families, Form};
+use tidemark_arrow::layout::Form;
 use tidemark_arrow::page::{Condition, Limits, PageBuilder, Position, Request, Selection};
 use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TimestampRange};
 use tidemark_catalog::TabletRecord;
@@ -41,7 +41,7 @@ pub(crate) fn schema(table: &TableView, command: &Command) -> Result<SchemaRef> 
 }
 
 fn selection(table: &TableView, command: &Command) -> Result<Selection> {
-    let families = Families::of(&table.schema);
+    let families = families(table, command)?;
     let mut conditions = Vec::new();
     for condition in &command.conditions {
         let column = condition.column.as_deref().map(|name| families.resolve(name, None));
@@ -76,7 +76,7 @@ pub(crate) async fn do_get(
     let start = position::parse(after.as_ref(), query.table.id)?;
     // Other nodes must read the same families.
     if command.form == Form::Long {
-        command.families = Some(whole_families(&Families::of(&query.table.schema), &command));
+        command.families = Some(whole_families(&families(&query.table, &command)?, &command));
     }
     let schema = selection.schema();
     let scan = move |query: Query| Scan {
