@@ -93,6 +93,16 @@ def test_the_server_applies_the_filter_options(spark: SparkSession, options: dic
     assert spark.read.format("tidemark").options(**options, prefix="none").load().count() == 0
 
 
+def test_row_keys_may_contain_commas(spark: SparkSession, node: Node) -> None:
+    create(node, "tagged")
+    keys = ["pump,id=8", "pump", "id=8"]
+    data = pa.table({"row": keys, "timestamp": [START] * 3, "v": [1] * 3})
+    tidemark.connect(node.address).table("tagged").write(data)
+    for rows in (keys[:1], '["pump,id=8"]'):
+        frame = spark.read.load(format="tidemark", address=node.address, table="tagged", rows=rows)
+        assert [record.row for record in frame.collect()] == keys[:1]
+
+
 def test_a_filter_affects_only_its_own_query(spark: SparkSession, options: dict[str, str]) -> None:
     """This fails with a reader that implements `pushFilters`."""
     frame = spark.read.format("tidemark").options(**options).load()
@@ -140,6 +150,10 @@ def test_mistakes_are_rejected(options: dict[str, str]) -> None:
         tidemark.spark.TidemarkDataSource({**options, "prefx": "a"}).schema()
     with pytest.raises(ValueError, match="1980 to 2199"):
         tidemark.spark.TidemarkDataSource({**options, "since": "1701011200000"}).schema()
+    with pytest.raises(ValueError, match="needs a time zone"):
+        tidemark.spark.TidemarkDataSource({**options, "until": "2026-01-01 03:00"}).schema()
+    with pytest.raises(ValueError, match="ambiguous"):
+        tidemark.spark.TidemarkDataSource({**options, "rows": "pump,id=8"}).schema()
     with pytest.raises(ValueError, match="'table' is required"):
         tidemark.spark.TidemarkDataSource({"address": options["address"]}).schema()
     for where in ["t > 1 or t < 0", "t > 1 and", "t > 007", "t = on", "t > 1e"]:

@@ -50,7 +50,7 @@ def time(value: Time) -> object:
 def micros(value: Time) -> int:
     """Microseconds since 1970. A time without a zone is UTC."""
     if isinstance(value, str):
-        value = _parse_time(value)
+        value = parse_time(value)
     if value != value:
         raise ValueError(f"{value!r} is not a time; pass None for no limit")
     if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].datetime64):
@@ -65,7 +65,7 @@ def micros(value: Time) -> int:
     return elapsed // timedelta(microseconds=1) + bool(getattr(value, "nanosecond", 0))
 
 
-def _parse_time(text: str) -> datetime | int:
+def parse_time(text: str) -> datetime | int:
     if relative := re.fullmatch(r"-(\d+)(ms|[smhdw])", text):
         return datetime.now(UTC) - timedelta(**{_UNITS[relative[2]]: int(relative[1])})
     try:

@@ -11,10 +11,13 @@ docs/spark.md lists the options.
 
 from __future__ import annotations
 
+import ast
+import contextlib
 import itertools
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -23,7 +26,7 @@ from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
 from ._client import Client, Table, connect
-from ._convert import Condition
+from ._convert import Condition, parse_time
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -106,7 +109,11 @@ class _Options:
     def selection(self) -> dict[str, Any]:
         selection = self.pick(*_READ)
         for name in selection.keys() & {"rows", "columns", "families"}:
-            selection[name] = _split(selection[name])
+            selection[name] = _names(name, selection[name])
+        for name in selection.keys() & {"since", "until"}:
+            # Spark SQL would use the session's zone, which a data source cannot see.
+            if isinstance(time := parse_time(selection[name]), datetime) and not time.tzinfo:
+                raise ValueError(f"the option {name!r} needs a time zone, as in {time.isoformat()}Z or +05:30")
         if "where" in selection:
             selection["where"] = _conditions(selection["where"])
         return selection
@@ -114,6 +121,19 @@ class _Options:
 
 def _split(text: str, separator: str = ",") -> list[str]:
     return [part.strip() for part in text.split(separator) if part.strip()]
+
+
+def _names(option: str, text: str) -> list[str]:
+    """Parses a JSON array, a Python list, which Spark has turned into text, or plain names."""
+    if not text.startswith("["):
+        # Row keys often contain commas, as do those from line protocol.
+        if option == "rows" and "," in text:
+            raise ValueError("a comma in the option 'rows' is ambiguous; pass a list or a JSON array of keys")
+        return [text] if option == "rows" else _split(text)
+    for parse in (json.loads, ast.literal_eval):
+        with contextlib.suppress(ValueError, SyntaxError):
+            return list(parse(text))
+    raise ValueError(f"cannot parse the option {option!r}; pass a list or a JSON array of strings")
 
 
 def _addresses(text: str) -> list[str] | dict[str, list[str]]:
