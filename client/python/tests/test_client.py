@@ -4,6 +4,8 @@ import json
 import math
 import pickle
 import re
+import subprocess
+import sys
 
 import duckdb
 import numpy as np
@@ -187,6 +189,18 @@ def test_partitions_survive_pickling_and_a_split(node, create):
     cli(node, "table", "split", table.name, "--at", "c")
     with tidemark.connect(node.address) as other:
         assert [sum(batch.num_rows for batch in other.read(partition)) for partition in partitions] == [4, 8]
+
+
+def test_a_forked_process_is_told_to_use_spawn(node):
+    script = (
+        f"import os, tidemark; client = tidemark.connect({node.address!r}); client.tables()\n"
+        "if os.fork(): os.wait(); client.tables()\n"
+        "else:\n"
+        "    try: client.tables()\n"
+        "    except RuntimeError as error: print(error, flush=True)\n"
+        "    finally: os._exit(0)"
+    )
+    assert "spawn" in subprocess.check_output([sys.executable, "-c", script], text=True, timeout=LIMIT)
 
 
 def test_errors_have_the_servers_reason(node, create):

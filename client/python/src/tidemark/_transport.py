@@ -12,6 +12,7 @@ import os
 import queue
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -26,6 +27,18 @@ File = str | os.PathLike[str]
 #: How often a waiting thread checks whether it should stop, in seconds.
 POLL = 0.1
 _END = object()
+_nodes: weakref.WeakSet[Node] = weakref.WeakSet()
+#: Whether this process was forked while gRPC was running. gRPC's threads are then missing, so every call would hang.
+_is_forked = False
+
+
+def _after_fork() -> None:
+    global _is_forked
+    _is_forked = _is_forked or any(node.flight is not None for node in _nodes)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)
 
 
 class Cancelled(Exception):
@@ -93,6 +106,7 @@ class Node:
             ],
             **credentials.tls,
         )
+        _nodes.add(self)
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         headers = self._credentials.headers()
@@ -112,6 +126,11 @@ class Call(threading.Thread, Generic[T]):
     """Runs the generator `work` in the background, at most three items ahead of the caller."""
 
     def __init__(self, node: Node, work: Callable[[Call[T]], Iterator[T]]) -> None:
+        if _is_forked:
+            raise RuntimeError(
+                "this process was forked while a client was open, which gRPC does not support; "
+                'start it with multiprocessing.get_context("spawn"), or use threads'
+            )
         super().__init__(name=f"tidemark {node.address}", daemon=True)
         self.node = node
         self.details = _Details()
