@@ -246,7 +246,7 @@ class Table:
         """
         peer_wait = PEER_WAIT if wait_for_peer is True else float(wait_for_peer or 0)
         target = {"table": self.name, "family": family or self.family, "allow_1970": allow_1970}
-        records = cells = 0
+        records = cells = repeated = 0
         pending = None
         for chunk in convert.chunks(data):
             try:
@@ -258,6 +258,14 @@ class Table:
                     error.args = (f"the first {records} records are written; of the rest: {error}",)
                 raise
             records += sum(batch.num_rows for batch in chunk)
+            repeated += convert.repeated_records(chunk)
+        if repeated:
+            log.warning(
+                "at least %d records for table %s repeat an earlier row and timestamp, and replaced its values: "
+                "check the row keys and the time zone",
+                repeated,
+                self.name,
+            )
         if pending:
             raise pending
         return Written(records, cells)

@@ -170,6 +170,16 @@ def chunks(data: object) -> Iterator[list[pa.RecordBatch]]:
         yield chunk
 
 
+def repeated_records(chunk: list[pa.RecordBatch]) -> int:
+    """How many records have the row and timestamp, and in the long form the column, of an earlier one."""
+    table = pa.Table.from_batches(chunk)
+    is_long = {"family", "qualifier"} <= set(table.column_names)
+    keys = ["row", "timestamp", *(["family", "qualifier"] if is_long else [])]
+    if not set(keys) <= set(table.column_names):
+        return 0
+    return int(table.num_rows - table.select(keys).group_by(keys, use_threads=False).aggregate([]).num_rows)
+
+
 def _batches(data: Any) -> Iterator[pa.RecordBatch]:
     if "pandas" in sys.modules and isinstance(data, sys.modules["pandas"].DataFrame):
         named = [name for name in data.index.names if name is not None and name not in data.columns]
