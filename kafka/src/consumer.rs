@@ -76,7 +76,11 @@ fn poll(
         match consumer.poll(TICK) {
             Some(Ok(message)) => member.with_pipeline(|pipeline| pipeline.push(&message)),
             // librdkafka skips a batch that it cannot decode, so reading on would commit past it (INV-85).
-            Some(Err(error)) if !is_about_connection(&error) => return Err(read_failure(consumer, &error)),
+            Some(Err(error)) if !is_about_connection(&error) => {
+                // An operator who moves the offset past the batch must not lose the messages before it.
+                member.with_pipeline(Pipeline::flush);
+                return Err(read_failure(consumer, &error));
+            }
             Some(Err(_)) | None => {}
         }
         if Instant::now() < tick_at {

@@ -141,14 +141,20 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Completes all writes and commits what it can. The next owner of a partition then neither repeats the writes nor
-    /// has its own overwritten by them.
-    pub(crate) fn drain<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) -> Result<(), Failure> {
-        self.record_positions(consumer);
+    /// Completes the writes of all messages that have been read.
+    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         self.write_open()?;
         while !self.writing.is_empty() {
             self.end_oldest()?;
         }
+        Ok(())
+    }
+
+    /// Completes all writes and commits what it can. The next owner of a partition then neither repeats the writes nor
+    /// has its own overwritten by them.
+    pub(crate) fn drain<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) -> Result<(), Failure> {
+        self.record_positions(consumer);
+        self.flush()?;
         if let Some(wait) = self.wait.take() {
             wait.abort();
         }

@@ -395,3 +395,26 @@ async fn topics_that_are_missing_recreated_or_extended_lose_nothing() -> Result<
     );
     ingester.stop().await
 }
+
+/// INV-85
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ingest_stops_exactly_at_a_corrupt_batch() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let broker = &fixture.broker;
+    let (topic, producer) = (broker.create_topic("readings", 1).await?, broker.producer("none")?);
+    let mut expected = Cells::new();
+    topic.produce(&producer, readings(0..10, &mut expected)).await?;
+    topic.produce(&producer, readings(10..11, &mut Cells::new())).await?;
+    broker.corrupt_last_batch(&topic)?;
+    topic.produce(&producer, readings(11..20, &mut Cells::new())).await?;
+
+    let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings";
+    let mut ingester = Ingester::start(&arguments)?;
+    wait_for("the error", TIMEOUT, || async {
+        Ok(ingester.log().contains("a batch is corrupt").then_some(()))
+    })
+    .await?;
+    ingester.kill().await?;
+    ensure!(broker.committed("t", &topic)?[0] <= 10);
+    fixture.expect_cells("t", &expected).await
+}

@@ -189,6 +189,14 @@ impl Broker {
             .committed_offsets(topic.at(Offset::Invalid)?, REQUEST_TIMEOUT)?)
     }
 
+    /// Changes the last byte of partition 0 on disk, so that its last batch has a wrong checksum.
+    pub fn corrupt_last_batch(&self, topic: &Topic) -> Result<()> {
+        let path = self.dir.path().join(format!("data/{}-0/{:020}.log", topic.name, 0));
+        let mut bytes = fs::read(&path)?;
+        *bytes.last_mut().context("the partition is empty")? ^= 1;
+        Ok(fs::write(path, bytes)?)
+    }
+
     /// Commits for a group that has no members.
     pub fn commit(&self, group: &str, offsets: &TopicPartitionList) -> Result<()> {
         Ok(self.consumer(group)?.commit(offsets, CommitMode::Sync)?)
