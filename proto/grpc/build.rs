@@ -14,9 +14,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/region/v1/region.proto",
     ];
     for file in files {
-        println!("cargo:rerun-if-changed={file}");
+        println!("cargo:rerun-if-changed=../{file}");
     }
-    let descriptors = protox::compile(files, ["."])?;
+    let descriptors = protox::compile(files, [".."])?;
     let out = PathBuf::from(env::var("OUT_DIR")?).join("descriptors.bin");
     fs::write(&out, prost_encode(&descriptors))?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;

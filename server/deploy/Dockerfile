@@ -1,4 +1,4 @@
-# From the root of the repository: docker build --file deploy/Dockerfile --tag tidemark:0.0.0 .
+# From the root of the repository: docker build --file server/deploy/Dockerfile --tag tidemark:0.0.0 .
 
 FROM rust:1-trixie AS build
 WORKDIR /source

@@ -10,7 +10,7 @@ const WIDTH: usize = 110;
 const INTRODUCTION: &str = "\
 # CLI reference
 
-<!-- Generated from the clap definitions in cli/src. Do not edit; run `./x docs`. -->
+<!-- Generated from the clap definitions in client/cli/src. Do not edit; run `./x docs`. -->
 
 The help text of every `tidemark` command. The global options are listed once, under [tidemark](#tidemark). See
 [CLI conventions](cli-conventions.md) for output formats, exit codes and the syntax of bytes and times.
@@ -62,7 +62,7 @@ fn render_command(page: &mut String, command: &Command, path: &[&str], globals: 
 
 #[test]
 fn reference_page_is_current() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli.md");
     let page = render();
     if std::env::var_os("UPDATE").is_some_and(|value| value == "1") {
         std::fs::write(&path, &page).unwrap();

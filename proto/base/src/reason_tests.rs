@@ -24,7 +24,7 @@ const SECTIONS: &[(Reason, &str)] = &[
 const INTRODUCTION: &str = "\
 # Errors
 
-<!-- Generated from server/base/src/error.rs and reason.rs. Do not edit; run `./x docs`. -->
+<!-- Generated from proto/base/src/error.rs and reason.rs. Do not edit; run `./x docs`. -->
 
 Every error has a **kind**, which determines what the caller should do, and a **reason**, which identifies the cause.
 It also has a message and, where they apply, the affected object, a suggested action and a retry delay. Match on the

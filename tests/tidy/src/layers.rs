@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     const TABLE: &str = "# A\n\n## Layers\n\n| Crate | Path | May use | Tests may also use | May not know |\n\
-        |---|---|---|---|---|\n| `base` | `server/base` | | | |\n| `engine` | `server/engine` | `base` | `harness` | |\n\
+        |---|---|---|---|---|\n| `base` | `proto/base` | | | |\n| `engine` | `server/engine` | `base` | `harness` | |\n\
         | `harness` | `tests/harness` | `base` | | |\n\n## More\n| `no` | `no` | | | |\n";
     const BASE: &str = "[package]\nname = \"tidemark-base\"\n";
     const HARNESS: &str = "[package]\nname = \"tidemark-harness\"\n[dependencies]\ntidemark-base = {}\n";
@@ -273,7 +273,7 @@ mod tests {
         let engine = format!("[package]\nname = \"tidemark-engine\"\n{engine}");
         let fixture = Repository::fixture(&[
             (PAGE, TABLE),
-            ("server/base/Cargo.toml", BASE),
+            ("proto/base/Cargo.toml", BASE),
             ("server/engine/Cargo.toml", &engine),
             ("tests/harness/Cargo.toml", HARNESS),
         ]);
@@ -332,7 +332,7 @@ mod tests {
     fn table_and_crates_must_be_the_same_set() {
         let fixture = Repository::fixture(&[
             (PAGE, TABLE),
-            ("server/base/Cargo.toml", BASE),
+            ("proto/base/Cargo.toml", BASE),
             ("x/Cargo.toml", HARNESS),
         ]);
         let messages: Vec<String> = edges(&fixture).iter().map(|b| b.to_string()).collect();

@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn every_metric_is_documented() {
-        let guide = include_str!("../../docs/operations/kafka.md");
+        let guide = include_str!("../../../../docs/operations/kafka.md");
         let text = Metrics::default().encode().unwrap();
         for sample in text.lines().filter(|line| !line.starts_with('#')) {
             let name = sample.split(' ').next().unwrap();

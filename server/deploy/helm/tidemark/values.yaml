@@ -1,4 +1,4 @@
-# One release is one region. deploy/README.md explains installation, scaling and recovery.
+# One release is one region. server/deploy/README.md explains installation, scaling and recovery.
 
 # The name that all regions of a deployment share. It and the region's name must be those in the certificate.
 cluster: tidemark
@@ -14,7 +14,7 @@ replicas: 3
 bootstrap: true
 
 image:
-  # No image is published. Build deploy/Dockerfile and push it to your registry.
+  # No image is published. Build server/deploy/Dockerfile and push it to your registry.
   repository: tidemark
   # Default: the chart's appVersion.
   tag: ""

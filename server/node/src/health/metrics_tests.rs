@@ -1,4 +1,4 @@
-//! Tests of a running node's metrics, and that deploy/monitoring names only metrics and runbooks that exist.
+//! Tests of a running node's metrics, and that server/deploy/monitoring names only metrics and runbooks that exist.
 
 use crate::serve::Node;
 use crate::settings;
@@ -92,7 +92,7 @@ async fn alerts_and_the_dashboard_name_only_metrics_that_exist() {
     }
     node.stop("the test is over").await.unwrap();
     for file in ["alerts.yml", "alerts.test.yml", "dashboard.json"] {
-        let text = read(&format!("deploy/monitoring/{file}"));
+        let text = read(&format!("server/deploy/monitoring/{file}"));
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let names: Vec<&str> = words
             .filter(|word| word.starts_with("tidemark_") || word.starts_with("process_"))
@@ -105,8 +105,8 @@ async fn alerts_and_the_dashboard_name_only_metrics_that_exist() {
 #[test]
 fn every_alert_has_a_runbook_and_a_test_in_which_it_fires() {
     let (rules, tests) = (
-        read("deploy/monitoring/alerts.yml"),
-        read("deploy/monitoring/alerts.test.yml"),
+        read("server/deploy/monitoring/alerts.yml"),
+        read("server/deploy/monitoring/alerts.test.yml"),
     );
     let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
     assert!(!alerts.is_empty());

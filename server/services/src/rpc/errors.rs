@@ -304,7 +304,7 @@ fn transport_error(status: &Status) -> Error {
 
 /// The fallback for a status that has Tidemark's details but no recognised kind.
 ///
-/// The client's table (client/src/error.rs) maps `Unknown`, `Cancelled` and `Aborted` to `Internal` instead. The
+/// The client's table (client/rust/src/error.rs) maps `Unknown`, `Cancelled` and `Aborted` to `Internal` instead. The
 /// client also tracks how far each attempt got, and derives an unknown outcome mainly from that. On the server the
 /// kind is the only record of whether a forwarded write may have been applied, so these codes must map to
 /// `UnknownOutcome`.

@@ -1,4 +1,4 @@
-//! Switches over behind deploy/haproxy, under a generated gRPC client that knows only HAProxy's address.
+//! Switches over behind server/deploy/haproxy, under a generated gRPC client that knows only HAProxy's address.
 
 use anyhow::{Context, Result, ensure};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ struct Haproxy(Child);
 impl Haproxy {
     /// Runs the shipped configuration with only its addresses replaced.
     fn start(world: &World, address: &str) -> Result<Haproxy> {
-        let shipped = include_str!("../../../../deploy/haproxy/haproxy.cfg");
+        let shipped = include_str!("../../../../server/deploy/haproxy/haproxy.cfg");
         let mut config = shipped.replace("bind :7311", &format!("bind {address}"));
         for region in &world.regions {
             for (index, node) in region.nodes.iter().enumerate() {

@@ -10,7 +10,7 @@ use std::process::Command;
 use tidemark_harness::lan::Lan;
 use tidemark_harness::skip;
 
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/tidemark");
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../server/deploy/helm/tidemark");
 const ALL_OPTIONS: &str = "peerService.enabled=true,serviceMonitor.enabled=true,serviceMonitor.tokenSecretName=t,\
     tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca,nodeSelector.disk=ssd,storage.className=fast";
 

@@ -1,4 +1,4 @@
-//! Checks deploy/monitoring with `promtool`, and with a Prometheus server that scrapes the demo over TLS.
+//! Checks server/deploy/monitoring with `promtool`, and with a Prometheus server that scrapes the demo over TLS.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -19,7 +19,7 @@ const OF_THE_MACHINE: &str = "Tidemark(DiskFilling|SlowDisk|WritesStalled|Freque
 
 fn monitoring(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../deploy/monitoring")
+        .join("../../server/deploy/monitoring")
         .join(file)
 }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tidemark_harness::world::binary;
 use tidemark_harness::{Certs, LoopbackNet};
 
-const UNIT: &str = include_str!("../../../../deploy/systemd/tidemarkd.service");
-const SETTINGS: &str = include_str!("../../../../deploy/systemd/tidemark.toml");
+const UNIT: &str = include_str!("../../../../server/deploy/systemd/tidemarkd.service");
+const SETTINGS: &str = include_str!("../../../../server/deploy/systemd/tidemark.toml");
 
 /// Runs a command that must succeed, and returns all that it prints.
 fn run(command: &mut Command) -> Result<String> {

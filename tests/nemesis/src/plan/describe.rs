@@ -312,7 +312,7 @@ mod tests {
             let right = plan(&format!("--profile kill --seed {seed}"));
             assert_eq!(right.offset_max_ms(), 0);
         }
-        let limits = include_str!("../../../../server/base/src/limits.rs");
+        let limits = include_str!("../../../../proto/base/src/limits.rs");
         let allowed = format!("pub const MAX_SKEW_MS: u64 = {};", super::super::SKEW_ALLOWED_MS);
         assert!(
             limits.contains(&allowed),

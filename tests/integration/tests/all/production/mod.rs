@@ -64,7 +64,7 @@ impl Site {
     async fn prepare(mut lan: Lan) -> Result<Site> {
         let dir = lan.dir().to_owned();
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        symlink(repository.join("deploy"), dir.join("deploy"))?;
+        symlink(repository.join("server"), dir.join("server"))?;
         let (server, cli) = (binary("tidemarkd")?, binary("tidemark")?);
         let install =
             format!("[ \"$1 $2\" = 'install --prefix' ] && mkdir -p $3/bin && ln -s {server:?} {cli:?} $3/bin");
