@@ -151,11 +151,8 @@ pub fn bans(repository: &Repository) -> Vec<Violation> {
 }
 
 fn applies(scope: Scope, file: &File, source: &Source, at: usize) -> bool {
-    let server = file.path.starts_with("server/");
-    let shipped = server
-        || ["client/", "backup/", "cli/", "proto/"]
-            .iter()
-            .any(|part| file.path.starts_with(part));
+    let server = file.path.starts_with("server/") || file.path.starts_with("proto/base/");
+    let shipped = server || ["client/", "proto/"].iter().any(|part| file.path.starts_with(part));
     match scope {
         Scope::Server => server && !file.path.starts_with("server/runtime/") && !source.is_test(at),
         Scope::Shipped => shipped && !file.path.starts_with("server/runtime/") && !source.is_test(at),

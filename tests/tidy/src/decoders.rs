@@ -32,6 +32,8 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "ImportCheckpoint::parse",
         "has its own property test with arbitrary bytes",
     ),
+    ("material::parse_chain", "calls the PEM parser of rustls"),
+    ("material::parse_key", "calls the PEM parser of rustls"),
     ("CommitTs::decode", "any 14 bytes are valid"),
     ("range::checked_end", "compares two keys and decodes nothing"),
     (
@@ -77,7 +79,7 @@ pub fn decoders(repository: &Repository, unlisted: &[(&str, &str)]) -> Vec<Viola
     for (file, source) in repository.sources() {
         if file.path.ends_with("/decoders.rs") || file.path.starts_with("tests/decoders/src/") {
             lists.push(source);
-        } else if ["server/", "client/", "cli/", "proto/"]
+        } else if ["server/", "client/", "proto/"]
             .iter()
             .any(|part| file.path.starts_with(part))
         {
@@ -207,7 +209,7 @@ mod tests {
                 "wire::decode_vote",
             ),
             (
-                "cli/src/head.rs",
+                "client/cli/src/head.rs",
                 "fn parse(\n    head: &[u8; 24],\n) {}\n",
                 "head::parse",
             ),

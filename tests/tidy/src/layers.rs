@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 pub const PAGE: &str = "docs/internals/architecture.md";
 
 const HEADING: &str = "## Layers";
+const TOP_LEVEL: [&str; 6] = ["server", "client", "proto", "docs", "tests", "benches"];
 const PREFIX: &str = "tidemark-";
 
 /// A library that only the named crates may depend on, which keeps it replaceable.
@@ -116,6 +117,43 @@ pub fn edges(repository: &Repository) -> Vec<Violation> {
         ));
     }
     violations
+}
+
+/// Every file is in the root or in one of six directories, and nothing under `client` or `proto` depends on `server`:
+/// not in its tests, and not through another crate.
+pub fn directories(repository: &Repository) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for file in repository.files() {
+        if let Some((top, _)) = file.path.split_once('/')
+            && !top.starts_with('.')
+            && !TOP_LEVEL.contains(&top)
+        {
+            violations.push(Violation::at(
+                &file.path,
+                0,
+                format!("move it into one of {TOP_LEVEL:?}"),
+            ));
+        }
+    }
+    let all = manifests(repository, &mut violations);
+    let is_client_side = |m: &&Manifest<'_>| m.path.starts_with("client/") || m.path.starts_with("proto/");
+    for manifest in all.iter().filter(is_client_side) {
+        for (dependency, _) in manifest.uses.iter().filter(|(name, _)| reaches_server(&all, name)) {
+            let message = format!("`{dependency}` brings in server code: move what both sides need to proto/");
+            violations.push(Violation::at(&manifest.path, manifest.line_of(dependency), message));
+        }
+    }
+    violations
+}
+
+/// The recursion ends because cargo rejects cycles, except through the dependencies of tests.
+fn reaches_server(all: &[Manifest<'_>], name: &str) -> bool {
+    all.iter()
+        .find(|manifest| manifest.name == name)
+        .is_some_and(|manifest| {
+            let mut used = manifest.uses.iter().filter(|(_, kind)| *kind == Kind::Product);
+            manifest.path.starts_with("server/") || used.any(|(name, _)| reaches_server(all, name))
+        })
 }
 
 /// Only the designated crates depend on a large library, even in tests.
@@ -282,6 +320,26 @@ mod tests {
             .chain(&libraries(&fixture))
             .map(|b| b.to_string())
             .collect()
+    }
+
+    #[test]
+    fn a_client_that_reaches_the_server_and_a_seventh_directory_are_found() {
+        let cli = "[package]\nname = \"tidemark-cli\"\n[dev-dependencies]\ntidemark-harness = {}\n";
+        let found = |base: &str| {
+            let files = [
+                (base, BASE),
+                ("tests/harness/Cargo.toml", HARNESS),
+                ("client/cli/Cargo.toml", cli),
+            ];
+            directories(&Repository::fixture(&files))
+        };
+        assert!(found("proto/base/Cargo.toml").is_empty());
+        assert!(
+            found("server/base/Cargo.toml")[0]
+                .message
+                .contains("brings in server code")
+        );
+        assert!(found("base/Cargo.toml")[0].message.contains("move it into"));
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub struct Repository {
 /// Build output, caches, version control, editor state and the local cargo configuration that `./x` writes.
 const SKIPPED: &[&str] = &[
     "target",
+    "certs",
+    "dist",
     ".git",
     ".idea",
     ".vscode",

@@ -19,6 +19,11 @@ fn crates_use_only_the_layers_below_them() {
 }
 
 #[test]
+fn the_top_level_is_six_directories_and_clients_need_no_server_code() {
+    assert_clean(layers::directories(&REPOSITORY));
+}
+
+#[test]
 fn large_libraries_are_confined_to_their_crates() {
     assert_clean(layers::libraries(&REPOSITORY));
 }
