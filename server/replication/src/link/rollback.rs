@@ -12,7 +12,6 @@ use tidemark_tablet::Tablet;
 
 /// How long a stream waits to learn the true end of its feed. Without it, the message is retried.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
-const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The side that a response proves to be rolled back. `last_seq` is the end of the feed as the stream knows it.
 pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shipped>) -> Option<RolledBack> {
@@ -21,31 +20,15 @@ pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shi
         Err(error) if error.reason() == Reason::TargetRolledBack => Some(RolledBack::Peer),
         // INV-59: the peer knows a child of this tablet. That is possible only if the tablet is sealed.
         Err(error) if error.reason() == Reason::StreamSuperseded => {
-            let confirmed = tokio::time::timeout(READ_INDEX_TIMEOUT, wait_for_whole_feed(tablet)).await;
-            confirmed.ok()??;
+            tablet.confirmed_feed_end(READ_INDEX_TIMEOUT).await?;
             (!tablet.is_sealed()).then_some(RolledBack::Here)
         }
         Ok(shipped) if shipped.applied_seq > last_seq => {
-            let confirmed = tokio::time::timeout(READ_INDEX_TIMEOUT, wait_for_whole_feed(tablet)).await;
-            confirmed.ok()??;
-            (shipped.applied_seq > tablet.replication_state().feed_last_seq).then_some(RolledBack::Here)
+            let end = tablet.confirmed_feed_end(READ_INDEX_TIMEOUT).await?;
+            (shipped.applied_seq > end).then_some(RolledBack::Here)
         }
         _ => None,
     }
-}
-
-/// Waits until this replica has every record that any replica can have shipped. Returns `None` unless it leads.
-async fn wait_for_whole_feed(tablet: &Tablet) -> Option<()> {
-    // A deposed leader does not know the records that its successor has shipped.
-    let group = tablet.group();
-    group.read_index().await.ok()?;
-    // The read barrier does not wait for entries of this term. The previous leader may have applied them first, for
-    // example because this node's disk is full, and shipped them before its stream was stopped.
-    let last_index = group.status().last_index;
-    while group.status().applied_index < last_index {
-        tokio::time::sleep(APPLY_POLL_INTERVAL).await;
-    }
-    Some(())
 }
 
 /// Records the rollback in the catalog. Returns false if that failed.

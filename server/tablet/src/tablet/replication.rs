@@ -14,10 +14,31 @@ use crate::propose::proposal::Proposal;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tidemark_base::{Error, Reason, RegionId, Result};
 use tokio::sync::{oneshot, watch};
 
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 impl Tablet {
+    /// The last feed record that any replica can have shipped so far. `None` if this replica does not lead, or cannot
+    /// tell within `timeout`.
+    pub async fn confirmed_feed_end(&self, timeout: Duration) -> Option<u64> {
+        let confirm = async {
+            // A deposed leader does not know the records that its successor has shipped.
+            let group = self.group();
+            group.read_index().await.ok()?;
+            // The read barrier does not wait for entries of this term. The previous leader may have applied them first,
+            // for example because this node's disk is full, and shipped them before its stream was stopped.
+            let last_index = group.status().last_index;
+            while group.status().applied_index < last_index {
+                tokio::time::sleep(APPLY_POLL_INTERVAL).await;
+            }
+            Some(self.replication_state().feed_last_seq)
+        };
+        tokio::time::timeout(timeout, confirm).await.ok()?
+    }
+
     /// Applies an encoded [`RemoteBatch`] from a peer and returns an encoded [`RemoteOutcome`]. Leader only. Calls may
     /// be retried and reordered.
     ///

@@ -1,15 +1,11 @@
 //! A tablet with real consensus: writes, conditional writes, leader changes, crashes, snapshots and clock jumps.
-// Tests fail by panicking.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::*;
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use support::*;
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::{

@@ -1,10 +1,6 @@
 //! INV-60 on one tablet: slices cover every cell once, and a replica that has lost its files does not start.
-// Tests fail by panicking.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
-use support::{Cluster, EAST, NOW, TABLET, put, schema, until};
+use crate::support::{Cluster, EAST, NOW, TABLET, put, schema, until};
 use tidemark_base::{NodeId, Reason, RowRange};
 use tidemark_tablet::EngineFactory;
 

@@ -1,12 +1,8 @@
 //! INV-22: a write that is delayed past its commit deadline has no effect.
-// Tests fail by panicking.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::*;
 use bytes::Bytes;
 use std::time::Duration;
-use support::*;
 use tidemark_base::{ErrorKind, ReadFilter, Reason};
 use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, RmwChange, RmwRule, WriteOptions};
 

@@ -1,10 +1,6 @@
 //! INV-83: the pages that backups are made of.
-// Tests fail by panicking.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{BatchBuilder, Reason, RowRange, Scope, TimestampRange};
 use tidemark_tablet::{ExportPage, ExportRequest};

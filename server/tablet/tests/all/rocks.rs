@@ -1,6 +1,4 @@
 //! Tablets on RocksDB: the factory's directory handling, snapshot install, log replay after a restart, and expiry.
-// Tests fail by panicking.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use std::collections::BTreeSet;

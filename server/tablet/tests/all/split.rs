@@ -1,11 +1,7 @@
 //! INV-58: splits over real consensus, with stalls and crashes.
-// Tests fail by panicking.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::*;
 use std::time::Duration;
-use support::*;
 use tidemark_base::{ErrorKind, NodeId, Reason, RowRange, TabletId};
 use tidemark_tablet::{Split, Tablet};
 

@@ -1,6 +1,4 @@
 //! An in-process test cluster: real consensus over an in-memory network, in-memory engines and a manual clock.
-// Not every test file uses all of it.
-#![allow(dead_code)]
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};

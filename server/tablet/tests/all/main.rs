@@ -1,0 +1,12 @@
+//! Tablets on real consensus. The tests are one binary, so that they link once.
+// Tests fail by panicking.
+#![allow(clippy::unwrap_used)]
+
+mod cluster;
+mod damage;
+mod deadlines;
+mod export;
+mod feed_end;
+mod rocks;
+mod split;
+mod support;
