@@ -4,6 +4,7 @@
 //! replica, because its contents are unknown after an indeterminate write. Reopening the engine restores the last
 //! flushed state.
 
+use crate::apply::check::Positions;
 use crate::apply::context::ApplyContext;
 use crate::apply::disk_full::DiskFullWait;
 use crate::apply::log_clock::log_micros;
@@ -153,6 +154,7 @@ fn run_entries(
     responses: &mut Vec<Bytes>,
 ) -> Result<(), StateMachineFault> {
     for entry in entries {
+        let before = Positions::of(ctx.state);
         ctx.position = Some(entry.position);
         let response = match &entry.payload {
             Payload::Blank => Bytes::new(),
@@ -163,6 +165,7 @@ fn run_entries(
             Payload::Command(bytes) => Command::run(bytes, ctx)?,
         };
         ctx.state.applied.position = Some(entry.position);
+        Positions::of(ctx.state).check_follows(&before)?;
         responses.push(response);
         ctx.entry_done()?;
     }

@@ -1,6 +1,7 @@
 //! The apply path: the deterministic state machine that every replica runs on committed Raft entries.
 
 pub(crate) mod batch_tokens;
+mod check;
 pub(crate) mod context;
 pub(crate) mod disk_full;
 pub(crate) mod epochs;
