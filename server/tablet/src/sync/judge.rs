@@ -162,7 +162,10 @@ impl Judge<'_> {
             false => &[self.origin.region],
         };
         let common = sources.iter().map(|peer| self.sync.peer(*peer).common_hlc);
-        common.fold(self.origin.common_hlc, u64::min)
+        // While all links are intact, a sender whose purge horizon is behind ours has nothing below ours that we never
+        // had. It reports 0 if it has lost its link with a third region, which this tablet cannot see.
+        let is_intact = self.sync.was_in_step && (self.schema.peers.len() == 1 || self.origin.common_hlc > 0);
+        common.fold(if is_intact { u64::MAX } else { self.origin.common_hlc }, u64::min)
     }
 }
 

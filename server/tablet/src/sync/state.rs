@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
-//!                    | relinked u8 | intact u8 | salvage | n varint, n x peer
+//!                    | relinked u8 | intact u8 | was_in_step u8 | salvage | n varint, n x peer
 //!                    | round u8 (0, 1) | [round]
 //!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
 //!      peer       := region u16 | common_hlc u64 | received_hlc u64 | copied_hlc u64 | feed_start u64
@@ -128,6 +128,8 @@ pub(crate) struct SyncState {
     pub(crate) relinked: bool,
     /// No link was removed during the round, so all members end with the same entries.
     intact: bool,
+    /// Every link of the tablet was intact when the round began, and still is.
+    pub(crate) was_in_step: bool,
     pub(crate) salvage: Salvage,
     pub(crate) peers: BTreeMap<RegionId, PeerHistory>,
     pub(crate) round: Option<Arc<SyncStatus>>,
@@ -162,7 +164,7 @@ impl SyncState {
             let history = self.peers.entry(*peer).or_default();
             history.common_hlc = history.common_hlc.min(hlc);
         }
-        self.intact = false;
+        (self.intact, self.was_in_step) = (false, false);
     }
 
     /// Records the newest cell of each region in a copied chunk.
@@ -179,7 +181,7 @@ impl SyncState {
         words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
         put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
         words(&mut out, &[self.hold_until_hlc, self.last_entries_seq]);
-        out.extend([self.relinked, self.intact].map(u8::from));
+        out.extend([self.relinked, self.intact, self.was_in_step].map(u8::from));
         words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
         put_varint(&mut out, self.salvage.hashes.len() as u64);
         words(&mut out, &self.salvage.hashes);
@@ -216,6 +218,7 @@ impl SyncState {
             last_entries_seq: r.u64()?,
             relinked: r.u8()? != 0,
             intact: r.u8()? != 0,
+            was_in_step: r.u8()? != 0,
             ..SyncState::default()
         };
         (state.salvage.first, state.salvage.next, state.salvage.cells) = (r.u64()?, r.u64()?, r.u64()?);
@@ -319,6 +322,10 @@ fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
 fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, schema: &TableSchema) {
     let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
     ctx.record_backdated(schema.revision);
+    let was_in_step = match sync.round {
+        None => schema.peers.iter().all(|peer| sync.peer(*peer).common_hlc == IN_STEP),
+        Some(_) => sync.was_in_step && !schema.has_new_link(old),
+    };
     // A round that replaces an unfinished one continues from the same history.
     if sync.round.is_none() {
         sync.relinked = !sync.peers.is_empty();
@@ -333,7 +340,7 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
     // The round may bring in old entries that absent regions lack.
     let absent = sync.peers.keys().filter(|peer| !schema.peers.contains(peer));
     sync.diverge_above(&absent.copied().collect::<Vec<_>>(), 0);
-    sync.intact = true;
+    (sync.intact, sync.was_in_step) = (true, was_in_step);
     sync.round = schema.sync.map(|round| {
         Arc::new(SyncStatus {
             round: round.id,

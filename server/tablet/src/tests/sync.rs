@@ -1,6 +1,7 @@
 //! Sync rounds between two tablets: the freeze (INV-48), the differential copy, and salvage (INV-51).
 
 mod epochs;
+mod healthy;
 
 use super::remote_support::*;
 use super::support::*;

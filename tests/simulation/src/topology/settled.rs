@@ -162,13 +162,12 @@ pub(crate) async fn await_settled(seed: u64, sites: &[Arc<Site>], control: &Cont
 }
 
 /// Waits until no region reports an operation, or a problem other than those that a run does leave behind: the constant
-/// skew of its clocks, and late writes and salvaged cells that await review. The checkers accept the latter as missing
-/// only in the synced table; in any other they must be cells that were really deleted.
+/// skew of its clocks, late writes, and salvaged cells of the one table whose links were broken.
 pub(crate) async fn await_healthy(seed: u64, clients: &[Client], control: &Control) {
     let is_skewed = !Shape::of(seed).skew.is_zero();
     let remains = |problem: &Finding| match problem.kind.as_str() {
         "CLOCK_OFFSET" => is_skewed,
-        "LINK_DEGRADED" => ["replication salvage export", "dr late-writes"]
+        "LINK_DEGRADED" => ["replication salvage export synced", "dr late-writes"]
             .iter()
             .any(|step| problem.message.contains(step)),
         _ => false,
