@@ -14,12 +14,14 @@ const RECOMMENDED_LIMIT: u64 = 100_000;
 /// which runs many nodes in one, does not call it.
 pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but rejects a soft limit above the kernel's.
+    let highest = maximum.or_else(|| crate::memory::sysctl("kern.maxfilesperproc"));
     let most = Rlimit {
-        current: maximum,
+        current: highest,
         maximum,
     };
     let allowed = match setrlimit(Resource::Nofile, most) {
-        Ok(()) => maximum,
+        Ok(()) => highest,
         Err(error) => {
             warn!(%error, "the limit on open files cannot be raised");
             current

@@ -9,10 +9,9 @@ use super::manifest::{Manifest, SstFile};
 use crate::api::{EngineError, OnVerified, Verified};
 use bytes::Bytes;
 use rocksdb::{DB, Options};
-use rustix::fs::OFlags;
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const READ_BYTES: usize = 1 << 20;
@@ -81,10 +80,18 @@ fn read_manifest(dir: &Path) -> Result<Manifest, EngineError> {
 
 /// Bypasses the page cache where the file system allows it. A cached page would hide damage on the disk, and cold
 /// files would evict hot ones.
+#[cfg(not(target_os = "macos"))]
 fn open_uncached(path: &Path) -> std::io::Result<File> {
-    let direct = OFlags::DIRECT.bits().cast_signed();
+    use std::os::unix::fs::OpenOptionsExt;
+    let direct = rustix::fs::OFlags::DIRECT.bits().cast_signed();
     let opened = File::options().read(true).custom_flags(direct).open(path);
     opened.or_else(|_| File::open(path))
+}
+
+/// macOS has no `O_DIRECT`. `F_NOCACHE` keeps new pages out of the cache, but still reads those that are in it.
+#[cfg(target_os = "macos")]
+fn open_uncached(path: &Path) -> std::io::Result<File> {
+    File::open(path).inspect(|file| _ = rustix::fs::fcntl_nocache(file, true))
 }
 
 fn verify_file(

@@ -1,4 +1,4 @@
-//! What Linux reports about the memory of this process and its machine.
+//! What the operating system reports about the memory of this process and its machine.
 
 use crate::health::process::named_value;
 use std::path::Path;
@@ -12,7 +12,18 @@ fn read(path: &Path) -> Option<String> {
 
 /// The machine's memory, or the lowest limit of this process's cgroup and its ancestors.
 pub(super) fn available_bytes() -> Option<u64> {
+    if cfg!(target_os = "macos") {
+        return sysctl("hw.memsize");
+    }
     available_in(read)
+}
+
+/// A numeric kernel parameter of macOS, which has no `/proc`.
+pub(crate) fn sysctl(name: &str) -> Option<u64> {
+    let output = std::process::Command::new("/usr/sbin/sysctl")
+        .args(["-n", name])
+        .output();
+    String::from_utf8(output.ok()?.stdout).ok()?.trim().parse().ok()
 }
 
 fn available_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
@@ -34,7 +45,7 @@ fn available_in(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     Some(least)
 }
 
-/// The resident size of this process.
+/// The resident size of this process. Only Linux reports it.
 pub(super) fn resident_bytes() -> Option<u64> {
     Some(named_value(&read(Path::new("/proc/self/status"))?, "VmRSS:")? as u64 * 1024)
 }

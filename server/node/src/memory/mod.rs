@@ -14,4 +14,5 @@ mod size;
 
 pub use budget::MemoryBudget;
 pub use machine::set_page_releaser;
+pub(crate) use machine::sysctl;
 pub use size::AutoSize;
