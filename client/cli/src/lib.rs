@@ -32,6 +32,7 @@ mod peer_wait;
 mod profiles;
 #[cfg(test)]
 mod reference;
+mod signals;
 mod syntax;
 mod wide;
 

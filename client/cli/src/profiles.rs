@@ -22,7 +22,8 @@ pub(crate) struct Profiles {
 impl Profiles {
     /// Reads the file. A missing one has no profiles.
     pub(crate) fn load() -> Result<Profiles> {
-        let config = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
+        let home = variable("HOME").or_else(|| variable("USERPROFILE"));
+        let config = variable("XDG_CONFIG_HOME").or_else(|| Some(home? + "/.config"));
         let path = variable("TIDEMARK_PROFILES").or_else(|| Some(config? + "/tidemark/profiles.toml"));
         let path = PathBuf::from(path.unwrap_or_default());
         match std::fs::read_to_string(&path) {

@@ -13,7 +13,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use time::OffsetDateTime;
 
@@ -197,11 +196,13 @@ fn replace(path: &Path, contents: &str, mode: u32) -> io::Result<()> {
     temporary.push(".tmp");
     // A file left by an interrupted run could have another mode.
     let _ = fs::remove_file(&temporary);
-    let mut file: File = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&temporary)?;
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
+    // On Windows a file inherits the access list of its directory.
+    #[cfg(not(unix))]
+    let _ = mode;
+    let mut file: File = options.write(true).create_new(true).open(&temporary)?;
     file.write_all(contents.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, path)

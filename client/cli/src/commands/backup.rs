@@ -7,6 +7,7 @@ use crate::output::{Printer, print_record};
 use crate::syntax::size::format_size;
 use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
+use futures::StreamExt;
 use serde_json::Value;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -16,7 +17,6 @@ use tidemark_backup::{
     Retention, State, Store,
 };
 use tidemark_client::now_micros;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// The default for `--timeout`, which applies to each page or batch. It outlasts the loss of a node.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -231,15 +231,11 @@ fn show_progress(verb: &'static str) -> impl Fn(Progress) {
 
 /// Completes at the first Ctrl-C or SIGTERM. A second one ends the process, so that cleaning up cannot delay that.
 fn interrupted() -> Result<impl Future<Output = ()>> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut requests = crate::signals::stop_requests()?;
     let (sender, receiver) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         let mut sender = Some(sender);
-        loop {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
+        while requests.next().await.is_some() {
             match sender.take() {
                 Some(sender) => _ = sender.send(()),
                 None => std::process::exit(ExitStatus::Rejected as i32),

@@ -217,13 +217,9 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
 
 /// Resolves on SIGINT or SIGTERM.
 async fn interrupted() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut int), Ok(mut term)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = int.recv() => {}
-        _ = term.recv() => {}
+    match crate::signals::stop_requests() {
+        Ok(mut requests) => _ = futures::StreamExt::next(&mut requests).await,
+        Err(_) => std::future::pending().await,
     }
 }
 
