@@ -28,11 +28,28 @@ pub enum CoverageMark {
     /// Opening a log truncated a torn last frame.
     #[strum(serialize = "tail torn")]
     TailTorn,
+    /// A failpoint held a seal half-way, and that state was flushed.
+    #[strum(serialize = "seal suspended")]
+    SealSuspended,
+    /// A tablet was opened with an unfinished seal in its files.
+    #[strum(serialize = "unfinished seal found")]
+    UnfinishedSealFound,
+    /// A partition of sealed blocks was dropped.
+    #[strum(serialize = "partition dropped")]
+    PartitionDropped,
 }
 
 impl CoverageMark {
     /// All marks.
     pub const ALL: &[CoverageMark] = CoverageMark::VARIANTS;
+
+    /// True for the events of series storage, which the in-memory engine does not have.
+    pub fn needs_rocksdb(self) -> bool {
+        matches!(
+            self,
+            Self::SealSuspended | Self::UnfinishedSealFound | Self::PartitionDropped
+        )
+    }
 
     /// The name in reports.
     pub fn name(self) -> &'static str {

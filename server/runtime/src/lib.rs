@@ -14,6 +14,7 @@
 //! fs        atomic, durable file replacement
 //! metrics   the metrics registry, with a cap on label sets and collection at scrape time
 //! coverage  counters of rare events that a test run must reach
+//! failpoint holds a process at a chosen moment, in debug builds only
 //! mutants   deliberate bugs for mutation testing, in test builds only
 //! ```
 //!
@@ -25,6 +26,7 @@ pub mod budget;
 pub mod clock;
 pub mod clock_verdict;
 pub mod coverage;
+pub mod failpoint;
 pub mod fs;
 pub mod hlc;
 pub mod metrics;

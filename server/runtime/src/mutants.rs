@@ -111,6 +111,16 @@ pub enum Mutant {
     SupersededStreamApplied,
     /// The cursor of a tablet that has split is dropped as soon as one child ships (INV-59).
     AncestorDroppedEarly,
+    /// A seal writes blocks without their directory entries (INV-68).
+    SealSkipsDirectory,
+    /// A seal does not carry the unfinished time block over (INV-69).
+    SealLosesOpenBlock,
+    /// After a crash, an unfinished seal counts as finished (INV-69).
+    UnfinishedSealForgotten,
+    /// A partition is dropped when its first cell has expired, not its last (INV-70).
+    PartitionDroppedEarly,
+    /// Partitions expire by a TTL that a crash could still undo (INV-70).
+    UnflushedTtlTrusted,
 }
 
 impl Mutant {

@@ -203,13 +203,18 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::PurgedDeleteForgotten
         | Mutant::OwedSweepSkipped
         | Mutant::RelayedCellTrusted => sync_tests(mutant),
+        Mutant::SealSkipsDirectory
+        | Mutant::SealLosesOpenBlock
+        | Mutant::UnfinishedSealForgotten
+        | Mutant::PartitionDroppedEarly
+        | Mutant::UnflushedTtlTrusted => series_tests(mutant),
         Mutant::SupersededStreamApplied => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::AncestorDroppedEarly => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
         Mutant::ExpiredWriteCommitted => vec![file(
             Layer::Groups,
             TABLET,
-            "deadlines",
-            "no_write_commits_after_its_deadline",
+            "all",
+            "deadlines::no_write_commits_after_its_deadline",
             &["a write was committed after its deadline"],
         )],
     }
@@ -234,7 +239,7 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
                     "O6",
                 ],
             ),
-            servers("power-loss", 1, 3, &[ACKNOWLEDGED]),
+            servers("power-loss", 1, 4, &[ACKNOWLEDGED]),
         ],
         Mutant::VoteNotSynced => vec![
             rules(
@@ -280,16 +285,16 @@ fn consensus_tests(mutant: Mutant) -> Vec<Evidence> {
         Mutant::FollowerFinishesSplit => vec![file(
             Layer::Groups,
             TABLET,
-            "split",
-            "a_leader_whose_apply_stalls_serves_no_stale_read",
+            "all",
+            "split::a_leader_whose_apply_stalls_serves_no_stale_read",
             &["the children may serve while the parent still does"],
         )],
         Mutant::AckBeforeQuorum => vec![
             file(
                 Layer::Groups,
                 TABLET,
-                "cluster",
-                "a_leader_without_a_quorum_acknowledges_no_write",
+                "all",
+                "cluster::a_leader_without_a_quorum_acknowledges_no_write",
                 &["a write that no quorum has was acknowledged"],
             ),
             seeds(1, &["O6", "linearizable"]),
@@ -352,8 +357,8 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
             file(
                 Layer::Groups,
                 TABLET,
-                "cluster",
-                "conditional_writes_are_decided_once",
+                "all",
+                "cluster::conditional_writes_are_decided_once",
                 &["each token counts once"],
             ),
             // The counter shows a value that no operation wrote. Other findings may precede this one in the report.
@@ -440,8 +445,8 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
             file(
                 Layer::Groups,
                 TABLET,
-                "cluster",
-                "an_idle_tablet_closes_timestamps_and_applies_remote_rows",
+                "all",
+                "cluster::an_idle_tablet_closes_timestamps_and_applies_remote_rows",
                 &["a local write supersedes an earlier remote one (R7)"],
             ),
         ],
@@ -558,6 +563,40 @@ fn epoch_tests(mutant: Mutant) -> Vec<Evidence> {
         _ => return Vec::new(),
     };
     vec![rules(TABLET, name, expected)]
+}
+
+/// Mutants in the sealing and expiry of series blocks.
+fn series_tests(mutant: Mutant) -> Vec<Evidence> {
+    const SEAL: &str = "rocks::series::tests::a_seal_encodes_finished_blocks_and_carries_the_current_one";
+    match mutant {
+        Mutant::SealSkipsDirectory => vec![
+            rules(ENGINE, SEAL, &["the seal changed the entries"]),
+            servers("kill", 1, 1, &[ACKNOWLEDGED]),
+        ],
+        Mutant::SealLosesOpenBlock => vec![
+            rules(ENGINE, SEAL, &["carried and sealed records"]),
+            servers("kill", 1, 1, &[ACKNOWLEDGED]),
+        ],
+        Mutant::UnfinishedSealForgotten => vec![
+            rules(
+                ENGINE,
+                "rocks::series::tests::an_interrupted_seal_loses_and_revives_nothing",
+                &["cells after the crash"],
+            ),
+            servers("power-loss", 1, 4, &[ACKNOWLEDGED, "the scrub of telemetry"]),
+        ],
+        Mutant::PartitionDroppedEarly => vec![rules(
+            ENGINE,
+            "rocks::series::expiry::tests::a_partition_is_dropped_as_files_when_its_last_cell_has_expired_for_every_clock",
+            &["a live cell was dropped"],
+        )],
+        Mutant::UnflushedTtlTrusted => vec![rules(
+            ENGINE,
+            "rocks::series::expiry::tests::a_changed_ttl_expires_nothing_until_it_is_flushed",
+            &["an unflushed TTL took effect"],
+        )],
+        _ => Vec::new(),
+    }
 }
 
 #[cfg(test)]

@@ -105,6 +105,7 @@ impl Outcome {
 pub fn marks() -> impl Iterator<Item = &'static str> {
     CoverageMark::ALL
         .iter()
+        .filter(|mark| !mark.needs_rocksdb())
         .map(|mark| mark.name())
         .chain([CONFLICT_SEEN, FAILED_OVER, STAYED_DELETED])
         .chain(retention::MARKS)

@@ -352,7 +352,7 @@ impl Engine for RocksEngine {
     }
 
     fn seal_head(&self, now: Duration) -> Result<bool, EngineError> {
-        self.seal(|| self.due_seal(now), usize::MAX)
+        self.seal_if_due(now)
     }
 
     fn verify_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {

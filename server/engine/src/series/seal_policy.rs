@@ -32,8 +32,10 @@ const TIMELY_BLOCKS_MAX: u64 = 2;
 const GENERATION_BYTES_MAX: u64 = 16 << 30;
 
 /// A generation is sealed after two time blocks, within these bounds, so that expiry reaches a quiet tablet.
-const AGE_MIN: Duration = Duration::from_secs(60);
+const AGE_MIN: Duration = Duration::from_secs(1);
 const AGE_MAX: Duration = Duration::from_secs(48 * 3_600);
+/// The upper bound for a generation that has only inherited records, and no writes of its own.
+const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Writes have paused after this long without one.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -103,6 +105,8 @@ pub(crate) struct HeadLoad {
     bytes: u64,
     /// When [`HeadLoad::due`] first saw it non-empty.
     since: Option<Duration>,
+    /// The age limit of the previous generation; unknown after a restart.
+    previous_age_max: Option<Duration>,
     /// The value of `bytes` that [`HeadLoad::due`] last saw, and when it first saw that.
     unchanged: (u64, Duration),
     /// The key hashes and point counts of the first records of the time block at `sampled_start`.
@@ -154,6 +158,25 @@ impl HeadLoad {
         self.bytes += bytes;
     }
 
+    /// Starts over for the next generation, and returns the bytes of this one.
+    pub(crate) fn close(&mut self) -> u64 {
+        let closed = std::mem::take(self);
+        self.previous_age_max = Some(closed.age_max());
+        closed.bytes
+    }
+
+    fn age_max(&self) -> Duration {
+        match self
+            .families
+            .values()
+            .map(|load| load.block_micros.unsigned_abs())
+            .max()
+        {
+            Some(micros) => Duration::from_micros(micros.saturating_mul(2)).clamp(AGE_MIN, AGE_MAX),
+            None => self.previous_age_max.map_or(IDLE_AGE_MAX, |age| age.min(IDLE_AGE_MAX)),
+        }
+    }
+
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -197,14 +220,11 @@ impl HeadLoad {
         if self.bytes >= GENERATION_BYTES_MAX || is_slow_to_read {
             return Some(plan);
         }
-        let mut block_micros = 0;
         for (family, load) in &self.families {
-            block_micros = block_micros.max(load.block_micros.unsigned_abs());
             plan.carried.extend(load.unfinished().map(|starts| (*family, starts)));
         }
-        let age_max = Duration::from_micros(block_micros.saturating_mul(2)).clamp(AGE_MIN, AGE_MAX);
         let age = now.saturating_sub(*self.since.get_or_insert(now));
-        (self.volume().is_due() || age >= age_max).then_some(plan)
+        (self.volume().is_due() || age >= self.age_max()).then_some(plan)
     }
 }
 
@@ -298,6 +318,20 @@ mod tests {
         let mut next = HeadLoad::default();
         next.inherit(100);
         assert_eq!((carried(&mut next, 0), carried(&mut next, 60)), (None, Some(None)));
+    }
+
+    #[test]
+    fn a_carried_block_waits_for_two_blocks_or_a_minute() {
+        for (block_micros, seconds) in [(10_000, 1), (2_000_000, 4), (HOUR, 60)] {
+            let mut load = HeadLoad::default();
+            load.record(FAMILY, block_micros, 0, 100);
+            assert_eq!(load.close(), 100);
+            load.inherit(100);
+            assert_eq!(
+                [0, seconds - 1, seconds].map(|now| carried(&mut load, now)),
+                [None, None, Some(None)]
+            );
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::series::record_key::{
 use std::sync::atomic::Ordering;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{FamilyId, RowRange, TableSchema, TimestampRange};
+use tidemark_runtime::{CoverageMark, mark, mutant};
 
 /// Stands for an expiry time that has to be looked up.
 const UNKNOWN: i64 = i64::MIN;
@@ -27,6 +28,7 @@ fn first_live_partition(schema: &TableSchema, family: FamilyId, now_micros: i64)
     }
     let family = schema.family(family)?;
     let expired = now_micros.checked_sub(OFFSET_MICROS)?.checked_sub(family.ttl_micros?)?;
+    mutant!(PartitionDroppedEarly => return Some(expired + 1));
     Some(partition_start(
         expired + 1,
         partition_micros(family.layout.block_micros()?),
@@ -79,6 +81,7 @@ impl RocksEngine {
         let _editing = self.series.editing.lock();
         self.series.next_expiry_micros.store(i64::MAX, Ordering::SeqCst);
         let (flushed, applied) = (self.filter.schema(), self.schema.load_full());
+        let flushed = mutant!(UnflushedTtlTrusted => applied.clone(), else flushed);
         let mut blocks = self.block_keys(ReadMode::Normal);
         let mut first_from = |key: &[u8]| {
             blocks.seek(key)?;
@@ -117,6 +120,7 @@ impl RocksEngine {
         deleted.map_err(|e| self.on_write_error(&e))?;
         self.write(|batch| batch.delete_range_cf(self.blocks_cf(), from, to))?;
         self.request_flush();
+        mark(CoverageMark::PartitionDropped);
         Ok(())
     }
 

@@ -87,7 +87,7 @@ fn a_partition_is_dropped_as_files_when_its_last_cell_has_expired_for_every_cloc
     engine.compact();
     let (bytes, due) = (block_bytes(&engine), PARTITION - 1 + 1_000 + OFFSET_MICROS);
     assert_eq!(engine.next_expiry_micros(), None);
-    assert_eq!(engine.drop_expired(due - 1), Ok(0));
+    assert_eq!(engine.drop_expired(due - 1), Ok(0), "a live cell was dropped");
     assert_eq!(engine.next_expiry_micros(), Some(due));
     assert_eq!(engine.drop_expired(due), Ok(1));
     assert_eq!(engine.next_expiry_micros(), Some(due + PARTITION));
@@ -115,7 +115,7 @@ fn a_changed_ttl_expires_nothing_until_it_is_flushed() {
         batch.put_state(b"schema", b"new");
         batch.commit().unwrap();
         engine.set_schema(schema(new));
-        assert_eq!(engine.drop_expired(MUCH_LATER), Ok(0));
+        assert_eq!(engine.drop_expired(MUCH_LATER), Ok(0), "an unflushed TTL took effect");
         engine.flush().unwrap();
         engine.drop_expired(MUCH_LATER).unwrap();
         assert_eq!(engine.is_empty(), Ok(new.is_some()));

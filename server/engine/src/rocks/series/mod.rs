@@ -43,6 +43,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use tidemark_base::FamilyId;
+use tidemark_runtime::{CoverageMark, mark, mutant};
 
 // The names are persisted.
 const HEAD: &str = "series.head";
@@ -90,6 +91,10 @@ impl RocksEngine {
             ([oldest, open], []) => (u64::from_be_bytes(*oldest), u64::from_be_bytes(*open)),
             _ => return Err(self.corruption(format!("invalid head generations: {stored:02x?}"))),
         };
+        if oldest < open {
+            mark(CoverageMark::UnfinishedSealFound);
+        }
+        let oldest = mutant!(UnfinishedSealForgotten => open, else oldest);
         self.series.oldest.store(oldest, Ordering::Release);
         self.series.open.store(open, Ordering::Release);
         let mut head = self.head_keys(open, &ReadView::all(ReadMode::Bulk));

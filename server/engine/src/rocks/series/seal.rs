@@ -20,7 +20,7 @@ use crate::series::merge_operator::{is_joined, is_point};
 use crate::series::record_key::{
     BLOCK_SUFFIX_BYTES, RecordKey, group_len, head_key, partition_micros, partition_start, push_block_prefix,
 };
-use crate::series::seal_policy::{HeadLoad, SealPlan};
+use crate::series::seal_policy::SealPlan;
 use crate::series::{Merger, segments_as_blocks};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::TableSchema;
 use tidemark_base::codec::Malformed;
-use tidemark_runtime::Yielder;
+use tidemark_runtime::{CoverageMark, Yielder, failpoint, mark, mutant};
 
 /// A slice ends after reading or writing this much. Commits wait for its write, and sweeps for all of it.
 const SLICE_READ_BYTES: usize = 4 << 20;
@@ -40,7 +40,24 @@ const CARRIED_BYTES_MAX: usize = 64 << 10;
 /// A seal ends with a flush if that lets it delete this much.
 const RETIRED_BYTES_MIN: u64 = 8 << 20;
 
+/// The records that a seal copies before the failpoint `seal` holds it.
+const RECORDS_BEFORE_FAILPOINT: usize = 3;
+
 impl RocksEngine {
+    /// Implements [`crate::Engine::seal_head`].
+    pub(in crate::rocks) fn seal_if_due(&self, now: Duration) -> Result<bool, EngineError> {
+        if !failpoint::is_armed("seal") {
+            return self.seal(|| self.due_seal(now), usize::MAX);
+        }
+        let finished = self.seal(|| self.due_seal(now), RECORDS_BEFORE_FAILPOINT)?;
+        if self.series.generations().count() > 1 {
+            // Without a flush, a crash would simply undo the whole seal.
+            crate::Engine::flush(self)?;
+            mark(CoverageMark::SealSuspended);
+        }
+        Ok(finished)
+    }
+
     /// The plan for the next seal, if one is due. An unfinished seal is always due.
     pub(in crate::rocks) fn due_seal(&self, now: Duration) -> Option<SealPlan> {
         let (oldest, open) = self.series.generations().into_inner();
@@ -65,11 +82,7 @@ impl RocksEngine {
 
     /// Seals the oldest generation if `plan` gives a plan. Stops after `records_max` records. Returns true if it
     /// finished.
-    pub(in crate::rocks) fn seal(
-        &self,
-        plan: impl FnOnce() -> Option<SealPlan>,
-        records_max: usize,
-    ) -> Result<bool, EngineError> {
+    fn seal(&self, plan: impl FnOnce() -> Option<SealPlan>, records_max: usize) -> Result<bool, EngineError> {
         let mut previous = self.series.sealing.lock();
         let Some(plan) = plan().filter(|_| self.uses_series()) else {
             return Ok(false);
@@ -104,8 +117,8 @@ impl RocksEngine {
             let _writer = self.lock_writer()?;
             self.write(|batch| batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(oldest, open + 1)))?;
             self.series.open.store(open + 1, Ordering::Release);
-            let closed = std::mem::take::<HeadLoad>(&mut self.series.load.lock());
-            self.series.closed_bytes.store(closed.bytes(), Ordering::Relaxed);
+            let closed = self.series.load.lock().close();
+            self.series.closed_bytes.store(closed, Ordering::Relaxed);
         }
         Ok(oldest)
     }
@@ -249,6 +262,7 @@ impl<'a> Sealer<'a> {
         let is_carried = value.len() <= CARRIED_BYTES_MAX && carried.is_some_and(|starts| starts.contains(&start));
         // Without the family's settings, the partition is unknown.
         let Some(length) = block_micros.filter(|_| !is_carried).map(partition_micros) else {
+            mutant!(SealLosesOpenBlock => return Ok(()));
             self.carried_bytes += value.len() as u64;
             engine.series.load.lock().sample(key, start, value);
             self.batch
@@ -317,7 +331,7 @@ impl<'a> Sealer<'a> {
         let mut value = std::mem::take(&mut self.key);
         value.clear();
         self.entry.encode(&mut value);
-        if !value.is_empty() {
+        if !value.is_empty() && !mutant!(SealSkipsDirectory) {
             self.batch.merge_cf(self.engine.directory_cf(), &self.group, &value);
         }
         self.key = value;

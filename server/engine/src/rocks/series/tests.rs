@@ -98,9 +98,9 @@ fn a_seal_encodes_finished_blocks_and_carries_the_current_one() {
     engine.flush().unwrap();
     let before = engine.entries().unwrap();
     assert!(engine.needs_sealing(Duration::ZERO) && engine.seal_head(Duration::ZERO).unwrap());
-    assert_eq!(records(&engine), (1_000, 1_000));
+    assert_eq!(records(&engine), (1_000, 1_000), "carried and sealed records");
     assert!(!engine.needs_sealing(Duration::ZERO));
-    assert_eq!(engine.entries().unwrap(), before);
+    assert!(engine.entries().unwrap() == before, "the seal changed the entries");
 }
 
 /// INV-68, INV-69: a crash after any prefix of a seal loses nothing, and a sweep in between is not undone.
@@ -134,8 +134,8 @@ fn an_interrupted_seal_loses_and_revives_nothing() {
         }
         drop(engine);
         engine = open(dir.path());
+        assert_eq!(visible(&engine, 0).len(), 31, "cells after the crash");
         assert_eq!(engine.needs_sealing(Duration::ZERO), !is_flushed);
-        assert_eq!(visible(&engine, 0).len(), 31);
         engine.seal_all().unwrap();
         assert_eq!(records(&engine), (0, 3));
         assert_eq!((visible(&engine, 0).len(), engine.entries().unwrap().len()), (31, 31));
