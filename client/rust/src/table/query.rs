@@ -73,6 +73,7 @@ impl<R: QueryRequest> Query<R> {
     pub(super) async fn next(&mut self) -> Result<Option<R::Message>> {
         std::mem::replace(&mut self.valid, Ok(()))?;
         let (mut failures, mut deadline, mut stale) = (0, None, None);
+        let mut previous = None;
         while !self.complete {
             let failure = match self.attempt(&mut stale, deadline).await {
                 Ok(message) => return Ok(Some(message)),
@@ -84,8 +85,12 @@ impl<R: QueryRequest> Query<R> {
             let decision = decide_retry(Idempotency::ReadOnly, &failure, &mut RejectedView::default(), None);
             let pause = backoff_after(failures, &shared.options.retry, failure.error.retry_after(), jitter());
             if decision != RetryDecision::Retry || Instant::now() + pause >= deadline {
-                return Err(failure.error.with_attempts(failures));
+                // An attempt that the deadline has cut short does not say why the query was retried.
+                let is_cut_short = failure.error.reason() == Reason::RpcTimeout && Instant::now() >= deadline;
+                let error = previous.filter(|_| is_cut_short).unwrap_or(failure.error);
+                return Err(error.with_attempts(failures));
             }
+            previous = Some(failure.error);
             tokio::time::sleep(pause).await;
         }
         Ok(None)

@@ -7,6 +7,7 @@
 mod cluster;
 mod ownership;
 mod security;
+mod transport;
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -18,7 +19,7 @@ use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::schema::WriteKind;
 use tidemark_base::{FamilyId, MutationRef, PackedBatch, RowRange, RowRef};
 use tidemark_client::{ClientOptions, ClientOptionsBuilder, Reason};
-use tidemark_proto::v1;
+use tidemark_proto::{Dialer, v1};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -193,23 +194,23 @@ impl FakeRegion {
             tokio::net::TcpListener::from_std(listener).unwrap()
         };
         self.addresses[at] = listener.local_addr().unwrap();
-        let node = Node {
+        let node = self.node(at);
+        let serving = node.clone().serve(node.accept(TcpIncoming::from(listener)));
+        let accepting = runtime.spawn(serving);
+        self.nodes[at] = Some((runtime, accepting));
+    }
+
+    fn node(&self, at: usize) -> Node {
+        Node {
             at,
             state: self.state.clone(),
             gate: self.gate.subscribe(),
-        };
-        let accepting = runtime.spawn(async move {
-            let served = tonic::transport::Server::builder()
-                .layer(tonic::service::InterceptorLayer::new(node.clone()))
-                .add_service(v1::data_server::DataServer::new(node.clone()).max_decoding_message_size(24 << 20))
-                .add_service(v1::tables_server::TablesServer::new(node.clone()))
-                .add_service(v1::replication_server::ReplicationServer::new(node.clone()))
-                .add_service(v1::cluster_server::ClusterServer::new(node.clone()))
-                .serve_with_incoming(node.accept(TcpIncoming::from(listener)))
-                .await;
-            served.unwrap();
-        });
-        self.nodes[at] = Some((runtime, accepting));
+        }
+    }
+
+    /// Connects to the first node without a socket or another thread, so that a test can pause time.
+    pub fn in_memory(&self) -> Dialer {
+        Dialer::through(Arc::new(self.node(0)))
     }
 
     /// Simulates dropping and recreating the table: new tablet IDs, new family IDs and no rows.
