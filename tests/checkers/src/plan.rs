@@ -1,8 +1,9 @@
 //! The expectations for a run: minimum work, required coverage, time bounds and allowed errors.
 
-use crate::history::Nanos;
+use crate::history::{Family, Nanos};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// A second, in the run's clock.
 pub const SECOND: Nanos = 1_000_000_000;
@@ -26,6 +27,9 @@ pub struct Plan {
     /// The furthest that the run sets a clock ahead. A node that cannot reach both other nodes may assign commit
     /// timestamps from such a clock, and peers accept them only once that time has come (R8).
     pub clock_ahead: Nanos,
+    /// Bounds on every server's wall clock minus the history's time, in microseconds. Without them, a TTL excuses any
+    /// cell that a read lacks.
+    pub wall_clock_micros: Option<RangeInclusive<i64>>,
     /// Minimum number of acknowledged writes.
     pub writes_min: u64,
     /// Minimum number of successful reads.
@@ -94,6 +98,30 @@ impl AllowedError {
     }
 }
 
+impl Plan {
+    /// Whether some server may regard the cell at `timestamp` as expired by the time `at`.
+    pub(crate) fn may_have_expired(&self, family: &Family, timestamp: i64, at: Nanos) -> bool {
+        match self.expired_through(family, at) {
+            Some(through) => timestamp <= *through.end(),
+            None => family.may_expire(),
+        }
+    }
+
+    /// Whether every server regards the cell at `timestamp` as expired from the time `at` on.
+    pub(crate) fn has_expired(&self, family: &Family, timestamp: i64, at: Nanos) -> bool {
+        self.expired_through(family, at)
+            .is_some_and(|through| timestamp <= *through.start())
+    }
+
+    /// Bounds on the newest expired timestamp, if the clocks are known and the TTL never changes.
+    fn expired_through(&self, family: &Family, at: Nanos) -> Option<RangeInclusive<i64>> {
+        let is_constant = !family.had_ttl && family.ttl_micros_min.is_none();
+        let shift = (at / 1_000) as i64 - family.ttl_micros.filter(|_| is_constant)?;
+        let clock = self.wall_clock_micros.as_ref()?;
+        Some(clock.start() + shift..=clock.end() + shift)
+    }
+}
+
 impl Default for Plan {
     fn default() -> Plan {
         Plan {
@@ -101,6 +129,7 @@ impl Default for Plan {
             clock_calm_until: None,
             clock_margin_calm: 2_000_000,
             clock_ahead: 0,
+            wall_clock_micros: None,
             writes_min: 1,
             reads_min: 1,
             success_percent_min: 10,

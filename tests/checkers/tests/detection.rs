@@ -805,3 +805,24 @@ fn a_malformed_history_fails() {
     let history = History::read(&b"{\"record\":\"run\"\n"[..]);
     assert!(!check(&history, &[], &[], &Plan::default()).passed());
 }
+
+#[test]
+fn with_known_clocks_a_ttl_hides_a_cell_neither_early_nor_late() {
+    // The cell expires at 150 ms, give or take 10.
+    let read_at = |ms: u64, shown: &[(&str, i64, &str)]| {
+        let mut parts = parts();
+        parts.run.tables[0].families[0].ttl_micros = Some(150_000);
+        parts.plan.wall_clock_micros = Some(-10_000..=10_000);
+        parts.operations = vec![
+            put(1, "east", "t", "r", &["a"], (1, 2)),
+            read(2, "east", "t", "r", shown, (ms, ms + 1)),
+        ];
+        parts.finals.clear();
+        !verify(parts).findings.iter().any(|f| f.property == "O6 acknowledged")
+    };
+    assert_eq!([130, 150, 170].map(|ms| read_at(ms, &[])), [false, true, true]);
+    assert_eq!(
+        [130, 150, 170].map(|ms| read_at(ms, &[("a", 1, "op1")])),
+        [true, true, false]
+    );
+}

@@ -5,7 +5,7 @@
 //! a read in region r      reflects every write that r acknowledged before the read was called
 //! a final state           reflects every write that any region acknowledged
 //! ```
-//! Conversely, every visible value must come from a write that was not certainly overwritten.
+//! Conversely, every visible value must come from a write that was not certainly overwritten or expired.
 
 use crate::history::{Family, FinalState, Octets, Outcome, SeenRow};
 use crate::writes::{Anomaly, Coordinate, RowRead, RowWrites, Write};
@@ -18,6 +18,7 @@ const PROPERTY: &str = "O6 acknowledged";
 pub fn check(evidence: &Evidence<'_>, report: &mut Report) {
     for read in evidence.history.row_reads(&evidence.writes) {
         check_read(evidence, &read, report);
+        check_expiry(evidence, &read, report);
     }
     for state in evidence.finals {
         check_final(evidence, state, report);
@@ -39,6 +40,27 @@ fn check_read(evidence: &Evidence<'_>, read: &RowRead<'_>, report: &mut Report) 
             format!("operation {} in {here}: {what}", read.operation.id),
             operations(&anomaly).into_iter().chain([read.operation.id]),
         );
+    }
+}
+
+fn check_expiry(evidence: &Evidence<'_>, read: &RowRead<'_>, report: &mut Report) {
+    let operation = read.operation;
+    let Some(row) = evidence.writes.row(&operation.table, read.row) else {
+        return;
+    };
+    for at in row.coordinates().filter(|at| read.selects(at)) {
+        let family = evidence.history.family(&operation.table, at.0);
+        if !family.is_some_and(|family| evidence.plan.has_expired(family, at.2, operation.call)) {
+            continue;
+        }
+        report.count("expired cells looked for", 1);
+        if read.shows(at).is_some() {
+            let what = format!(
+                "operation {} shows the expired cell {:?} {at:?}",
+                operation.id, read.row
+            );
+            report.add_finding(PROPERTY, what, [operation.id]);
+        }
     }
 }
 
@@ -64,8 +86,7 @@ pub(crate) fn read_anomalies<'a>(
         .filter(|at| read.selects(at) && read.shows(at).is_none())
     {
         let family = evidence.history.family(&read.operation.table, at.0);
-        // Expiry depends on the server's clock, which the history does not record.
-        let expires = family.is_some_and(Family::may_expire);
+        let expires = family.is_some_and(|family| evidence.plan.may_have_expired(family, at.2, read.operation.end()));
         if expires || beyond_limit(row, family, at) {
             continue;
         }

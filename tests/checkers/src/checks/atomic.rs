@@ -77,9 +77,10 @@ fn torn_put<'a>(
         .map_or(&[][..], |table| &table.families);
     let returned = read.operation.end();
     let hidden = |at: &Coordinate<'_>| {
+        let may_have_expired = |family| evidence.plan.may_have_expired(family, at.2, returned);
         let limited = families
             .iter()
-            .any(|f| f.name == at.0 && (f.may_expire() || f.strictest_limit().is_some()));
+            .any(|f| f.name == at.0 && (may_have_expired(f) || f.strictest_limit().is_some()));
         // An increment with an unknown outcome may have written any timestamp of its column.
         let unseen = |w: &Write<'_>| {
             w.unseen
