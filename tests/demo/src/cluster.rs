@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidemark_client::{
-    Client, ClientOptions, ColumnTypes, Family, LinkOptions, LinkStatus, Peer, Permission, Table, TableSpec, ValueType,
-    Verification, VerifyPage,
+    Client, ClientOptions, ColumnTypes, Family, Layout, LinkOptions, LinkStatus, Peer, Permission, Table, TableSpec,
+    ValueType, Verification, VerifyPage,
 };
 use tidemark_harness::{NodeProcess, World, WorldOptions};
 
@@ -91,6 +91,7 @@ impl DemoCluster {
                 TABLE,
                 [Family {
                     types,
+                    layout: Some(Layout::Series { block: None }),
                     ..Family::new(FAMILY)
                 }],
             )

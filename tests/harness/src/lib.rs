@@ -12,6 +12,7 @@
 //! |---|---|
 //! | [`world`] | Starts, stops and restarts regions |
 //! | [`node`] | One server process with its configuration and log |
+//! | [`schema`] | The families of a test table |
 //! | [`certs`] | The certificates of secure regions |
 //! | [`lan`] | Hosts with their own network, names and system directories |
 //! | [`fake_clock`] | Offsets the wall clock of server processes |
@@ -27,6 +28,7 @@ pub mod lan;
 pub mod node;
 pub mod oracle;
 pub mod ready;
+pub mod schema;
 mod skip;
 pub mod world;
 

@@ -1,47 +1,31 @@
 //! The test fixture: running regions with one client each, and helpers that wait for replication and leadership.
 
 use crate::command::Tidemark;
+use crate::expiring;
 use anyhow::{Context, Result, ensure};
 use std::future::Future;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Digest, Family, LinkStatus, Peer, Table, TableSpec, now_micros};
+use tidemark_client::{Client, ClientOptions, Digest, LinkStatus, Peer, Table, TableSpec, now_micros};
 use tidemark_harness::ready::wait_for;
-use tidemark_harness::{World, WorldOptions};
+use tidemark_harness::{World, WorldOptions, schema};
 
-/// The family that tests write to.
-pub const FAMILY: &str = "m";
+pub use tidemark_harness::schema::FAMILY;
+
 /// The table that tests write to.
 pub const TABLE: &str = "telemetry";
 /// Deadline for anything that must happen eventually. It detects hangs and must not assert speed.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Deadline for a whole test, excluding the wait for other tests.
+/// Deadline for a whole test.
 const TEST_TIMEOUT: Duration = Duration::from_secs(900);
-
-static TEST_LOCK: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
 
 /// Whether `./x soak` runs the tests. They then run at full size, one at a time, and check time limits.
 pub fn is_soak() -> bool {
     std::env::var_os("TIDEMARK_TEST_SOAK").is_some()
 }
 
-/// Runs a test while no other test is running, because each starts several servers. Panics if it fails or hangs.
-pub async fn run_serially(test: impl Future<Output = Result<()>>) {
-    let _guard = TEST_LOCK.write().await;
-    run(test).await;
-}
-
-/// Like [`run_serially`], but beside other such tests. For tests that mostly wait and whose regions have one node, so
-/// that load cannot cause elections.
-pub async fn run_concurrently(test: impl Future<Output = Result<()>>) {
-    if is_soak() {
-        return run_serially(test).await;
-    }
-    let _guard = TEST_LOCK.read().await;
-    run(test).await;
-}
-
-async fn run(test: impl Future<Output = Result<()>>) {
+/// Runs a test, and panics if it fails or hangs.
+pub async fn run_test(test: impl Future<Output = Result<()>>) {
     // This may rebuild the server, which must not count towards the deadline.
     if let Err(error) = tidemark_harness::world::binary("tidemarkd") {
         panic!("{error:#}");
@@ -105,13 +89,20 @@ impl TestCluster {
         self.clients[region].table(TABLE)
     }
 
-    /// Creates the test table in the first region, pre-split at `splits`.
+    /// Creates the test table in the first region, pre-split at `splits`. It has the README's schema, and each tablet
+    /// has [`expiring`] readings.
     pub async fn create(&self, splits: &[&str]) -> Result<()> {
+        self.create_empty(splits).await?;
+        expiring::write(&self.table(0), splits).await
+    }
+
+    /// Like [`TestCluster::create`], for a test that needs a table without rows.
+    pub async fn create_empty(&self, splits: &[&str]) -> Result<()> {
         let spec = TableSpec {
             split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
             // Lets the client retry if a busy machine causes a timeout or an election.
             if_not_exists: true,
-            ..TableSpec::new(TABLE, [Family::new(FAMILY)])
+            ..TableSpec::new(TABLE, schema::families(expiring::TTL))
         };
         self.clients[0]
             .admin()
@@ -157,7 +148,7 @@ impl TestCluster {
             .enable_replication(TABLE, west)
             .await
             .context("replication enable")?;
-        Ok(())
+        self.wait_caught_up().await
     }
 
     /// The given region's status of its link to the peer.
@@ -179,7 +170,7 @@ impl TestCluster {
                 let link = self.link(region).await?;
                 // Check the lag, not the backlog: idle tablets keep appending closed timestamps to the feed.
                 ensure!(
-                    link.lag_ms == 0 && link.state == "STREAMING",
+                    link.lag_ms == 0 && link.state == "STREAMING" && link.sync.is_none(),
                     "{} {}: lag {} ms",
                     link.state,
                     link.cause,
@@ -192,7 +183,8 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits until both regions have the same cells and commit timestamps, and returns the digest.
+    /// Waits until both regions have the same cells and commit timestamps, and returns the digest of the cells
+    /// that the test has written.
     pub async fn wait_equal(&self) -> Result<Digest> {
         self.wait_caught_up().await?;
         wait_for("both regions to be equal", TIMEOUT, || async {
@@ -200,7 +192,9 @@ impl TestCluster {
             let east = self.table(0).digest(Vec::new(), now).await?;
             let west = self.table(1).digest(Vec::new(), now).await?;
             ensure!(east == west, "east {east:?}, west {west:?}");
-            Ok(Some(east))
+            Ok(Some(
+                self.table(0).digest(Vec::new(), Some(expiring::gone_micros())).await?,
+            ))
         })
         .await
     }

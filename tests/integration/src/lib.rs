@@ -1,11 +1,11 @@
 //! Support code for end-to-end tests with real servers, the client library and the CLI.
 //!
-//! The tests are one binary (`tests/all`), so that they link once. Most run one at a time, because each starts several
-//! servers.
+//! The tests are one binary (`tests/all`), so that they link once. `tests/nextest.toml` says how many run at a time.
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`cluster`] | Running regions with clients; serial test execution |
+//! | [`cluster`] | Running regions with clients |
+//! | [`expiring`] | Old readings that are sealed and expire during a test |
 //! | [`command`] | Runs the `tidemark` CLI |
 //! | [`load`] | Background writers that record acknowledgements |
 //! | [`nodes`] | Adds and removes nodes, and waits for the replicas to settle |
@@ -18,6 +18,7 @@
 
 pub mod cluster;
 pub mod command;
+pub mod expiring;
 pub mod history;
 pub mod load;
 pub mod mount;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidemark_client::{RowMutation, Table, Writer, WriterOptions, now_micros};
 use tidemark_harness::oracle::{Acknowledged, Coordinate};
+use tidemark_harness::schema::META;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -33,11 +34,9 @@ pub struct LoadResult {
     pub failed: Vec<String>,
 }
 
-const QUALIFIERS: [&str; 2] = ["a", "b"];
-
 impl Load {
     /// Starts `writers` writers. A row key consists of `prefix`, the writer's index and a counter. Each row has two
-    /// cells of about `value_bytes`.
+    /// cells of about `value_bytes`, a number and a metadata cell.
     pub fn start(table: &Table, prefix: &str, writers: usize, value_bytes: usize) -> Load {
         let (stop, _) = watch::channel(false);
         let progress = watch::Sender::new(Progress::default());
@@ -103,18 +102,30 @@ async fn write_rows(
         count += 1;
         let (row, timestamp) = (format!("{rows}{count:08}"), now_micros());
         let value = value_of(&row, value_bytes);
-        let mutation = QUALIFIERS.iter().fold(RowMutation::new(&row), |mutation, q| {
-            mutation.put(FAMILY, q, timestamp, &value)
-        });
+        let cells = [
+            (FAMILY, "a", value.clone()),
+            (FAMILY, "b", value),
+            (
+                FAMILY,
+                "temperature",
+                Bytes::copy_from_slice(&(count as f64).to_be_bytes()),
+            ),
+            (META, "firmware", Bytes::from_static(b"1.4")),
+        ];
+        let mutation = RowMutation::new(&row)
+            .put(FAMILY, "a", timestamp, &cells[0].2)
+            .put(FAMILY, "b", timestamp, &cells[1].2)
+            .put(FAMILY, "temperature", timestamp, count as f64)
+            .put(META, "firmware", timestamp, "1.4");
         let outcome = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
         };
         match outcome {
             Ok(_) => {
-                for q in QUALIFIERS {
+                for (family, q, value) in cells {
                     let (row, q) = (Bytes::from(row.clone()), Bytes::from_static(q.as_bytes()));
-                    result.acknowledged.record(row, FAMILY, q, timestamp, value.clone());
+                    result.acknowledged.record(row, family, q, timestamp, value);
                 }
                 progress.send_modify(|done| done.acknowledged += 1);
             }

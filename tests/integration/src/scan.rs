@@ -1,4 +1,4 @@
-//! Collects the cells of a scan for comparison.
+//! Collects the cells of a scan for comparison, without the [`crate::expiring`] readings.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -18,6 +18,9 @@ pub async fn cells_matching(table: &Table, request: ScanRequest) -> Result<Vec<(
     let mut rows = std::pin::pin!(table.scan(request));
     while let Some(row) = rows.next().await {
         let row = row?;
+        if crate::expiring::is_row(&row.key) {
+            continue;
+        }
         let cells = row.cells.into_iter();
         out.extend(cells.map(|c| {
             (

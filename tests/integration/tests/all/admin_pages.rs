@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tidemark_client::{Family, Permission, RowMutation, TableSpec, ValueType};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{TlsFiles, WorldOptions, https_get};
-use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_test};
 
 const MONITOR_PAGES: [&str; 6] = [
     "/metrics",
@@ -95,7 +95,7 @@ async fn check_cells(reader: Visitor<'_>) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_need_credentials_and_the_matching_grant() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::start(WorldOptions::one(1).secure()).await?;
         create_table(&cluster).await?;
         let (admin, certs) = (cluster.clients[0].admin(), cluster.world.certs()?);

@@ -13,8 +13,9 @@ use tidemark_client::{
 };
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
+use tidemark_integration::expiring::{TTL, fixed_timestamp};
 
 const DEVICES: u32 = 300;
 const HOUR: i64 = 3_600_000_000;
@@ -160,7 +161,7 @@ async fn change_everything(cluster: &TestCluster, start: i64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluster() {
-    run_serially(async {
+    run_test(async {
         let (mut source, target) = (TestCluster::one(3, "").await?, TestCluster::one(1, "").await?);
         create_table(&source).await?;
         let (table, cli, location) = (source.table(0), source.cli(0)?, Location(tempfile::tempdir()?));
@@ -265,14 +266,14 @@ async fn interrupt_and_prune(location: &Location, source: &TestCluster) -> Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
-        cluster.create(&[]).await?;
+        cluster.create_empty(&[]).await?;
         let (east, west, cli) = (cluster.table(0), cluster.table(1), cluster.cli(0)?);
         let (west_admin, location) = (cluster.clients[1].admin(), Location(tempfile::tempdir()?));
-        let put = |row: &str| RowMutation::new(row).put(FAMILY, "v", 1, row);
+        let put = |row: &str| RowMutation::new(row).put(FAMILY, "v", fixed_timestamp(), row);
         west_admin
-            .create_table(TableSpec::new(TABLE, [Family::new(FAMILY)]))
+            .create_table(TableSpec::new(TABLE, tidemark_harness::schema::families(TTL)))
             .await?;
         west.mutate_row(put("copied")).await?;
         east.mutate_rows(&[put("deleted"), put("kept")]).await?;
@@ -300,15 +301,15 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.add_peers().await?;
-        cluster.create(&[]).await?;
+        cluster.create_empty(&[]).await?;
         for row in 0..64 {
             let value: Vec<u8> = (0..8 << 10)
                 .flat_map(|_| rand::random::<u128>().to_le_bytes())
                 .collect();
-            let put = RowMutation::new(format!("r{row:02}")).put(FAMILY, "v", 1, value);
+            let put = RowMutation::new(format!("r{row:02}")).put(FAMILY, "v", fixed_timestamp(), value);
             cluster.table(0).mutate_row(put).await?;
         }
         let (east, west, location) = (cluster.cli(0)?, cluster.cli(1)?, Location(tempfile::tempdir()?));
@@ -342,7 +343,7 @@ async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_counts_the_cells_that_have_expired_and_can_keep_them() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         create_table(&cluster).await?;
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));

@@ -3,13 +3,13 @@
 use anyhow::{Context, ensure};
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
 use tidemark_client::{ErrorKind, Filter, RowMutation, ScanRequest, now_micros};
-use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cli_explains_invalid_input() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
@@ -70,7 +70,7 @@ async fn the_cli_explains_invalid_input() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_commands_do_not_fail_over() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         let reachable = cluster.world.regions[0].addresses().join(",");
@@ -96,7 +96,7 @@ async fn admin_commands_do_not_fail_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_export_preserves_the_existing_file() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let dir = tempfile::tempdir()?;
@@ -118,7 +118,7 @@ async fn a_failed_export_preserves_the_existing_file() {
         );
         // A wide export takes its columns from the selected rows, not from the table's first rows.
         for (row, qualifier) in [("a", "x"), ("b", "y")] {
-            cluster.table(0).put(row, FAMILY, qualifier, now_micros(), "1").await?;
+            cluster.table(0).put(row, FAMILY, qualifier, now_micros(), 1.0).await?;
         }
         let wide = [
             "export",
@@ -144,21 +144,21 @@ async fn a_failed_export_preserves_the_existing_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_are_enforced_at_the_boundary() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         let table = cluster.table(0);
-        let put = |row: &str, qualifier: &str| RowMutation::new(row).put(FAMILY, qualifier, now_micros(), "v");
-        table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX), "q")).await?;
+        let put = |row: &str, qualifier: &str| RowMutation::new(row).put(FAMILY, qualifier, now_micros(), 1.0);
+        table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX), "x")).await?;
         table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX))).await?;
         let day = 24 * 3600 * 1_000_000;
         table
-            .put("r", FAMILY, "future", now_micros() + day - 60_000_000, "v")
+            .put("r", FAMILY, "q", now_micros() + day - 60_000_000, "v")
             .await?;
         let rejected = [
-            table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX + 1), "q")).await,
+            table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX + 1), "x")).await,
             table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX + 1))).await,
-            table.mutate_row(put("", "q")).await,
+            table.mutate_row(put("", "x")).await,
             table.mutate_row(RowMutation::new("r").put("none", "q", 1, "v")).await,
             table
                 .mutate_row(RowMutation::new("r").put(FAMILY, "q", now_micros() + day + 60_000_000, "v"))

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tidemark_client::ScanRequest;
-use tidemark_integration::cluster::{TestCluster, run_serially};
+use tidemark_integration::cluster::{TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 
 const FLEET: [&str; 6] = ["--devices", "20", "--points", "400", "--metrics", "3"];
@@ -23,7 +23,7 @@ fn ran_schedule(report: &Value, scheduled: u64) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingested_data_is_read_back_completely() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let pid = cluster.world.regions[0].nodes[0]
@@ -72,7 +72,7 @@ async fn ingested_data_is_read_back_completely() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_ycsb_mix_reports_its_operations() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         for mix in ["a", "b", "c", "d", "e", "f"] {
@@ -100,7 +100,7 @@ async fn every_ycsb_mix_reports_its_operations() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lag_is_measured_between_two_regions() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let west = cluster.world.regions[1].addresses().join(",");
@@ -130,7 +130,7 @@ async fn lag_is_measured_between_two_regions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fleet_with_late_points_is_verified_in_both_regions() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let west = cluster.world.regions[1].addresses().join(",");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tidemark_client::{Client, ClientOptions, Peer, Permission, Reason, RetryPolicy, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{Certs, NodeProcess, NodeSpec, WorldOptions};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_tls::{Authority, Certificate};
 
 const RELOADED: &str = "reloaded the TLS files";
@@ -68,7 +68,7 @@ async fn rotate_ca(cluster: &TestCluster, written: &AtomicU64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_and_the_ca_rotate_under_replicated_writes() {
-    run_serially(async {
+    run_test(async {
         let mut options = WorldOptions::two(3).secure();
         options.regions[1].nodes = 1;
         let cluster = TestCluster::start(options).await?;
@@ -116,7 +116,7 @@ async fn certificates_and_the_ca_rotate_under_replicated_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_the_wrong_certificate_cannot_join_or_pass_for_a_peer() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::start(WorldOptions::one(1).secure()).await?;
         let (root, ca) = (
             cluster.world.root().to_owned(),
@@ -168,7 +168,7 @@ async fn a_node_with_the_wrong_certificate_cannot_join_or_pass_for_a_peer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plaintext_region_moves_to_tls_and_then_grows() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         cluster.table(0).put("a-row", FAMILY, "q", now_micros(), "v").await?;

@@ -7,12 +7,13 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::{Duration, Instant};
 use tidemark_client::{RowMutation, Table, TimestampRange};
-use tidemark_integration::cluster::{FAMILY, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TestCluster, run_test};
+use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_integration::history::{Effect, History};
 use tidemark_integration::scan;
 
 const ROWS: u32 = 6;
-const QUALIFIERS: u32 = 3;
+const QUALIFIERS: [&str; 3] = ["a", "b", "q"];
 const TIMESTAMPS: i64 = 3;
 const WRITERS: u64 = 4;
 const WRITES: u32 = 150;
@@ -22,7 +23,7 @@ type Coordinate = (String, String, i64);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_overwrites_and_deletes_converge_to_the_right_winners() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(3).await?;
         cluster.replicate(&["c-2", "c-4"]).await?;
         let writers = (0..2 * WRITERS).map(|n| {
@@ -61,9 +62,9 @@ async fn concurrent_overwrites_and_deletes_converge_to_the_right_winners() {
 fn all_coordinates() -> impl Iterator<Item = Coordinate> {
     let rows = (0..ROWS).map(|n| format!("c-{n}"));
     rows.flat_map(|row| {
-        (0..QUALIFIERS).flat_map(move |q| {
+        QUALIFIERS.into_iter().flat_map(move |q| {
             let row = row.clone();
-            (1..=TIMESTAMPS).map(move |timestamp| (row.clone(), format!("q{q}"), timestamp))
+            (1..=TIMESTAMPS).map(move |timestamp| (row.clone(), q.to_owned(), fixed_timestamp() + timestamp))
         })
     })
 }
@@ -91,8 +92,8 @@ async fn write(table: Table, writer: u64) -> Result<History<Coordinate>> {
 /// Generates a mutation and its effect on every coordinate that it touches.
 fn random_mutation(rng: &mut ChaCha8Rng, value: &str) -> (RowMutation, Vec<(Coordinate, Effect)>) {
     let row = format!("c-{}", rng.random_range(0..ROWS));
-    let qualifier = format!("q{}", rng.random_range(0..QUALIFIERS));
-    let timestamp = rng.random_range(1..=TIMESTAMPS);
+    let qualifier = QUALIFIERS[rng.random_range(0..QUALIFIERS.len())].to_owned();
+    let timestamp = fixed_timestamp() + rng.random_range(1..=TIMESTAMPS);
     let put = Effect::Put(Bytes::from(value.to_owned()));
     let own: Coordinate = (row.clone(), qualifier.clone(), timestamp);
     let in_row = |of: &dyn Fn(&Coordinate) -> bool| {

@@ -8,7 +8,7 @@ use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, World, WorldOptions};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
@@ -45,7 +45,7 @@ fn ensure_rejects(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_belongs_to_one_process_and_one_cluster() {
-    run_serially(async {
+    run_test(async {
         let mut world = World::start(WorldOptions::one(1)).await?;
         let scratch = world.root().join("scratch");
         let with_other_ip = |config: String, owner: &NodeProcess| {
@@ -74,7 +74,7 @@ async fn a_directory_belongs_to_one_process_and_one_cluster() {
 /// INV-60. One region meets three kinds of damage in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_replicas_heal_and_no_scan_fails() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, SMALL).await?;
         let written = fill(&cluster).await?;
         cluster.wait_preferred_leaders().await?;
@@ -108,7 +108,7 @@ async fn damaged_replicas_heal_and_no_scan_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_damaged_replica_is_reported_and_recovers_with_its_file() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, SMALL).await?;
         let written = fill(&cluster).await?;
         let mut flipped = None;

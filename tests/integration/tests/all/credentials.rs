@@ -8,7 +8,7 @@ use std::fs;
 use tidemark_client::{Permission, now_micros};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 fn sign(key: &rcgen::KeyPair) -> Result<String> {
     let claims =
@@ -19,7 +19,7 @@ fn sign(key: &rcgen::KeyPair) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
-    run_concurrently(async {
+    run_test(async {
         let dir = tempfile::tempdir()?;
         let path = |name: &str| dir.path().join(name).display().to_string();
         let generate = || rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256);
@@ -55,7 +55,8 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
         cli.ok(&with("job", &["put", TABLE, "row", "m:q=reading"])).await?;
         ensure!(cli.ok(&with("old", &get)).await?.contains("reading"));
         ensure!(cli.ok(&with("old", &["scan", TABLE])).await?.contains("reading"));
-        cli.ok(&with("old", &["export", TABLE, "--to", &export])).await?;
+        cli.ok(&with("old", &["export", TABLE, "--prefix", "row", "--to", &export]))
+            .await?;
         cli.ok(&with("job", &["import", &export, "--table", TABLE])).await?;
         let denied = cli.run(&with("job", &get)).await?;
         ensure!(denied.stderr.contains("access grant read --to token:job"), "{denied:?}");
@@ -94,7 +95,7 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_peer_changes_in_the_policy_is_audited() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::start(WorldOptions::two(1).secure()).await?;
         for (client, peer) in cluster.clients.iter().zip(["region:west", "region:east"]) {
             client

@@ -3,13 +3,13 @@
 use anyhow::{Context, ensure};
 use std::process::Stdio;
 use tidemark_harness::world::binary;
-use tidemark_integration::cluster::run_serially;
+use tidemark_integration::cluster::run_test;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_loses_a_leader_a_quorum_and_a_region_and_no_write() {
     // This may build the demo, which must not count towards the test's deadline.
     let demo = binary("tidemark-demo").unwrap();
-    run_serially(async {
+    run_test(async {
         let dir = tempfile::tempdir()?;
         let json = dir.path().join("report.json");
         let run = tokio::process::Command::new(demo)

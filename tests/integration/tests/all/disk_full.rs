@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidemark_client::{Client, ClientOptions, ErrorKind, RetryPolicy, ScanRequest, Table, now_micros};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::mount::SmallDisk;
 use tidemark_integration::scan;
@@ -18,7 +18,7 @@ pub(crate) const SETTINGS: &str = "[storage]\ndisk_reserve = \"48MiB\"\nlog_segm
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_reserve_blocks_only_writes() {
-    run_serially(async {
+    run_test(async {
         let dir = tempfile::tempdir()?;
         let Some(disk) = mount_or_skip("disk_full::the_disk_reserve_blocks_only_writes", dir.path(), 192)? else {
             return Ok(());
@@ -59,7 +59,7 @@ const NO_RESERVE: &str = "[storage]\ndisk_reserve = \"1MiB\"\nlog_segment = \"1M
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enospc_under_load_loses_nothing() {
-    run_serially(async {
+    run_test(async {
         let dir = tempfile::tempdir()?;
         let Some(disk) = mount_or_skip("disk_full::enospc_under_load_loses_nothing", dir.path(), 256)? else {
             return Ok(());
@@ -106,7 +106,7 @@ async fn enospc_under_load_loses_nothing() {
 /// committed. Apply stalls and new writes are rejected at admission. Both resume when space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apply_resumes_after_enospc() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, NO_RESERVE).await?;
         let node = &cluster.world.regions[0].nodes[0];
         let (pid, tablets) = (node.pid(), node.data_dir().join("tablets"));

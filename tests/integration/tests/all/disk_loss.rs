@@ -5,14 +5,14 @@ use anyhow::{Context, Result, ensure};
 use std::process::Command;
 use tidemark_client::now_micros;
 use tidemark_harness::ready::{http_get, wait_for};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::nodes::{ensure_excluded, ensure_exits};
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["k1-", "k2-"]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 300);
@@ -41,7 +41,7 @@ async fn a_node_with_an_empty_disk_cannot_reuse_its_id() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_log_or_catalog_says_how_to_rejoin() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&[]).await?;
         let node = cluster.world.regions[0].node(2)?;
@@ -97,7 +97,7 @@ async fn a_node_with_a_damaged_log_or_catalog_says_how_to_rejoin() {
 /// Simulates a volume rollback, or a power loss on a disk that ignores fsync.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_log_tail_is_reported_and_repaired() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["k1-", "k2-"]).await?;
         let node = cluster.world.regions[0].node(2)?;
@@ -167,7 +167,7 @@ async fn ensure_healthy(cluster: &mut TestCluster, nodes: &[u64]) -> Result<()> 
         .await?;
     }
     for row in ["a", "k1-x", "k2-x"] {
-        cluster.table(0).put(row, FAMILY, "healthy", now_micros(), "v").await?;
+        cluster.table(0).put(row, FAMILY, "q", now_micros(), "v").await?;
     }
     Ok(())
 }

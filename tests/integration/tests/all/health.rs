@@ -3,14 +3,14 @@
 use anyhow::{Result, ensure};
 use tidemark_client::now_micros;
 use tidemark_harness::ready::{http_get, wait_for};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 
 const WAIT: [&str; 4] = ["cluster", "health", "--wait", "100s"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_reports_a_lost_quorum_of_idle_groups() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&[]).await?;
         cluster.cli(0)?.ok(&WAIT).await?;
@@ -51,9 +51,9 @@ async fn health_reports_a_lost_quorum_of_idle_groups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_of_three_nodes_exports_its_data_after_a_restart() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
-        cluster.create(&["h", "q"]).await?;
+        cluster.create_empty(&["h", "q"]).await?;
         for row in ["a", "b", "i", "r", "z"] {
             cluster.table(0).put(row, FAMILY, "q", now_micros(), "7").await?;
         }

@@ -5,12 +5,12 @@ use tidemark_client::{Client, ClientOptions, Family, TableSpec, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, NodeSpec};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::nodes::ensure_excluded;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_registers_forwards_and_receives_tablets() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, "").await?;
         cluster.create(&["m"]).await?;
         cluster
@@ -56,7 +56,7 @@ async fn a_new_node_registers_forwards_and_receives_tablets() {
 /// catalog.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_seeds_join_the_existing_catalog() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         cluster
@@ -94,7 +94,7 @@ async fn new_seeds_join_the_existing_catalog() {
 /// Its settings name no other node, so only their pings can tell it that its region exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_seed_that_lost_its_disk_does_not_start_a_second_region() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, "").await?;
         cluster.join_node('b').await?;
         let seed = cluster.world.regions[0].node(1)?;

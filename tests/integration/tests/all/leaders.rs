@@ -4,13 +4,13 @@ use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 use tidemark_base::GroupId;
 use tidemark_harness::ready::http_get;
-use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_loses_nothing_acknowledged() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["k1-"]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 200);
@@ -31,7 +31,7 @@ async fn a_killed_leader_loses_nothing_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_graceful_stop_transfers_leadership() {
-    run_serially(async {
+    run_test(async {
         // Long timeouts keep a busy machine from causing elections of its own.
         let slow = "[consensus]\nelection_timeout_min = \"10s\"\nelection_timeout_max = \"12s\"\n";
         let mut cluster = TestCluster::one(3, slow).await?;
@@ -72,7 +72,7 @@ async fn a_graceful_stop_transfers_leadership() {
 /// commit timestamps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unresponsive_node_of_four_does_not_stop_writes() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(4, "").await?;
         cluster.create(&[]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 100);

@@ -6,12 +6,12 @@ use serde_json::Value;
 use tidemark_base::limits::FAMILIES_MAX;
 use tidemark_client::{ScanRequest, now_micros};
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 
 /// Adds family `extra` in east, and fills west's table with so many families that it cannot follow.
 async fn add_extra_in_east_only(east: &Tidemark, west: &Tidemark) -> Result<()> {
-    let spares = (1..FAMILIES_MAX).map(|n| format!("--add-family=spare{n}"));
+    let spares = (1..FAMILIES_MAX - 1).map(|n| format!("--add-family=spare{n}"));
     let fill: Vec<String> = ["table", "alter", TABLE]
         .map(String::from)
         .into_iter()
@@ -30,7 +30,7 @@ async fn make_room_in_west(west: &Tidemark) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         let east = Tidemark::new(&cluster.world.regions[0].addresses())?;
@@ -88,7 +88,7 @@ async fn wait_complete(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_lists_and_discards_quarantined_rows() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         let east = Tidemark::new(&cluster.world.regions[0].addresses())?;

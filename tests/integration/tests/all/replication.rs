@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidemark_client::{LinkStatus, RowMutation, ScanRequest, Table, WriterOptions, now_micros};
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_mutation_crosses_each_link_once() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(3).await?;
         cluster.replicate(&["r-00500"]).await?;
         cluster.wait_preferred_leaders().await?;
@@ -72,7 +72,7 @@ const CELLS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_mutation_is_applied_atomically() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&["w-3"]).await?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -115,12 +115,7 @@ async fn write_whole_rows(table: Table, stop: Arc<AtomicBool>) -> Result<u64> {
         for row in 0..6 {
             timestamp += 1;
             let mutation = (0..CELLS).fold(RowMutation::new(format!("w-{row}")), |m, cell| {
-                m.put(
-                    FAMILY,
-                    format!("cell-{cell:02}"),
-                    timestamp,
-                    format!("{timestamp} {cell}"),
-                )
+                m.put(FAMILY, format!("cell-{cell:02}"), timestamp, timestamp as f64)
             });
             tickets.push(writer.write(mutation).await?);
         }
@@ -135,7 +130,7 @@ async fn write_whole_rows(table: Table, stop: Arc<AtomicBool>) -> Result<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_link_keeps_everything_and_resumes() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
@@ -175,7 +170,7 @@ async fn a_paused_link_keeps_everything_and_resumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_can_be_enabled_on_a_table_with_rows() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.add_peers().await?;
         cluster.create(&[]).await?;

@@ -3,13 +3,14 @@
 use anyhow::{Context, Result, ensure};
 use tidemark_client::{ScanRequest, now_micros};
 use tidemark_harness::ready::{http_get, wait_for};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
+use tidemark_integration::expiring::gone_micros;
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_killed_lose_nothing_acknowledged() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&["k1-", "k2-"]).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 300);
@@ -22,12 +23,12 @@ async fn all_nodes_killed_lose_nothing_acknowledged() {
         let result = load.end().await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
         // Repeat without writes in flight.
-        let before = cluster.table(0).digest(Vec::new(), Some(now_micros())).await?;
+        let before = cluster.table(0).digest(Vec::new(), Some(gone_micros())).await?;
         let east = &mut cluster.world.regions[0];
         east.kill_all()?;
         east.start_all()?;
         east.wait_ready(TIMEOUT).await?;
-        let after = cluster.table(0).digest(Vec::new(), Some(now_micros())).await?;
+        let after = cluster.table(0).digest(Vec::new(), Some(gone_micros())).await?;
         ensure!(before == after, "a restart changed the digest: {before:?}, {after:?}");
         Ok(())
     })
@@ -39,7 +40,7 @@ const SMALL: &str = "[storage]\nlog_segment = \"1MiB\"\nmemtables = \"8MiB\"\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, &format!("{SMALL}[consensus]\nlog_retention = 0\n")).await?;
         cluster.create(&[]).await?;
         cluster
@@ -90,7 +91,7 @@ async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
 /// The node misses far more than the tail that is always kept, and the leader that saw it leave is restarted meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_need_no_snapshot_and_log_no_error_nor_does_a_table_drop() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, SMALL).await?;
         cluster.create(&["l", "m"]).await?;
         let leader = cluster.leader_of(0, b"k").await?;
@@ -161,7 +162,7 @@ async fn wait_applied(cluster: &TestCluster, node: u64, index: u64) -> Result<()
 /// Otherwise the idle tablet would hold the shared memtable budget and force the busy tablet to flush repeatedly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_tablet_is_flushed_under_memtable_pressure() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, SMALL).await?;
         cluster.create(&["m"]).await?;
         let value = vec![7; 16 << 10];
@@ -194,7 +195,7 @@ async fn an_idle_tablet_is_flushed_under_memtable_pressure() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_graceful_stop_leaves_nothing_to_replay() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         for row in 0..100 {
@@ -215,7 +216,7 @@ async fn a_graceful_stop_leaves_nothing_to_replay() {
             durable >= applied,
             "durable index {durable} is below applied index {applied}"
         );
-        ensure!(cluster.table(0).count(ScanRequest::all()).await?.rows == 100);
+        ensure!(scan::cells(&cluster.table(0)).await?.len() == 100);
         Ok(())
     })
     .await;

@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use tidemark_client::{Family, NodeLiveness, TableSpec, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{NodeSpec, WorldOptions};
-use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::nodes::ensure_excluded;
 use tidemark_integration::scan;
@@ -18,7 +18,7 @@ const SLOW_ELECTIONS: &str = "[consensus]\nelection_timeout_min = \"1500ms\"\nel
 /// INV-57.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_grows_from_one_node_to_five_and_shrinks_to_three_others() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(1, SLOW_ELECTIONS).await?;
         cluster.create(&SPLITS).await?;
         let load = Load::start(&cluster.table(0), "k", 4, 100);
@@ -77,7 +77,7 @@ async fn a_region_grows_from_one_node_to_five_and_shrinks_to_three_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_node_is_replaced_without_an_operator() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "[cluster]\ndead_node_timeout = \"5s\"\nrebalance = false\n").await?;
         cluster.create(&SPLITS).await?;
         let spare = cluster.join_node('b').await?;
@@ -119,7 +119,7 @@ async fn a_dead_node_is_replaced_without_an_operator() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sleeping_node_and_a_peer_follow_the_replacement_of_all_seeds() {
-    run_serially(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions[0].nodes = 3;
         options.extra_config = format!("{SLOW_ELECTIONS}[cluster]\nrebalance = false\n");

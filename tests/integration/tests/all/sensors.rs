@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use tidemark_integration::cluster::{TestCluster, run_serially};
+use tidemark_integration::cluster::{TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 
 /// Number of files to generate.
@@ -12,7 +12,7 @@ const FILES: usize = 26;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sensor_files_survive_import_and_export() {
-    run_serially(async {
+    run_test(async {
         let scratch = tempfile::tempdir()?;
         let files = sensor_files(scratch.path())?;
         ensure!(!files.is_empty(), "TIDEMARK_TEST_SENSORS contains no *.csv file");

@@ -10,8 +10,8 @@ use tidemark_client::{
     AggregateRequest, Family, Filter, Layout, NumberForm, RowMutation, ScanRequest, Table, TableSpec, TimestampRange,
     WriterOptions, now_micros,
 };
-use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_harness::ready::{http_get, wait_for};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scan;
 
@@ -22,9 +22,28 @@ const POINTS: i64 = 300;
 /// Ten seconds, so that a device's points span several five-minute blocks.
 const PERIOD_MICROS: i64 = 10_000_000;
 
+/// The other tests rely on this: their table is sealed and expires while they run.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_test_table_drops_sealed_partitions_in_both_regions() {
+    run_test(async {
+        let cluster = TestCluster::two(1).await?;
+        cluster.replicate(&[]).await?;
+        for node in cluster.world.regions.iter().flat_map(|region| &region.nodes) {
+            wait_for("a partition to be dropped", TIMEOUT, || async {
+                let (_, page) = http_get(&node.spec().admin, "/status").await?;
+                let status: serde_json::Value = serde_json::from_str(&page)?;
+                Ok(status["marks"]["partition dropped"].as_u64().filter(|n| *n > 0))
+            })
+            .await?;
+        }
+        cluster.wait_equal().await.map(drop)
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_series_family_matches_a_cell_family() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::two(3).await?;
         cluster.add_peers().await?;
         create(&cluster).await?;

@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use tidemark_client::{Client, ClientOptions, Family, RowMutation, ScanRequest, TableSpec, now_micros};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cli_and_the_client_see_each_others_writes() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::one(1, "").await?;
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         tidemark.ok(&["table", "create", TABLE, "--family", FAMILY]).await?;
@@ -56,7 +56,7 @@ async fn the_cli_and_the_client_see_each_others_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_mode_serves_without_configuration() {
-    run_serially(async {
+    run_test(async {
         let dir = tempfile::tempdir()?;
         // The default addresses may be in use on this machine.
         let net = tidemark_harness::LoopbackNet::claim()?;

@@ -5,13 +5,14 @@ use serde_json::Value;
 use std::time::Duration;
 use tidemark_client::{RowMutation, Table};
 use tidemark_harness::ready::{http_get, wait_for};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
+use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_and_increments_continue_across_splits_that_a_replica_sleeps_through() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&[]).await?;
         let (table, cli) = (cluster.table(0), cluster.cli(0)?);
@@ -48,7 +49,7 @@ async fn writes_and_increments_continue_across_splits_that_a_replica_sleeps_thro
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_finishes_whenever_its_leader_is_killed() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create(&[]).await?;
         let load = Load::start(&cluster.table(0), "k", 5, 200);
@@ -78,7 +79,7 @@ async fn a_split_finishes_whenever_its_leader_is_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_splits_by_load_up_to_the_limit_and_then_only_by_size() {
-    run_concurrently(async {
+    run_test(async {
         let settings = "[cluster]\nsplit_load = 10\nload_split_tablets_per_node = 2\nsplit_size = \"16MiB\"\n";
         let mut cluster = TestCluster::one(1, settings).await?;
         cluster.create(&[]).await?;
@@ -91,7 +92,7 @@ async fn a_table_splits_by_load_up_to_the_limit_and_then_only_by_size() {
         };
         let busy = async {
             for row in (0..16).cycle() {
-                let mutation = RowMutation::new(format!("c{row:02}")).put(FAMILY, "q", 1, "v");
+                let mutation = RowMutation::new(format!("c{row:02}")).put(FAMILY, "q", fixed_timestamp(), "v");
                 table.mutate_row(mutation).await?;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -105,7 +106,7 @@ async fn a_table_splits_by_load_up_to_the_limit_and_then_only_by_size() {
         // About 20 MiB: one split, after which neither child may count its sibling's rows.
         for row in 0..200 {
             let value: Vec<u8> = (0..100 << 10).map(|_| rand::random()).collect();
-            let mutation = RowMutation::new(format!("k{row:03}")).put(FAMILY, "q", 1, &value);
+            let mutation = RowMutation::new(format!("k{row:03}")).put(FAMILY, "q", fixed_timestamp(), &value);
             table.mutate_row(mutation).await?;
         }
         // A graceful stop flushes.

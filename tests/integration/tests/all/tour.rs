@@ -6,7 +6,7 @@ use std::process::Stdio;
 use tidemark_harness::LoopbackNet;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
-use tidemark_integration::cluster::{TIMEOUT, run_serially};
+use tidemark_integration::cluster::{TIMEOUT, run_test};
 use tokio::process::{Child, Command};
 
 const README: &str = include_str!("../../../../README.md");
@@ -16,7 +16,7 @@ const COMMANDS_MIN: usize = 15;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_readme_tour_works() {
-    run_serially(async {
+    run_test(async {
         let mut commands = tour_commands(README)?;
         commands.retain(|line| line != "./x build" && !line.starts_with("export PATH="));
         ensure!(

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 use tidemark_client::{Client, ClientOptions, Family, Reason, TableSpec, now_micros};
 use tidemark_harness::NodeSpec;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 
 /// Connects to whatever is at these addresses. It waits for all of them, however slow the machine is.
@@ -59,7 +59,7 @@ async fn ensure_rejected(client: &Client, owner: &Client) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_at_a_known_address_takes_no_writes() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         for client in &cluster.clients {
             create_table(client).await?;

@@ -12,16 +12,20 @@ use std::time::Duration;
 use tidemark_client::{Client, ClientOptions, RowMutation, now_micros};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::WorldOptions;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
+use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_tls::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const MIB: usize = 1 << 20;
-/// The nodes' `node.memory`, of which connections get a quarter. The bomb, the unfinished bodies and the unread
-/// responses would each take over 1.5 GiB without limits.
-const GROWTH_MIB_MAX: u64 = 1_024;
+/// The budget for requests and responses: a quarter of the nodes' `node.memory`, less the process's own 128 MiB.
+const BUDGET_MIB: u64 = (1_024 - 128) / 4;
+/// An unread scan of 1 MiB cells is charged 8 MiB, and its series iterator may buffer another 8 MiB, so scans can take
+/// twice the budget. A third is for the previous attack's pages, which the allocator keeps for a second.
+/// The bomb, the unfinished bodies and the unread responses would each take over 1.5 GiB without limits.
+const GROWTH_MIB_MAX: u64 = 3 * BUDGET_MIB;
 const WRITE: &str = "/tidemark.v1.Data/Write";
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
@@ -46,7 +50,7 @@ async fn ensure_served(victim: &Victim, row: &str, value_bytes: usize) -> Result
         let table = Client::connect(options.build()?).await?.table(TABLE);
         let value = vec![7; value_bytes];
         table
-            .mutate_row(RowMutation::new(row).put(FAMILY, "q", 1, &value))
+            .mutate_row(RowMutation::new(row).put(FAMILY, "q", fixed_timestamp(), &value))
             .await?;
         Ok(table.get(row).await?.map(drop))
     })
@@ -56,7 +60,7 @@ async fn ensure_served(victim: &Victim, row: &str, value_bytes: usize) -> Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_connections_beyond_the_file_limit_lock_nobody_out() {
-    run_serially(async {
+    run_test(async {
         for is_secure in [false, true] {
             // The long timeout leaves only eviction to make room.
             let (mut cluster, victim) = start(3, is_secure, "handshake_timeout = \"1h\"").await?;
@@ -100,7 +104,7 @@ async fn an_overloaded_node_stays_within_its_memory_setting() {
     const MEMORY_MIB: u64 = 256;
     const WRITERS: usize = 192;
     const ROWS: usize = 8;
-    run_serially(async {
+    run_test(async {
         let (mut cluster, _) = start(1, false, "").await?;
         let node = cluster.world.regions[0].node(1)?;
         node.kill()?;
@@ -111,7 +115,12 @@ async fn an_overloaded_node_stays_within_its_memory_setting() {
         let writers = (0..WRITERS).map(|writer| async move {
             for row in 0..ROWS {
                 wait_for("a write to be admitted", TIMEOUT, || async move {
-                    let mutation = RowMutation::new(format!("{writer}-{row}")).put(FAMILY, "q", 1, vec![7; MIB / 4]);
+                    let mutation = RowMutation::new(format!("{writer}-{row}")).put(
+                        FAMILY,
+                        "q",
+                        fixed_timestamp(),
+                        vec![7; MIB / 4],
+                    );
                     table.mutate_row(mutation).await?;
                     Ok(Some(()))
                 })
@@ -130,7 +139,7 @@ async fn an_overloaded_node_stays_within_its_memory_setting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_stays_bounded_under_attack() {
-    run_serially(async {
+    run_test(async {
         for is_secure in [false, true] {
             let (cluster, victim) = start(1, is_secure, "").await?;
             for row in 0..10 {
@@ -322,10 +331,10 @@ impl Attack {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unused_connections_are_closed_without_failing_a_request() {
-    run_concurrently(async {
+    run_test(async {
         let (cluster, victim) = start(1, true, "idle_timeout = \"1s\"").await?;
         let table = cluster.table(0);
-        ensure!(table.increment("row", FAMILY, "count", 1).await? == 1);
+        ensure!(table.increment("row", FAMILY, "n", 1).await? == 1);
 
         let failures = "tidemark_tls_handshake_failures_total{listener=\"admin\"}";
         let before = victim.metric(failures).await?;
@@ -349,7 +358,7 @@ async fn unused_connections_are_closed_without_failing_a_request() {
             Ok(counts.iter().all(|count| *count >= 1.0).then_some(()))
         })
         .await?;
-        ensure!(table.increment("row", FAMILY, "count", 1).await? == 2);
+        ensure!(table.increment("row", FAMILY, "n", 1).await? == 2);
         let after = victim.metric(failures).await?;
         ensure!(
             after == before + 1.0,

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use tidemark_client::{AggregateRequest, Number, RowMutation, ScanRequest};
-use tidemark_integration::cluster::run_concurrently;
+use tidemark_integration::cluster::run_test;
 
 impl Fixture {
     /// Writes readings to the column `m:v` of one row.
@@ -32,7 +32,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buckets_follow_the_calendar_of_the_time_zone() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         f.ok("table create t --family m:layout=series").await?;
         let months = [
@@ -74,7 +74,7 @@ async fn buckets_follow_the_calendar_of_the_time_zone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn integers_are_exact_and_infinities_are_shown() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         let times = ["2024-05-01T10:00:00Z", "2024-05-01T10:01:00Z", "2024-05-01T10:02:00Z"];
         let (low, high) = (40_000_000_000_000_001_u64, 40_000_000_000_000_003_u64);
@@ -122,7 +122,7 @@ async fn integers_are_exact_and_infinities_are_shown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn text_of_eight_characters_is_not_read_as_a_binary_number() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         f.ok("table create t --family m:layout=series").await?;
         let table = f.cluster.clients[0].table("t");
@@ -148,7 +148,7 @@ async fn text_of_eight_characters_is_not_read_as_a_binary_number() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_row_can_have_more_groups_than_fit_in_memory() {
     const POINTS: i64 = 120_000;
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         f.ok("table create t --family m:layout=series").await?;
         let table = f.cluster.clients[0].table("t");

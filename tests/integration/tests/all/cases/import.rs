@@ -2,7 +2,7 @@
 
 use super::Fixture;
 use anyhow::{Result, ensure};
-use tidemark_integration::cluster::run_concurrently;
+use tidemark_integration::cluster::run_test;
 
 impl Fixture {
     /// Imports `content` into the table `name`, which is created if necessary. Checks the exit code and stderr.
@@ -27,7 +27,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_of_instruments_and_other_stores_are_read() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let semicolons = "Date;Time;CO;T;;\r\n14/06/2023;07.00.00;1,5;18,25;;\r\n14/06/2023;08.00.00;-200;19,5;;\r\n\
                           ;;;;;\r\n";
@@ -73,7 +73,7 @@ async fn files_of_instruments_and_other_stores_are_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compact_dates_are_not_taken_for_times_in_1970() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let text = "STATION,DATE,RAIN\nS1,20230501,12\nS1,20230502,0\n";
         fixture
@@ -96,7 +96,7 @@ async fn compact_dates_are_not_taken_for_times_in_1970() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readings_that_fall_on_one_cell_are_separated_or_reported() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let text = "time,kwh\n2023-10-29 01:30:00,4\n2023-10-29 02:00:00,5\n2023-10-29 02:30:00,6\n\
                     2023-10-29 02:00:00,7\n2023-10-29 02:30:00,8\n2023-10-29 03:00:00,9\n";
@@ -126,7 +126,7 @@ async fn readings_that_fall_on_one_cell_are_separated_or_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_records_are_named_and_the_import_resumes_after_a_fix() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let quote = "time,v,note\n2024-02-01T00:00:00Z,1,ok\n2024-02-01T00:01:00Z,2,\"door open\n\
                      2024-02-01T00:02:00Z,3,ok\n2024-02-01T00:03:00Z,4,ok\n";
@@ -155,7 +155,7 @@ async fn bad_records_are_named_and_the_import_resumes_after_a_fix() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rejected_cell_does_not_lose_its_neighbors() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture
             .ok("table create t --family m:type=int64 --family recent:ttl=1d")
@@ -172,7 +172,7 @@ async fn a_rejected_cell_does_not_lose_its_neighbors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_form_of_export_is_imported() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let families = "--family m:type=float64,type.n=int64,type.s=string --family raw";
         fixture.ok(&format!("table create source {families}")).await?;

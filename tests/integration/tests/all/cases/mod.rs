@@ -12,7 +12,7 @@ use anyhow::Result;
 use tidemark_integration::cluster::TestCluster;
 use tidemark_integration::command::Tidemark;
 
-/// One node and the CLI. Use it inside `run_concurrently`.
+/// One node and the CLI. Use it inside `run_test`.
 #[allow(dead_code)]
 struct Fixture {
     cluster: TestCluster,

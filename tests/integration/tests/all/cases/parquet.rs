@@ -3,7 +3,7 @@
 use super::Fixture;
 use anyhow::{Result, ensure};
 use tidemark_client::{RowMutation, Value};
-use tidemark_integration::cluster::run_concurrently;
+use tidemark_integration::cluster::run_test;
 
 /// 2024-03-01T00:00:00Z.
 const MIDNIGHT: i64 = 1_709_251_200_000_000;
@@ -51,7 +51,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exports_import_to_the_same_cells() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture.create_awkward_table().await?;
         fixture.round_trip("long", "long.parquet", "", "").await?;

@@ -4,7 +4,7 @@ use super::Fixture;
 use anyhow::{Result, ensure};
 use std::fmt::Write;
 use tidemark_client::{Filter, RowMutation};
-use tidemark_integration::cluster::run_concurrently;
+use tidemark_integration::cluster::run_test;
 
 /// The last field of each record of a CSV listing.
 async fn values(fixture: &Fixture, line: &str) -> Result<String> {
@@ -15,7 +15,7 @@ async fn values(fixture: &Fixture, line: &str) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_read_names_columns_of_several_families_and_returns_them_by_name() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let families = "--family d --family a --family c:layout=series --family b:layout=series --family e";
         fixture.ok(&format!("table create t {families}")).await?;
@@ -43,7 +43,7 @@ async fn one_read_names_columns_of_several_families_and_returns_them_by_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn get_shows_the_latest_values_and_a_table_has_one_line_per_timestamp() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture
             .ok("table create t --family m:layout=series,type=float64")
@@ -77,7 +77,7 @@ async fn get_shows_the_latest_values_and_a_table_has_one_line_per_timestamp() {
 /// Rows `b` and `d` exceed the buffer of a wide export. Column `y` has a value at every other timestamp.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wide_export_of_long_rows_has_every_timestamp_once() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture.ok("table create t --family m").await?;
         let table = fixture.cluster.clients[0].table("t");
@@ -122,7 +122,7 @@ async fn a_wide_export_of_long_rows_has_every_timestamp_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_follows_the_file_name_and_a_failed_one_leaves_no_file() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture.ok("table create t --family m").await?;
         fixture.ok("put t r m:a=1 m:empty=").await?;

@@ -8,7 +8,7 @@ use tidemark_client::{
 };
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 
 const EAST: usize = 0;
 const WEST: usize = 1;
@@ -61,7 +61,7 @@ async fn link(cluster: &TestCluster, action: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readings_older_than_the_ttl_are_reported_and_can_be_imported_once_it_is_removed() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let file = fixture.file("old-readings.csv", OLD_READINGS)?;
         let import = ["import", &file, "--table", "old", "--family", "m"];
@@ -90,7 +90,7 @@ async fn readings_older_than_the_ttl_are_reported_and_can_be_imported_once_it_is
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_put_fails_alone() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture.ok("table create t --family m:ttl=1d").await?;
         let table = fixture.cluster.clients[0].table("t");
@@ -111,7 +111,7 @@ async fn an_expired_put_fails_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_put_after_a_delete_is_visible_under_a_version_limit() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         for layout in ["cells", "series"] {
             let create = format!("table create {layout} --family m:max-versions=1,layout={layout}");
@@ -131,7 +131,7 @@ async fn a_put_after_a_delete_is_visible_under_a_version_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_converge_when_a_version_limit_changes_during_a_partition() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = replicated("m:max-versions=1").await?;
         link(&cluster, "pause").await?;
         let west = cluster.table(WEST);
@@ -156,7 +156,7 @@ async fn regions_converge_when_a_version_limit_changes_during_a_partition() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_converge_when_a_ttl_changes_during_a_partition() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = replicated("m:ttl=30d").await?;
         let east = cluster.table(EAST);
         east.put("old", FAMILY, "q", now_micros() - 20 * DAY, "v").await?;
@@ -177,7 +177,7 @@ async fn regions_converge_when_a_ttl_changes_during_a_partition() {
 /// INV-47.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backfill_is_retryable_until_the_peer_has_raised_its_ttl() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = replicated("m:ttl=1d").await?;
         // East must have received west's report of its TTL.
         cluster.table(WEST).put("valve", FAMILY, "q", now_micros(), "v").await?;

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tidemark_client::{CompareOp, Family, Filter, Reason, RowMutation, ScanRequest, ValueType, WriterOptions};
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 const OVEN: &str = "time,t\n2024-05-01T10:00:00Z,9.5\n2024-05-01T10:01:00Z,85.0\n2024-05-01T10:02:00Z,99.9\n\
                     2024-05-01T10:03:00Z,104.5\n2024-05-01T10:04:00Z,120.0\n";
@@ -23,7 +23,7 @@ async fn values(fixture: &Fixture, line: &str) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_numeric_filter_compares_numbers() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         let file = fixture.file("oven.csv", OVEN)?;
         let families = ["m:layout=series", "m", "m:type=float64,layout=series", "m:type=float64"];
@@ -62,7 +62,7 @@ async fn a_numeric_filter_compares_numbers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_line_takes_and_shows_typed_values() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture
             .ok(&format!("table create t --family {MIXED},layout=series"))
@@ -109,7 +109,7 @@ async fn the_command_line_takes_and_shows_typed_values() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_client_follows_the_types_of_a_recreated_table() {
-    run_concurrently(async {
+    run_test(async {
         let fixture = Fixture::start().await?;
         fixture.ok(&format!("table create t --family {MIXED}")).await?;
         let table = fixture.cluster.clients[0].table("t");
@@ -137,7 +137,7 @@ async fn the_client_follows_the_types_of_a_recreated_table() {
 /// INV-33.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_share_types_and_never_misread_each_other() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         let (east, west) = (cluster.cli(0)?, cluster.cli(1)?);
         cluster.add_peers().await?;

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use futures::TryStreamExt;
 use serde_json::Value as Json;
 use tidemark_client::{ClientError, Filter, Reason, Row, RowMutation, RowRange, ScanRequest};
-use tidemark_integration::cluster::{TABLE, run_concurrently};
+use tidemark_integration::cluster::{TABLE, run_test};
 
 /// The `field` of the first record that a command prints.
 async fn field(fixture: &Fixture, line: &str, field: &str) -> Result<Json> {
@@ -24,7 +24,7 @@ async fn rejected(fixture: &Fixture, line: &str, code: i32, fragment: &str) -> R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_one_caller_wins_a_lock_whose_value_is_ahead_of_the_clock() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         f.ok("table create jobs --family m --family s:layout=series").await?;
         for family in ["m", "s"] {
@@ -42,7 +42,7 @@ async fn only_one_caller_wins_a_lock_whose_value_is_ahead_of_the_clock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn increments_count_after_a_future_version_was_deleted() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         for layout in ["cells", "series"] {
             f.ok(&format!(
@@ -66,7 +66,7 @@ async fn increments_count_after_a_future_version_was_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_increment_adds_to_the_number_that_was_put_and_never_wraps() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         f.ok("table create meters --family m --family i:type=int64 --family f:type=float64")
             .await?;
@@ -87,7 +87,7 @@ async fn an_increment_adds_to_the_number_that_was_put_and_never_wraps() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_removes_only_what_it_names() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
         f.ok("table create pumps --family m:layout=series").await?;
         for month in ["01", "02", "03"] {
@@ -131,9 +131,9 @@ async fn a_delete_removes_only_what_it_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_end_key_reads_to_the_end_and_inverted_ranges_are_errors() {
-    run_concurrently(async {
+    run_test(async {
         let f = Fixture::start().await?;
-        f.cluster.create(&["m"]).await?;
+        f.ok("table create telemetry --family m --split-at m").await?;
         let table = f.cluster.table(0);
         for row in ["a", "r1"] {
             table.put(row, "m", "q", 5, "v").await?;

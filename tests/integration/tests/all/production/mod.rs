@@ -9,7 +9,7 @@ use std::path::Path;
 use tidemark_harness::lan::{Host, Lan};
 use tidemark_harness::skip;
 use tidemark_harness::world::binary;
-use tidemark_integration::cluster::run_serially;
+use tidemark_integration::cluster::run_test;
 
 const GUIDE: &str = include_str!("../../../../../docs/operations/production.md");
 const EAST: [&str; 3] = ["east-1", "east-2", "east-3"];
@@ -25,7 +25,7 @@ struct Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_sets_up_secure_replication_that_survives_new_addresses_and_a_load_balancer() {
-    run_serially(async {
+    run_test(async {
         let Some(lan) = Lan::create().await? else {
             return skip("the production guide needs root for network namespaces");
         };

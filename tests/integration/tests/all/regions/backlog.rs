@@ -7,7 +7,8 @@ use std::path::Path;
 use tidemark_client::{RowMutation, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{RegionSpec, WorldOptions};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
+use tidemark_integration::expiring::fixed_timestamp;
 
 const MIB: u64 = 1 << 20;
 const NODES: u64 = 3;
@@ -31,7 +32,7 @@ async fn overwrite(cluster: &TestCluster, mib: u64) -> Result<()> {
             hasher.finish().to_le_bytes()
         };
         let value: Vec<u8> = (0..MIB / 32).flat_map(word).collect();
-        let row = RowMutation::new("meter").put(FAMILY, "q", 1_700_000_000_000_000, value);
+        let row = RowMutation::new("meter").put(FAMILY, "q", fixed_timestamp(), value);
         cluster.table(EAST).mutate_row(row).await?;
     }
     Ok(())
@@ -53,7 +54,7 @@ async fn wait_size(cluster: &mut TestCluster, what: &str, holds: fn(u64) -> bool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_space_returns_after_catching_up_and_after_expiry() {
-    run_concurrently(async {
+    run_test(async {
         let mut options = WorldOptions::two(NODES);
         options.regions[WEST] = RegionSpec {
             nodes: 1,
@@ -104,7 +105,7 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiescent_link_reports_exact_values_and_notices_a_dead_peer() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(NODES).await?;
         cluster.replicate(&["g", "n", "t"]).await?;
         put_rows(&cluster.table(EAST), "meter-", 3).await?;

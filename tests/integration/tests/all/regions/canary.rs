@@ -5,7 +5,8 @@ use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_client::{Client, Filter, RowMutation, WriteTicket, Writer, WriterOptions};
-use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_test};
+use tidemark_integration::expiring::fixed_timestamp;
 
 const ROWS: usize = 200;
 
@@ -17,7 +18,7 @@ fn key(n: usize) -> String {
 async fn write_round(writer: &Writer, round: u32) -> Result<Vec<WriteTicket>> {
     let mut tickets = Vec::new();
     for n in 0..ROWS {
-        let put = RowMutation::new(key(n)).put(FAMILY, "q", 7, round.to_string());
+        let put = RowMutation::new(key(n)).put(FAMILY, "q", fixed_timestamp(), round.to_string());
         tickets.push(writer.write(put).await?);
     }
     Ok(tickets)
@@ -35,7 +36,7 @@ async fn rows_in_west(tickets: Vec<WriteTicket>) -> Result<BTreeSet<usize>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_canary_grows_under_load_and_its_rows_fall_back_when_it_is_lost() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.replicate(&["device-100"]).await?;
         cluster.wait_caught_up().await?;

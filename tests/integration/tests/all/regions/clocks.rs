@@ -10,7 +10,7 @@ use tidemark_client::{
 use tidemark_harness::fake_clock::{self, FakeClock};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions};
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 
 const MONTH_MS: i64 = 30 * 24 * 3_600_000;
 
@@ -45,7 +45,7 @@ async fn start(test: &str, offsets_ms: [i64; 2]) -> Result<Option<(TestCluster, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_excursion_purges_nothing_and_blocks_no_link() {
-    run_concurrently(async {
+    run_test(async {
         let Some((cluster, clocks)) = start("excursion", [0, 0]).await? else {
             return Ok(());
         };
@@ -79,7 +79,7 @@ async fn a_clock_excursion_purges_nothing_and_blocks_no_link() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_with_a_wrong_clock_and_no_peer_purges_nothing() {
-    run_concurrently(async {
+    run_test(async {
         let Some((mut cluster, clocks)) = start("restart", [0, 0]).await? else {
             return Ok(());
         };
@@ -112,7 +112,7 @@ async fn a_restart_with_a_wrong_clock_and_no_peer_purges_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_correct_step_of_both_regions_needs_no_operator() {
-    run_concurrently(async {
+    run_test(async {
         let Some((cluster, clocks)) = start("step", [-MONTH_MS, -MONTH_MS]).await? else {
             return Ok(());
         };
@@ -139,7 +139,7 @@ async fn a_correct_step_of_both_regions_needs_no_operator() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_offset_between_regions_is_reported_until_it_is_corrected() {
-    run_concurrently(async {
+    run_test(async {
         let Some((cluster, clocks)) = start("offset", [8_000, 0]).await? else {
             return Ok(());
         };
@@ -160,7 +160,7 @@ async fn a_clock_offset_between_regions_is_reported_until_it_is_corrected() {
 /// INV-43.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
-    run_concurrently(async {
+    run_test(async {
         let Some((mut cluster, clocks)) = start("watermark", [8_000, 0]).await? else {
             return Ok(());
         };

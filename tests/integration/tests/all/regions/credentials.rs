@@ -8,7 +8,7 @@ use tidemark_client::{
 };
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::WorldOptions;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 
 const OTHER_TABLE: &str = "billing";
 
@@ -68,7 +68,7 @@ async fn start() -> Result<(TestCluster, [Service; 2])> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_starts_during_a_rebuild_uses_the_survivor() {
-    run_concurrently(async {
+    run_test(async {
         let (mut cluster, services) = start().await?;
         cluster.world.regions[EAST].kill_all()?;
         cluster.world.regions[EAST].node(1)?.wipe()?;
@@ -87,7 +87,7 @@ async fn a_service_that_starts_during_a_rebuild_uses_the_survivor() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_survive_a_failover_and_revocations_follow() {
-    run_concurrently(async {
+    run_test(async {
         let (mut cluster, services) = start().await?;
         let mut tables = Vec::new();
         for service in &services {

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, run_test};
 use tidemark_integration::command::{CommandOutput, Tidemark};
 
 /// On a busy machine, a drill may rightly refuse to start.
@@ -20,7 +20,7 @@ async fn run_past_the_check(cli: &Tidemark, drill: &[&str]) -> Result<CommandOut
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drill_reports_against_its_objectives_and_stops_safely() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let east = cluster.cli(EAST)?;
         put_rows(&cluster.table(EAST), "row-", 5).await?;

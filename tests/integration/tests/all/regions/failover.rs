@@ -2,12 +2,12 @@
 
 use super::{EAST, WEST, both_regions, expect_rows, put_rows, report_failover, row, wait_write_in};
 use crate::disk_full::{MIB, SETTINGS, fill, mount_or_skip};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Writer, WriterOptions};
+use tidemark_client::{Client, ClientOptionsBuilder, Writer, WriterOptions};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{NodeProcess, World, WorldOptions};
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, is_soak, run_concurrently, run_serially};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, is_soak, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
@@ -50,15 +50,28 @@ async fn start() -> Result<TestCluster> {
 
 /// Connects a client with default settings, and waits until it writes to east.
 async fn client_in_east(cluster: &TestCluster) -> Result<Client> {
+    connect_in_east(cluster, both_regions(cluster)).await
+}
+
+/// A busy machine can stall healthy nodes, and a client with default settings is then right to leave. This one waits
+/// longer, except in a soak run. The simulation's `node-loss` epilogue checks the defaults.
+async fn patient_client_in_east(cluster: &TestCluster) -> Result<Client> {
+    if is_soak() {
+        return client_in_east(cluster).await;
+    }
+    connect_in_east(cluster, both_regions(cluster).failover_after(Duration::from_secs(3))).await
+}
+
+async fn connect_in_east(cluster: &TestCluster, options: ClientOptionsBuilder) -> Result<Client> {
     wait_write_in(&cluster.table(EAST), "east").await?;
-    let client = Client::connect(both_regions(cluster).build()?).await?;
+    let client = Client::connect(options.build()?).await?;
     wait_write_in(&client.table(TABLE), "east").await?;
     Ok(client)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_leave_a_region_without_a_quorum() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = start().await?;
         for fault in [Fault::Kill, Fault::Freeze] {
             for survivor in [Survivor::Follower, Survivor::Leader] {
@@ -101,7 +114,7 @@ async fn lose_quorum(cluster: &mut TestCluster, case: &str, fault: Fault, surviv
 async fn clients_leave_a_region_in_which_only_some_tablets_have_no_quorum() {
     // The rows that `expect_failover` writes start with this key, so they are in its tablet.
     const LOST: &str = "partial";
-    run_serially(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions[EAST].nodes = 5;
         let mut cluster = TestCluster::start(options).await?;
@@ -161,7 +174,7 @@ async fn expect_failover(cluster: &TestCluster, writer: &Writer, case: &str) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_leave_a_region_whose_disks_are_full() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         let node = cluster.world.regions[EAST].node(1)?;
@@ -180,16 +193,11 @@ async fn clients_leave_a_region_whose_disks_are_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_loss_of_one_node_does_not_move_a_client() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = start().await?;
-        // A busy machine can stall the other nodes too, and then the client is right to leave.
-        let attempts = if is_soak() { 1 } else { 3 };
         for fault in [Fault::Kill, Fault::Freeze] {
-            let mut moves = 0;
-            while losing_the_leader_moves_a_client(&mut cluster, fault).await? {
-                moves += 1;
-                ensure!(moves < attempts, "{fault:?}: the client left east in {moves} attempts");
-            }
+            let moved = losing_the_leader_moves_a_client(&mut cluster, fault).await?;
+            ensure!(!moved, "{fault:?}: the client left east");
         }
         Ok(())
     })
@@ -197,7 +205,7 @@ async fn the_loss_of_one_node_does_not_move_a_client() {
 }
 
 async fn losing_the_leader_moves_a_client(cluster: &mut TestCluster, fault: Fault) -> Result<bool> {
-    let client = client_in_east(cluster).await?;
+    let client = patient_client_in_east(cluster).await?;
     let mut region = client.watch_region();
     region.mark_unchanged();
     let leader = cluster.leader_of(EAST, b"").await?;
@@ -211,7 +219,7 @@ async fn losing_the_leader_moves_a_client(cluster: &mut TestCluster, fault: Faul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_low_disk_causes_a_leader_transfer_and_does_not_move_a_client() {
-    run_serially(async {
+    run_test(async {
         let dir = tempfile::tempdir()?;
         let Some(disk) = mount_or_skip("regions::failover::a_leader_with_a_low_disk", dir.path(), 192)? else {
             return Ok(());
@@ -224,32 +232,26 @@ async fn a_low_disk_causes_a_leader_transfer_and_does_not_move_a_client() {
         let cluster = TestCluster::start_prepared(world).await?;
         // Each node is the preferred leader of one of the three tablets.
         cluster.replicate(&["b", "c"]).await?;
-        // A busy machine can stall the other nodes too, and then the client is right to leave.
-        for _ in 0..if is_soak() { 1 } else { 3 } {
-            let client = client_in_east(&cluster).await?;
-            wait_first_node_leads(&cluster, true).await?;
-            let mut region = client.watch_region();
-            region.mark_unchanged();
-            let ballast = disk.path().join("ballast");
-            fill(&ballast, disk.free()?.saturating_sub(16 * MIB))?;
-            let table = client.table(TABLE);
-            let writes = async {
-                for key in ["a", "b", "c"] {
-                    table.mutate_row(row(key)).await?;
-                }
-                anyhow::Ok(())
-            };
-            tokio::try_join!(writes, wait_first_node_leads(&cluster, false))?;
-            let mut stayed = true;
+        let client = patient_client_in_east(&cluster).await?;
+        wait_first_node_leads(&cluster, true).await?;
+        let mut region = client.watch_region();
+        region.mark_unchanged();
+        let ballast = disk.path().join("ballast");
+        fill(&ballast, disk.free()?.saturating_sub(16 * MIB))?;
+        let table = client.table(TABLE);
+        let writes = async {
             for key in ["a", "b", "c"] {
-                stayed &= table.mutate_row(row(key)).await?.region == "east";
+                table.mutate_row(row(key)).await?;
             }
-            if stayed && !region.has_changed()? {
-                return Ok(());
-            }
-            std::fs::remove_file(&ballast)?;
+            anyhow::Ok(())
+        };
+        tokio::try_join!(writes, wait_first_node_leads(&cluster, false))?;
+        let mut stayed = true;
+        for key in ["a", "b", "c"] {
+            stayed &= table.mutate_row(row(key)).await?.region == "east";
         }
-        bail!("the client left east in every attempt")
+        ensure!(stayed && !region.has_changed()?, "the client left east");
+        Ok(())
     })
     .await;
 }
@@ -267,7 +269,7 @@ async fn wait_first_node_leads(cluster: &TestCluster, leads: bool) -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_reads_its_own_writes_after_failback() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         // A second failover may lose sight of recent writes, so a busy machine must not cause one. The lag limit is

@@ -5,13 +5,13 @@ use super::{EAST, WEST, both_regions, expect_rows, row, wait_write_in};
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 use tidemark_client::{Client, RowRange, TimestampRange, WriterOptions};
-use tidemark_integration::cluster::{TABLE, TestCluster, is_soak, run_serially};
+use tidemark_integration::cluster::{TABLE, TestCluster, is_soak, run_test};
 
 const ROWS: u64 = 20_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thawed_region_does_not_revive_deleted_rows() {
-    run_serially(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&["r05", "r10", "r15"]).await?;
         let rounds = if is_soak() { 12 } else { 2 };

@@ -6,14 +6,14 @@ use anyhow::{Result, ensure};
 use tidemark_client::{RowRange, TimestampRange, now_micros};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{NodeProcess, RegionHandle, World, WorldOptions};
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::proxy::Proxy;
 
 const MOVED: &str = "changed address";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_the_same_names_receives_nothing() {
-    run_concurrently(async {
+    run_test(async {
         let (production, staging) = tokio::try_join!(TestCluster::two(1), TestCluster::two(1))?;
         production.replicate(&[]).await?;
         staging.replicate(&[]).await?;
@@ -55,7 +55,7 @@ fn copy_of(east: &RegionHandle) -> Result<World> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_a_region_cannot_affect_production_and_can_be_detached() {
-    run_serially(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions[EAST].nodes = 3;
         let production = TestCluster::start(options).await?;
@@ -113,7 +113,7 @@ async fn expect_unaffected(production: &TestCluster, prefix: &str) -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_region_replicates_after_the_move_is_confirmed() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         put_rows(&cluster.table(EAST), "before-", 10).await?;
@@ -146,7 +146,7 @@ async fn a_moved_region_replicates_after_the_move_is_confirmed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_of_an_idle_region_blocks_the_link_for_good() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         roll_back_west(&mut cluster, 0).await?;
         cluster.world.start_all().await?;
@@ -158,7 +158,7 @@ async fn a_rollback_of_an_idle_region_blocks_the_link_for_good() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_is_detected_after_new_writes_have_passed_the_peers_position() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         roll_back_west(&mut cluster, 20).await?;
         cluster.world.regions[EAST].stop_all(TIMEOUT)?;

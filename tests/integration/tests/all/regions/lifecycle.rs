@@ -9,7 +9,7 @@ use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, RowRange, Table,
 use tidemark_harness::WorldOptions;
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::{http_get, wait_for};
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::scan;
 
@@ -103,19 +103,21 @@ async fn delete_and_purge(cluster: &TestCluster, prefix: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loaded_tables_are_merged_under_writes_although_each_region_crashes() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.add_peers().await?;
         run(
             &cluster,
             EAST,
-            "table create T --family m --split-at e08 --split-at w04",
+            "table create T --family m:type.temperature=float64 --family meta:type=string \
+             --split-at e08 --split-at w04",
         )
         .await?;
         run(
             &cluster,
             WEST,
-            "table create T --family m:layout=series --split-at e03 --split-at w11",
+            "table create T --family m:layout=series,block=100ms,type.temperature=float64 --family meta:type=string \
+             --split-at e03 --split-at w11",
         )
         .await?;
         let mut acknowledged = fill(&cluster.table(EAST), "e").await?;
@@ -160,7 +162,7 @@ async fn loaded_tables_are_merged_under_writes_although_each_region_crashes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_region_is_rebuilt_and_gets_no_clients_until_it_is_complete() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.replicate(&["e08"]).await?;
         let acknowledged = fill(&cluster.table(EAST), "e").await?;
@@ -234,7 +236,7 @@ async fn expect_no_failover_to_east(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolled_back_region_is_resynced_without_reviving_deleted_rows() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = purging_regions().await?;
         cluster.replicate(&[]).await?;
         put_rows(&cluster.table(EAST), "kept-", 10).await?;
@@ -285,7 +287,7 @@ async fn a_rolled_back_region_is_resynced_without_reviving_deleted_rows() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disabled_link_is_enabled_again_and_its_salvage_can_be_imported() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = purging_regions().await?;
         cluster.add_peers().await?;
         run(&cluster, EAST, "table create T --family m --family n:type=float64").await?;

@@ -22,11 +22,12 @@ mod verify;
 
 use anyhow::{Result, ensure};
 use std::time::Duration;
-use tidemark_client::{ClientOptions, ClientOptionsBuilder, RowMutation, ScanRequest, Table, now_micros};
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, Filter, RowMutation, ScanRequest, Table, now_micros};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, is_soak};
 use tidemark_integration::command::Tidemark;
+use tidemark_integration::expiring;
 
 const EAST: usize = 0;
 const WEST: usize = 1;
@@ -42,11 +43,11 @@ fn both_regions(cluster: &TestCluster) -> ClientOptionsBuilder {
     })
 }
 
-/// Prints the duration of a failover. Only a soak run, which has the machine to itself, checks it.
+/// Checks the duration of a failover. Only a soak run has the machine to itself, and can hold it to the promise.
 fn report_failover(what: &str, took: Duration) -> Result<()> {
     println!("{what}: failed over in {} ms", took.as_millis());
     ensure!(
-        !is_soak() || took <= FAILOVER_LIMIT,
+        took <= FAILOVER_LIMIT * if is_soak() { 1 } else { 4 },
         "{what}: the failover took {took:?}"
     );
     Ok(())
@@ -103,7 +104,8 @@ async fn put_rows(table: &Table, prefix: &str, rows: u64) -> Result<()> {
 }
 
 async fn expect_rows(table: &Table, prefix: &str, expected: u64) -> Result<()> {
-    let rows = table.count(ScanRequest::prefix(prefix)).await?.rows;
+    let own = Filter::new().row_regex(expiring::OTHER_ROWS);
+    let rows = table.count(ScanRequest::prefix(prefix).filter(own)).await?.rows;
     ensure!(rows == expected, "{rows} rows start with {prefix:?}, not {expected}");
     Ok(())
 }

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::{http_get, wait_for};
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -51,7 +51,7 @@ async fn forward(client: TcpStream, east_admin: String, regions: [String; 2]) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_health_check_and_the_switchover_command_follow_the_owner() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         wait_check(&cluster, EAST, "", 200, "writable").await?;
         wait_check(&cluster, WEST, "?writes=plain", 503, "the primary is east").await?;
@@ -83,7 +83,7 @@ async fn the_health_check_and_the_switchover_command_follow_the_owner() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_is_safe_only_for_a_region_that_responds() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);
         let status = ["dr", "status", TABLE];

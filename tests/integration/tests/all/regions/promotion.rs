@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use tidemark_client::{Client, Reason, RowMutation, Table, now_micros};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, run_test};
 
 async fn expect_value(table: &Table, row: &str, expected: Option<&str>) -> Result<()> {
     let found = table.get(row).await?.and_then(|row| row.value(FAMILY, "q").cloned());
@@ -18,7 +18,7 @@ async fn expect_value(table: &Table, row: &str, expected: Option<&str>) -> Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_writes_of_the_old_primary_lose_and_are_listed() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);
         let timestamp = now_micros();
@@ -75,7 +75,7 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thawed_or_restarted_old_primary_takes_no_write() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let failover = ["dr", "failover", TABLE, "--yes"];
         let expect_rejected = async |table: Table| {
@@ -107,7 +107,7 @@ async fn a_thawed_or_restarted_old_primary_takes_no_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_without_a_quorum_counts_as_gone() {
-    run_concurrently(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions[EAST].nodes = 3;
         let mut cluster = active_passive(options).await?;

@@ -5,12 +5,12 @@ use anyhow::ensure;
 use tidemark_client::{Family, TableSpec};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stale_survivor_is_recovered_and_its_peer_returns_what_it_missed() {
-    run_serially(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions[EAST].nodes = 3;
         let mut cluster = TestCluster::start(options).await?;
@@ -80,7 +80,7 @@ async fn a_stale_survivor_is_recovered_and_its_peer_returns_what_it_missed() {
 /// Node 1 has missed a table, of which node 4 has only the catalog's record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_plan_comes_from_the_newest_catalog_whichever_node_is_asked() {
-    run_serially(async {
+    run_test(async {
         let mut cluster = TestCluster::one(3, "[cluster]\nrebalance = false\n").await?;
         cluster.join_node('a').await?;
         let addresses = cluster.world.regions[EAST].addresses();

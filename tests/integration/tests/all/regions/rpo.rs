@@ -6,7 +6,8 @@ use std::time::Duration;
 use tidemark_client::{Client, Reason, RetryPolicy, WriterOptions};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
+use tidemark_integration::expiring::fixed_timestamp;
 
 /// The exit code for a write that is durable, but not confirmed.
 const PEER_PENDING: i32 = 6;
@@ -47,9 +48,11 @@ async fn writes_are_pending(cluster: &TestCluster) -> Result<()> {
 
     // The second write to a row is sent while the first still waits for the peer.
     let writer = table.writer(waiting(10 * TIMEOUT));
-    for qualifier in ["first", "second"] {
-        writer.write(row("held").put(FAMILY, qualifier, 1, "v")).await?;
-        wait_for(&format!("the {qualifier} write"), TIMEOUT, || async {
+    for qualifier in ["a", "b"] {
+        writer
+            .write(row("held").put(FAMILY, qualifier, fixed_timestamp(), "v"))
+            .await?;
+        wait_for(&format!("the write of {qualifier}"), TIMEOUT, || async {
             Ok(table
                 .get("held")
                 .await?
@@ -91,7 +94,7 @@ async fn writes_are_throttled(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_know_and_limit_what_the_peer_lacks() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         writes_are_confirmed(&cluster).await?;
         cluster.world.regions[WEST].kill_all()?;

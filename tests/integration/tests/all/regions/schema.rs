@@ -5,11 +5,11 @@ use anyhow::ensure;
 use std::time::Duration;
 use tidemark_client::now_micros;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schema_change_follows_and_is_reported_until_it_has_arrived() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);

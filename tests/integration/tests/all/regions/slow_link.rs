@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
 use tidemark_client::{RowMutation, now_micros};
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, is_soak, run_concurrently};
+use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, is_soak, run_test};
 use tidemark_integration::proxy::Proxy;
 
 const BYTES_PER_SECOND: u32 = 125_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_row_crosses_a_slow_link_once_beside_another_table() {
-    run_concurrently(async {
+    run_test(async {
         // Even the smaller row takes longer than the keepalive timeout.
         let size = if is_soak() {
             ROW_MUTATION_BYTES_MAX - 1_024

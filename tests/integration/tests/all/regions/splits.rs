@@ -3,14 +3,14 @@
 use super::{EAST, WEST, expect_wait_fails};
 use anyhow::ensure;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
 use tidemark_integration::proxy::Proxy;
 use tidemark_integration::scan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_regions_split_during_a_bootstrap_and_a_partition() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = TestCluster::two(1).await?;
         let mut proxies = Vec::new();
         for (local, remote) in [(EAST, WEST), (WEST, EAST)] {

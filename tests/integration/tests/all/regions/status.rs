@@ -7,13 +7,13 @@ use tidemark_base::limits::RANGE_TOMBSTONES_MAX;
 use tidemark_client::{Reason, RowRange, TimestampRange};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{RegionSpec, WorldOptions};
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 const NORTH: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chain_of_three_regions_is_reported_until_the_mesh_is_complete() {
-    run_concurrently(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions.push(RegionSpec {
             name: "north".into(),
@@ -60,7 +60,7 @@ async fn a_chain_of_three_regions_is_reported_until_the_mesh_is_complete() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_absent_peer_shows_as_lag_and_is_named_by_the_errors_it_causes() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = TestCluster::two(1).await?;
         cluster.replicate(&[]).await?;
         cluster.wait_equal().await?;

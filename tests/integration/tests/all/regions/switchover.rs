@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use tidemark_client::{Client, Filter, Reason, RetryPolicy, Table};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_concurrently, run_serially};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tokio::task::JoinHandle;
 
 const NAMES: [&str; 2] = ["east", "west"];
@@ -91,7 +91,7 @@ async fn sum(table: &Table) -> Result<i64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twenty_switchovers_under_increments_give_the_exact_sum() {
-    run_serially(async {
+    run_test(async {
         let cluster = active_passive(WorldOptions::two(3)).await?;
         let increments = Increments::start(&cluster).await?;
         for round in 0..20 {
@@ -109,7 +109,7 @@ async fn twenty_switchovers_under_increments_give_the_exact_sum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);
         let (put, increment) = (["put", TABLE, "r", "m:q=1"], ["increment", TABLE, "c", "m:n"]);
@@ -140,7 +140,7 @@ async fn a_standby_serves_reads_and_the_mode_changes_on_a_live_table() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_rolls_back_if_the_standby_cannot_catch_up() {
-    run_concurrently(async {
+    run_test(async {
         let cluster = active_passive(WorldOptions::two(1)).await?;
         let east = cluster.cli(EAST)?;
         cluster.world.regions[WEST].nodes[0].freeze()?;
@@ -168,7 +168,7 @@ async fn a_switchover_rolls_back_if_the_standby_cannot_catch_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_survives_a_crash_of_either_region() {
-    run_concurrently(async {
+    run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let increments = Increments::start(&cluster).await?;
         // The delays only spread the crashes over the phases; every outcome must be safe.

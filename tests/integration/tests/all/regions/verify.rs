@@ -5,13 +5,13 @@ use anyhow::ensure;
 use serde_json::Value;
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{RegionSpec, WorldOptions};
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_concurrently};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 const NORTH: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn verify_names_and_repairs_the_rows_that_one_survivor_lacks() {
-    run_concurrently(async {
+    run_test(async {
         let mut options = WorldOptions::two(1);
         options.regions.push(RegionSpec {
             name: "north".into(),
