@@ -171,7 +171,10 @@ impl Cluster {
                 .as_ref()
                 .map(|n| n.launcher(at.region, at.node))
                 .unwrap_or_default(),
-            environment: vec![("TIDEMARK_LISTEN__INSECURE".into(), "true".into())],
+            environment: vec![
+                ("TIDEMARK_LISTEN__INSECURE".into(), "true".into()),
+                ("FAILPOINT_DIR".into(), dir.display().to_string()),
+            ],
             data_dir: disk.as_ref().map(|d| d.mount_point().join("data")),
         };
         let mut preloads = Vec::new();

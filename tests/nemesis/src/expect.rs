@@ -1,7 +1,7 @@
 //! Builds the checkers' expectations for a run: minimum work, required coverage marks, clock margins and the ERROR
 //! lines that its faults explain.
 
-use crate::fault::{SNAPSHOT_INSTALLED, STALE_LEADER_REJECTED};
+use crate::fault::{SNAPSHOT_INSTALLED, STALE_LEADER_REJECTED, UNFINISHED_SEAL_FOUND};
 use crate::load::PRIVATE;
 use crate::operator::REPLICATED;
 use crate::options::Options;
@@ -15,6 +15,8 @@ use tidemark_checkers::{Evidence, History, Plan as Expected, Report, checks};
 
 /// Coverage mark for a leader change. The monitor records it, because a killed leader cannot.
 pub(crate) const LEADER_CHANGED: &str = "leader changed while clients wrote";
+/// Coverage mark for readings that were sealed, have expired and are gone from the disk.
+pub(crate) const PARTITION_DROPPED: &str = "partition dropped";
 /// Rounding error between two commit timestamps, which have millisecond resolution.
 const ROUNDED_MS: u64 = 2;
 /// Bound on recovery time and lag in a short run. It detects a hang and does not measure speed.
@@ -27,9 +29,9 @@ type RequiredMark = (&'static str, usize, fn(&Fault) -> bool);
 ///
 /// ```text
 /// profile       required, in addition to the marks of every run
-/// kill          snapshot installed
+/// kill          snapshot installed, unfinished seal found
 /// partition     stale leader rejected, leader changed under load
-/// power-loss    tail torn
+/// power-loss    tail torn, unfinished seal found
 /// mix           all of them
 /// ```
 const REQUIRED_MARKS: &[RequiredMark] = &[
@@ -37,6 +39,10 @@ const REQUIRED_MARKS: &[RequiredMark] = &[
     (CONFLICT_SEEN, 0, |_| true),
     // One region writes to a new family before the other has it.
     ("quarantine used", 0, |_| true),
+    (PARTITION_DROPPED, 0, |_| true),
+    (UNFINISHED_SEAL_FOUND, 1, |fault| {
+        matches!(fault, Fault::CrashInSeal { .. })
+    }),
     (LEADER_CHANGED, 1, |fault| {
         fault.region().is_some() && !matches!(fault, Fault::Split { .. })
     }),
@@ -183,13 +189,23 @@ pub(crate) fn of(plan: &Plan, faults: &[FaultReport], history: &History, options
 ///
 /// A node beyond the allowed skew stops assigning them, unless other faults keep it from reaching the other nodes.
 fn margin(plan: &Plan) -> u64 {
+    let detected = plan.faults().all(|fault| matches!(fault, Fault::Clock { .. }));
+    let most = if detected { SKEW_ALLOWED_MS } else { u64::MAX };
+    nanos(2 * (jump_max_ms(plan).min(most) + plan.offset_max_ms()) + ROUNDED_MS)
+}
+
+/// Bounds on the servers' wall clocks minus the run's clock, which started at `started_micros`.
+pub(crate) fn wall_clock(plan: &Plan, started_micros: i64) -> std::ops::RangeInclusive<i64> {
+    let error_micros = (jump_max_ms(plan) + plan.offset_max_ms() + SKEW_ALLOWED_MS) as i64 * 1_000;
+    started_micros - error_micros..=started_micros + error_micros
+}
+
+fn jump_max_ms(plan: &Plan) -> u64 {
     let jumps = plan.faults().filter_map(|fault| match fault {
         Fault::Clock { offset_ms, .. } => Some(offset_ms.unsigned_abs()),
         _ => None,
     });
-    let detected = plan.faults().all(|fault| matches!(fault, Fault::Clock { .. }));
-    let most = if detected { SKEW_ALLOWED_MS } else { u64::MAX };
-    nanos(2 * (jumps.max().unwrap_or(0).min(most) + plan.offset_max_ms()) + ROUNDED_MS)
+    jumps.max().unwrap_or(0)
 }
 
 fn nanos(ms: u64) -> u64 {
@@ -277,16 +293,22 @@ mod tests {
 
     #[test]
     fn each_profile_requires_the_marks_of_its_faults() {
-        let always = [CONFLICT_SEEN, "quarantine used"];
+        let always = [CONFLICT_SEEN, "quarantine used", PARTITION_DROPPED];
         for (line, more) in [
             ("--profile wan-cut", &[][..]),
             ("--profile region-kill", &[LEADER_CHANGED]),
-            ("--profile kill", &[LEADER_CHANGED, SNAPSHOT_INSTALLED]),
+            (
+                "--profile kill",
+                &[UNFINISHED_SEAL_FOUND, LEADER_CHANGED, SNAPSHOT_INSTALLED],
+            ),
             (
                 "--profile partition",
                 &[LEADER_CHANGED, STALE_LEADER_REJECTED, "leader changed under load"],
             ),
-            ("--profile power-loss", &[LEADER_CHANGED, "tail torn"]),
+            (
+                "--profile power-loss",
+                &[UNFINISHED_SEAL_FOUND, LEADER_CHANGED, "tail torn"],
+            ),
             ("--profile fsync", &[LEADER_CHANGED]),
         ] {
             assert_eq!(marks(&plan(line)), [&always, more].concat(), "{line}");

@@ -18,16 +18,31 @@ use tidemark_checkers::history::{FinalState, LinkCount};
 /// Timeout for collecting every server's status. Allows for a machine ten times slower.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Adds the counts of each region's incoming links to its final state.
+/// The incoming links of each region before the load. The copy that starts a link counts as a local row of its target.
+pub async fn baseline(cluster: &Cluster, monitor: &Monitor) -> Result<Vec<Vec<LinkCount>>> {
+    let statuses = monitor.fresh_statuses(&cluster.all(), STATUS_TIMEOUT).await?;
+    Ok((0..REGIONS.len()).map(|region| links(region, &statuses)).collect())
+}
+
+/// Adds the counts of each region's incoming links since the `baseline` to its final state.
 ///
 /// Waits up to `limit` for the counts to match: equal digests do not imply that every replica has applied the last
 /// entry, and a write that its client abandoned may still arrive.
-pub async fn count(cluster: &Cluster, monitor: &Monitor, finals: &mut [FinalState], limit: Duration) -> Result<()> {
+pub async fn count(
+    cluster: &Cluster,
+    monitor: &Monitor,
+    baseline: &[Vec<LinkCount>],
+    finals: &mut [FinalState],
+    limit: Duration,
+) -> Result<()> {
     let began = Instant::now();
     loop {
         let statuses = monitor.fresh_statuses(&cluster.all(), STATUS_TIMEOUT).await?;
         for (region, state) in finals.iter_mut().enumerate() {
             state.links = links(region, &statuses);
+            for (link, before) in state.links.iter_mut().zip(&baseline[region]) {
+                link.originated = link.originated.saturating_sub(before.originated);
+            }
         }
         let mut all = finals.iter().flat_map(|state| &state.links);
         if all.all(|link| link.applied == link.originated) || began.elapsed() >= limit {

@@ -1,7 +1,8 @@
 //! Administrative steps around a run: creates peers and tables, waits for convergence and reads the final states.
 
 use crate::load::{
-    ADDED_FAMILIES, COUNT, FAMILY, PROBE_SPLITS, PROBES, REGISTERS, RetryMode, TELEMETRY, TELEMETRY_SPLIT, connect,
+    ADDED_FAMILIES, COUNT, FAMILY, LASTING, PROBE_SPLITS, PROBES, REGISTERS, RetryMode, TELEMETRY, TELEMETRY_SPLIT,
+    TTL, connect,
 };
 use crate::plan::REGIONS;
 use anyhow::{Context, Result, ensure};
@@ -10,6 +11,7 @@ use std::time::Duration;
 use tidemark_checkers::history::{self, FinalState, SeenRow, TableState};
 use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, ValueType, now_micros};
 use tidemark_harness::ready::wait_for;
+use tidemark_harness::schema::{self, META, META_VERSIONS};
 
 /// The replicated tables.
 pub const REPLICATED: [&str; 2] = [REGISTERS, TELEMETRY];
@@ -42,12 +44,11 @@ impl Operator {
         }
         let mut registers = Family::new(FAMILY);
         registers.types.overrides.insert(COUNT.into(), ValueType::Int64);
-        let telemetry = Family::new(FAMILY);
-        for (name, splits, family) in [
-            (REGISTERS, vec![], registers),
-            (TELEMETRY, vec![TELEMETRY_SPLIT], telemetry),
+        for (name, splits, families) in [
+            (REGISTERS, vec![], vec![registers]),
+            (TELEMETRY, vec![TELEMETRY_SPLIT], schema::families(TTL)),
         ] {
-            operator.create(0, name, &splits, family).await?;
+            operator.create(0, name, &splits, families).await?;
             let admin = operator.clients[0].admin();
             admin
                 .enable_replication(name, REGIONS[1])
@@ -59,18 +60,19 @@ impl Operator {
                 max_versions: Some(1),
                 ..Family::new(FAMILY)
             };
-            operator.create(region, PROBES, &PROBE_SPLITS, newest).await?;
+            operator.create(region, PROBES, &PROBE_SPLITS, vec![newest]).await?;
         }
         wait_for("both links to run", LINK_TIMEOUT, || operator.quiescent()).await?;
         Ok(operator)
     }
 
-    async fn create(&self, region: usize, name: &str, splits: &[&str], family: Family) -> Result<()> {
+    async fn create(&self, region: usize, name: &str, splits: &[&str], families: Vec<Family>) -> Result<()> {
         let spec = TableSpec {
             split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
             // Makes the request safe to retry.
             if_not_exists: true,
-            ..TableSpec::new(name, [family])
+            max_future: Some(2 * LASTING),
+            ..TableSpec::new(name, families)
         };
         let created = self.clients[region].admin().create_table(spec).await;
         created.with_context(|| format!("table create {name} in {}", REGIONS[region]))?;
@@ -84,7 +86,7 @@ impl Operator {
             ensure!(links.len() == REPLICATED.len(), "{name} has {} links", links.len());
             for link in links {
                 ensure!(
-                    link.lag_ms == 0 && link.state == "STREAMING" && link.rows_quarantined == 0,
+                    link.lag_ms == 0 && link.state == "STREAMING" && link.sync.is_none() && link.rows_quarantined == 0,
                     "{name}'s {} is {} {}: lag {} ms, {} rows in quarantine",
                     link.table,
                     link.state,
@@ -128,7 +130,8 @@ impl Operator {
 
     /// Reads the full content of the replicated tables in each region.
     pub async fn final_states(&self) -> Result<Vec<FinalState>> {
-        let now_micros = now_micros();
+        // The scans run at different times, so the states are those after the last expiring reading has gone.
+        let now_micros = now_micros() + TTL.as_micros() as i64;
         let mut states: Vec<FinalState> = REGIONS
             .iter()
             .map(|region| FinalState {
@@ -148,7 +151,7 @@ impl Operator {
                 let rows = scanned.with_context(|| format!("the scan of {table} in {} failed", state.region))?;
                 state.tables.push(TableState {
                     table: table.to_owned(),
-                    rows: rows.iter().map(seen).collect(),
+                    rows: rows.iter().filter_map(|row| seen(table, row, now_micros)).collect(),
                     content_hash: Some(hex(&digest.content_hash)),
                     commit_ts_hash: Some(hex(&digest.commit_ts_hash)),
                 });
@@ -157,29 +160,54 @@ impl Operator {
         Ok(states)
     }
 
+    /// Compares the replicas of each tablet. Clients see only leaders, so a follower could lose data unnoticed.
+    pub async fn scrub(&self) -> Result<()> {
+        for (client, region) in self.clients.iter().zip(REGIONS) {
+            for table in REPLICATED {
+                let findings = client.admin().scrub_table(table, |_| {}).await?.findings;
+                ensure!(
+                    findings.is_empty(),
+                    "the scrub of {table} in {region} found {findings:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// The table definitions for the history.
     pub fn tables() -> Vec<history::Table> {
         let family = |name: &str| history::Family {
             name: name.to_owned(),
             ..history::Family::default()
         };
-        let table = |name: &&str| {
-            let later = ADDED_FAMILIES.iter().filter(|_| *name == TELEMETRY);
-            history::Table {
-                name: (*name).to_owned(),
-                regions: REGIONS.map(str::to_owned).to_vec(),
-                families: later.copied().chain([FAMILY]).map(family).collect(),
-            }
+        let table = |name: &str, families| history::Table {
+            name: name.to_owned(),
+            regions: REGIONS.map(str::to_owned).to_vec(),
+            families,
         };
-        REPLICATED.iter().map(table).collect()
+        let mut telemetry = vec![
+            history::Family {
+                ttl_micros: Some(TTL.as_micros() as i64),
+                ..family(FAMILY)
+            },
+            history::Family {
+                max_versions: Some(META_VERSIONS),
+                ..family(META)
+            },
+        ];
+        telemetry.extend(ADDED_FAMILIES.map(family));
+        vec![table(REGISTERS, vec![family(FAMILY)]), table(TELEMETRY, telemetry)]
     }
 }
 
-fn seen(row: &Row) -> SeenRow {
-    SeenRow {
-        row: (&row.key).into(),
-        cells: crate::load::cells(row),
+/// What is left of a row at `now_micros`.
+fn seen(table: &str, row: &Row, now_micros: i64) -> Option<SeenRow> {
+    let mut cells = crate::load::cells(row);
+    if table == TELEMETRY {
+        cells.retain(|cell| cell.family != FAMILY || cell.timestamp + TTL.as_micros() as i64 > now_micros);
     }
+    let row = (&row.key).into();
+    (!cells.is_empty()).then_some(SeenRow { row, cells })
 }
 
 fn hex(bytes: &[u8]) -> String {

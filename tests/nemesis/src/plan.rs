@@ -92,6 +92,8 @@ pub enum Fault {
     Kill { target: Target, down: Duration },
     /// kill -9, with a restart once the other nodes have purged the log entries that the node needs.
     FallBehind { target: Target },
+    /// kill -9 or, with `loses_power`, a power loss, while half of a seal is on disk.
+    CrashInSeal { target: Target, loses_power: bool },
     /// SIGSTOP, with SIGCONT after `stopped`, which is `tenths` tenths of an election timeout.
     Pause {
         target: Target,
@@ -318,7 +320,10 @@ impl Generator {
                 self.kill(leader),
                 self.kill(other_leader),
                 self.kill(follower),
-                self.kill(leader),
+                Fault::CrashInSeal {
+                    target: leader,
+                    loses_power: false,
+                },
                 Fault::FallBehind { target: follower },
             ],
             Profile::Pause => vec![
@@ -335,6 +340,10 @@ impl Generator {
             Profile::PowerLoss => vec![
                 self.power_loss(leader),
                 self.power_loss(follower),
+                Fault::CrashInSeal {
+                    target: leader,
+                    loses_power: true,
+                },
                 Fault::RegionPowerLoss {
                     region: other_leader.region(),
                     down: self.between(200, 1_000),

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! start servers ─> create tables and links ─> start load ─> inject each step ─> wait until all are ready
-//! ─> stop load ─> converge (O14) ─> read final states ─> check history and logs ─> report
+//! ─> stop load ─> converge (O14) ─> read final states ─> scrub ─> check history and logs ─> report
 //! ```
 
 use crate::cluster::{Cluster, NodeRef};
-use crate::expect::{self, LEADER_CHANGED};
+use crate::expect::{self, LEADER_CHANGED, PARTITION_DROPPED};
 use crate::fault::{FaultContext, inject};
 use crate::link_counts;
 use crate::load::{Load, Shared};
@@ -87,6 +87,7 @@ struct Run<'a> {
     finals: Vec<FinalState>,
     /// Leader changes before the load started.
     changes_before: u64,
+    links_before: Vec<Vec<history::LinkCount>>,
 }
 
 impl Drop for Run<'_> {
@@ -118,6 +119,7 @@ impl<'a> Run<'a> {
             progress,
             finals: Vec::new(),
             changes_before: 0,
+            links_before: Vec::new(),
         })
     }
 
@@ -141,6 +143,7 @@ impl<'a> Run<'a> {
         let addresses: Vec<Vec<String>> = (0..REGIONS.len()).map(|r| self.cluster.addresses(r)).collect();
         self.progress.log("creating tables, enabling replication");
         let operator = Operator::set_up(&addresses).await?;
+        self.links_before = link_counts::baseline(&self.cluster, &self.monitor).await?;
         self.progress.log("starting the load");
         self.phase(PhaseName::Begin);
         self.changes_before = self.monitor.leader_changes();
@@ -168,6 +171,13 @@ impl<'a> Run<'a> {
         healed.and(audited)
     }
 
+    fn expected(&self, faults: &[FaultReport], history: &History) -> tidemark_checkers::Plan {
+        tidemark_checkers::Plan {
+            wall_clock_micros: Some(expect::wall_clock(self.plan, self.shared.started_micros())),
+            ..expect::of(self.plan, faults, history, self.options)
+        }
+    }
+
     async fn wait_all_ready(&self) -> Result<()> {
         for at in self.cluster.all() {
             let mut server = self.cluster.lock(at).await;
@@ -185,8 +195,16 @@ impl<'a> Run<'a> {
             // buffered count in the next round.
             let file = std::io::BufReader::new(File::open(&self.history)?);
             let history = tokio::task::spawn_blocking(move || History::read(file)).await?;
-            let expected = expect::of(self.plan, faults, &history, self.options);
-            let missing = tokio::task::spawn_blocking(move || expect::missing_work(&history, &expected)).await?;
+            let expected = self.expected(faults, &history);
+            let mut missing = tokio::task::spawn_blocking(move || expect::missing_work(&history, &expected)).await?;
+            if self
+                .monitor
+                .marks()
+                .get(PARTITION_DROPPED)
+                .is_none_or(|count| *count == 0)
+            {
+                missing.push("0 partitions dropped".to_owned());
+            }
             if missing.is_empty() || Instant::now() >= deadline {
                 return Ok(());
             }
@@ -213,6 +231,7 @@ impl<'a> Run<'a> {
         link_counts::count(
             &self.cluster,
             &self.monitor,
+            &self.links_before,
             &mut self.finals,
             self.options.equal_within(),
         )
@@ -220,7 +239,9 @@ impl<'a> Run<'a> {
         // This ends the watermark polling.
         drop(load);
         self.phase(PhaseName::End);
-        equal
+        equal?;
+        self.progress.log("comparing the replicas");
+        operator.scrub().await
     }
 
     /// Injects the plan's faults step by step.
@@ -288,7 +309,7 @@ impl<'a> Run<'a> {
         let closed = self.shared.recorder().close();
         closed.map_err(|why| anyhow::anyhow!("the history is incomplete: {why}"))?;
         let history = History::read(std::io::BufReader::new(File::open(&self.history)?));
-        let expected = expect::of(self.plan, &report.faults, &history, self.options);
+        let expected = self.expected(&report.faults, &history);
         // Keep the first error of an aborted run: a server that never started has no log.
         let logs = self.logs().unwrap_or_else(|error| {
             report.aborted.get_or_insert(format!("{error:#}"));

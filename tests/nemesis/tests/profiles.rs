@@ -1,4 +1,4 @@
-//! Runs one short pass of each gate profile. The passes run sequentially, because each starts six servers.
+//! Runs one short pass of each gate profile.
 //!
 //! The nemesis runs as a child process, because it moves its threads into a network namespace. If the machine cannot
 //! create namespaces, a profile runs with `--without-root` where it supports that, and is skipped otherwise.
@@ -7,7 +7,6 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tidemark_harness::fake_clock;
 use tidemark_harness::skip;
@@ -18,10 +17,7 @@ const NEMESIS: &str = env!("CARGO_BIN_EXE_tidemark-nemesis");
 /// Guards against a hang. A pass takes half a minute, and the nemesis's own timeout is shorter than this one.
 const PASS_TIMEOUT: Duration = Duration::from_secs(1_200);
 
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-
 fn run_profile(profile: &str) -> Result<()> {
-    let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let mut arguments = vec!["--profile", profile, "--seed", "1"];
     let mut options = Options::try_parse_from([&[NEMESIS], &arguments[..]].concat())?;
     let mut missing = capability::missing(&options);

@@ -3,6 +3,7 @@
 //! ```text
 //! inject(fault) ─┬─ process          kill, pause, region kill
 //!                ├─ lagging_replica  downtime that forces a snapshot
+//!                ├─ seal             a crash during a seal
 //!                ├─ network          partitions, WAN faults
 //!                ├─ storage          power loss, full disks, failing and slow fsyncs
 //!                ├─ topology         disk loss, join, decommission, split
@@ -15,11 +16,13 @@ mod clock;
 mod lagging_replica;
 mod network;
 mod process;
+mod seal;
 mod storage;
 mod topology;
 
 pub(crate) use lagging_replica::SNAPSHOT_INSTALLED;
 pub(crate) use network::STALE_LEADER_REJECTED;
+pub(crate) use seal::UNFINISHED_SEAL_FOUND;
 
 use crate::cluster::{Cluster, NodeRef};
 use crate::load::Shared;
@@ -75,6 +78,7 @@ pub async fn inject(ctx: &FaultContext<'_>, fault: &Fault) -> Result<Injected> {
     match *fault {
         Fault::Kill { target, down } => process::kill(ctx, target, down).await,
         Fault::FallBehind { target } => lagging_replica::fall_behind(ctx, target).await,
+        Fault::CrashInSeal { target, loses_power } => seal::crash(ctx, target, loses_power).await,
         Fault::Pause {
             target,
             tenths,

@@ -81,7 +81,7 @@ async fn wait_for_stable_leaders(ctx: &FaultContext<'_>, region: usize) {
 /// The processes are always stopped during the shutdown, so that no fsync is in flight. XFS first checks for a shutdown
 /// and then whether the journal needs forcing. A shutdown between the two checks discards the data, yet the fsync
 /// succeeds. A real power loss cannot do that.
-async fn lose_power(locked: &mut [LockedServer], stopped: bool) -> Result<()> {
+pub(super) async fn lose_power(locked: &mut [LockedServer], stopped: bool) -> Result<()> {
     for (_, server) in locked.iter() {
         disk(server)?.set_canaries()?;
     }
@@ -106,7 +106,11 @@ async fn lose_power(locked: &mut [LockedServer], stopped: bool) -> Result<()> {
 
 /// Remounts the disks, restarts the servers and returns evidence of the power loss. `torn` adds a torn write to each
 /// log.
-async fn regain_power(ctx: &FaultContext<'_>, locked: &mut [LockedServer], torn: bool) -> Result<Option<String>> {
+pub(super) async fn regain_power(
+    ctx: &FaultContext<'_>,
+    locked: &mut [LockedServer],
+    torn: bool,
+) -> Result<Option<String>> {
     let mut lost = true;
     for (at, server) in locked.iter_mut() {
         let Recovered {

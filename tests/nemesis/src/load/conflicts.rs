@@ -12,8 +12,6 @@ use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, Ti
 const ROWS: [&str; 3] = ["both-0", "both-1", "shared-2"];
 /// Columns that are written together.
 const COLUMNS: [&str; 2] = ["a", "b"];
-/// All puts use this timestamp.
-const TIMESTAMP: i64 = 1;
 /// How long a row is used.
 const ROW_NANOS: Nanos = 5_000_000_000;
 
@@ -39,7 +37,7 @@ pub(super) async fn write(shared: Arc<Shared>, client: Client, region: usize, mu
         let (mutations, mutation) = if pacer.rng.random_ratio(1, 10) {
             delete(&row)
         } else {
-            overwrite(&row, id)
+            overwrite(&row, id, shared.lasting_timestamp(0))
         };
         let action = Action::Write { mutations };
         shared
@@ -61,12 +59,12 @@ async fn read(shared: &Shared, caller: &Caller, table: &Table, row: &str) {
         .await;
 }
 
-fn overwrite(row: &str, id: u64) -> (Vec<Mutation>, RowMutation) {
+fn overwrite(row: &str, id: u64, timestamp: i64) -> (Vec<Mutation>, RowMutation) {
     let value = value('x', id);
-    let mutations = COLUMNS.iter().map(|q| put(q, TIMESTAMP, &value)).collect();
+    let mutations = COLUMNS.iter().map(|q| put(q, timestamp, &value)).collect();
     let mutation = COLUMNS
         .iter()
-        .fold(RowMutation::new(row), |row, q| row.put(FAMILY, q, TIMESTAMP, &value));
+        .fold(RowMutation::new(row), |row, q| row.put(FAMILY, q, timestamp, &value));
     (mutations, mutation)
 }
 

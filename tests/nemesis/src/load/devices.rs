@@ -1,12 +1,14 @@
-//! Telemetry workload: devices write readings that are never overwritten, and readers fetch the other region's rows.
+//! Telemetry workload: devices write readings that are never overwritten, and readers fetch them in both regions.
+//! A third of the readings expire within seconds, in the same rows as those that last.
 
 use super::pacer::Pacer;
-use super::{Caller, FAMILY, Shared, TELEMETRY, put, seen_row, value};
+use super::{Caller, FAMILY, Shared, TELEMETRY, TTL, seen_row, value};
 use crate::plan::REGIONS;
 use rand::Rng;
 use std::sync::Arc;
-use tidemark_checkers::history::{Action, Nanos};
-use tidemark_client::{Client, RowMutation, Writer};
+use tidemark_checkers::history::{Action, Mutation, Nanos};
+use tidemark_client::{Client, RowMutation, Writer, now_micros};
+use tidemark_harness::schema::META;
 
 /// A device moves to a new row after this long, which keeps rows small.
 const ROW_NANOS: Nanos = 2_000_000_000;
@@ -30,15 +32,13 @@ pub(super) async fn write(shared: Arc<Shared>, writer: Writer, region: usize, mu
         let device = pacer.rng.random_range(0..DEVICES.len());
         let row = row(region, device, shared.now() / ROW_NANOS);
         let id = shared.recorder().next_id();
-        // The operation ID is a unique timestamp.
-        let timestamp = i64::try_from(id).expect("operation IDs fit in i64");
-        let value = value('r', id);
-        let action = Action::Write {
-            mutations: COLUMNS.iter().map(|q| put(q, timestamp, &value)).collect(),
+        let timestamp = if pacer.rng.random_ratio(1, 3) {
+            // Late readings go into blocks that are sealed already.
+            now_micros() - pacer.rng.random_range(0..TTL.as_micros() as i64 * 3 / 4)
+        } else {
+            shared.lasting_timestamp(id)
         };
-        let mutation = COLUMNS
-            .iter()
-            .fold(RowMutation::new(&row), |row, q| row.put(FAMILY, q, timestamp, &value));
+        let (action, mutation) = reading(&row, id, timestamp);
         let request = async { writer.write(mutation).await?.await };
         shared
             .record(&caller, row.as_bytes(), id, action, request, |_| None)
@@ -46,7 +46,21 @@ pub(super) async fn write(shared: Arc<Shared>, writer: Writer, region: usize, mu
     }
 }
 
-/// Reads the other region's rows while they are being replicated.
+/// A reading whose values identify the operation. Some also report the device's state.
+fn reading(row: &str, id: u64, timestamp: i64) -> (Action, RowMutation) {
+    let (mut mutations, mut mutation) = (Vec::new(), RowMutation::new(row));
+    for column in COLUMNS {
+        mutations.push(Mutation::put(FAMILY, column, timestamp, (id as f64).to_be_bytes()));
+        mutation = mutation.put(FAMILY, column, timestamp, id as f64);
+    }
+    if id.is_multiple_of(5) {
+        mutations.push(Mutation::put(META, "state", timestamp, value('r', id)));
+        mutation = mutation.put(META, "state", timestamp, value('r', id));
+    }
+    (Action::Write { mutations }, mutation)
+}
+
+/// Reads the other region's rows while they are being replicated, and older rows while they are sealed and expire.
 pub(super) async fn read(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(TELEMETRY);
     let caller = Caller {
@@ -56,8 +70,16 @@ pub(super) async fn read(shared: Arc<Shared>, client: Client, region: usize, mut
     };
     while pacer.tick().await {
         let device = pacer.rng.random_range(0..DEVICES.len());
-        let bucket = (shared.now() / ROW_NANOS).saturating_sub(pacer.rng.random_range(0..2));
-        let row = row(1 - region, device, bucket);
+        let (origin, ages) = if pacer.rng.random_ratio(2, 3) {
+            (1 - region, 0..2)
+        } else {
+            (
+                pacer.rng.random_range(0..REGIONS.len()),
+                1..TTL.as_nanos() as Nanos / ROW_NANOS + 2,
+            )
+        };
+        let bucket = (shared.now() / ROW_NANOS).saturating_sub(pacer.rng.random_range(ages));
+        let row = row(origin, device, bucket);
         let id = shared.recorder().next_id();
         let action = Action::Read {
             latest: None,

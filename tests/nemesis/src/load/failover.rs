@@ -35,13 +35,13 @@ pub(super) async fn write(shared: Arc<Shared>, client: Client, home: usize, mut 
     let row = format!("region-failover-{}", REGIONS[home]);
     while pacer.tick().await {
         let id = shared.recorder().next_id();
-        let timestamp = i64::try_from(id).expect("operation IDs fit in i64");
+        let timestamp = shared.lasting_timestamp(id);
         let value = value('m', id);
         let action = Action::Write {
-            mutations: vec![put("m", timestamp, &value)],
+            mutations: vec![put("q", timestamp, &value)],
         };
         let mut operation = Operation::begun(id, pacer.client, REGIONS[home], TELEMETRY, &row, action, shared.now());
-        let response = table.put(&row, FAMILY, "m", timestamp, &value).await;
+        let response = table.put(&row, FAMILY, "q", timestamp, &value).await;
         operation.returned = Some(shared.now());
         match response {
             Ok(written) => {

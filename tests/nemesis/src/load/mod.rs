@@ -24,6 +24,7 @@ mod watermarks;
 
 pub use registers::COUNT;
 pub use schema_changes::ADDED_FAMILIES;
+pub use tidemark_harness::schema::FAMILY;
 
 use crate::plan::REGIONS;
 use anyhow::{Context, Result};
@@ -40,12 +41,14 @@ use tokio::task::JoinHandle;
 
 /// A replicated table in which each row is written by only one region.
 pub const REGISTERS: &str = "registers";
-/// A replicated table for all other checked workloads.
+/// A replicated table with the README's schema, for all other checked workloads.
 pub const TELEMETRY: &str = "telemetry";
 /// An unreplicated table in each region, for the probes.
 pub const PROBES: &str = "probes";
-/// The column family of every table.
-pub const FAMILY: &str = "m";
+/// The TTL of the readings in [`TELEMETRY`].
+pub const TTL: Duration = Duration::from_secs(10);
+/// Expiry would hide a loss from the final audit, so most cells have timestamps this far in the future.
+pub const LASTING: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Part of every written value, so that the checkers can detect user data in logs.
 pub const PRIVATE: &str = "private";
 /// First row of the second tablet of [`TELEMETRY`].
@@ -60,6 +63,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 #[derive(Debug)]
 pub struct Shared {
     started: Instant,
+    /// The wall clock at `started`.
+    started_micros: i64,
     recorder: Recorder,
     seen: Mutex<ClientStats>,
 }
@@ -97,6 +102,7 @@ impl Shared {
     pub fn new(recorder: Recorder) -> Shared {
         Shared {
             started: Instant::now(),
+            started_micros: tidemark_client::now_micros(),
             recorder,
             seen: Mutex::default(),
         }
@@ -105,6 +111,17 @@ impl Shared {
     /// Nanoseconds on the run's clock.
     pub fn now(&self) -> Nanos {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    /// The wall clock at the start of the run's clock.
+    pub fn started_micros(&self) -> i64 {
+        self.started_micros
+    }
+
+    /// A timestamp that does not expire during the run. Those of consecutive operation IDs are 2 ms apart, so they pass
+    /// through time blocks about as fast as the clock.
+    fn lasting_timestamp(&self, id: u64) -> i64 {
+        self.started_micros + LASTING.as_micros() as i64 + id as i64 * 2_000
     }
 
     /// The history recorder.
@@ -373,7 +390,7 @@ impl Load {
                 shared.clone(),
                 retrying.clone(),
                 region,
-                pacer(number(), 150),
+                pacer(number(), 100),
             )));
             for _ in 0..2 {
                 tasks.push(tokio::spawn(conflicts::write(

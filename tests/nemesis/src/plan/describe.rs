@@ -24,8 +24,8 @@ impl Fault {
             | Fault::Clock { duration, .. } => duration,
             // Estimated time for the log purge and a restart.
             Fault::FallBehind { .. } => Duration::from_secs(5),
-            // Estimated time for the skipped fsyncs and a restart.
-            Fault::SyncFails { .. } => Duration::from_secs(3),
+            // Estimated time for the skipped fsyncs or the next seal, and a restart.
+            Fault::SyncFails { .. } | Fault::CrashInSeal { .. } => Duration::from_secs(3),
             // Estimated times for moving the replicas, and for a split.
             Fault::DiskLoss { .. } | Fault::Decommission { .. } => Duration::from_secs(3),
             Fault::Join { .. } => Duration::from_secs(6),
@@ -38,6 +38,7 @@ impl Fault {
         match self {
             Fault::Kill { .. } => "kill",
             Fault::FallBehind { .. } => "fall-behind",
+            Fault::CrashInSeal { .. } => "crash-in-seal",
             Fault::Pause { .. } => "pause",
             Fault::Isolate { .. } => "isolate",
             Fault::OneWay { .. } => "one-way",
@@ -77,6 +78,7 @@ impl Fault {
             }
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
+            | Fault::CrashInSeal { target, .. }
             | Fault::DiskLoss { target }
             | Fault::Join { target }
             | Fault::Decommission { target }
@@ -108,6 +110,7 @@ impl Fault {
             }
             Fault::Kill { target, .. }
             | Fault::FallBehind { target }
+            | Fault::CrashInSeal { target, .. }
             | Fault::DiskLoss { target }
             | Fault::Join { target }
             | Fault::Decommission { target }
@@ -144,6 +147,8 @@ impl fmt::Display for Fault {
         let (victim, ms) = (self.victim(), self.length().as_millis());
         match self {
             Fault::Kill { .. } => write!(f, "kill -9 {victim}, restart it after {ms} ms"),
+            Fault::CrashInSeal { loses_power: true, .. } => write!(f, "{victim} loses power during a seal"),
+            Fault::CrashInSeal { .. } => write!(f, "kill -9 {victim} during a seal"),
             Fault::FallBehind { .. } => write!(f, "kill -9 {victim}, restart it once the log that it needs is purged"),
             Fault::Pause { tenths, .. } => {
                 write!(
@@ -272,7 +277,7 @@ mod tests {
             kinds.dedup();
             kinds.len()
         };
-        assert_eq!(kinds(&plan("--profile mix")), 19, "the mix has every kind");
+        assert_eq!(kinds(&plan("--profile mix")), 20, "the mix has every kind");
     }
 
     #[test]
