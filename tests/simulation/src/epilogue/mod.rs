@@ -3,6 +3,7 @@
 //! A wipe or a rollback loses acknowledged writes and a clone has two leaders per group. They break the other
 //! invariants by design, so an epilogue runs outside the run's history. Only that of the synced table continues.
 
+mod node_loss;
 mod rebuild;
 
 use crate::audit::{PAUSE, connect_all, until_done};
@@ -25,7 +26,7 @@ use tidemark_client::{Client, ClientOptions, LinkStatus, RowMutation, TimestampR
 use turmoil::Sim;
 
 /// The names of the epilogues. A large batch of seeds must cover each.
-pub const NAMES: [&str; 3] = ["rollback", "clone", "wipe"];
+pub const NAMES: [&str; 4] = ["rollback", "clone", "wipe", "node-loss"];
 /// The time limit of each step.
 const STEP_LIMIT: Duration = Duration::from_secs(40);
 /// The rows that a rollback loses.
@@ -67,6 +68,7 @@ pub(crate) fn play(
         0 => (NAMES[0], epilogue.rollback(rng.random_bool(0.5))),
         2 => (NAMES[2], epilogue.wipe()),
         4 => (NAMES[1], epilogue.start_clone()),
+        6 => (NAMES[3], epilogue.lose_leaders()),
         _ => return Ok(None),
     };
     played.with_context(|| format!("{name} of {}", REGIONS[epilogue.region]))?;

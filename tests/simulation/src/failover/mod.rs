@@ -54,20 +54,25 @@ pub async fn row_keys(client: &Client) -> Result<BTreeSet<String>, ClientError> 
     Ok(keys.map(String::from).collect())
 }
 
-/// Runs the client for the duration of the workload.
-pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result {
-    control.join();
-    let mut options = ClientOptions::builder().dialer(network::dialer(ADMIN_HOST));
-    for region in (0..regions).map(|n| (preferred_region(seed) + n) % regions) {
+/// Connects a client of all regions with default settings.
+pub(crate) async fn connect(host: &str, preferred: usize, regions: usize) -> Result<Client, ClientError> {
+    let mut options = ClientOptions::builder().dialer(network::dialer(host));
+    for region in (0..regions).map(|n| (preferred + n) % regions) {
         options = options.region(REGIONS[region], (1..=NODES).map(|node| address(region, node)));
     }
     let options = options.build()?;
-    let client = loop {
+    loop {
         match Client::connect(options.clone()).await {
-            Ok(client) => break client,
+            Ok(client) => return Ok(client),
             Err(_) => tokio::time::sleep(PUT_INTERVAL).await,
         }
-    };
+    }
+}
+
+/// Runs the client for the duration of the workload.
+pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result {
+    control.join();
+    let client = connect(ADMIN_HOST, preferred_region(seed), regions).await?;
     let table = client.table(TABLE);
     let writer = table.writer(WriterOptions::default());
     let mut tasks = Vec::new();
