@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tidemark_simulation::run::{Options, Outcome, marks, run};
 use tidemark_simulation::watchdog::Watchdog;
@@ -34,6 +34,9 @@ struct Args {
     /// Keep running further seeds for this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
+    /// Run these seeds first, and the others only until every kind of fault and every coverage mark has occurred.
+    #[arg(long, value_name = "SEED,...", value_delimiter = ',')]
+    cover: Vec<u64>,
     /// The number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: u64,
@@ -139,16 +142,27 @@ impl Runner {
     }
 
     fn run(&self) -> ExitCode {
-        std::thread::scope(|scope| {
-            for _ in 0..self.args.jobs.max(1) {
-                scope.spawn(|| {
-                    while let Some(seed) = self.take() {
-                        self.one(seed);
-                    }
-                });
-            }
+        let (cover, next) = (&self.args.cover, AtomicUsize::new(0));
+        self.run_each(|| cover.get(next.fetch_add(1, Ordering::Relaxed)).copied());
+        self.run_each(|| {
+            let seed = std::iter::from_fn(|| self.take()).find(|seed| !cover.contains(seed));
+            seed.filter(|_| cover.is_empty() || !self.has_covered_all())
         });
         self.report()
+    }
+
+    fn run_each(&self, take: impl Fn() -> Option<u64> + Sync) {
+        std::thread::scope(|scope| {
+            for _ in 0..self.args.jobs.max(1) {
+                scope.spawn(|| std::iter::from_fn(&take).for_each(|seed| self.one(seed)));
+            }
+        });
+    }
+
+    fn has_covered_all(&self) -> bool {
+        let totals = self.totals.lock().expect("no thread panics while holding the lock");
+        let has = |counts: &BTreeMap<String, u64>, name: &str| counts.get(name).is_some_and(|count| *count > 0);
+        kinds().all(|kind| has(&totals.kinds, kind)) && marks().all(|mark| has(&totals.marks, mark))
     }
 
     fn take(&self) -> Option<u64> {
@@ -264,18 +278,10 @@ impl Runner {
         for failure in &totals.failures {
             println!("FAILED {failure}");
         }
-        let kinds = missing(
-            "fault",
-            plan::KIND_NAMES
-                .into_iter()
-                .chain(epilogue::NAMES)
-                .chain(sync::NAMES)
-                .chain(dr::NAMES)
-                .chain(topology::NAMES),
-            &totals.kinds,
-        );
+        let kinds = missing("fault", kinds(), &totals.kinds);
         let marks = missing("mark", marks(), &totals.marks);
-        if totals.seeds >= ALL_FROM_SEEDS && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
+        let must_cover = totals.seeds >= ALL_FROM_SEEDS || !self.args.cover.is_empty();
+        if must_cover && !self.args.calm && !(kinds.is_empty() && marks.is_empty()) {
             println!("FAILED: marks that never fired: {marks:?}; faults that had no effect anywhere: {kinds:?}");
             return ExitCode::FAILURE;
         }
@@ -284,6 +290,16 @@ impl Runner {
         }
         ExitCode::SUCCESS
     }
+}
+
+/// The kinds of fault, and the stories and epilogues.
+fn kinds() -> impl Iterator<Item = &'static str> {
+    plan::KIND_NAMES
+        .into_iter()
+        .chain(epilogue::NAMES)
+        .chain(sync::NAMES)
+        .chain(dr::NAMES)
+        .chain(topology::NAMES)
 }
 
 fn add(totals: &mut BTreeMap<String, u64>, more: &BTreeMap<String, u64>) {
