@@ -65,6 +65,8 @@ pub fn run(options: &Options) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .worker_threads(crate::env::cores().max(2))
+        // Without optimization, the nested futures of a request need more than the default 2 MiB.
+        .thread_stack_size(8 << 20)
         .build()
         .context("cannot start the async runtime")?;
     let until_stdin_closes = options.until_stdin_closes;
