@@ -2,7 +2,9 @@
 # Builds, checks and runs Tidemark from a clone. `./x help` lists the commands.
 #
 # Needs only rustup's cargo: on Debian each command first installs the packages it needs (with sudo when not root).
-set -euo pipefail
+set -eo pipefail
+# The bash of macOS takes an empty array for an unset variable.
+if ((BASH_VERSINFO[0] >= 5)); then set -u; fi
 CALLER_DIR="$PWD"
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
@@ -15,6 +17,7 @@ if [[ "${CI:-}" == true ]]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CO
 ROCKSDB_VERSION=11.8.1
 CARGO_CONFIG=.cargo/config.toml
 CARGO_CONFIG_HEADER="# Written by ./x so that plain cargo links the same prebuilt RocksDB."
+NEXTEST_VERSION=0.9.132
 # For `./x interop helm`, unless helm is on the PATH.
 HELM_VERSION=4.2.0
 # For `./x interop s3`, unless weed is on the PATH.
@@ -28,11 +31,11 @@ NEMESIS_PACKAGES=(iproute2 iptables xfsprogs util-linux procps)
 # One build serves all tests and all mutants: TIDEMARK_MUTANT selects a mutant at run time.
 # tests/mutants passes the same arguments.
 TEST_BUILD=(--locked --workspace --features mutants)
-SEEDS_TEST=pinned_seeds_pass
-INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python kafka pipeline)
+INTEROP_CHECKS=(prometheus console haproxy helm s3 systemd python spark kafka pipeline)
 
 say() { printf '==> %s\n' "$*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
+is_macos() { [[ $OSTYPE == darwin* ]]; }
 
 help() {
     cat <<'TEXT'
@@ -51,19 +54,20 @@ Use
            run two regions of three nodes on this machine under load and faults, then print a report
   build    build tidemarkd and tidemark into target/debug
   install [--prefix DIR] [--kafka]
-           build release binaries and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka
+           build release binaries, strip and install them into DIR/bin (default: ~/.local); --kafka adds tidemark-kafka
 
 Develop
   check [CRATE]
            formatting, repository rules and clippy; with CRATE (such as `tablet`), clippy and tests of that crate
-  test     formatting, clippy, rustdoc, all tests and the fast mutants; lists the tests skipped for lack of root
+  test     formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
+           slowest tests, and those skipped for lack of root
   fmt      format the code
   docs     regenerate docs/reference from the code
 
 Test for longer
-  interop [NAME]
+  interop [NAME[::TEST]]...
            install other programs and check Tidemark against them
-           NAME: prometheus, console, haproxy, helm, s3, systemd, python, kafka, pipeline
+           NAME: prometheus, console, haproxy, helm, s3, systemd, python, spark, kafka, pipeline
   soak --minutes N
            all mutants and the region tests at full size, then about N minutes of new simulation seeds, fault
            injection and fuzzing
@@ -87,15 +91,18 @@ Measure
   kafka-rate [--devices N] [--points N]
            compare the ingest rate of tidemark-kafka, from a real broker, with that of the Rust client
 
-RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or conda-forge's build if micromamba, mamba or conda is on the PATH.
-Otherwise, or with ROCKSDB_COMPILE=1, it compiles RocksDB, which takes about 25 minutes on two cores.
+RocksDB: ./x links the library in ROCKSDB_LIB_DIR, or downloads conda-forge's build. Except on x86-64 Linux, that needs
+micromamba, mamba or conda. Otherwise, or with ROCKSDB_COMPILE=1, it compiles RocksDB: about 25 minutes on two cores.
 TEXT
 }
 
 # Installs those of the given Debian packages that are missing.
 install_packages() {
     local missing=() package sudo=()
-    if ! command -v dpkg-query >/dev/null; then
+    if is_macos; then
+        xcode-select -p >/dev/null 2>&1 || die "the compilers are missing; run: xcode-select --install"
+        return
+    elif ! command -v dpkg-query >/dev/null; then
         say "this is not Debian: make sure that the equivalents of these packages are installed: $*"
         return
     fi
@@ -113,18 +120,44 @@ install_packages() {
 }
 
 # Resolves a path that the user typed against the directory in which ./x was called.
-absolute() { (cd "$CALLER_DIR" && realpath -ms -- "${1/#\~/$HOME}"); }
+absolute() {
+    local path="${1/#\~/$HOME}"
+    if [[ $path == /* ]]; then echo "${path%/}"; else echo "$CALLER_DIR/${path%/}"; fi
+}
 
 has_rocksdb() { compgen -G "$1/librocksdb.*$ROCKSDB_VERSION*" >/dev/null; }
 
-# Installs a package from conda-forge into a directory. Fails if there is no conda program.
+create_venv() {
+    python3 -c 'import ensurepip' 2>/dev/null || install_packages python3 python3-venv
+    python3 -m venv --clear "$1" >&2
+}
+
+# Installs the files that tests/tools/prebuilt.lock pins for NAME=VERSION into a directory.
+install_pinned() {
+    local venv status=0
+    venv="$(mktemp -d)"
+    create_venv "$venv" &&
+        "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
+            --require-hashes --requirement tests/tools/requirements.txt &&
+        "$venv/bin/python" tests/tools/prebuilt.py "$1" linux-64 "$2" || status=1
+    rm -rf "$venv"
+    return "$status"
+}
+
+# Installs NAME=VERSION from conda-forge into a directory: with the user's conda, which knows their mirrors, or else
+# from the pinned files. Fails if neither is possible.
 conda_install() {
     local conda
-    conda="$(type -P micromamba || type -P mamba || type -P conda)" || return 1
-    say "downloading $1 from conda-forge into $2"
-    "$conda" create -y -q -p "$2" --override-channels -c conda-forge "$1" >&2 && return
+    if conda="$(type -P micromamba || type -P mamba || type -P conda)"; then
+        say "downloading $1 from conda-forge into $2"
+        "$conda" create -y -q -p "$2" --override-channels -c conda-forge "$1" >&2 && return
+        rm -rf "$2"
+    fi
+    [[ $OSTYPE-$HOSTTYPE == linux-gnu-x86_64 ]] && grep -q "^$1 " tests/tools/prebuilt.lock || return 1
+    say "downloading the pinned build of $1 from conda-forge into $2"
+    install_pinned "$1" "$2" >&2 && return
     rm -rf "$2"
-    say "the download failed"
+    say "the download failed; it needs Python 3.10 or later and a network, and is tried again on the next run"
     return 1
 }
 
@@ -163,6 +196,7 @@ select_rocksdb() {
     export ROCKSDB_LIB_DIR="$dir"
     # Installed binaries find the library in the first directory; see run_install.
     local rpath="-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/tidemark:$dir"
+    if is_macos; then rpath="-Clink-arg=-Wl,-rpath,@loader_path/../lib/tidemark,-rpath,$dir"; fi
     local config="$CARGO_CONFIG_HEADER
 [env]
 ROCKSDB_LIB_DIR = \"$dir\"
@@ -192,6 +226,11 @@ find_cargo() {
     command -v cargo >/dev/null || die "cargo is missing; install it from https://rustup.rs and run this again"
 }
 
+require_linux() {
+    [[ $OSTYPE == linux* ]] ||
+        die "./x $command needs Linux, for its many loopback addresses; use ./x build and the README's tour instead"
+}
+
 # Prepares a build. Arguments: additional Debian packages.
 setup() {
     find_cargo
@@ -204,6 +243,7 @@ setup_with_kafka() { setup "${KAFKA_PACKAGES[@]}" "$@"; }
 
 # Only root can use the nemesis's tools, so other users are not asked to install them. Anyone can fake a clock.
 setup_for_faults() {
+    require_linux
     if [[ $EUID -eq 0 ]]; then setup_with_kafka faketime "${NEMESIS_PACKAGES[@]}"; else setup_with_kafka faketime; fi
 }
 
@@ -215,7 +255,6 @@ install_linters() {
 
 check_formatting() {
     install_linters
-    say "formatting"
     cargo fmt --all --check || die "the code is not formatted; run ./x fmt"
 }
 
@@ -236,14 +275,47 @@ build_tests() {
     cargo build "${TEST_BUILD[@]}" --bins --tests
 }
 
-run_demo() {
+# Says how long a first build takes. Arguments: a file that it creates, and its minutes on two cores.
+announce() {
+    [[ -e "$TARGET/$1" ]] ||
+        say "the first run takes about $2 minutes on two cores, mostly to compile; this machine has $(getconf _NPROCESSORS_ONLN)"
+}
+
+# Builds only the named programs. The packages, and with them the features, are always the same, so that the demo and
+# the tour share their compilation. The first argument is for `announce`.
+build_programs() {
+    announce debug/tidemarkd "$1"
+    shift
     setup
-    build_crates node cli demo
-    exec "$TARGET/debug/tidemark-demo" "$@"
+    say "building $*"
+    # Incremental compilation makes a first build slower.
+    CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" cargo build --locked --package=tidemark-{node,cli,demo} "${@/#/--bin=}"
+}
+
+run_demo() {
+    require_linux
+    local programs=(tidemarkd tidemark-demo) binaries
+    # Only regions that keep running need the CLI.
+    [[ " $* " != *" --keep "* ]] || programs+=(tidemark)
+    build_programs 8 "${programs[@]}"
+    binaries="$(cd "$TARGET/debug" && pwd)"
+    cd "$CALLER_DIR"
+    exec "$binaries/tidemark-demo" "$@"
+}
+
+# Copies the libraries of ROCKSDB_LIB_DIR that a file needs into a directory, and then those that they need.
+copy_libraries() {
+    local library list=(ldd)
+    if is_macos; then list=(otool -L); fi
+    for library in $("${list[@]}" "$1" | awk '{ sub(".*/", "", $1); print $1 }'); do
+        [[ -f "$ROCKSDB_LIB_DIR/$library" && ! -e "$2/$library" ]] || continue
+        install -m 644 "$ROCKSDB_LIB_DIR/$library" "$2/$library"
+        copy_libraries "$ROCKSDB_LIB_DIR/$library" "$2"
+    done
 }
 
 run_install() {
-    local prefix="$HOME/.local" binary library crates=(node cli) binaries=(tidemarkd tidemark) packages=()
+    local prefix="$HOME/.local" binary libraries crates=(node cli) binaries=(tidemarkd tidemark) packages=()
     while (($#)); do
         case "$1" in
             --prefix=?*) prefix="${1#--prefix=}" ;;
@@ -255,17 +327,21 @@ run_install() {
     done
     prefix="$(absolute "$prefix")"
     mkdir -p "$prefix/bin" && [[ -w "$prefix/bin" ]] || die "cannot write to $prefix/bin; choose another --prefix"
+    announce release/tidemarkd 20
     setup "${packages[@]}"
     build_crates --release "${crates[@]}"
     # Copies RocksDB and its dependencies, so that the installation works without the clone and the download cache.
     if [[ -n "${ROCKSDB_LIB_DIR:-}" && "$ROCKSDB_LIB_DIR" != /usr/lib* ]]; then
-        for library in $(ldd "$TARGET/release/tidemarkd" | awk '$2 == "=>" { print $1 }'); do
-            [[ ! -e "$ROCKSDB_LIB_DIR/$library" ]] ||
-                install -D -m 644 "$ROCKSDB_LIB_DIR/$library" "$prefix/lib/tidemark/$library"
-        done
+        libraries="$(mktemp -d)"
+        copy_libraries "$TARGET/release/tidemarkd" "$libraries"
+        mkdir -p "$prefix/lib/tidemark"
+        install -m 644 "$libraries"/* "$prefix/lib/tidemark"
+        # macOS would reject the signature of a stripped library.
+        is_macos || strip --strip-unneeded "$prefix"/lib/tidemark/*
+        rm -rf "$libraries"
     fi
     for binary in "${binaries[@]}"; do
-        install -m 755 "$TARGET/release/$binary" "$prefix/bin/$binary"
+        install -s -m 755 "$TARGET/release/$binary" "$prefix/bin/$binary"
         "$prefix/bin/$binary" --version >&2 || die "$prefix/bin/$binary does not start"
     done
     say "installed ${binaries[*]} into $prefix/bin"
@@ -278,6 +354,7 @@ run_check() {
     setup_with_kafka
     [[ -z "$package" ]] || grep -qxF "name = \"$package\"" Cargo.lock ||
         die "no crate '$1'; choose one of: $(sed -n 's/^name = "tidemark-\(.*\)"/\1/p' Cargo.lock | xargs)"
+    say "formatting"
     check_formatting
     say "repository rules"
     cargo test --locked --quiet --package tidemark-tidy --test tidy
@@ -291,42 +368,69 @@ run_check() {
     fi
 }
 
+install_nextest() {
+    local prefix="$CACHE/nextest-$NEXTEST_VERSION"
+    export PATH="$prefix/bin:$PATH"
+    [[ -x "$prefix/bin/cargo-nextest" ]] || conda_install "cargo-nextest=$NEXTEST_VERSION" "$prefix" ||
+        cargo install --locked --root "$prefix" "cargo-nextest@$NEXTEST_VERSION"
+}
+
+# Ends the current stage and starts the named one. The times are printed when ./x exits, also after a failure.
+stage() {
+    if [[ -n "${STAGE:-}" ]]; then STAGE_TIMES+=("$((SECONDS - STAGE_BEGAN))" "$STAGE"); fi
+    STAGE="$1" STAGE_BEGAN=$SECONDS
+    trap print_stages EXIT
+    [[ -z "$1" ]] || say "$1"
+}
+
+print_stages() {
+    stage ""
+    trap - EXIT
+    echo "Stages:"
+    printf '%7d s  %s\n' "${STAGE_TIMES[@]}" "$SECONDS" total
+}
+
 run_tests() {
+    local failed=0 logs="$TARGET/nextest/default"
+    announce nextest 30
+    stage "tools"
     setup_for_faults
+    install_nextest
+    stage "formatting"
     check_formatting
-    say "clippy"
+    stage "clippy"
     cargo clippy "${TEST_BUILD[@]}" --features interop --all-targets -- --deny warnings
-    say "rustdoc"
+    stage "rustdoc"
     RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --no-deps --lib
+    stage "build"
     build_tests
-    local failed=0 seeds
-    LOG_DIR="$(mktemp -d)"
-    trap 'rm -rf "$LOG_DIR"' EXIT
-    say "tests"
-    # The simulation is CPU-bound and the cluster tests mostly wait, so they run side by side, and with more test
-    # threads than cores. Background jobs ignore SIGINT unless it is restored.
-    env --default-signal=INT nice -n 19 cargo test "${TEST_BUILD[@]}" --test seeds "$SEEDS_TEST" \
-        >"$LOG_DIR/seeds" 2>&1 &
-    seeds=$!
-    RUST_TEST_THREADS="${RUST_TEST_THREADS:-4}" cargo test "${TEST_BUILD[@]}" --no-fail-fast -- --skip "$SEEDS_TEST" \
-        2>&1 | tee "$LOG_DIR/tests" || failed=1
-    wait "$seeds" || failed=1
-    cat "$LOG_DIR/seeds"
-    say "fast mutants"
-    "$TARGET/debug/tidemark-mutants" --layer rules --layer groups | tee "$LOG_DIR/mutants" || failed=1
-    summarize "$failed" "$LOG_DIR"/*
+    rm -rf "$logs"
+    mkdir -p "$logs"
+    stage "tests"
+    SKIPPED_TESTS_FILE="$(realpath "$logs")/skipped.log" cargo nextest run "${TEST_BUILD[@]}" --tests \
+        --config-file tests/nextest.toml --color never 2>&1 | tee "$logs/tests.log" || failed=1
+    stage "examples in rustdoc"
+    cargo test "${TEST_BUILD[@]}" --doc | tee "$logs/examples.log" || failed=1
+    stage "fast mutants"
+    "$TARGET/debug/tidemark-mutants" --layer rules --layer groups | tee "$logs/mutants.log" || failed=1
+    echo "Slowest tests:"
+    sed -nE 's/^ +[A-Z]+ \[ *([0-9.]+)s\] \([^)]*\)/\1/p' "$logs/tests.log" | sort -rnu |
+        awk 'NR <= 15 { printf "%7d s  %s %s\n", $1, $2, $3 }'
+    print_stages
+    summarize "$failed" "$logs"/*.log
 }
 
 # Lists the skipped tests and prints the totals. A crashed test binary or a broken build counts as a failure, so that
 # the last line never looks better than the exit code.
 summarize() {
     awk -v broken="$1" '
-        match($0, /SKIPPED: /) { skipped++; print substr($0, RSTART) }
+        /^SKIPPED: / { skipped++; print }
+        /^ +Summary \[/ { sub(/.*\] /, ""); passed += $4; failed += $1 - $4 }
         /^[0-9]+ passed, [0-9]+ failed/ { passed += $1; failed += $3 }
         /^test result:/ { passed += $4; failed += $6 }
         END {
             if (broken && !failed) failed = 1
-            # libtest counts a test that skips itself as passed.
+            # A test that skips itself counts as passed.
             printf "%d passed, %d failed, %d skipped\n", passed - skipped, failed, skipped
             exit (failed || !passed) ? 1 : 0
         }' "${@:2}"
@@ -374,13 +478,8 @@ install_kafka_broker() {
 # Creates a virtual environment with the pinned packages, and installs client/python into it as a user would.
 install_python() {
     local dir="$CACHE/python" requirements=tests/interop/requirements.txt
-    # For Spark.
-    install_java
     export TIDEMARK_TEST_PYTHON="$dir/bin/python"
-    if ! "$TIDEMARK_TEST_PYTHON" -c 'import pip' 2>/dev/null; then
-        python3 -c 'import ensurepip' 2>/dev/null || install_packages python3 python3-venv
-        python3 -m venv --clear "$dir"
-    fi
+    "$TIDEMARK_TEST_PYTHON" -c 'import pip' 2>/dev/null || create_venv "$dir"
     local pip=("$TIDEMARK_TEST_PYTHON" -m pip install --quiet --disable-pip-version-check)
     say "installing $requirements and client/python into $dir"
     "${pip[@]}" --requirement "$requirements" >&2 || die "pip failed; the pinned packages need Python 3.11 or later"
@@ -389,48 +488,64 @@ install_python() {
     "${pip[@]}" ./client/python >&2
 }
 
-# Checks the installed package, not the source directory, so that a file that is missing from it is noticed.
-check_python() {
-    local binaries failed=0
+# Tests the installed package, not the source directory, so that a file that is missing from it is noticed.
+run_pytest() {
+    local binaries
     binaries="$(realpath "$TARGET/debug")"
-    say "mypy"
-    (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) || failed=1
-    say "pytest"
     (cd client/python && TIDEMARK_BIN_DIR="$binaries" PYSPARK_PYTHON="$TIDEMARK_TEST_PYTHON" \
-        "$TIDEMARK_TEST_PYTHON" -m pytest tests) || failed=1
-    return "$failed"
+        "$TIDEMARK_TEST_PYTHON" -m pytest --durations 5 "$@")
 }
 
-# Each NAME but `python` is a module of tests/interop.
+# Each NAME but `python` and `spark` is a module of tests/interop.
 run_interop() {
-    (($# <= 1)) || die "usage: ./x interop [NAME]"
-    local name names=("$@") packages=() modules=() failed=()
+    local name names=("$@") packages=() failed=() needs_python=
     (($#)) || names=("${INTEROP_CHECKS[@]}")
+    require_linux
+    stage "tools"
     for name in "${names[@]}"; do
-        case "$name" in
+        case "${name%%::*}" in
             prometheus) packages+=(prometheus) ;;
             haproxy) packages+=(haproxy) ;;
             systemd) packages+=(systemd strace) ;;
             console) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
             helm) packages+=(curl jq openssl iproute2 util-linux) && install_helm ;;
             s3) install_seaweedfs ;;
-            python) install_python ;;
+            python) needs_python=1 ;;
+            spark) needs_python=1 && install_java ;;
             kafka) install_kafka_broker ;;
-            pipeline) install_kafka_broker; install_python ;;
-            *) die "unknown check '$name'; choose one of: ${INTEROP_CHECKS[*]}" ;;
+            pipeline) needs_python=1 && install_kafka_broker ;;
+            *) die "unknown check '$name'; choose from: ${INTEROP_CHECKS[*]}" ;;
         esac
-        [[ $name == python ]] || modules+=("$name::")
     done
+    if [[ -n $needs_python ]]; then install_python; fi
     # Cargo runs the tests in another directory.
     if [[ -n "${TIDEMARK_TEST_SENSORS:-}" ]]; then TIDEMARK_TEST_SENSORS="$(absolute "$TIDEMARK_TEST_SENSORS")"; fi
     setup_with_kafka "${packages[@]}"
+    install_nextest
+    stage "build"
     build_tests
-    if ((${#modules[@]})); then
-        cargo test "${TEST_BUILD[@]}" --features interop --test interop -- --test-threads 1 "${modules[@]}" ||
-            failed+=(tests/interop)
-    fi
-    if [[ " ${names[*]} " == *" python "* ]]; then check_python || failed+=(client/python); fi
+    for name in "${names[@]}"; do
+        stage "$name"
+        check_interop "$name" || failed+=("$name")
+    done
     ((${#failed[@]} == 0)) || die "failed: ${failed[*]}"
+}
+
+# Both test runners fail if no test matches.
+check_interop() {
+    local name="${1%%::*}" test=
+    [[ $1 != *::* ]] || test="${1#*::}"
+    case "$name" in
+        python)
+            (cd client/python && "$TIDEMARK_TEST_PYTHON" -m mypy) &&
+                run_pytest tests --ignore tests/test_spark.py -k "$test"
+            ;;
+        spark) run_pytest tests/test_spark.py -k "$test" ;;
+        *)
+            cargo nextest run "${TEST_BUILD[@]}" --features interop --test interop --config-file tests/nextest.toml \
+                --no-capture --filterset "test(/^$name::$test/)"
+            ;;
+    esac
 }
 
 # Runs every stage even after a failure, and names the failed ones at the end.
@@ -445,8 +560,8 @@ run_soak() {
     say "region tests at full size, with time limits; keep other load off this machine"
     TIDEMARK_TEST_SOAK=1 cargo test "${TEST_BUILD[@]}" --test all regions:: -- --nocapture --test-threads 1 ||
         failed+=(regions)
-    say "simulation: $third min from seed $seed"
-    "$TARGET/debug/tidemark-simulate" --seed "$seed" --minutes "$third" || failed+=(simulation)
+    say "simulation: $third min and at least 40 seeds, from seed $seed"
+    "$TARGET/debug/tidemark-simulate" --seed "$seed" --seeds 40 --minutes "$third" || failed+=(simulation)
     local faults=(--profile mix)
     if [[ $EUID -ne 0 ]]; then
         say "SKIPPED: network, disk and clock faults need root; injecting process kills only"
@@ -557,10 +672,10 @@ command="${1:-help}"
 if (($#)) && [[ $command =~ ^(build|test|fmt|docs)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
-    build) setup; build_crates node cli ;;
+    build) build_programs 7 tidemarkd tidemark ;;
     install) run_install "$@" ;;
     check) run_check "$@" ;;
-    test) run_tests "$@" ;;
+    test) run_tests ;;
     fmt) find_cargo; install_linters; cargo fmt --all ;;
     docs) setup_with_kafka; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests reference_page_is_current ;;
     interop) run_interop "$@" ;;
