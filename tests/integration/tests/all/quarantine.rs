@@ -4,10 +4,11 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tidemark_base::limits::FAMILIES_MAX;
-use tidemark_client::{ScanRequest, now_micros};
+use tidemark_client::now_micros;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
+use tidemark_integration::scan;
 
 /// Adds family `extra` in east, and fills west's table with so many families that it cannot follow.
 async fn add_extra_in_east_only(east: &Tidemark, west: &Tidemark) -> Result<()> {
@@ -43,7 +44,7 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
             .await?;
         cluster.table(0).put("c", FAMILY, "q", now_micros(), "known").await?;
         wait_for("the other rows to replicate", TIMEOUT, || async {
-            let known = cluster.table(1).count(ScanRequest::all()).await?.rows;
+            let known = scan::cells(&cluster.table(1)).await?.len();
             let waiting = cluster.link(1).await?.rows_quarantined;
             Ok((known == 2 && waiting == 1).then_some(()))
         })
@@ -148,9 +149,10 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
             .put("three", "extra", "q", now_micros(), "comes")
             .await?;
         wait_for("the next row to replicate", TIMEOUT, || async {
-            Ok((cluster.table(1).count(ScanRequest::all()).await?.rows == 1).then_some(()))
+            Ok(cluster.table(1).get("three").await?)
         })
         .await?;
+        ensure!(scan::cells(&cluster.table(1)).await?.len() == 1);
         Ok(())
     })
     .await;
