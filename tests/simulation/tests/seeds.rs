@@ -10,7 +10,9 @@ const PINNED: u64 = 40;
 const COVER: &str = "6,15,3,10,18,19,20,21,23,26,27,29";
 
 fn simulate(arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark-simulate"));
+    // Simulated time does not mind a busy machine, and the tests that run beside these do.
+    let mut command = Command::new("nice");
+    command.args(["-n", "19", env!("CARGO_BIN_EXE_tidemark-simulate")]);
     command.args(arguments).output().expect("the simulation starts")
 }
 
@@ -47,13 +49,7 @@ fn pinned_seeds_have_two_regions_and_three() {
 
 #[test]
 fn pinned_seeds_pass() {
-    // Simulated time does not mind a busy machine, and the tests that run beside this one do.
-    let mut command = Command::new("nice");
-    command.args(["-n", "19", env!("CARGO_BIN_EXE_tidemark-simulate")]);
-    let output = command
-        .args(["--seed", "1", "--seeds", &PINNED.to_string(), "--cover", COVER])
-        .output()
-        .unwrap();
+    let output = simulate(&["--seed", "1", "--seeds", &PINNED.to_string(), "--cover", COVER]);
     println!("{}", text(&output));
     assert!(output.status.success());
 }
