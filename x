@@ -155,9 +155,10 @@ conda_install() {
     fi
     [[ $OSTYPE-$HOSTTYPE == linux-gnu-x86_64 ]] && grep -q "^$1 " tests/tools/prebuilt.lock || return 1
     say "downloading the pinned build of $1 from conda-forge into $2"
-    install_pinned "$1" "$2" >&2 && return
-    rm -rf "$2"
-    say "the download failed; it needs Python 3.10 or later and a network, and is tried again on the next run"
+    # The files do not depend on their directory, so an interrupted download can be kept out of sight.
+    rm -rf "$2" "$2.partial"
+    install_pinned "$1" "$2.partial" >&2 && mv "$2.partial" "$2" && return
+    say "the download failed for the reason above; the next run tries it again"
     return 1
 }
 
@@ -188,7 +189,7 @@ select_rocksdb() {
         unset ROCKSDB_LIB_DIR
         if is_our_cargo_config; then rm -f "$CARGO_CONFIG"; fi
         # ccache shares the compilation between profiles and clones.
-        install_packages ccache
+        (install_packages ccache) || say "continuing without ccache"
         if [[ -d /usr/lib/ccache ]]; then export PATH="/usr/lib/ccache:$PATH"; fi
         return
     fi
@@ -228,7 +229,7 @@ find_cargo() {
 
 require_linux() {
     [[ $OSTYPE == linux* ]] ||
-        die "./x $command needs Linux, for its many loopback addresses; use ./x build and the README's tour instead"
+        die "./x $command needs Linux; use ./x build and the README's tour instead"
 }
 
 # Prepares a build. Arguments: additional Debian packages.
@@ -297,7 +298,7 @@ run_demo() {
     local programs=(tidemarkd tidemark-demo) binaries
     # Only regions that keep running need the CLI.
     [[ " $* " != *" --keep "* ]] || programs+=(tidemark)
-    build_programs 8 "${programs[@]}"
+    build_programs 6 "${programs[@]}"
     binaries="$(cd "$TARGET/debug" && pwd)"
     cd "$CALLER_DIR"
     exec "$binaries/tidemark-demo" "$@"
@@ -384,10 +385,12 @@ stage() {
 }
 
 print_stages() {
+    local status=$? last="$STAGE"
     stage ""
     trap - EXIT
     echo "Stages:"
     printf '%7d s  %s\n' "${STAGE_TIMES[@]}" "$SECONDS" total
+    ((status == 0)) || echo "x: FAILED: ${FAILED_STAGES:-$last}" >&2
 }
 
 run_tests() {
@@ -528,7 +531,8 @@ run_interop() {
         stage "$name"
         check_interop "$name" || failed+=("$name")
     done
-    ((${#failed[@]} == 0)) || die "failed: ${failed[*]}"
+    FAILED_STAGES="${failed[*]}"
+    [[ -z $FAILED_STAGES ]]
 }
 
 # Both test runners fail if no test matches.
@@ -632,6 +636,7 @@ run_kafka_rate() {
 
 # The wrapper adds coverage instrumentation to the workspace crates only; dependencies are reused.
 run_fuzz() {
+    require_linux
     local target="${1:-all}" seconds=60 targets=()
     [[ $# -eq 0 ]] || shift
     if [[ "$target" == --seconds ]]; then set -- --seconds "$@"; target=all; fi
@@ -672,7 +677,7 @@ command="${1:-help}"
 if (($#)) && [[ $command =~ ^(build|test|fmt|docs)$ ]]; then die "./x $command takes no arguments; see ./x help"; fi
 case "$command" in
     demo) run_demo "$@" ;;
-    build) build_programs 7 tidemarkd tidemark ;;
+    build) build_programs 6 tidemarkd tidemark ;;
     install) run_install "$@" ;;
     check) run_check "$@" ;;
     test) run_tests ;;

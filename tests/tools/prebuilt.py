@@ -4,6 +4,7 @@ Usage: prebuilt.py NAME=VERSION PLATFORM DIRECTORY
 """
 
 import asyncio
+import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -27,6 +28,7 @@ def main(wanted, platform, directory):
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
         main(*sys.argv[1:])
     except Exception as error:
