@@ -8,7 +8,7 @@ use crate::context::Global;
 use clap::{Parser, Subcommand};
 
 const AFTER_HELP: &str = "\
-Times are RFC 3339 (2013-12-02T21:15:00Z), relative (-15m), or microseconds since 1970.
+Times are RFC 3339 (2013-12-02T21:15:00Z), relative (-15m), or since 1970 with a unit (1386018900s).
 In arguments and output, \\xNN is a byte that is not printable UTF-8, and \\\\ is a backslash.
 
 Exit codes:
