@@ -395,7 +395,7 @@ print_stages() {
 
 run_tests() {
     local failed=0 logs="$TARGET/nextest/default"
-    announce nextest 30
+    announce nextest 35
     stage "tools"
     setup_for_faults
     install_nextest
