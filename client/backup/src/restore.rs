@@ -13,7 +13,9 @@ use std::time::Duration;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind};
-use tidemark_client::{Admin, Client, ClientError, Family, RowMutation, Table, TableChange, TableSpec, now_micros};
+use tidemark_client::{
+    Admin, Client, ClientError, Family, FamilyChange, RowMutation, Table, TableChange, TableSpec, now_micros,
+};
 
 /// A request is sent once it has this size or this many cells. A large row takes several.
 const BATCH_BYTES: usize = 2 << 20;
@@ -157,8 +159,17 @@ struct Job<'a> {
 
 impl Job<'_> {
     async fn run(&self, admin: &Admin, cancel: impl Future<Output = ()>) -> Result<Restored> {
+        // A server rejects a cell that has expired, so the table gets its TTLs only once it is loaded.
+        let mut loading = self.spec.clone();
+        let take_ttl = |family: &mut Family| {
+            Some(FamilyChange {
+                ttl: Some(Some(family.ttl.take()?)),
+                ..FamilyChange::new(&family.name)
+            })
+        };
+        let set_families = loading.families.iter_mut().filter_map(take_ttl).collect();
         let load = async {
-            let created = admin.create_table(self.spec.clone()).await.map_err(|error| {
+            let created = admin.create_table(loading).await.map_err(|error| {
                 self.may_exist.set(error.kind() != ErrorKind::PermissionDenied);
                 explain_denial(error)
             })?;
@@ -171,6 +182,7 @@ impl Job<'_> {
             () = cancel => return Err(BackupError::rejected("the restore was interrupted", "run it again")),
         };
         let change = TableChange {
+            set_families,
             max_future: Some(Duration::from_millis(self.manifest.max_future_ms)),
             ..TableChange::default()
         };

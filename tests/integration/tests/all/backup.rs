@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -368,6 +369,41 @@ async fn a_restore_counts_the_cells_that_have_expired_and_can_keep_them() {
             ensure!(restored["expired_cells"] == 1, "{restored}");
             ensure!(contents(&cluster.clients[0].table(name)).await?.len() == cells);
         }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_table_is_restored_while_its_cells_expire() {
+    run_test(async {
+        let cluster = TestCluster::one(1, "").await?;
+        cluster.create(&["m"]).await?;
+        let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
+        let expired = || now_micros() - TTL.as_micros() as i64;
+        // One cell expires every 5 ms, for a minute.
+        let first = wait_for("the old readings to be written", TIMEOUT, || async {
+            let first = expired() + 2_000_000;
+            let put = |row: RowMutation, n: i64| row.put(FAMILY, "level", first + n * 5_000, 0.5);
+            table.mutate_row((0..12_000).fold(RowMutation::new("old"), put)).await?;
+            Ok(Some(first))
+        })
+        .await?;
+        table.put("recent", FAMILY, "level", now_micros(), 1.5).await?;
+        location.create(&cli, "full").await?;
+        wait_for("expiry to begin", TIMEOUT, || async {
+            Ok((expired() > first).then_some(()))
+        })
+        .await?;
+        location.restore(&cli, "copy", &[]).await?;
+
+        // Cells only disappear, so the copy lies between an earlier and a later read of the source.
+        let mut reads = Vec::new();
+        for name in [TABLE, "copy", TABLE] {
+            reads.push(BTreeSet::from_iter(contents(&cluster.clients[0].table(name)).await?));
+        }
+        ensure!(reads[1].is_subset(&reads[0]), "the copy shows expired cells");
+        ensure!(reads[1].is_superset(&reads[2]), "the copy lacks cells");
         Ok(())
     })
     .await;
