@@ -250,8 +250,11 @@ pub struct TableRecord {
     /// The table's id in this region; never reused.
     #[serde(with = "serde_adapter")]
     pub id: TableId,
-    /// Its name, unique in the region. Replication pairs tables of two regions by name.
+    /// Its name, unique in the region.
     pub name: String,
+    /// Identifies its data: 32 hex digits, the same in all regions that replicate it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub history: String,
     /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers,
     /// ownership, and the start and end of a sync round.
     pub revision: u64,

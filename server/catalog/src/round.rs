@@ -83,6 +83,9 @@ impl SyncRecord {
 /// The members of a round and what happens to their links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundPlan {
+    /// The history that all members have once they have joined; see [`crate::TableRecord::history`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub history: String,
     /// True for a resync: the coordinator's family settings win, and a rebuilt member is bound to its new cluster.
     #[serde(default)]
     pub resync: bool,

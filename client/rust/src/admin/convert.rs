@@ -115,6 +115,7 @@ impl From<v1::Table> for TableInfo {
         TableInfo {
             name: table.name,
             id: table.id,
+            history: table.history,
             families: table.families.into_iter().map(Family::from).collect(),
             max_future: Duration::from_millis(table.max_future_ms),
             max_rpo: (table.max_rpo_ms > 0).then(|| Duration::from_millis(table.max_rpo_ms)),

@@ -172,6 +172,9 @@ pub struct TableInfo {
     pub name: String,
     /// The table ID within its region. A table that is dropped and recreated gets a new ID.
     pub id: u64,
+    /// Identifies the table's data: the same in all regions that replicate it, and after a rename. A table that was
+    /// created again or restored has another.
+    pub history: String,
     /// The column families.
     pub families: Vec<Family>,
     /// How far a cell's timestamp may be ahead of the server's clock.

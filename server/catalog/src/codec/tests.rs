@@ -290,6 +290,7 @@ fn join() -> Command {
         table: "telemetry".into(),
         round: 65_537,
         plan: RoundPlan {
+            history: String::new(),
             resync: false,
             request: None,
             ownership: None,

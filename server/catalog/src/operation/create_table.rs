@@ -1,7 +1,7 @@
 //! The `CreateTable` command: validates the request, allocates ids and places the tablets.
 
 use super::family;
-use crate::command::{CommandOutput, FamilySpec};
+use crate::command::{CommandOutput, FamilySpec, RequestId};
 use crate::families::{Stamp, TableFamilies};
 use crate::limits::REPLICAS;
 use crate::limits::{TABLES_MAX, TABLETS_MAX};
@@ -19,10 +19,17 @@ use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TableId, TabletI
 /// The fields of `Command::CreateTable`.
 pub(crate) struct Request<'a> {
     pub(crate) name: &'a str,
+    pub(crate) history: String,
     pub(crate) families: &'a [FamilySpec],
     pub(crate) split_at: &'a [Bytes],
     pub(crate) max_future_micros: Option<i64>,
     pub(crate) if_not_exists: bool,
+}
+
+/// The ID of a new history. The request ID is random; the checksum separates the tables of a caller that repeats one.
+pub(crate) fn new_history(request: RequestId, cluster_id: &str, table: TableId) -> String {
+    let origin = crc32c::crc32c(format!("{cluster_id}/{}", table.0).as_bytes());
+    format!("{:032x}", u128::from_be_bytes(request.0) ^ u128::from(origin) << 96)
 }
 
 /// Creates the table and its tablets.
@@ -39,6 +46,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     let table = TableRecord {
         id: TableId(state.next_table),
         name: request.name.to_owned(),
+        history: request.history.clone(),
         revision: 1,
         families: families.live,
         next_generations: families.next_generations,

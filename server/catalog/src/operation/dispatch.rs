@@ -19,7 +19,7 @@ use crate::families::Stamp;
 use crate::limits::REQUESTS_MAX;
 use crate::state::{CatalogState, Outcome};
 use std::time::Duration;
-use tidemark_base::{Error, Reason, Result};
+use tidemark_base::{Error, Reason, Result, TableId};
 
 impl CatalogState {
     /// Applies one command, at most once per request id.
@@ -98,8 +98,10 @@ impl CatalogState {
                 if_not_exists,
                 ..
             } => {
+                let cluster_id = self.view.cluster_id.as_deref().unwrap_or_default();
                 let request = create_table::Request {
                     name,
+                    history: create_table::new_history(envelope.request, cluster_id, TableId(self.next_table)),
                     families,
                     split_at,
                     max_future_micros: *max_future_micros,
@@ -135,7 +137,7 @@ impl CatalogState {
             Command::PutPeer(record) => put_peer::apply(self, record),
             Command::UpdatePeerAddresses { old, addresses } => put_peer::update_addresses(self, old, addresses),
             Command::ConfirmMove => Ok(relocate::confirm(self)),
-            Command::Detach { cluster_id } => Ok(relocate::detach(self, cluster_id)),
+            Command::Detach { cluster_id } => Ok(relocate::detach(self, cluster_id, envelope.request)),
             Command::RemovePeer { name } => remove_peer::apply(self, name),
             Command::SetLink { table, peer, change } => set_link::apply(self, table, peer, *change, envelope.now_ms),
             Command::JoinRound {

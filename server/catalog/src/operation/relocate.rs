@@ -1,7 +1,8 @@
 //! The `ConfirmMove` and `Detach` commands: the two ways out for a cluster whose nodes have changed address.
 
 use super::change_ownership::{store, take_over};
-use crate::command::CommandOutput;
+use super::create_table::new_history;
+use crate::command::{CommandOutput, RequestId};
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
 
@@ -17,7 +18,7 @@ pub(crate) fn confirm(state: &mut CatalogState) -> Outcome {
 }
 
 /// Turns the cluster into a new one that keeps its tables but has no peers.
-pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str) -> Outcome {
+pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str, request: RequestId) -> Outcome {
     let view = &mut state.view;
     // In a copy, a node that has not registered yet still has the address of the original's node.
     if view.nodes.values().any(NodeRecord::is_moved) {
@@ -31,6 +32,7 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str) -> Outcome {
         table.revision += 1;
     }
     for table in view.tables.values_mut() {
+        table.history = new_history(request, cluster_id, table.id);
         let here = (view.region, &view.region_name[..]);
         if let Some(Ok(mut next)) = table.ownership.as_ref().map(|ours| take_over(ours, here)) {
             next.former_owners.clear();

@@ -47,6 +47,7 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     let table = table_mut(&mut next, join.table)?;
     check_links(table, here, join)?;
     adopt_ownership(table, here, join.plan)?;
+    table.history.clone_from(&join.plan.history);
     begin(table, here, join);
     let output = CommandOutput::Table(table.id);
     *state = next;
@@ -57,6 +58,7 @@ fn create(state: &mut CatalogState, name: &str, new: &NewTable) -> Result<()> {
     new.families.check()?;
     let request = create_table::Request {
         name,
+        history: String::new(),
         families: &[],
         split_at: &new.split_at,
         max_future_micros: None,

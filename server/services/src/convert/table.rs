@@ -23,6 +23,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         max_rpo_ms: record.max_rpo.map_or(0, |limit| limit.ms),
         rpo_throttle: record.max_rpo.is_some_and(|limit| limit.throttle),
         id: record.id.0,
+        history: record.history.clone(),
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),
         ownership: record.owner().map(super::dr::ownership),

@@ -156,6 +156,7 @@ mod tests {
         let table = TableInfo {
             name: "t".into(),
             id: 1,
+            history: String::new(),
             families: families(&["m:ttl=30d".into(), "v:max-versions=3".into()]).unwrap(),
             max_future: Duration::ZERO,
             max_rpo: None,

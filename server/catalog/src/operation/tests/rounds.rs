@@ -17,6 +17,7 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
     };
     let peers = peers.iter().map(|(name, region)| member(name, *region, name));
     RoundPlan {
+        history: "h".into(),
         resync: false,
         request: None,
         ownership: None,

@@ -169,7 +169,9 @@ impl Survey {
                 kept: self.members.iter().filter_map(kept).collect(),
             }
         };
+        let table = self.coordinator().table.as_ref();
         RoundPlan {
+            history: table.map(|table| table.history.clone()).unwrap_or_default(),
             resync: self.resync,
             request: None,
             ownership: None,

@@ -232,6 +232,7 @@ async fn no_call_or_copy_reaches_another_table() {
         kept: Default::default(),
     };
     let plan = tidemark_catalog::RoundPlan {
+        history: "h".into(),
         resync: true,
         request: None,
         ownership: None,
