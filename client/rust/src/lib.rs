@@ -124,7 +124,7 @@ pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};
 pub use table::{Rule, Table};
 pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleValue, Stats, Sum};
-pub use tidemark_base::schema::ReplicationMode;
+pub use tidemark_base::schema::{CopyState, CopyUse, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
 pub use tidemark_proto::{ByteStream, Dial, Dialer};

@@ -56,5 +56,5 @@ pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};
 pub use reason::Reason;
 pub use row_entry::{CellRef, Scope, TombstoneRef, VersionLimit};
-pub use schema::{FamilySettings, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer};
+pub use schema::{CopyState, CopyUse, FamilySettings, ReplicationMode, SyncRound, TableSchema, WriteKind, Writer};
 pub use value::{ColumnTypes, Value, ValueType};

@@ -266,6 +266,7 @@ pub enum Reason {
     /// A table with this name already exists. Use it, or choose another name.
     TableExists,
     /// A table with this name already exists with different families or settings. Alter it, or choose another name.
+    /// Replication also fails with this reason if two regions' tables have different histories. Rename one of them.
     TableMismatch,
     /// The table does not exist, or was dropped during the request. Check the name with `tidemark table list`.
     TableNotFound,
@@ -451,8 +452,8 @@ pub enum Reason {
     SwitchoverPending,
     /// Another change of the table's owner or mode is in progress or came first. Check `tidemark dr status`.
     OwnershipChanged,
-    /// The owner still responds, or this region's copy is incomplete. Use `tidemark dr switchover`, or accept the loss
-    /// with `--force`.
+    /// The owner still responds, this region's copy is incomplete, or another region may have been promoted. Follow the
+    /// error's advice, or accept the loss with `--force`.
     FailoverUnsafe,
     /// A peer lags by more than the table's `max-rpo`, which is set to throttle. Nothing was written. Retry, and check
     /// `tidemark replication status`.
@@ -571,8 +572,8 @@ pub enum Reason {
     /// deadline passed before an election or a failover. Retry. If the owner is lost, run `tidemark dr failover`.
     RegionNotServing,
     /// The client did not send the request: its preferred region cannot serve, and the other region's copy of the table
-    /// is incomplete. Restore the preferred region, or address the other one directly to use what it has. A backup
-    /// also fails with this reason if its region's copy is incomplete.
+    /// is incomplete. Restore the preferred region, or address the other one directly to use what it has. A backup or
+    /// a schema change also fails with this reason if the state of its region's copy does not allow it.
     CopyIncomplete,
     /// A response refers to a family that the client's cached routing lacks. The client refreshes it; retry if the
     /// error persists.

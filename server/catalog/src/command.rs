@@ -211,8 +211,10 @@ pub enum LinkChange {
     SetBacklogBudget(Option<u64>),
     /// Sets [`crate::LinkRecord::copy_rate`].
     SetCopyRate(Option<u64>),
-    /// Removes the link. No effect if there is none.
+    /// Removes the link, as the peer does too. No effect if there is none.
     Remove,
+    /// Like `Remove`, but the peer has not been told.
+    Abandon,
 }
 
 /// A command to the catalog's state machine.
@@ -369,7 +371,7 @@ pub enum Command {
         /// See [`crate::SyncRecord::next_id`].
         round: u64,
         /// The members and their links.
-        plan: RoundPlan,
+        plan: Box<RoundPlan>,
         /// `None` requires that the table exists.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         create: Option<NewTable>,

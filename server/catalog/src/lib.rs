@@ -17,6 +17,7 @@
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the merge of two regions' families |
 //! | `ownership` | the region that owns a table, and its epochs |
+//! | `copy` | what this region's copy of a table lacks, and its state |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
 //! | `machine`, `store` | the Raft state machine and its state file |
@@ -32,6 +33,7 @@ mod bootstrap;
 mod catalog;
 mod codec;
 mod command;
+mod copy;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod executor;
@@ -57,15 +59,16 @@ pub use catalog::{Catalog, CatalogOptions};
 pub use command::{
     Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, NewTable, RequestId, RoundStep,
 };
+pub use copy::{Gap, Membership};
 pub use families::{MaxRpo, MaxRpoChange, Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;
 pub use operation::recover::{Recovery, TabletRecovery};
 pub use operation::register_node::check_address;
-pub use ownership::{Ownership, OwnershipChange, Switchover};
+pub use ownership::{Ownership, OwnershipChange, Promotion, Switchover};
 pub use placement::{Candidate, place, replica_count};
 pub use record::{FamilyRecord, LinkRecord, LinkState, NodeRecord, PeerRecord, REJOIN_ACTION, RolledBack, TableRecord};
-pub use round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
+pub use round::{FoundCopy, FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 pub use topology::{NodeChange, NodeLiveness, NodeState, Operation, Origin, TabletChange, TabletRecord};
 pub use view::CatalogView;

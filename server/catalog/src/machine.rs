@@ -158,8 +158,8 @@ fn urgent_facts(view: &CatalogView) -> (usize, usize, [usize; 3], [u64; 3]) {
         view.removed.len(),
         [
             links.clone().filter(|link| link.rolled_back.is_some()).count(),
-            links.clone().filter(|link| link.expired).count(),
-            links.filter(|link| link.incomplete).count(),
+            links.filter(|link| link.expired).count(),
+            view.tables.values().map(|table| table.regions.len()).sum(),
         ],
         [
             view.next_tablet,

@@ -218,6 +218,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
         region: RegionId(region),
         cluster_id,
         role: MemberRole::Joining,
+        found: Default::default(),
         unlinks_first: false,
         kept: Default::default(),
     };
@@ -238,7 +239,7 @@ fn join((table, peer, region, cluster_id, round): (String, String, u16, String, 
     Command::JoinRound {
         table,
         round,
-        plan,
+        plan: Box::new(plan),
         create,
     }
 }

@@ -31,12 +31,23 @@ pub struct Ownership {
     /// The switchover away from this region that is draining.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub switchover: Option<Switchover>,
-    /// The owner was rebuilt, and takes no restricted writes until its sync round has ended.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub restoring: bool,
+    /// This region's latest failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promotion: Option<Promotion>,
     /// The regions that this one has known as the owner before. Their last writes may still be on the way.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_owners: BTreeSet<String>,
+}
+
+/// A failover that made this region the owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promotion {
+    /// The epoch that it created.
+    pub epoch: u32,
+    /// When it happened, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// Every peer has learned of it, and this region has the writes that they took until then.
+    pub settled: bool,
 }
 
 /// A switchover between its fence and its decision (R22).
@@ -92,6 +103,11 @@ pub enum OwnershipChange {
         /// The expected [`Ownership::epoch`].
         epoch: u32,
     },
+    /// Sets [`Promotion::settled`]. No effect on another promotion.
+    Settle {
+        /// See [`Promotion::epoch`].
+        epoch: u32,
+    },
 }
 
 impl Ownership {
@@ -141,7 +157,7 @@ impl Ownership {
         if theirs.supersedes(self) {
             merged = Ownership {
                 late_below: self.late_below,
-                restoring: self.restoring && theirs.owner == self.owner,
+                promotion: self.promotion,
                 former_owners: merged.former_owners,
                 ..theirs.shared()
             };
@@ -184,15 +200,21 @@ impl Ownership {
         }))
     }
 
-    /// The form that tablets receive.
-    pub(crate) fn writer(&self) -> Writer {
+    /// The failover that created this epoch, while a former owner may still take or ship restricted writes.
+    pub fn contested(&self) -> Option<Promotion> {
+        self.promotion.filter(|own| own.epoch == self.epoch && !own.settled)
+    }
+
+    /// The form that tablets receive. `may_write` is false if the state of the copy rules out restricted writes.
+    pub(crate) fn writer(&self, may_write: bool) -> Writer {
         Writer {
             mode: self.mode,
             owner: self.owner,
             owner_name: self.owner_name.clone(),
             epoch: self.epoch,
-            fenced: self.switchover.is_some() || self.restoring,
+            fenced: self.switchover.is_some() || !may_write,
             late_below: self.late_below,
+            promoted: self.promotion.map_or(0, |own| own.epoch),
         }
     }
 }

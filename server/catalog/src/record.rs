@@ -3,6 +3,7 @@
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
 use crate::command::FamilySpec;
+use crate::copy::{Gap, Membership};
 use crate::families::{MaxRpo, Stamp, Stamps, is_default};
 use crate::ownership::Ownership;
 use crate::round::{SyncPhase, SyncRecord};
@@ -13,8 +14,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
-    ColumnTypes, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound, TableId,
-    TableSchema,
+    ColumnTypes, CopyUse, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound,
+    TableId, TableSchema, WriteKind,
 };
 
 /// The next step for a node whose identity or data is unusable.
@@ -192,9 +193,6 @@ pub struct LinkRecord {
     /// The link expired here only because the peer had expired it, so it is not reported back to the peer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired_by_peer: bool,
-    /// This region lacks data of the peer: its copy is still coming, or the peer has expired the link.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub incomplete: bool,
     /// The bytes of feed that the link may retain before it expires; `None` selects the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_budget: Option<u64>,
@@ -218,9 +216,14 @@ impl LinkRecord {
         self.expired && !self.expired_by_peer && self.rolled_back != Some(RolledBack::Here)
     }
 
+    /// True unless the link has expired or is blocked by a rollback.
+    pub fn is_intact(&self) -> bool {
+        !self.expired && self.rolled_back.is_none()
+    }
+
     /// True if schema changes may cross the link: it is established, and both sides continue one history.
     pub fn carries_schema(&self) -> bool {
-        self.state == LinkState::Enabled && self.rolled_back.is_none() && !self.expired
+        self.state == LinkState::Enabled && self.is_intact()
     }
 }
 
@@ -252,9 +255,12 @@ pub struct TableRecord {
     pub id: TableId,
     /// Its name, unique in the region.
     pub name: String,
-    /// Identifies its data: 32 hex digits, the same in all regions that replicate it.
+    /// Identifies its data: 32 hex digits, the same in all regions that replicate it (INV-87).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub history: String,
+    /// It was restored or created under another name, so its data may be an old copy of another region's table.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub renamed: bool,
     /// The schema revision, from 1. Increases with each change that tablets must apply: families, max_future, peers,
     /// ownership, and the start and end of a sync round.
     pub revision: u64,
@@ -280,6 +286,12 @@ pub struct TableRecord {
     /// Replication, by the peer's name.
     #[serde(default)]
     pub links: BTreeMap<String, LinkRecord>,
+    /// The other regions that have had this history, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub regions: BTreeMap<String, Membership>,
+    /// What this copy may lack, by the name of the region that has it. Ask [`TableRecord::state`] instead.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gaps: BTreeMap<String, Gap>,
     /// The latest sync round; `None` if the table was never linked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncRecord>,
@@ -318,39 +330,11 @@ impl TableRecord {
         )
     }
 
-    /// True if this region lacks data of a peer that the feed will not bring. Clients do not fail over to such a copy.
-    pub fn is_incomplete(&self) -> bool {
-        self.links.values().any(|link| self.lacks_data(link))
-    }
-
-    /// True if this region lacks data of the link's peer that the feed will not bring. That includes a standby whose
-    /// link with the primary has expired, on either side, unless the primary was rebuilt or rolled back.
-    pub fn lacks_data(&self, link: &LinkRecord) -> bool {
-        let is_cut_off = link.expired && link.peer_table.is_some() && link.rolled_back != Some(RolledBack::Peer);
-        link.incomplete || (is_cut_off && self.primary() == Some(link.peer))
-    }
-
-    /// True if `here` became the primary by a failover, and lacks nothing but writes of the regions that it replaced.
-    /// Its copy is then still the one to read: no other has its writes, and it served without those before.
-    pub fn lacks_only_late_writes(&self, here: RegionId) -> bool {
-        let was_filled = self.sync.as_ref().is_some_and(|round| round.completed > 0);
-        let is_promoted = |ours: &&Ownership| self.primary() == Some(here) && ours.late_below > 0 && was_filled;
-        self.ownership.as_ref().filter(is_promoted).is_some_and(|ours| {
-            let mut lacking = self.links.iter().filter(|(_, link)| self.lacks_data(link));
-            lacking.all(|(peer, _)| ours.former_owners.contains(peer))
-        })
-    }
-
-    /// The owner of an active-passive table, unless that is this region and it is being rebuilt.
-    pub fn primary(&self) -> Option<RegionId> {
-        let is_primary = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive && !ours.restoring;
-        self.ownership.as_ref().filter(is_primary).map(|ours| ours.owner)
-    }
-
-    /// The ownership in force. An active-active table without links has none: this region takes all its writes. A
-    /// standby remains one without links, because its primary may still be taking writes.
+    /// The ownership in force. A complete active-active table without links has none: this region takes all its writes.
+    /// A standby remains one without links, because its primary may still be taking writes.
     pub fn owner(&self) -> Option<&Ownership> {
-        let applies = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive || !self.links.is_empty();
+        let is_alone = self.links.is_empty() && self.gaps.is_empty();
+        let applies = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive || !is_alone;
         self.ownership.as_ref().filter(applies)
     }
 
@@ -360,16 +344,18 @@ impl TableRecord {
         let mut peers: Vec<RegionId> = self.live_links().map(|(_, link)| link.peer).collect();
         peers.sort_unstable();
         peers.dedup();
+        let may_write = |mode| self.state(region).allows(CopyUse::Write(mode, WriteKind::Conditional));
         TableSchema {
             revision: self.revision,
             epoch: self.ownership.as_ref().map_or(0, |ownership| ownership.commit_epoch),
-            writer: self.owner().map(Ownership::writer),
+            writer: self.owner().map(|ours| ours.writer(may_write(ours.mode))),
             max_future_micros: self.max_future_micros,
             peers,
             links: self.live_links().map(|(_, link)| (link.peer, link.link)).collect(),
             sync: self.unfinished_round().map(|round| SyncRound {
                 id: round.id,
-                coordinator: round.coordinator == region,
+                // INV-90: no region prevails in `enable`, so its result is the same wherever it runs.
+                coordinator: round.coordinator == region && round.plan.resync,
             }),
             families: self.families.iter().map(|family| family.settings.clone()).collect(),
             dropped: self.dropped_families(),

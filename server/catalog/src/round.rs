@@ -2,6 +2,7 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::families::is_default;
 use crate::ownership::Ownership;
 use crate::serde_adapter;
 use serde::{Deserialize, Serialize};
@@ -54,13 +55,6 @@ pub struct SyncRecord {
     /// The members' tables by region name; empty while freezing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub frozen: BTreeMap<String, FrozenTable>,
-    /// The peers whose links are `incomplete` only until it is known whether they have rows.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub assumed: Vec<String>,
-    /// The peers whose links have ended since the round began, while other links remained. The remaining regions may
-    /// have received different parts of their writes.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub departed: Vec<String>,
 }
 
 impl SyncRecord {
@@ -94,7 +88,7 @@ pub struct RoundPlan {
     pub request: Option<u64>,
     /// All regions of the table, the coordinator included.
     pub members: Vec<RoundMember>,
-    /// The ownership that every member merges as it joins. [`Ownership::restoring`] applies to the owner only.
+    /// The ownership that every member merges as it joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ownership: Option<Ownership>,
 }
@@ -116,8 +110,11 @@ pub struct RoundMember {
     pub region: RegionId,
     /// Its cluster.
     pub cluster_id: String,
-    /// When its new links count as incomplete.
+    /// When its copy counts as incomplete.
     pub role: MemberRole,
+    /// What it had when the round was planned.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub found: FoundCopy,
     /// It gives up its links before it joins, so that its own changes of retention are purged instead of copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unlinks_first: bool,
@@ -126,15 +123,27 @@ pub struct RoundMember {
     pub kept: BTreeMap<String, u64>,
 }
 
-/// When a member's new link counts as incomplete; see [`crate::LinkRecord::incomplete`].
+/// A member's copy of the table when the round was planned.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FoundCopy {
+    /// Its history; empty if it had no table.
+    pub history: String,
+    /// It had rows, or could not tell.
+    pub has_rows: bool,
+    /// Another member knows that it has lost data.
+    pub lost_data: bool,
+}
+
+/// When a member that has rows counts as incomplete because of a new link; see [`crate::Gap`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
     /// Never: the region is on the good side of a resync.
     Source,
-    /// Once the peer is known to have rows. The region may be serving clients, which must not leave for nothing.
+    /// Once the peer has frozen with rows. The region may be serving clients, which must not leave for nothing.
     Merging,
-    /// Until the peer is known to have no rows.
+    /// From the start, if the peer has rows.
     Joining,
 }
 

@@ -5,9 +5,8 @@ use arrow_flight::{Action, ActionType};
 use serde::Deserialize;
 use serde_json::json;
 use tidemark_base::value::excerpt;
-use tidemark_base::{Result, WriteKind};
-use tidemark_catalog::RolledBack;
-use tidemark_services::admin::{probe, writable};
+use tidemark_base::{CopyUse, Result, WriteKind};
+use tidemark_services::admin::writable;
 use tidemark_services::context::TableView;
 use tidemark_services::{Failure, ServiceContext};
 
@@ -41,12 +40,13 @@ pub(crate) fn parse(action: &Action) -> Result<String> {
 pub(crate) async fn status(context: &ServiceContext, name: &str) -> std::result::Result<arrow_flight::Result, Failure> {
     let report = |TableView { view, .. }: &TableView| {
         let table = view.table_or_error(name)?;
-        let mut links = table.links.values();
-        let is_rolled_back = links.any(|link| link.rolled_back == Some(RolledBack::Here));
         let status = json!({
             "cluster": context.identity.cluster,
             "region": context.identity.region_name,
-            "complete": !is_rolled_back && !probe::is_incomplete(view, table),
+            "complete": table.state(view.region).allows(CopyUse::Read),
+            "history": table.history,
+            "members": table.members().collect::<Vec<_>>(),
+            "known": table.known_regions().collect::<Vec<_>>(),
             "writable": writable::check(context, name, WriteKind::Plain).is_ok(),
             "epoch": table.owner().map_or(0, |ownership| ownership.epoch),
             "owner": table.owner().map(|ownership| &ownership.owner_name),

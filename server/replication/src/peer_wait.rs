@@ -33,6 +33,8 @@ pub struct Receipt {
     pub table: TableId,
     /// Its commit epoch before the writes.
     pub epoch: u32,
+    /// See [`Tablet::wait_for_peers`].
+    pub owner_epoch: u32,
     /// Row ranges that cover the writes.
     pub ranges: Vec<RowRange>,
 }
@@ -53,6 +55,8 @@ struct WaitRequest {
     epoch: u32,
     #[prost(uint64, tag = "2")]
     timeout_ms: u64,
+    #[prost(uint32, tag = "3")]
+    owner_epoch: u32,
 }
 
 /// Its response. The default is not a confirmation.
@@ -89,13 +93,19 @@ impl WaitResponse {
 pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     let request: WaitRequest = from_body(body)?;
     let timeout = Duration::from_millis(request.timeout_ms).min(PEER_WAIT_MAX);
-    let unconfirmed = tablet.wait_for_peers(request.epoch, timeout).await?;
+    let unconfirmed = tablet
+        .wait_for_peers(request.epoch, request.owner_epoch, timeout)
+        .await?;
     let (peer, cause): (Option<RegionId>, &str) = match unconfirmed {
         None => (None, ""),
         Some(Unconfirmed::NoPeers) => (None, "the table has no live link"),
         Some(Unconfirmed::Superseded(peer)) => (
             Some(peer),
             "has taken over by a failover, and files the write as a late write",
+        ),
+        Some(Unconfirmed::Contested) => (
+            None,
+            "the write overlapped a failover, so a conditional write of another region may replace it",
         ),
         Some(Unconfirmed::Copying(peer)) => (Some(peer), "is still receiving its initial copy"),
         Some(Unconfirmed::Quarantined(peer)) => (Some(peer), "has rows of the tablet in quarantine"),
@@ -143,7 +153,7 @@ impl PeerWaiter {
                 return Some(PeerPending { cause, permanent: true });
             }
             tablets.retain(|tablet| !confirmed.contains(tablet));
-            let responses = join_all(tablets.iter().map(|tablet| self.ask(*tablet, receipt.epoch, deadline))).await;
+            let responses = join_all(tablets.iter().map(|tablet| self.ask(*tablet, receipt, deadline))).await;
             let mut unconfirmed = Vec::new();
             for (tablet, response) in tablets.into_iter().zip(responses) {
                 if response.confirmed {
@@ -162,12 +172,15 @@ impl PeerWaiter {
         }
     }
 
-    async fn ask(&self, tablet: TabletId, epoch: u32, deadline: Duration) -> WaitResponse {
+    async fn ask(&self, tablet: TabletId, receipt: &Receipt, deadline: Duration) -> WaitResponse {
         let remaining = || deadline.saturating_sub(self.clock.monotonic());
         let call = async {
             let _permit = self.calls.acquire().await;
-            let timeout_ms = millis(remaining());
-            let body = to_body(&WaitRequest { epoch, timeout_ms });
+            let body = to_body(&WaitRequest {
+                epoch: receipt.epoch,
+                timeout_ms: millis(remaining()),
+                owner_epoch: receipt.owner_epoch,
+            });
             from_body::<WaitResponse>(self.tablets.call(tablet, TabletMethod::WaitForPeers, body).await?)
         };
         let cause = match tokio::time::timeout(remaining() + RESPONSE_GRACE, call).await {

@@ -185,6 +185,8 @@ pub struct Shipped {
     pub responded_at_ms: u64,
     /// The target was promoted by a forced failover, and files rows with a lower commit epoch as late writes (R21).
     pub late_below: u32,
+    /// The epoch of the target's latest failover in either mode, or 0.
+    pub promoted: u32,
 }
 
 /// RPCs to a peer region. Any call may fail, and every call is safe to retry.

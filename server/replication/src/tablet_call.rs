@@ -1,6 +1,6 @@
 //! Serves [`crate::TabletAccess::call`] at the tablet's leader.
 
-use crate::call::{TabletMethod, to_body};
+use crate::call::TabletMethod;
 use crate::copy::{salvage, target};
 use crate::late;
 use crate::link::round::member::TabletSync;
@@ -11,7 +11,7 @@ use tidemark_tablet::Tablet;
 /// Runs `method` on the local replica. Fails with `NOT_LEADER` unless it leads.
 pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result<Bytes> {
     match method {
-        TabletMethod::SyncStatus => Ok(to_body(&TabletSync::of(tablet))),
+        TabletMethod::SyncStatus => TabletSync::serve(tablet, body).await,
         TabletMethod::CopyFilter => target::serve_filter(tablet, body).await,
         TabletMethod::Import => target::serve_import(tablet, body).await,
         TabletMethod::FinishImport => target::serve_finish(tablet, body).await,

@@ -187,6 +187,7 @@ fn replication_messages() {
         rows_quarantined_now: 10,
         duplicate: true,
         late_below: 11,
+        promoted: 12,
     };
     corpus::holds(&[
         example("feed-entry", "write-with-offsets", written.encode()),

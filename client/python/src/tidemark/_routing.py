@@ -9,7 +9,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from pyarrow import flight
@@ -40,6 +40,14 @@ class Status:
     writable: bool
     epoch: int
     owner: str | None
+    history: str
+    #: The regions that should have the same history, and those that the table is or was linked with.
+    members: list[str]
+    known: list[str]
+
+    def disowns(self, other: Status) -> bool:
+        """Whether `other` should be a copy of this table, but was created again, restored or rolled back."""
+        return other.region in self.members and (self.history != other.history or self.region not in other.known)
 
     @property
     def is_owner(self) -> bool:
@@ -58,6 +66,8 @@ def choose(survey: Survey, write: bool, epoch: int, avoided: Mapping[str | None,
         found = ", ".join(f"{node.address} is in {s.cluster}/{s.region}" for node, s in statuses.items())
         message = f"{found}; correct the addresses, and give several regions as {{region: [addresses]}}"
         raise TidemarkError(message, "FAILED_PRECONDITION", "WRONG_CLUSTER")
+    foreign = [node for node, status in statuses.items() if any(other.disowns(status) for other in statuses.values())]
+    statuses |= {node: replace(statuses[node], complete=False, writable=False) for node in foreign}
     usable = [node for node, status in statuses.items() if (status.writable if write else status.complete)]
     if not usable and len({node.region for node in survey}) == 1:
         # The user chose this region: read what it has, and let it explain why it rejects a write.

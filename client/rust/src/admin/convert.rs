@@ -116,6 +116,8 @@ impl From<v1::Table> for TableInfo {
             name: table.name,
             id: table.id,
             history: table.history,
+            // A state of a later release allows as little as possible.
+            state: table.state.parse().unwrap_or(tidemark_base::CopyState::Partial),
             families: table.families.into_iter().map(Family::from).collect(),
             max_future: Duration::from_millis(table.max_future_ms),
             max_rpo: (table.max_rpo_ms > 0).then(|| Duration::from_millis(table.max_rpo_ms)),

@@ -175,6 +175,8 @@ pub struct TableInfo {
     /// Identifies the table's data: the same in all regions that replicate it, and after a rename. A table that was
     /// created again or restored has another.
     pub history: String,
+    /// The state of the copy in the responding region.
+    pub state: tidemark_base::CopyState,
     /// The column families.
     pub families: Vec<Family>,
     /// How far a cell's timestamp may be ahead of the server's clock.

@@ -31,9 +31,30 @@ pub(crate) enum Presence {
     Missing,
     /// The table lacks data that another region has, also after a rollback.
     Incomplete,
+    /// Another region has replicated a table of that name with this one, and this is not it (INV-87).
+    Foreign,
     Complete,
     /// The client has no grant on the table there.
     Denied,
+}
+
+/// Which table a region has under a name, and which regions it is shared with.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Lineage {
+    pub(crate) region: String,
+    pub(crate) history: String,
+    /// The regions that should have the same history.
+    pub(crate) members: Vec<String>,
+    /// The regions that it is or was linked with.
+    pub(crate) known: Vec<String>,
+}
+
+impl Lineage {
+    /// True if `other` should be a copy of this table, but was created again, restored, or rolled back to a time before
+    /// their first link.
+    pub(crate) fn disowns(&self, other: &Lineage) -> bool {
+        self.members.contains(&other.region) && (self.history != other.history || !other.known.contains(&self.region))
+    }
 }
 
 /// The result of one probe of a region.
@@ -42,6 +63,8 @@ pub(crate) struct Report {
     pub(crate) health: Health,
     /// The tables that the probe asked about, each with its presence if the responses show it.
     pub(crate) tables: BTreeMap<String, Option<Presence>>,
+    /// The lineages of the tables that the region has.
+    pub(crate) lineages: BTreeMap<String, Lineage>,
     /// The IDs of the tablets that are not served.
     pub(crate) unserved: BTreeSet<u64>,
     /// Whether the region has lost data of one of the tables, and no longer replicates it.
@@ -54,6 +77,7 @@ impl Report {
         Report {
             health,
             tables: tables.iter().map(|table| (table.clone(), None)).collect(),
+            lineages: BTreeMap::new(),
             unserved: BTreeSet::new(),
             rolled_back: false,
         }
@@ -83,6 +107,15 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
             false => Presence::Complete,
         };
         report.tables.insert(table.name.clone(), Some(presence));
+        if !table.history.is_empty() {
+            let lineage = Lineage {
+                region: newest.region.clone(),
+                history: table.history.clone(),
+                members: table.members.clone(),
+                known: table.known.clone(),
+            };
+            report.lineages.insert(table.name.clone(), lineage);
+        }
         report.rolled_back |= table.rolled_back;
         for set in &table.replica_sets {
             let up: Vec<_> = set.nodes.iter().filter_map(|node| responses.get(node)).collect();
@@ -132,12 +165,10 @@ mod tests {
             catalog_revision: 9,
             nodes: vec![v1::Node::default(); 5],
             tables: vec![v1::TableProbe {
-                incomplete: false,
-                ownership: None,
                 name: "t".into(),
-                rolled_back: false,
                 replica_sets: vec![set([1, 2, 3], 7), set([3, 4, 5], 8)],
                 writable: writable.into(),
+                ..v1::TableProbe::default()
             }],
             ..v1::ProbeResponse::default()
         }

@@ -195,6 +195,7 @@ async fn probe(shared: &Shared, region: usize, started: Instant) -> Report {
 fn inconclusive(report: Report) -> Report {
     Report {
         tables: report.tables,
+        lineages: report.lineages,
         ..Report::of(Health::Inconclusive, &[])
     }
 }

@@ -63,7 +63,8 @@ pub(crate) enum Refusal {
     NotServing,
     /// The region lacks the table or some of its data, and another region may have all of it.
     Leaving,
-    /// The client came to the region before it used the table, whose copy there is incomplete.
+    /// The client came to the region before it used the table, whose copy there is incomplete. Or the
+    /// region has another table of that name.
     Incomplete,
 }
 
@@ -81,7 +82,7 @@ impl TableCopy {
     /// the data, but a grant that was in use has been revoked on purpose.
     fn is_gap(&self) -> bool {
         match self.presence {
-            Presence::Missing | Presence::Incomplete => true,
+            Presence::Missing | Presence::Incomplete | Presence::Foreign => true,
             Presence::Denied => !self.was_complete,
             Presence::Complete => false,
         }
@@ -205,7 +206,10 @@ impl Failover {
     }
 
     /// Applies an event. Only an event from the active region causes a failover: idle time is no evidence.
-    pub(crate) fn apply(&mut self, region: usize, event: Event, now: Instant) {
+    pub(crate) fn apply(&mut self, region: usize, mut event: Event, now: Instant) {
+        if let Event::Probed { report, .. } = &mut event {
+            self.compare_lineages(region, report, now);
+        }
         let timeouts = self.timeouts;
         let state = &mut self.regions[region];
         match event {
@@ -248,6 +252,33 @@ impl Failover {
         }
         if self.is_down(region, now) && !std::mem::replace(&mut self.regions[region].recovering, true) {
             self.regions[region].serving_since = None;
+        }
+    }
+
+    /// Marks the tables of a new report that another region disowns.
+    ///
+    /// An earlier report of another region may predate the link, so it is judged only if nothing was known before.
+    fn compare_lineages(&mut self, region: usize, report: &mut Report, now: Instant) {
+        for (table, ours) in &report.lineages {
+            let is_first = self.regions[region].presence(table).is_none();
+            for (_, other) in self.regions.iter_mut().enumerate().filter(|(at, _)| *at != region) {
+                let Some((_, earlier)) = &mut other.probe else { continue };
+                let Some(theirs) = earlier.lineages.get(table) else {
+                    continue;
+                };
+                if theirs.disowns(ours) {
+                    report.tables.insert(table.clone(), Some(Presence::Foreign));
+                }
+                if is_first && ours.disowns(theirs) {
+                    earlier.tables.insert(table.clone(), Some(Presence::Foreign));
+                    let copy = TableCopy {
+                        presence: Presence::Foreign,
+                        since: now,
+                        was_complete: false,
+                    };
+                    other.tables.insert(table.clone(), copy);
+                }
+            }
         }
     }
 
@@ -303,7 +334,10 @@ impl Failover {
     pub(crate) fn cannot_take(&self, region: usize, table: &str, access: Access, now: Instant) -> bool {
         self.regions[region].report(now).is_some_and(|report| {
             report.health == Health::Lost
-                || report.tables.get(table) == Some(&Some(Presence::Missing))
+                || matches!(
+                    report.tables.get(table),
+                    Some(Some(Presence::Missing | Presence::Foreign))
+                )
                 || matches!(access, Access::SingleWrite(tablet) if report.unserved.contains(&tablet))
         })
     }
@@ -335,7 +369,15 @@ impl Failover {
     pub(crate) fn check_copy(&self, table: &str, now: Instant) -> Result<(), Refusal> {
         let copy = self.regions[self.active].tables.get(table);
         let Some(copy) = copy.filter(|copy| copy.is_gap()) else {
-            return Ok(());
+            // Only another region can tell a table that was never replicated from one that replaces a lost one.
+            let lineage = self.regions[self.active]
+                .report(now)
+                .and_then(|report| report.lineages.get(table));
+            let is_new = lineage.is_some_and(|lineage| lineage.known.is_empty());
+            return match is_new && self.standbys().any(|at| !self.has_probed(at, table)) {
+                true => Err(Refusal::Leaving),
+                false => Ok(()),
+            };
         };
         if self
             .standbys()
@@ -344,9 +386,10 @@ impl Failover {
             return Err(Refusal::Leaving);
         }
         // The application chose the preferred region, and a table that becomes incomplete while in use stays in use.
-        match copy.presence == Presence::Incomplete && self.active != 0 && !copy.was_complete {
-            true => Err(Refusal::Incomplete),
-            false => Ok(()),
+        match copy.presence {
+            Presence::Incomplete if self.active != 0 && !copy.was_complete => Err(Refusal::Incomplete),
+            Presence::Foreign => Err(Refusal::Incomplete),
+            _ => Ok(()),
         }
     }
 
@@ -416,7 +459,7 @@ impl Failover {
         let mut tables = tables.map(|(table, copy)| (table.as_str(), copy.presence));
         tables.find(|(table, presence)| match presence {
             Presence::Complete => false,
-            Presence::Incomplete => true,
+            Presence::Incomplete | Presence::Foreign => true,
             Presence::Missing | Presence::Denied => exists(table),
         })
     }

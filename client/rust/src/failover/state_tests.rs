@@ -2,7 +2,7 @@
 
 use crate::failover::health::Health::{self, Electing, Inconclusive, Lost, Serving, Unable};
 use crate::failover::health::Presence::{self, Complete, Denied, Incomplete, Missing};
-use crate::failover::health::Report;
+use crate::failover::health::{Lineage, Report};
 use crate::failover::state::{Access, Event, Failover, FailoverTimeouts, Refusal};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -272,4 +272,34 @@ fn failback_waits_until_the_last_write_is_replicated() {
     assert_eq!(rig.caught_up(22_001, Some(20_003)), EAST);
     assert_eq!(rig.admit(22_002, WEST, Access::RepeatableWrite), Err(Refusal::Inactive));
     assert_eq!(rig.admit(22_002, EAST, Access::RepeatableWrite), Ok(()));
+}
+
+/// INV-87.
+#[test]
+fn a_table_that_replaces_a_lost_one_is_never_read() {
+    let probe = |rig: &mut Rig, ms, region: usize, history: &str, peer: Option<&str>| {
+        let mut report = Report::of(Serving, &[]);
+        let lineage = Lineage {
+            region: ["east", "west"][region].into(),
+            history: history.into(),
+            members: peer.iter().map(|peer| peer.to_string()).collect(),
+            known: peer.iter().map(|peer| peer.to_string()).collect(),
+        };
+        report.tables.insert("t".into(), Some(Complete));
+        report.lineages.insert("t".into(), lineage);
+        let started = rig.at(ms);
+        rig.apply(ms, region, Event::Probed { started, report });
+        rig.failover.check_copy("t", started)
+    };
+    // Created again, and rolled back to a time before the link.
+    for history in ["new", "old"] {
+        let mut rig = Rig::new();
+        assert_eq!(probe(&mut rig, 0, EAST, history, None), Err(Refusal::Leaving));
+        assert_eq!(probe(&mut rig, 10, WEST, "old", Some("east")), Err(Refusal::Leaving));
+        assert_eq!(probe(&mut rig, 20, EAST, history, None), Ok(()));
+        assert_eq!(rig.failover.active(), WEST);
+    }
+    let mut rig = Rig::new();
+    probe(&mut rig, 0, EAST, "one", None).unwrap_err();
+    assert_eq!(probe(&mut rig, 10, WEST, "other", None), Ok(()), "unrelated tables");
 }

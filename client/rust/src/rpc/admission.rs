@@ -132,7 +132,7 @@ impl Shared {
             Refusal::Incomplete => (
                 ErrorKind::Unavailable,
                 Reason::CopyIncomplete,
-                "the preferred region cannot serve, and this region's copy of the table is incomplete",
+                "no other region can serve the table, and this region's copy of it is incomplete",
             ),
             Refusal::NotServing | Refusal::Leaving => (
                 ErrorKind::Unavailable,
@@ -154,6 +154,7 @@ impl Shared {
             let (region, table, presence) = failover.obstacle(now)?;
             let state = match presence {
                 Presence::Missing => "missing",
+                Presence::Foreign => "another table of that name",
                 Presence::Denied => "not granted to this client",
                 Presence::Incomplete | Presence::Complete => "incomplete",
             };

@@ -45,6 +45,7 @@ struct Origin {
     region: u32,
     table_id: u64,
     epoch: u32,
+    owner_epoch: u32,
 }
 
 /// The receipts of completed writes; see [`Table::collecting_receipts`]. Their size depends on the number of tablets,
@@ -136,6 +137,7 @@ impl Table {
             region: receipt.region,
             table_id: receipt.table_id,
             epoch: receipt.epoch,
+            owner_epoch: receipt.owner_epoch,
         };
         let ranges = receipt.ranges.into_iter().map(|range| (range.start, range.end));
         receipts.ranges.entry(origin).or_default().extend(ranges);
@@ -156,6 +158,7 @@ impl Table {
                 region: origin.region,
                 table_id: origin.table_id,
                 epoch: origin.epoch,
+                owner_epoch: origin.owner_epoch,
                 ranges: ranges
                     .into_iter()
                     .map(|(start, end)| v1::RowRange { start, end })

@@ -19,9 +19,11 @@
 //! | 01 | 59 a6 d0 f9 | 00 | 00 | 00
 //! ```
 
+mod copy_state;
 mod family;
 mod writer;
 
+pub use copy_state::{CopyState, CopyUse};
 pub use family::{Compression, FamilySettings, Layout, format_duration};
 pub use writer::{ReplicationMode, WriteKind, Writer, epoch_number, next_epoch};
 
@@ -70,7 +72,7 @@ pub struct TableSchema {
 pub struct SyncRound {
     /// The same in all regions. A later round has a greater ID.
     pub id: u64,
-    /// True in the region that started the round. Its writes are kept even if a peer's purged delete may cover them.
+    /// True in the region that started a resync. Its writes are kept even if a peer's purged delete may cover them.
     pub coordinator: bool,
 }
 

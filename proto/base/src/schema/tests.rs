@@ -22,6 +22,7 @@ fn sample() -> TableSchema {
             epoch: 0x3_0001,
             fenced: true,
             late_below: 0x2_0001,
+            promoted: 0x2_0001,
         }),
         throttle_rpo_ms: NonZeroU64::new(30_000),
         dropped: sorted(["s", "t", "u"].map(|name| FamilyId::derive(name, 0))),

@@ -1,7 +1,8 @@
 //! Which region may write a replicated table (R20).
 //!
 //! ```text
-//! writer := flags u8 (1 active-passive, 2 fenced) | owner u16 | owner name slice | epoch u32 | late_below u32
+//! writer := flags u8 (1 active-passive, 2 fenced, 4 promoted) | owner u16 | owner name slice | epoch u32
+//!           | late_below u32 | [promoted u32]
 //! ```
 
 use crate::codec::{Malformed, Reader, put_slice};
@@ -47,11 +48,13 @@ pub struct Writer {
     pub owner_name: String,
     /// The ownership epoch; see [`next_epoch`]. It increases with every change of owner or mode.
     pub epoch: u32,
-    /// A switchover away from this region is draining, so the owner takes no restricted writes either.
+    /// The owner takes no restricted writes either: a switchover is draining, or its copy does not allow them.
     pub fenced: bool,
     /// The epoch of this region's latest forced promotion to primary, or 0. A write that arrives from a peer with a
     /// lower epoch in its commit timestamp is a *late write* (R21).
     pub late_below: u32,
+    /// The epoch of this region's latest failover in either mode, or 0.
+    pub promoted: u32,
 }
 
 impl Writer {
@@ -61,16 +64,20 @@ impl Writer {
     }
 
     pub(super) fn put(&self, out: &mut Vec<u8>) {
-        out.push(u8::from(self.mode == ReplicationMode::ActivePassive) | u8::from(self.fenced) << 1);
+        let is_passive = self.mode == ReplicationMode::ActivePassive;
+        out.push(u8::from(is_passive) | u8::from(self.fenced) << 1 | u8::from(self.promoted != 0) << 2);
         out.extend_from_slice(&self.owner.0.to_le_bytes());
         put_slice(out, self.owner_name.as_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
         out.extend_from_slice(&self.late_below.to_le_bytes());
+        if self.promoted != 0 {
+            out.extend_from_slice(&self.promoted.to_le_bytes());
+        }
     }
 
     pub(super) fn read(r: &mut Reader<'_>) -> Result<Writer, Malformed> {
         let flags = r.u8()?;
-        if flags > 3 {
+        if flags > 7 {
             return Err(Malformed("unknown writer flags"));
         }
         Ok(Writer {
@@ -85,6 +92,12 @@ impl Writer {
                 .to_owned(),
             epoch: r.u32()?,
             late_below: r.u32()?,
+            promoted: match flags & 4 {
+                0 => 0,
+                _ => Some(r.u32()?)
+                    .filter(|epoch| *epoch != 0)
+                    .ok_or(Malformed("promoted in epoch 0"))?,
+            },
         })
     }
 }

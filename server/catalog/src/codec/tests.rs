@@ -279,6 +279,7 @@ fn join() -> Command {
         region: RegionId(region),
         cluster_id: format!("c{region}"),
         role,
+        found: Default::default(),
         unlinks_first: false,
         kept: Default::default(),
     };
@@ -289,13 +290,13 @@ fn join() -> Command {
     Command::JoinRound {
         table: "telemetry".into(),
         round: 65_537,
-        plan: RoundPlan {
+        plan: Box::new(RoundPlan {
             history: String::new(),
             resync: false,
             request: None,
             ownership: None,
             members,
-        },
+        }),
         create: None,
     }
 }

@@ -6,7 +6,7 @@ use crate::families::{MaxRpoChange, Stamp, TableFamilies};
 use crate::record::FamilyRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{CopyUse, Error, ErrorKind, Reason, Result};
 
 /// The fields of `Command::AlterTable`.
 pub(crate) struct Request<'a> {
@@ -21,6 +21,11 @@ pub(crate) struct Request<'a> {
 
 /// Changes the table's families.
 pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<Outcome> {
+    // An operator must be able to stop the throttling in any state.
+    if !(request.add.is_empty() && request.set.is_empty() && request.drop.is_empty()) {
+        let (view, table) = (&state.view, state.view.table_or_error(request.name)?);
+        table.check((view.region, &view.region_name), CopyUse::ChangeSchema)?;
+    }
     let table = table_mut(state, request.name)?;
     let changed = altered(TableFamilies::of(table), request)?.store(table);
     let output = CommandOutput::Table(table.id);

@@ -2,10 +2,13 @@
 
 use crate::command::CommandOutput;
 use crate::families::Stamp;
-use crate::ownership::{Ownership, OwnershipChange, Switchover};
+use crate::ownership::{Ownership, OwnershipChange, Promotion, Switchover};
 use crate::record::TableRecord;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result, TableId};
+
+/// How many failovers an owner outbids when it promotes itself again, because it cannot ask its peers about them.
+const UNSEEN_FAILOVERS_MAX: usize = 7;
 
 /// Applies the change, and increments the schema revision if it has an effect.
 pub(crate) fn apply(state: &mut CatalogState, id: TableId, change: &OwnershipChange, now: Stamp) -> Result<Outcome> {
@@ -23,6 +26,9 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, change: &OwnershipCha
         // The old owner is presumably lost, so its lag would stop all writes.
         limit.throttle = false;
         table.max_rpo_stamp = now.above(table.max_rpo_stamp);
+    }
+    if matches!(change, OwnershipChange::Failover { .. }) {
+        table.accept_gaps();
     }
     let (changed, output) = (store(table, next), CommandOutput::Done);
     Ok(Outcome { changed, output })
@@ -96,22 +102,40 @@ fn changed(
         }
         OwnershipChange::Failover { epoch } => {
             expect(*epoch, false)?;
-            let mut next = take_over(ours, here)?;
-            if next.mode == ReplicationMode::ActivePassive {
-                next.late_below = next.epoch;
-            }
-            Ok(next)
+            promote(ours, here, now_ms)
+        }
+        OwnershipChange::Settle { epoch } => {
+            let settle = |own: Promotion| Promotion {
+                settled: own.settled || own.epoch == *epoch,
+                ..own
+            };
+            Ok(Ownership {
+                promotion: ours.promotion.map(settle),
+                ..ours.clone()
+            })
         }
     }
 }
 
+/// The state after a failover to `here`.
+fn promote(ours: &Ownership, here: (RegionId, &str), at_ms: u64) -> Result<Ownership> {
+    let unseen = if ours.owner == here.0 { UNSEEN_FAILOVERS_MAX } else { 0 };
+    let mut next = (0..=unseen).try_fold(ours.clone(), |ours, _| take_over(&ours, here))?;
+    let epoch = next.epoch;
+    if next.mode == ReplicationMode::ActivePassive {
+        next.late_below = epoch;
+    }
+    next.promotion = Some(Promotion {
+        epoch,
+        at_ms,
+        settled: false,
+    });
+    Ok(next)
+}
+
 /// The state in which `here` owns the table, with whatever data it has.
 pub(super) fn take_over(ours: &Ownership, here: (RegionId, &str)) -> Result<Ownership> {
-    let next = ours.next(here.0, ours.mode, here, true)?;
-    Ok(Ownership {
-        restoring: false,
-        ..next
-    })
+    ours.next(here.0, ours.mode, here, true)
 }
 
 fn conflict(table: &TableRecord, why: &str) -> Error {

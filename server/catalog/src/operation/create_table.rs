@@ -47,6 +47,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         id: TableId(state.next_table),
         name: request.name.to_owned(),
         history: request.history.clone(),
+        renamed: false,
         revision: 1,
         families: families.live,
         next_generations: families.next_generations,
@@ -56,6 +57,8 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         max_rpo: None,
         max_rpo_stamp: Stamp::default(),
         links: BTreeMap::new(),
+        regions: BTreeMap::new(),
+        gaps: BTreeMap::new(),
         sync: None,
         ownership: None,
     };

@@ -3,6 +3,7 @@
 //! The serde attributes define the format in the Raft log; see the `codec` module before changing a name.
 
 use crate::command::CommandOutput;
+use crate::copy::Gap;
 use crate::limits::REPLICAS;
 use crate::record::{RolledBack, TableRecord};
 use crate::serde_adapter;
@@ -105,10 +106,10 @@ fn continue_on(view: &mut CatalogView, id: TabletId, node: NodeId) {
 
 /// INV-61: the links are blocked before the tablet runs again. A peer could not detect every loss by itself.
 fn mark_rolled_back(table: &mut TableRecord) {
-    for link in table.links.values_mut() {
+    for (peer, link) in &mut table.links {
         // If the peer was rolled back too, each region lacks data of the other.
-        if *link.rolled_back.get_or_insert(RolledBack::Here) == RolledBack::Peer {
-            link.incomplete = true;
-        }
+        link.rolled_back.get_or_insert(RolledBack::Here);
+        table.gaps.insert(peer.clone(), Gap::RolledBack);
+        table.revision += 1;
     }
 }

@@ -26,8 +26,10 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str, request: Reques
             (node.address, node.home) = (String::new(), None);
         }
     }
-    for table in view.tables.values_mut().filter(|table| !table.links.is_empty()) {
+    for table in view.tables.values_mut().filter(|table| table.sync.is_some()) {
         table.links.clear();
+        table.regions.clear();
+        table.gaps.clear();
         table.sync = None;
         table.revision += 1;
     }

@@ -32,5 +32,6 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str) -> Result
         );
     }
     name.clone_into(&mut table.name);
+    table.renamed = true;
     Ok(Outcome::changed(CommandOutput::Table(id)))
 }

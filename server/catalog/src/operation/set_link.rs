@@ -3,10 +3,11 @@
 //! Every change is idempotent.
 
 use crate::command::{CommandOutput, LinkChange};
-use crate::record::TableRecord;
+use crate::copy::{Gap, Membership};
+use crate::record::{RolledBack, TableRecord};
 use crate::state::{CatalogState, Outcome, table_mut};
 use std::mem::replace;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result};
 
 /// Applies the change, and increments the schema revision if the table's peers change.
 pub(crate) fn apply(
@@ -16,6 +17,7 @@ pub(crate) fn apply(
     change: LinkChange,
     now_ms: u64,
 ) -> Result<Outcome> {
+    let here = state.view.region;
     let record = table_mut(state, table)?;
     let link = record.links.get_mut(peer).ok_or_else(|| {
         let message = format!("table {table} is not replicated with peer {peer}");
@@ -35,6 +37,9 @@ pub(crate) fn apply(
         LinkChange::MarkRolledBack { link: number, side } => match link {
             Ok(link) if link.link == number && link.rolled_back.is_none() => {
                 link.rolled_back = Some(side);
+                if side == RolledBack::Here {
+                    record.raise_gap(peer, Gap::RolledBack);
+                }
                 true
             }
             _ => false,
@@ -43,19 +48,39 @@ pub(crate) fn apply(
         LinkChange::MarkIncomplete { link } => expire(record, peer, link, true),
         LinkChange::SetBacklogBudget(bytes) => replace(&mut link?.backlog_budget, bytes) != bytes,
         LinkChange::SetCopyRate(rate) => replace(&mut link?.copy_rate, rate) != rate,
-        LinkChange::Remove => {
-            let removed = record.links.remove(peer);
-            if removed.as_ref().is_some_and(|link| !link.expired) {
-                on_link_ended(record, peer);
-            } else if removed.is_some() && record.owner().is_none() {
-                // An expired link has kept the home region in force.
-                record.revision += 1;
-            }
-            removed.is_some()
-        }
+        LinkChange::Remove | LinkChange::Abandon => remove(record, here, peer, change == LinkChange::Remove),
     };
     let output = CommandOutput::Done;
     Ok(Outcome { changed, output })
+}
+
+/// Removes the link. What the copy lacks stays recorded, unless nobody expects it here any more (INV-88).
+fn remove(table: &mut TableRecord, here: RegionId, peer: &str, is_agreed: bool) -> bool {
+    let Some(link) = table.links.remove(peer) else {
+        let membership = table.regions.get_mut(peer).filter(|_| is_agreed);
+        return membership.is_some_and(|membership| replace(membership, Membership::Left) != Membership::Left);
+    };
+    if let Some(membership) = table.regions.get_mut(peer) {
+        *membership = if is_agreed {
+            Membership::Left
+        } else {
+            Membership::Abandoned(link.token)
+        };
+    }
+    let is_given_up = match table.gaps.get(peer) {
+        Some(Gap::Merging | Gap::Accepted) => true,
+        Some(Gap::Missed) => table.primary() == Some(here),
+        _ => false,
+    };
+    if is_given_up {
+        table.gaps.remove(peer);
+    }
+    match link.expired && !is_given_up {
+        // An expired link has kept the home region in force.
+        true => table.revision += u64::from(table.owner().is_none()),
+        false => on_link_ended(table, peer),
+    }
+    true
 }
 
 /// Expires the link with that ID. Returns whether anything changed.
@@ -63,24 +88,29 @@ pub(super) fn expire(table: &mut TableRecord, peer: &str, number: u64, by_peer: 
     let Some(link) = table.links.get_mut(peer).filter(|link| link.link == number) else {
         return false;
     };
-    let becomes_incomplete = by_peer && !replace(&mut link.incomplete, true);
-    if link.expired {
-        return becomes_incomplete;
+    let was_live = !replace(&mut link.expired, true);
+    if was_live {
+        link.expired_by_peer = by_peer;
+        on_link_ended(table, peer);
     }
-    (link.expired, link.expired_by_peer) = (true, by_peer);
-    on_link_ended(table, peer);
-    true
+    (by_peer && table.raise_gap(peer, Gap::Missed)) || was_live
 }
 
-/// Updates the schema and the round after a live link has expired or was removed.
+/// Updates the schema, the gaps and the round after a link has expired or was removed.
 fn on_link_ended(table: &mut TableRecord, peer: &str) {
     table.revision += 1;
-    let is_alone = table.live_links().next().is_none();
-    let Some(round) = &mut table.sync else { return };
-    if is_alone {
-        round.finish();
-        round.departed.clear();
-    } else {
-        round.departed.push(peer.to_owned());
+    if table.live_links().next().is_none() {
+        table.gaps.retain(|_, gap| *gap != Gap::Departed);
+        if let Some(round) = &mut table.sync {
+            round.finish();
+        }
+        return;
+    }
+    let is_mere_standby = table.ownership.as_ref().is_some_and(|ours| {
+        ours.mode == ReplicationMode::ActivePassive && ours.owner_name != peer && !ours.former_owners.contains(peer)
+    });
+    // During a round, a standby sends its rows too.
+    if !is_mere_standby || table.unfinished_round().is_some() {
+        table.gaps.entry(peer.to_owned()).or_insert(Gap::Departed);
     }
 }

@@ -3,14 +3,15 @@
 //! ```text
 //! JoinRound             Copy                 Copied            Done
 //! ---------> Freezing --------> Copying --------> Copied --------> Done
-//! new links: Preparing          Enabled                            no longer incomplete
+//! new links: Preparing          Enabled                            no gaps
 //! ```
 //!
 //! Both are idempotent, because any node may drive a round, and resumes it after a crash.
 
 use super::{create_table, put_peer};
 use crate::command::{CommandOutput, NewTable, RoundStep};
-use crate::record::{LinkRecord, LinkState, RolledBack, TableRecord};
+use crate::copy::{Gap, Membership};
+use crate::record::{LinkRecord, LinkState, TableRecord};
 use crate::round::{FrozenTable, MemberRole, RoundMember, RoundPlan, SyncPhase, SyncRecord};
 use crate::state::{CatalogState, Outcome, table_mut};
 use std::collections::BTreeMap;
@@ -46,8 +47,9 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     }
     let table = table_mut(&mut next, join.table)?;
     check_links(table, here, join)?;
-    adopt_ownership(table, here, join.plan)?;
-    table.history.clone_from(&join.plan.history);
+    adopt_history(table, here, join)?;
+    record_gaps(table, here, join.plan);
+    adopt_ownership(table, join.plan)?;
     begin(table, here, join);
     let output = CommandOutput::Table(table.id);
     *state = next;
@@ -84,13 +86,51 @@ fn check_links(table: &TableRecord, here: &RoundMember, join: &Join<'_>) -> Resu
     }
 }
 
+/// INV-87: the coordinator has checked the table that it found, and no other may take the round's history.
+fn adopt_history(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) -> Result<()> {
+    let history = &join.plan.history;
+    if table.history != *history {
+        if !table.history.is_empty() && table.history != here.found.history {
+            return Err(outdated(join, "the table was replaced meanwhile"));
+        }
+        table.history.clone_from(history);
+    }
+    Ok(())
+}
+
+/// Records what the round must bring, from its first instant.
+fn record_gaps(table: &mut TableRecord, here: &RoundMember, plan: &RoundPlan) {
+    // The coordinator has made sure that the members have what an unlinked region could bring.
+    let is_orphan = |peer: &String, gap: Gap| {
+        plan.member(peer).is_none() && (gap == Gap::Departed || !table.links.contains_key(peer))
+    };
+    let (orphans, mut gaps): (BTreeMap<_, _>, BTreeMap<_, _>) = table
+        .gaps
+        .clone()
+        .into_iter()
+        .partition(|(peer, gap)| is_orphan(peer, *gap));
+    for member in plan.members.iter().filter(|member| member.name != here.name) {
+        let (name, found) = (&member.name, &member.found);
+        let brings_rows = found.has_rows && !here.kept.contains_key(name);
+        let expected = match here.role {
+            _ if !brings_rows => None,
+            _ if !here.found.has_rows || here.found.lost_data => Some(Gap::Partial),
+            _ if table.lacks_data(name) && !gaps.contains_key(name) && !found.lost_data => Some(Gap::Missed),
+            MemberRole::Joining => Some(Gap::Merging),
+            MemberRole::Merging | MemberRole::Source => None,
+        };
+        let known = gaps.get(name).into_iter().chain(orphans.values()).copied();
+        let known = known.map(|gap| if gap == Gap::RolledBack { Gap::Partial } else { gap });
+        gaps.extend(known.chain(expected).max().map(|gap| (name.clone(), gap)));
+    }
+    table.gaps = gaps;
+}
+
 /// INV-79: in the step that creates the links, so that a joining region is never a second primary.
-fn adopt_ownership(table: &mut TableRecord, here: &RoundMember, plan: &RoundPlan) -> Result<()> {
+fn adopt_ownership(table: &mut TableRecord, plan: &RoundPlan) -> Result<()> {
     let Some(planned) = &plan.ownership else { return Ok(()) };
     planned.check()?;
-    let mut merged = table.ownership.take().unwrap_or_default().merge(planned);
-    merged.restoring |= planned.restoring && planned.owner == here.region && merged.owner == here.region;
-    table.ownership = Some(merged);
+    table.ownership = Some(table.ownership.take().unwrap_or_default().merge(planned));
     Ok(())
 }
 
@@ -103,22 +143,10 @@ fn outdated(join: &Join<'_>, why: &str) -> Error {
 
 fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
     table.revision += 1;
-    let earlier = table.sync.take();
-    let completed = earlier.as_ref().map_or(0, |round| round.completed);
-    let mut assumed = earlier.map(|round| round.assumed).unwrap_or_default();
-    assumed.retain(|peer| table.links.get(peer).is_some_and(|link| !link.expired));
-    // A rebuilt primary has nothing that its standbys could lack.
-    let rebuilds_owner = join.plan.ownership.as_ref().is_some_and(|planned| planned.restoring);
+    let completed = table.sync.as_ref().map_or(0, |round| round.completed);
     let is_new = |member: &&RoundMember| member.name != here.name && !here.kept.contains_key(&member.name);
     for member in join.plan.members.iter().filter(is_new) {
         let old = table.links.get(&member.name);
-        let lacks_data = old.is_some_and(|old| {
-            old.incomplete || old.rolled_back == Some(RolledBack::Here) || (table.lacks_data(old) && !rebuilds_owner)
-        });
-        let assumes = !lacks_data && here.role == MemberRole::Joining;
-        if assumes {
-            assumed.push(member.name.clone());
-        }
         let link = LinkRecord {
             peer: member.region,
             state: LinkState::Preparing,
@@ -131,7 +159,6 @@ fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
             token: join.round,
             expired: false,
             expired_by_peer: false,
-            incomplete: lacks_data || assumes,
             backlog_budget: old.and_then(|old| old.backlog_budget),
             copy_rate: old.and_then(|old| old.copy_rate),
         };
@@ -145,8 +172,6 @@ fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
         completed,
         plan: join.plan.clone(),
         frozen: BTreeMap::new(),
-        assumed,
-        departed: Vec::new(),
     });
 }
 
@@ -161,35 +186,43 @@ pub(crate) fn advance(state: &mut CatalogState, table: TableId, id: u64, step: &
     };
     match (round.phase, step) {
         (SyncPhase::Freezing, RoundStep::Copy(frozen)) => {
-            let role = round.plan.member(&state.view.region_name).map(|here| here.role);
-            for (peer, link) in &mut table.links {
-                if let (Some(theirs), LinkState::Preparing, false) = (frozen.get(peer), link.state, link.expired) {
-                    enable(link, theirs, role, round.assumed.contains(peer), now_ms);
+            let here = &state.view.region_name;
+            let is_source = round
+                .plan
+                .member(here)
+                .is_some_and(|here| here.role == MemberRole::Source);
+            (round.phase, round.frozen) = (SyncPhase::Copying, frozen.clone());
+            let gap = match frozen.get(here) {
+                Some(ours) if !ours.had_rows => Gap::Partial,
+                _ => Gap::Merging,
+            };
+            for (peer, theirs) in frozen {
+                if enable(table, peer, theirs, now_ms) && theirs.had_rows && !is_source {
+                    table.raise_gap(peer, gap);
                 }
             }
-            round.assumed.clear();
-            (round.phase, round.frozen) = (SyncPhase::Copying, frozen.clone());
         }
         (SyncPhase::Copying, RoundStep::Copied) => round.phase = SyncPhase::Copied,
         (SyncPhase::Copied, RoundStep::Done) => {
             round.finish();
             table.revision += 1;
-            let is_intact = |link: &&mut LinkRecord| !link.expired && link.rolled_back.is_none();
-            for link in table.links.values_mut().filter(is_intact) {
-                link.incomplete = false;
-            }
-            let is_incomplete = table.is_incomplete();
-            if let Some(ownership) = &mut table.ownership {
-                ownership.restoring &= is_incomplete;
-            }
+            let links = &table.links;
+            table
+                .gaps
+                .retain(|peer, _| !links.get(peer).is_some_and(LinkRecord::is_intact));
         }
         _ => return unchanged,
     }
     Outcome::changed(CommandOutput::Done)
 }
 
-fn enable(link: &mut LinkRecord, theirs: &FrozenTable, role: Option<MemberRole>, assumed: bool, now_ms: u64) {
+/// Enables the link with `peer` if it is new. Returns whether it was.
+fn enable(table: &mut TableRecord, peer: &str, theirs: &FrozenTable, now_ms: u64) -> bool {
+    let link = table.links.get_mut(peer);
+    let Some(link) = link.filter(|link| link.state == LinkState::Preparing && !link.expired) else {
+        return false;
+    };
     (link.state, link.since_ms, link.peer_table) = (LinkState::Enabled, now_ms, Some(theirs.table));
-    let awaits_rows = theirs.had_rows && role != Some(MemberRole::Source);
-    link.incomplete = awaits_rows || (link.incomplete && !assumed);
+    table.regions.insert(peer.to_owned(), Membership::Linked);
+    true
 }

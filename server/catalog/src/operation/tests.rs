@@ -1,5 +1,6 @@
 //! Tests of each command: its effect, its rejections, and that a rejection changes nothing.
 
+mod copy;
 mod families;
 mod identity;
 mod joining;

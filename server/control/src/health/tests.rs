@@ -102,7 +102,6 @@ impl Region {
             token: 1,
             expired: false,
             expired_by_peer: false,
-            incomplete: false,
             backlog_budget: None,
             copy_rate: None,
         };

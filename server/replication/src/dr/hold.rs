@@ -7,7 +7,7 @@ use super::{Owners, REFRESH_TIMEOUT, RETRY_DELAY};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{Error, Reason, Result, WriteKind};
+use tidemark_base::{CopyUse, Error, Reason, Result, WriteKind};
 use tidemark_catalog::TableRecord;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::clock::next_tick;
@@ -19,6 +19,10 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// How often a peer is asked within one attempt. The first request after a pause may find a dead connection.
 const REQUESTS_MAX: usize = 3;
+/// Retry delay of a write that the state of the owner's copy rules out.
+const INCOMPLETE_RETRY: Duration = Duration::from_millis(100);
+/// How often a conditional write looks for the first response of a peer.
+const FIRST_CONTACT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A reading of both clocks. The monotonic clock may stand still while a machine is suspended.
 #[derive(Clone, Copy)]
@@ -111,15 +115,27 @@ impl Hold {
 impl Owners {
     /// See [`crate::Replicator::check_writer`].
     pub(crate) fn check_writer(&self, table: &TableRecord, kind: WriteKind) -> Result<()> {
-        let Some(ours) = table.owner().filter(|_| !table.links.is_empty()) else {
+        let Some(ours) = table.owner() else { return Ok(()) };
+        let view = self.admin.catalog.view();
+        let is_owner = ours.mode.restricts(kind) && ours.owner == view.region;
+        if is_owner {
+            // INV-88: the tablets' fence follows, but this is immediate and says why. A retry may find a successor.
+            let checked = table.check((view.region, &view.region_name), CopyUse::Write(ours.mode, kind));
+            checked.map_err(|error| {
+                let message = format!("{}; nothing was written", error.message());
+                Error::unavailable(Reason::WritesFenced, message, INCOMPLETE_RETRY)
+                    .object(format!("table {}", table.name))
+                    .action(error.next_action())
+            })?;
+        }
+        if table.links.is_empty() {
             return Ok(());
-        };
+        }
         let is_outdated = self
             .monitor
             .reported
             .newer(table)
             .is_some_and(|newer| newer.mode.restricts(kind));
-        let is_owner = ours.mode.restricts(kind) && ours.owner == self.admin.catalog.view().region;
         match is_outdated || (is_owner && self.hold.is_held(&self.admin.clock)) {
             true => Err(held(table)),
             false => Ok(()),
@@ -141,6 +157,30 @@ impl Owners {
             true => Err(held(table)),
             false => Ok(()),
         }
+    }
+
+    /// See [`crate::Replicator::admit_conditional`]. The tablet bounds the wait.
+    pub(crate) async fn admit_conditional(&self, tablet: &Tablet) -> Result<()> {
+        loop {
+            self.check_tablet_writer(tablet, WriteKind::Conditional)?;
+            if !self.awaits_first_contact(tablet) {
+                return Ok(());
+            }
+            tokio::time::sleep(FIRST_CONTACT_INTERVAL).await;
+        }
+    }
+
+    fn awaits_first_contact(&self, tablet: &Tablet) -> bool {
+        let view = self.admin.catalog.view();
+        let table = view.table_by_id(tablet.descriptor().table);
+        let table = table.filter(|table| table.owner().is_some_and(|ours| ours.owner == view.region));
+        let mut links = table.into_iter().flat_map(|table| &table.links);
+        links.any(|(peer, link)| {
+            link.carries_schema()
+                && !link.paused
+                && self.monitor.is_responding(peer)
+                && tablet.awaits_first_contact(link.peer)
+        })
     }
 
     /// Shows that the process runs. Never returns.

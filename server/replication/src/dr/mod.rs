@@ -7,6 +7,7 @@
 //! | `switchover`, `drain` | the planned change of owner, and its recovery after a crash |
 //! | `mode` | the change of mode |
 //! | `hold` | keeps a restarted or thawed owner from writing before it has asked its peers |
+//! | `settle` | finds out when no former owner can contradict a promoted region any more |
 //! | `status` | whether a failover is safe |
 //!
 //! The catalog decides every change with a conditional command, so any number of nodes may drive the same one. A
@@ -17,6 +18,7 @@ mod hold;
 pub(crate) mod learn;
 mod mode;
 pub(crate) mod peer;
+mod settle;
 pub(crate) mod status;
 mod switchover;
 
@@ -46,6 +48,8 @@ pub(crate) struct Owners {
     monitor: Arc<Monitor>,
     location: Location,
     hold: Hold,
+    /// When this node started, in milliseconds since the Unix epoch.
+    pub(crate) started_ms: u64,
 }
 
 impl Owners {
@@ -59,13 +63,19 @@ impl Owners {
     ) -> Arc<Owners> {
         let owners = Arc::new(Owners {
             hold: Hold::new(&admin.clock),
+            started_ms: admin.clock.now_ms(),
             admin,
             monitor,
             location,
         });
         let running = owners.clone();
         tasks.spawn("table-owners", async move {
-            let work = futures::future::join3(running.tick(), running.release_holds(), running.resume_switchovers());
+            let work = futures::future::join4(
+                running.tick(),
+                running.release_holds(),
+                running.resume_switchovers(),
+                running.settle_failovers(),
+            );
             stop.run_until_cancelled(work).await;
         });
         owners

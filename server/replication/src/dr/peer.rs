@@ -75,6 +75,22 @@ impl Owners {
                 return Err(Error::unavailable(Reason::EpochAhead, message, super::RETRY_DELAY));
             }
         }
+        // INV-80: the target learns of the decision by calling the owner, so it must be able to.
+        if method == PeerMethod::CheckTarget
+            && self
+                .monitor
+                .ask_all(&view, [&from.name].into(), false, PUSH_TIMEOUT)
+                .await
+                .is_empty()
+        {
+            let (here, owner) = (&view.region_name, &from.name);
+            let message = format!("{here} cannot connect to {owner}, so it would not learn of its promotion");
+            return Err(
+                Error::unavailable(Reason::PeerUnreachable, message, super::RETRY_DELAY).action(format!(
+                    "check the network, and the addresses of {owner} in region {here}: tidemark peer list"
+                )),
+            );
+        }
         let timeout = super::switchover::clamp(Duration::from_millis(request.drain_timeout_ms));
         let json = match method {
             PeerMethod::Switchover => to_json(&self.switch_here(table, &request.to, timeout).await?),

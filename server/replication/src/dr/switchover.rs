@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! owner                                              target
-//! check, and wait for the lag ── CheckTarget ──────> complete, and its tablets commit
+//! check, and wait for the lag ── CheckTarget ──────> complete, its tablets commit, and it reaches the owner
 //! BeginSwitchover: fenced
 //! drain ──────────────────────── Ship, CheckTarget ─>
 //! CommitSwitchover: the decision
@@ -12,16 +12,15 @@
 //! Writes pause for the drain (one or two round trips) and the confirmation (two).
 
 use super::peer::{OwnerRequest, check_epoch};
-use super::status::report::is_incomplete;
 use super::{Owners, conflict, owned};
 use crate::call::PeerMethod;
-use crate::link::round::MemberState;
+use crate::link::round::{MemberState, resync_action};
 use futures::future::{join, try_join, try_join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_base::{CopyUse, Error, ErrorKind, Reason, RegionId, Result, TableId, WriteKind};
 use tidemark_catalog::{LinkRecord, LinkState, Ownership, OwnershipChange, Switchover, TableRecord};
 
 const DRAIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -106,8 +105,11 @@ impl Owners {
             });
         }
         let confirmed = match ownership.owner == view.region {
-            true if ownership.restoring => return Err(conflict(table, format!("{to} is still receiving its copy"))),
-            true => self.push(record.id).await,
+            true => {
+                let usage = CopyUse::Write(ownership.mode, WriteKind::Conditional);
+                view.table_or_error(table)?.check((view.region, to), usage)?;
+                self.push(record.id).await
+            }
             false => self.confirm(record, &ownership).await,
         };
         confirmed.map_err(|error| pending(table, to, &error))?;
@@ -204,7 +206,7 @@ impl Owners {
             Error::new(error.kind(), error.reason(), message).action(error.next_action())
         })?;
         check_epoch(&state, &table.name, epoch)?;
-        check_copy(&state, &table.name, &self.admin.catalog.view().region_name)
+        check_copy(&state, table, &self.admin.catalog.view().region_name)
     }
 
     /// Drains, and commits or aborts. Fails with `SWITCHOVER_ABORTED` only after the abort has been applied.
@@ -336,16 +338,23 @@ fn check_link(table: &str, at: &str, peer: &str, link: &LinkRecord) -> Result<()
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message).action(action))
 }
 
-/// Fails unless the target's copy is complete and continues the history of region `here`.
-fn check_copy(target: &MemberState, table: &str, here: &str) -> Result<()> {
-    let lacks_data = target.table.as_ref().is_none_or(is_incomplete);
-    if !lacks_data && target.link(here).is_some_and(LinkRecord::carries_schema) {
-        return Ok(());
+/// Fails unless the target's copy is complete and continues the history of `ours`, the table in region `here`.
+fn check_copy(target: &MemberState, ours: &TableRecord, here: &str) -> Result<()> {
+    let (name, table) = (&target.name, &ours.name);
+    let stale = |message| Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message);
+    if let Some(theirs) = &target.table {
+        theirs.check((RegionId(target.region), name), CopyUse::Promote)?;
     }
-    let name = &target.name;
-    let message = format!("the copy in {name} is incomplete");
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message)
-        .action(format!("see in region {name}: tidemark replication status {table}")))
+    // Writes are never forwarded (R14).
+    if let Some(departed) = ours.departed().next() {
+        let message = format!("{name} may lack writes that {here} has received from {departed}");
+        return Err(stale(message).action(resync_action(table, here, name)));
+    }
+    match target.link(here).is_some_and(LinkRecord::carries_schema) {
+        true => Ok(()),
+        false => Err(stale(format!("the copy in {name} is incomplete"))
+            .action(format!("see in region {name}: tidemark replication status {table}"))),
+    }
 }
 
 fn lagging(table: &str, to: &str, timeout: Duration) -> Error {

@@ -228,7 +228,12 @@ impl LinkAdmin {
                 error.action(action)
             })?;
         }
-        self.release(record, &peer.name).await
+        let change = if local_only {
+            LinkChange::Abandon
+        } else {
+            LinkChange::Remove
+        };
+        self.release(record, &peer.name, change).await
     }
 
     /// Disables replication of a table with the calling region. Idempotent.
@@ -236,16 +241,16 @@ impl LinkAdmin {
         let view = self.catalog.view();
         check_peer(&view, &request.from)?;
         match view.table(&request.table) {
-            Some(table) if table.links.contains_key(&request.from.name) => {
-                self.release(table, &request.from.name).await
+            Some(table) if table.known_regions().any(|known| *known == request.from.name) => {
+                self.release(table, &request.from.name, LinkChange::Remove).await
             }
             _ => Ok(()),
         }
     }
 
     /// Removes the link in this region and pushes the schema to the tablets.
-    async fn release(&self, table: &TableRecord, peer: &str) -> Result<()> {
-        self.set_link(&table.name, peer, LinkChange::Remove).await?;
+    async fn release(&self, table: &TableRecord, peer: &str, change: LinkChange) -> Result<()> {
+        self.set_link(&table.name, peer, change).await?;
         if let Err(error) = self.push_schema(table.id, self.timeout.min(RELEASE_TIMEOUT)).await {
             tracing::info!(table = table.name, peer, %error, "link removal has not reached every tablet yet");
         }

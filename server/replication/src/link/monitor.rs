@@ -21,7 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::TableId;
 use tidemark_catalog::{
-    Catalog, CatalogView, Command, LinkChange, LinkRecord, Ownership, PeerRecord, TableFamilies, TableRecord,
+    Catalog, CatalogView, Command, Gap, LinkChange, LinkRecord, Membership, Ownership, PeerRecord, RolledBack,
+    TableFamilies, TableRecord,
 };
 
 /// Delay between two rounds of requests.
@@ -52,6 +53,8 @@ pub(crate) struct Monitor {
     requests: AtomicU64,
     /// Each linked peer's response to the latest request that it has answered.
     responses: Mutex<BTreeMap<String, Response>>,
+    /// The peers whose latest request has succeeded.
+    responding: Mutex<BTreeSet<String>>,
 }
 
 impl Monitor {
@@ -65,6 +68,7 @@ impl Monitor {
             reported: Reported::default(),
             requests: AtomicU64::new(0),
             responses: Mutex::default(),
+            responding: Mutex::default(),
         }
     }
 
@@ -178,6 +182,11 @@ impl Monitor {
         self.ask_all(&view, linked, false, timeout).await;
     }
 
+    /// True if the latest request to the peer has succeeded.
+    pub(crate) fn is_responding(&self, peer: &str) -> bool {
+        self.responding.lock().contains(peer)
+    }
+
     /// Returns the peers that responded in time.
     pub(crate) async fn ask_all(
         &self,
@@ -192,6 +201,10 @@ impl Monitor {
         let peers = peers.into_iter().filter_map(|name| view.peers.get(name));
         let requests = peers.map(|peer| async move {
             let responded = tokio::time::timeout(timeout, self.ask(view, peer, linearizable)).await;
+            match responded == Ok(true) {
+                true => self.responding.lock().insert(peer.name.clone()),
+                false => self.responding.lock().remove(&peer.name),
+            };
             (responded == Ok(true)).then(|| peer.name.clone())
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -212,6 +225,7 @@ impl Monitor {
             .iter()
             .map(|(table, _, ours)| drift::fingerprint(&table.name, ours))
             .chain(linked.iter().filter_map(|(table, ..)| learn::fingerprint(table)))
+            .chain(linked.iter().map(|(table, link, _)| rollback::fingerprint(table, link)))
             .collect();
         let query = FamilyQuery {
             fingerprints,
@@ -249,9 +263,7 @@ impl Monitor {
         let links = linked.iter().map(|(table, link, _)| (*table, *link)).collect();
         self.reported.merge(&self.catalog, links, &response.links).await;
         for (table, link, _) in &linked {
-            if let Some(note) = note_of(link, &response.links) {
-                self.copy_marks(&table.name, &peer.name, link, note).await;
-            }
+            self.copy_marks(table, &peer.name, link, &response.links).await;
         }
         for (table, link, _) in &linked {
             if let Some(note) = note_of(link, &response.links).filter(|note| !note.schema_held)
@@ -264,11 +276,16 @@ impl Monitor {
     }
 
     /// Copies the marks that the peer has on its side of a link.
-    async fn copy_marks(&self, table: &str, peer: &str, link: &LinkRecord, note: &LinkNote) {
+    async fn copy_marks(&self, record: &TableRecord, peer: &str, link: &LinkRecord, notes: &[LinkNote]) {
+        let table = &record.name;
+        if link.rolled_back.is_none() && rollback::has_lost_link(link, notes) {
+            rollback::mark(&self.catalog, table, peer, link.link, RolledBack::Here).await;
+        }
+        let Some(note) = note_of(link, notes) else { return };
         if let (None, Some(side)) = (link.rolled_back, note.rolled_back) {
             rollback::mark(&self.catalog, table, peer, link.link, side.opposite()).await;
         }
-        if note.expired && !(link.expired && link.incomplete) {
+        if note.expired && !(link.expired && record.gaps.get(peer) >= Some(&Gap::Missed)) {
             let command = Command::SetLink {
                 table: table.to_owned(),
                 peer: peer.to_owned(),
@@ -288,6 +305,32 @@ fn note_of<'a>(link: &LinkRecord, notes: &'a [LinkNote]) -> Option<&'a LinkNote>
         .find(|note| Some(note.table_id) == link.peer_table && note.token == link.token)
 }
 
+/// The link with a lost region may have been removed. If the region returns, it must still learn of its successor, and
+/// that it has missed the owner's writes. `news` is the ownership, unless the region has the same.
+fn note_without_link(
+    view: &CatalogView,
+    table: &TableRecord,
+    peer: &str,
+    news: Option<&Ownership>,
+) -> Option<LinkNote> {
+    let is_owner = table.ownership.as_ref().is_some_and(|ours| ours.owner == view.region);
+    let token = match table.regions.get(peer) {
+        Some(Membership::Abandoned(token)) if is_owner => Some(*token),
+        _ => None,
+    };
+    let ownership = news.filter(|ours| token.is_some() || ours.former_owners.contains(peer));
+    (token.is_some() || ownership.is_some()).then(|| LinkNote {
+        table_id: table.id,
+        token: token.unwrap_or(0),
+        expired: token.is_some(),
+        rolled_back: None,
+        other_peers: Vec::new(),
+        families: None,
+        schema_held: true,
+        ownership: ownership.map(Ownership::shared),
+    })
+}
+
 /// This region's notes for `peer`. Ordinary links are omitted, so the response is usually empty.
 pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerprints: &[u64]) -> Vec<LinkNote> {
     let theirs: BTreeSet<u64> = fingerprints.iter().copied().collect();
@@ -295,24 +338,15 @@ pub(crate) fn notes_for(view: &CatalogView, grants: &Grants, peer: &str, fingerp
         let differs = learn::fingerprint(table).is_some_and(|ours| !theirs.is_empty() && !theirs.contains(&ours));
         let ownership = table.ownership.as_ref().filter(|_| differs);
         let Some(link) = table.links.get(peer) else {
-            // The link with a lost primary may have been removed. It must still learn of its successor if it returns.
-            let ownership = ownership.filter(|ours| ours.former_owners.contains(peer))?;
-            return Some(LinkNote {
-                table_id: table.id,
-                token: 0,
-                expired: false,
-                rolled_back: None,
-                other_peers: Vec::new(),
-                families: None,
-                schema_held: true,
-                ownership: Some(ownership.shared()),
-            });
+            return note_without_link(view, table, peer, ownership);
         };
         let (rolled_back, schema_held) = (link.rolled_back, !drift::sends_schema(link));
         let differs =
             |ours: &TableFamilies| !theirs.is_empty() && !theirs.contains(&drift::fingerprint(&table.name, ours));
         let families = Some(TableFamilies::of(table)).filter(differs);
-        (schema_held || families.is_some() || ownership.is_some() || table.links.len() > 1).then(|| LinkNote {
+        let is_other_link = !theirs.is_empty() && !theirs.contains(&rollback::fingerprint(table, link));
+        let is_news = schema_held || is_other_link || families.is_some() || ownership.is_some();
+        (is_news || table.links.len() > 1).then(|| LinkNote {
             table_id: table.id,
             token: link.token,
             expired: link.has_given_up(),

@@ -4,10 +4,11 @@
 //! its link. The target does not, because the message may come from a copy of the origin or from an earlier link, and
 //! neither may block the real one. It learns of the mark by asking the peer's registered addresses (`link::monitor`).
 
-use crate::protocol::Shipped;
+use crate::protocol::{LinkNote, Shipped};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
-use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, LinkRecord, RolledBack};
+use tidemark_catalog::{Catalog, CatalogView, Command, LinkChange, LinkRecord, RolledBack, TableRecord};
 use tidemark_tablet::Tablet;
 
 /// How long a stream waits to learn the true end of its feed. Without it, the message is retried.
@@ -29,6 +30,22 @@ pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shi
         }
         _ => None,
     }
+}
+
+/// A hash of the table's name and the link's token. A peer with another token responds with a note.
+pub(crate) fn fingerprint(table: &TableRecord, link: &LinkRecord) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (&table.name, "link", link.token).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// True if the peer has established a later link with this region, which this region must therefore have had. No batch
+/// reveals such a rollback, because the two tokens differ.
+pub(crate) fn has_lost_link(link: &LinkRecord, notes: &[LinkNote]) -> bool {
+    let is_later = |note: &LinkNote| note.token > link.token && !note.schema_held;
+    notes
+        .iter()
+        .any(|note| Some(note.table_id) == link.peer_table && is_later(note))
 }
 
 /// Records the rollback in the catalog. Returns false if that failed.

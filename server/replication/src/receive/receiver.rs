@@ -136,6 +136,7 @@ impl Receiver {
             responded_at_ms: self.clock.now_ms(),
             // INV-82: from the tablets, because this node's catalog may be behind their schemas.
             late_below: outcomes.iter().map(|outcome| outcome.late_below).max().unwrap_or(0),
+            promoted: outcomes.iter().map(|outcome| outcome.promoted).max().unwrap_or(0),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use super::Replicator;
 use crate::call::{PeerMethod, from_body, to_body};
-use crate::dr::status::report::{FactsRequest, Observation, Outage, RegionFacts, TableFacts, is_incomplete};
+use crate::dr::status::report::{FactsRequest, Observation, Outage, RegionFacts, TableFacts};
 use crate::dr::status::{Assessment, Candidate, DrStatus, Response, Survey};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
@@ -39,6 +39,8 @@ struct Verdict {
     status: DrStatus,
     /// The links allow a switchover to this region.
     can_switch_over: bool,
+    /// A region that would lose less than this one.
+    better: Option<String>,
 }
 
 impl Replicator {
@@ -104,6 +106,7 @@ impl Replicator {
             verdicts.push(Verdict {
                 status: survey.status(),
                 can_switch_over: survey.can_switch_over(&view.region_name),
+                better: survey.better_than(&view.region_name).map(str::to_owned),
             });
         }
         Ok((verdicts, outages))
@@ -115,6 +118,7 @@ impl Replicator {
         let Verdict {
             status,
             can_switch_over,
+            better,
         } = verdict.ok_or_else(|| not_replicated(table))?;
         let view = self.inner.catalog.view();
         let mut candidates = status.candidates.into_iter();
@@ -128,7 +132,7 @@ impl Replicator {
             }),
             owner_reachable: status.owner_reachable,
             can_switch_over,
-            incomplete: is_incomplete(view.table_or_error(table)?),
+            better,
         })
     }
 

@@ -3,9 +3,10 @@
 use super::Replicator;
 use crate::dr::status::{Assessment, Candidate};
 use crate::dr::{SwitchoverOutcome, owned};
+use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
-use tidemark_catalog::{Ownership, OwnershipChange, TableRecord};
+use tidemark_base::{CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
+use tidemark_catalog::{CatalogView, Ownership, OwnershipChange, TableRecord};
 use tidemark_tablet::Tablet;
 
 /// The result of a failover, or of its dry run.
@@ -24,8 +25,8 @@ pub struct FailoverOutcome {
 }
 
 impl Replicator {
-    /// Makes this region the table's owner without the owner's consent (R21). No effect if it is the owner, or with
-    /// `dry_run`. It waits a few seconds at most for peers that do not respond.
+    /// Makes this region the table's owner without the owner's consent (R21). No effect with `dry_run`, or if it is
+    /// known to be the owner and its copy is usable. It waits a few seconds at most for peers that do not respond.
     ///
     /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OWNERSHIP_CHANGED, NOT_REPLICATED.
     pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
@@ -33,23 +34,23 @@ impl Replicator {
         let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
         let assessed_epoch = owned(&catalog.view(), table)?.1.epoch;
         let both = futures::future::try_join(owners.refresh(table), self.assess_failover(table));
-        let (_, mut assessment) = both.await?;
+        let (responded, mut assessment) = both.await?;
         let view = catalog.view();
         let (record, ours) = owned(&view, table)?;
         if ours.epoch != assessed_epoch {
             assessment = self.assess_failover(table).await?;
         }
-        let is_needed = ours.owner != view.region || ours.restoring;
+        let doubt = doubt(&view, record, &responded, owners.started_ms);
+        let is_needed =
+            ours.owner != view.region || !record.state(view.region).allows(CopyUse::Read) || doubt.is_some();
         let mut notes = Vec::new();
-        if is_needed {
-            for (risk, advice) in objections(table, &view.region_name, ours, &assessment) {
-                if !force {
-                    let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
-                    let action = format!("{advice}; or accept the risk with --force");
-                    return Err(error.object(format!("table {table}")).action(action));
-                }
-                notes.push(format!("{risk}; {advice}"));
+        for (risk, advice) in objections(&view, record, ours, &assessment).into_iter().chain(doubt) {
+            if !force {
+                let error = Error::new(ErrorKind::FailedPrecondition, Reason::FailoverUnsafe, risk);
+                let action = format!("{advice}; or accept the risk with --force");
+                return Err(error.object(format!("table {table}")).action(action));
             }
+            notes.push(format!("{risk}; {advice}"));
         }
         if ours.owner != view.region && !record.links.contains_key(&ours.owner_name) {
             notes.push(format!(
@@ -77,9 +78,11 @@ impl Replicator {
         if !dry_run && let Err(error) = owners.push(record.id).await {
             notes.push(format!("some tablets take no writes yet: {error}"));
         }
+        // The last gap of an active-active table without links may have been all that kept its owner in force.
+        let ownership = catalog.view().table_or_error(table)?.ownership.clone();
         Ok(FailoverOutcome {
             from: ours.owner_name.clone(),
-            ownership: owned(&catalog.view(), table)?.1.clone(),
+            ownership: ownership.unwrap_or_default(),
             candidate: assessment.candidate,
             owner_reachable: assessment.owner_reachable,
             notes,
@@ -116,6 +119,12 @@ impl Replicator {
         self.inner.owners.check_tablet_writer(tablet, kind)
     }
 
+    /// Like [`Replicator::check_tablet_writer`], for a conditional write. The first ones of a leader also wait until a
+    /// reachable peer has responded to the tablet's stream, so that a rolled-back owner does not decide on old data.
+    pub async fn admit_conditional(&self, tablet: &Tablet) -> Result<()> {
+        self.inner.owners.admit_conditional(tablet).await
+    }
+
     /// Applies the mode of an `enable` whose round has kept the table's earlier ownership.
     pub(super) async fn enable_mode(&self, table: &str, mode: ReplicationMode) -> Result<()> {
         let current = owned(&self.inner.catalog.view(), table)?.1.mode;
@@ -126,14 +135,46 @@ impl Replicator {
     }
 }
 
+/// Why this region, the owner, cannot rule out that a peer has replaced it, with the alternative. A repeated failover
+/// is not in doubt, unless the node has started since: a peer may have been promoted while this region was down.
+fn doubt(
+    view: &CatalogView,
+    table: &TableRecord,
+    responded: &BTreeSet<String>,
+    started_ms: u64,
+) -> Option<(String, String)> {
+    let ours = table.owner().filter(|ours| ours.owner == view.region)?;
+    let silent = table.links.keys().find(|peer| !responded.contains(*peer))?;
+    let (here, name) = (&view.region_name, &table.name);
+    ours.contested().is_none_or(|own| own.at_ms < started_ms).then(|| {
+        let risk = format!(
+            "{here} owns table {name} as far as it knows, but {silent} does not respond and may have been promoted"
+        );
+        let advice = format!("if it was not, there is nothing to do; if it was, start {silent} and switch over");
+        (risk, advice)
+    })
+}
+
 /// Why a failover would lose more than it must, each with the alternative.
-fn objections(table: &str, here: &str, ours: &Ownership, assessment: &Assessment) -> Vec<(String, String)> {
-    let (owner, mut objections) = (&ours.owner_name, Vec::new());
-    let is_incomplete = assessment.incomplete || (ours.restoring && owner == here);
+fn objections(
+    view: &CatalogView,
+    record: &TableRecord,
+    ours: &Ownership,
+    assessment: &Assessment,
+) -> Vec<(String, String)> {
+    let (here, table, owner) = (&view.region_name, &record.name, &ours.owner_name);
+    let (state, mut objections) = (record.state(view.region), Vec::new());
+    let is_incomplete = !state.allows(CopyUse::Promote);
     if is_incomplete {
         objections.push((
-            format!("the copy of table {table} in {here} is incomplete"),
+            format!("the copy of table {table} in {here} {}", state.describe()),
             "fail over in a region with a complete copy, if there is one".to_owned(),
+        ));
+    }
+    if let Some(better) = assessment.better.as_ref().filter(|_| owner != here) {
+        objections.push((
+            format!("{better} has later writes of {owner} than {here}"),
+            format!("run in region {better}: tidemark dr failover {table}"),
         ));
     }
     if assessment.owner_reachable && owner != here {

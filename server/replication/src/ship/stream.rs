@@ -414,7 +414,7 @@ fn on_send_finished(deps: &StreamDeps, core: &mut StreamCore, first_seq: u64, re
         Ok(shipped) => {
             // INV-82: before the acknowledgement, which would otherwise confirm a late write.
             deps.tablet
-                .report_late_below(deps.peer_region, deps.link_number, shipped.late_below);
+                .report_promotion(deps.peer_region, deps.link_number, shipped.late_below, shipped.promoted);
             let advance = core.on_response(first_seq, &shipped, now);
             deps.metrics.record_shipped(&deps.table, &deps.peer, advance.rows);
         }

@@ -29,7 +29,7 @@ impl SyncInputs {
         Some(SyncInputs {
             round: round.map(|round| (round.id, round.phase)),
             bootstrapping: link.is_bootstrapping(table),
-            incomplete: table.lacks_data(link),
+            incomplete: table.lacks_data(peer),
             linked_at_ms: link.linked_at_ms,
             tablets: view.tablets_of(table.id).map(|tablet| tablet.id).collect(),
         })

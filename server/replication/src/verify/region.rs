@@ -138,7 +138,7 @@ pub(super) fn check_link<'a>(view: &CatalogView, table: &'a TableRecord, peer: &
         ("is blocked, because one of them was rolled back", resync)
     } else if link.state != LinkState::Enabled || table.unfinished_round().is_some() {
         ("is still copying the table", wait)
-    } else if link.incomplete {
+    } else if table.lacks_data(peer) {
         ("has missed writes", resync)
     } else if link.paused {
         let resume = format!("run in region {here}: tidemark replication resume {name} --peer {peer}");

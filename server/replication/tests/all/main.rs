@@ -10,6 +10,7 @@ mod identity;
 mod links;
 mod ownership;
 mod receiving;
+mod recovery;
 mod rounds;
 mod schema;
 mod splits;

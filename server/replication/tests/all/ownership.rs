@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
-use tidemark_base::{Reason, ReplicationMode, WriteKind};
+use tidemark_base::{CopyState, Reason, ReplicationMode, WriteKind};
 use tidemark_catalog::{Command, LinkChange, Ownership, OwnershipChange};
 use tidemark_replication::LinkOptions;
 
 const LONG: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(300);
 
-fn ownership(region: &Region) -> Ownership {
+pub fn ownership(region: &Region) -> Ownership {
     region.view().table("t").unwrap().ownership.clone().unwrap()
 }
 
@@ -25,15 +25,15 @@ fn allowed(region: &Region, kind: WriteKind) -> Vec<bool> {
         .collect()
 }
 
-fn takes(region: &Region, kind: WriteKind) -> bool {
+pub fn takes(region: &Region, kind: WriteKind) -> bool {
     !allowed(region, kind).contains(&false)
 }
 
-fn rejects(region: &Region, kind: WriteKind) -> bool {
+pub fn rejects(region: &Region, kind: WriteKind) -> bool {
     !allowed(region, kind).contains(&true)
 }
 
-fn partition(wires: &Wires, a: &str, b: &str, cut: bool) {
+pub fn partition(wires: &Wires, a: &str, b: &str, cut: bool) {
     for (from, to) in [(a, b), (b, a)] {
         wires.wire(from, to).partitioned.store(cut, Ordering::Relaxed);
     }
@@ -43,7 +43,7 @@ fn hold(wires: &Wires, from: &str, to: &str, held: bool) {
     wires.wire(from, to).hold.store(held, Ordering::Relaxed);
 }
 
-async fn enable(from: &Region, to: &Region, mode: Option<ReplicationMode>, all: &[&Region]) {
+pub async fn enable(from: &Region, to: &Region, mode: Option<ReplicationMode>, all: &[&Region]) {
     let options = LinkOptions {
         mode,
         ..LinkOptions::default()
@@ -52,7 +52,7 @@ async fn enable(from: &Region, to: &Region, mode: Option<ReplicationMode>, all: 
     settle(all).await;
 }
 
-async fn settle(all: &[&Region]) {
+pub async fn settle(all: &[&Region]) {
     for region in all {
         let is_done = || {
             region
@@ -66,7 +66,7 @@ async fn settle(all: &[&Region]) {
 }
 
 /// East owns table `t`.
-async fn linked(seed: u64, mode: ReplicationMode) -> (Arc<Wires>, Region, Region) {
+pub async fn linked(seed: u64, mode: ReplicationMode) -> (Arc<Wires>, Region, Region) {
     let (wires, east, west) = east_and_west(seed).await;
     east.create_table("t", &["m"], &["h"]).await;
     enable(&east, &west, Some(mode), &[&east, &west]).await;
@@ -74,7 +74,7 @@ async fn linked(seed: u64, mode: ReplicationMode) -> (Arc<Wires>, Region, Region
 }
 
 /// Waits until all regions agree on `owner`, and checks that only its tablets take conditional writes.
-async fn until_owner(owner: &Region, all: &[&Region]) {
+pub async fn until_owner(owner: &Region, all: &[&Region]) {
     let agrees = |region: &&Region| ownership(region).shared() == ownership(owner).shared();
     until("the regions agree", || {
         ownership(owner).owner == owner.id && all.iter().all(agrees)
@@ -265,26 +265,23 @@ async fn a_restarted_old_primary_takes_no_write_before_it_has_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_promoted_regions_agree_on_one() {
+async fn an_owner_that_is_promoted_again_outbids_a_failover_that_it_has_missed() {
     let (wires, east, west) = linked(8, ActivePassive).await;
     partition(&wires, "east", "west", true);
     west.replicator.failover("t", false, false).await.unwrap();
-    change(
-        &east,
-        OwnershipChange::Failover {
-            epoch: ownership(&east).epoch,
-        },
-    )
-    .await;
+    // East has not heard of that, and must not claim that all is well.
+    let doubt = east.replicator.failover("t", false, false).await.unwrap_err();
+    assert!(doubt.message().contains("west does not respond"), "{doubt}");
+    east.replicator.failover("t", false, true).await.unwrap();
     for region in [&east, &west] {
         region.table_ready("t").await;
         region.put("t", "a", "m", &region.name).await;
     }
-    let expected = west.cells("t");
+    let expected = east.cells("t");
     partition(&wires, "east", "west", false);
-    until_owner(&west, &[&east, &west]).await;
+    until_owner(&east, &[&east, &west]).await;
     until_equal("t", &[&east, &west]).await;
-    assert_eq!(east.cells("t"), expected);
+    assert_eq!(west.cells("t"), expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -298,10 +295,7 @@ async fn ownership_crosses_an_expired_link_and_survives_the_resync() {
         },
     };
     east.catalog.execute(expire).await.unwrap();
-    until("west learns of the expiry", || {
-        west.view().table("t").unwrap().is_incomplete()
-    })
-    .await;
+    until("west learns of the expiry", || west.state("t") == CopyState::Behind).await;
     until_owner(&east, &[&east, &west]).await;
     let error = east.replicator.switchover("t", "west", LONG).await.unwrap_err();
     assert_eq!(error.reason(), Reason::SwitchoverAborted, "{error}");
@@ -334,17 +328,16 @@ async fn a_deposed_primary_with_an_expired_link_is_incomplete_until_a_resync_in_
         west.put("t", "a", "m", "new").await;
         east.put("t", "late", "m", "old").await;
         let before = west.cells("t").len();
-        assert!(!table(&east).is_incomplete());
+        assert_eq!(east.state("t"), CopyState::Complete);
 
         partition(&wires, "east", "west", false);
         until_owner(&west, &[&east, &west]).await;
-        until("west learns of the expiry", || table(&west).is_incomplete()).await;
-        assert!(table(&east).is_incomplete() && !table(&east).lacks_only_late_writes(east.view().region));
-        assert!(table(&west).lacks_only_late_writes(west.view().region) && takes(&west, WriteKind::Plain));
+        until("west learns of the expiry", || west.state("t") == CopyState::Degraded).await;
+        assert!(east.state("t") == CopyState::Behind && takes(&west, WriteKind::Plain));
 
         let (here, peer) = if in_primary { (&west, "east") } else { (&east, "west") };
         here.replicator.resync("t", peer, false).await.unwrap();
-        let is_complete = || !table(&east).is_incomplete() && !table(&west).is_incomplete();
+        let is_complete = || [east.state("t"), west.state("t")] == [CopyState::Complete; 2];
         until("both are complete", is_complete).await;
         until_equal("t", &[&east, &west]).await;
         assert_eq!(west.cells("t").len(), before + 1);

@@ -17,7 +17,7 @@ fn link(region: &Region, peer: &str) -> LinkRecord {
 }
 
 fn is_incomplete(region: &Region) -> bool {
-    region.view().table("t").unwrap().is_incomplete()
+    !region.state("t").allows(tidemark_base::CopyUse::Read)
 }
 
 /// The rows that have a visible cell.

@@ -6,7 +6,7 @@ pub mod dr;
 pub mod health;
 mod late;
 pub(crate) mod nodes;
-pub mod probe;
+mod probe;
 pub mod quarantine;
 mod recover;
 pub mod replication;

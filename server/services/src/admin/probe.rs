@@ -3,8 +3,8 @@
 use crate::context::ServiceContext;
 use crate::convert;
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_base::{NodeId, TabletId};
-use tidemark_catalog::{CatalogView, NodeLiveness, RolledBack, TableRecord};
+use tidemark_base::{CopyState, CopyUse, NodeId, TabletId};
+use tidemark_catalog::{CatalogView, NodeLiveness, TableRecord};
 use tidemark_proto::v1;
 
 /// Reports this node's state and its part in serving `tables`.
@@ -59,18 +59,16 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         nodes: nodes.iter().map(|node| node.0).collect(),
         tablets,
     });
-    let mut links = table.links.values();
+    let state = table.state(view.region);
     v1::TableProbe {
         name: table.name.clone(),
-        rolled_back: links.any(|link| link.rolled_back == Some(RolledBack::Here)),
+        rolled_back: state == CopyState::RolledBack,
         replica_sets: replica_sets.collect(),
         writable,
         ownership: table.owner().map(convert::dr::ownership),
-        incomplete: is_incomplete(view, table),
+        incomplete: !state.allows(CopyUse::Read),
+        history: table.history.clone(),
+        members: table.members().cloned().collect(),
+        known: table.known_regions().cloned().collect(),
     }
-}
-
-/// True if readers should prefer another region's copy of the table.
-pub fn is_incomplete(view: &CatalogView, table: &TableRecord) -> bool {
-    table.is_incomplete() && !table.lacks_only_late_writes(view.region)
 }

@@ -9,7 +9,7 @@ use crate::region::client::RegionClients;
 use crate::region::clock::{checked_lag, link_clock_status};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
-use tidemark_catalog::{Command, PeerRecord, RolledBack};
+use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
 use tidemark_replication::{
     FamilyQuery, LinkOptions, LinkReport, PeerConnector, RegionIdentity, StreamReport, StreamState,
@@ -420,9 +420,6 @@ pub(crate) fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkS
     let (clock_offset_ms, mut warnings) = link_clock_status(&context.clock_verdict, &link.peer);
     warnings.extend(Some(link.warning).filter(|warning| !warning.is_empty()));
     let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, link.outgoing.lag_ms, link.outgoing.lag_exact);
-    let view = context.catalog.view();
-    let record = view.table(&link.table).and_then(|table| table.links.get(&link.peer));
-    let is_rolled_back = record.is_some_and(|record| record.rolled_back == Some(RolledBack::Here));
     v1::LinkStatus {
         table: link.table,
         peer: link.peer,
@@ -440,7 +437,7 @@ pub(crate) fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkS
             waiting_for: sync.waiting_for,
         }),
         salvaged_cells: link.salvaged_cells,
-        incomplete: link.incomplete || is_rolled_back,
+        incomplete: link.incomplete,
         broken: link.broken || link.state == StreamState::Expired,
         outgoing: Some(v1::Outgoing {
             lag_ms,

@@ -1,8 +1,8 @@
 //! Decides whether a load balancer should send a table's writes to this node. It uses only this node's memory.
 
 use crate::context::ServiceContext;
-use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
-use tidemark_catalog::{RolledBack, TableRecord};
+use tidemark_base::{CopyState, CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
+use tidemark_catalog::{CatalogView, TableRecord};
 
 /// Succeeds if this region takes the table's writes of this kind now. A region that takes conditional writes takes all.
 ///
@@ -11,7 +11,7 @@ pub fn check(context: &ServiceContext, table: &str, kind: WriteKind) -> Result<(
     let view = context.catalog.view();
     let unknown = || Error::new(ErrorKind::NotFound, Reason::TableNotFound, "there is no such table");
     let record = view.table(table).ok_or_else(unknown)?;
-    check_role(record, &view.region_name, kind)?;
+    check_role(record, &view, kind)?;
     context.replicator.check_writer(record, kind)?;
     context.admission.check_disk()?;
     context.check_clock()?;
@@ -28,14 +28,19 @@ pub fn check(context: &ServiceContext, table: &str, kind: WriteKind) -> Result<(
     }
 }
 
-fn check_role(table: &TableRecord, here: &str, kind: WriteKind) -> Result<()> {
-    let mut links = table.links.values();
-    if links.any(|link| link.rolled_back == Some(RolledBack::Here)) {
+fn check_role(table: &TableRecord, view: &CatalogView, kind: WriteKind) -> Result<()> {
+    let state = table.state(view.region);
+    if state == CopyState::RolledBack {
         return refuse(Reason::LinkBroken, "this region was rolled back and needs a resync");
     }
     let Some(ownership) = table.owner() else { return Ok(()) };
-    let (owner, is_owner) = (&ownership.owner_name, ownership.owner_name == here);
-    if ownership.restoring || (!is_owner && table.is_incomplete() && !ownership.mode.restricts(kind)) {
+    let (owner, is_owner) = (&ownership.owner_name, ownership.owner == view.region);
+    // A load balancer's clients read where they write, so it avoids a copy that would only tolerate their puts.
+    let is_suitable = match is_owner {
+        true => state.allows(CopyUse::Write(ownership.mode, WriteKind::Conditional)),
+        false => state.allows(CopyUse::Read) || ownership.mode.restricts(kind),
+    };
+    if !is_suitable {
         return refuse(Reason::SyncPending, "this region's copy is incomplete");
     }
     match (is_owner, ownership.mode, &ownership.switchover) {

@@ -9,7 +9,7 @@ use crate::convert;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_catalog::{CatalogView, LinkRecord, LinkState, TableRecord};
+use tidemark_catalog::{CatalogView, LinkRecord, TableRecord};
 use tidemark_proto::v1;
 
 /// The deadline of the health check, which waits half of it for the links.
@@ -76,14 +76,15 @@ pub(super) async fn take(context: &ServiceContext) -> Snapshot {
 }
 
 fn table_links(table: &TableRecord) -> TableLinks {
-    let has_older_rows = |link: &LinkRecord| {
-        let is_broken = link.rolled_back.is_some() || link.expired || link.incomplete;
-        link.state == LinkState::Enabled && !link.is_bootstrapping(table) && !is_broken
+    let has_older_rows = |peer: &str, link: &LinkRecord| {
+        link.carries_schema() && !link.is_bootstrapping(table) && !table.lacks_data(peer)
     };
     let peers = table.links.iter();
     TableLinks {
         name: table.name.clone(),
-        peers: peers.map(|(peer, link)| (peer.clone(), has_older_rows(link))).collect(),
+        peers: peers
+            .map(|(peer, link)| (peer.clone(), has_older_rows(peer, link)))
+            .collect(),
     }
 }
 

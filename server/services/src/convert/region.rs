@@ -214,6 +214,7 @@ pub fn wire_shipped(shipped: Shipped) -> wire::ShipResponse {
         complete_hlc: shipped.complete_hlc,
         responded_at_ms: shipped.responded_at_ms,
         late_below: shipped.late_below,
+        promoted: shipped.promoted,
     }
 }
 
@@ -227,6 +228,7 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
         cause: response.cause,
         responded_at_ms: response.responded_at_ms,
         late_below: response.late_below,
+        promoted: response.promoted,
     }
 }
 
@@ -309,6 +311,7 @@ mod tests {
             cause: "c".into(),
             responded_at_ms: 4,
             late_below: 5,
+            promoted: 6,
         };
         assert_eq!(shipped(wire_shipped(response.clone())), response);
     }

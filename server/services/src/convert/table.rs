@@ -24,6 +24,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         rpo_throttle: record.max_rpo.is_some_and(|limit| limit.throttle),
         id: record.id.0,
         history: record.history.clone(),
+        state: record.state(view.region).to_string(),
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),
         ownership: record.owner().map(super::dr::ownership),

@@ -200,6 +200,7 @@ impl Ingest {
                 region,
                 table_id,
                 epoch,
+                owner_epoch: 0,
                 ranges: ranges
                     .into_iter()
                     .map(|(start, end)| v1::RowRange { start, end })

@@ -8,7 +8,7 @@ use crate::convert::{row_ranges, wire_range};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, RowRange, TableId};
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, RowRange, TableId};
 use tidemark_proto::v1;
 use tidemark_replication::Receipt;
 
@@ -44,16 +44,30 @@ impl PeerWait {
         let receipt = Receipt {
             table: table.id,
             epoch: table.schema.epoch,
+            owner_epoch: 0,
             ranges: ranges.collect(),
         };
         let timeout = Duration::from_millis(timeout_ms.into());
         Ok(Some(PeerWait { receipt, timeout }))
     }
 
-    /// Like [`PeerWait::prepare`], for one row.
-    pub fn prepare_row(table: &TableView, timeout_ms: Option<u32>, row: &[u8]) -> Result<Option<PeerWait>, Failure> {
+    /// Like [`PeerWait::prepare`], for a conditional write.
+    pub fn prepare_conditional(
+        table: &TableView,
+        timeout_ms: Option<u32>,
+        row: &[u8],
+    ) -> Result<Option<PeerWait>, Failure> {
         let tablet = timeout_ms.and_then(|_| table.view.route(table.id, row));
-        PeerWait::prepare(table, timeout_ms, tablet.into_iter().map(|tablet| tablet.range.clone()))
+        let mut wait = PeerWait::prepare(table, timeout_ms, tablet.into_iter().map(|tablet| tablet.range.clone()))?;
+        let owner = table.view.table_by_id(table.id).and_then(|record| record.owner());
+        // INV-89: only an active-passive table orders the writes of a former owner below those of its successor.
+        if let (Some(wait), Some(ours)) = (
+            &mut wait,
+            owner.filter(|ours| ours.mode == ReplicationMode::ActiveActive),
+        ) {
+            wait.receipt.owner_epoch = ours.epoch - u32::from(ours.contested().is_some());
+        }
+        Ok(wait)
     }
 }
 
@@ -90,6 +104,7 @@ async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> v1::Pe
         region: context.catalog.view().region.0.into(),
         table_id: receipt.table.0,
         epoch: receipt.epoch,
+        owner_epoch: receipt.owner_epoch,
         ranges: receipt.ranges.iter().map(wire_range).collect(),
     };
     v1::PeerStatus {
@@ -122,6 +137,7 @@ pub async fn wait_for_peer(
         receipt: Receipt {
             table: table.id,
             epoch: receipt.epoch,
+            owner_epoch: receipt.owner_epoch,
             ranges,
         },
         timeout: Duration::from_millis(request.timeout_ms.into()),

@@ -55,15 +55,13 @@ pub async fn check_and_mutate(
         Ok((table.clone(), operation))
     };
     let (table, operation) = context.with_table(&request.table, prepare).await?;
-    let wait = PeerWait::prepare_row(&table, wait_ms, &request.row)?;
+    let wait = PeerWait::prepare_conditional(&table, wait_ms, &request.row)?;
     let local = |tablet: Tablet| {
         let operation = operation.clone();
         async move {
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
-            context
-                .replicator
-                .check_tablet_writer(&tablet, WriteKind::Conditional)?;
+            context.replicator.admit_conditional(&tablet).await?;
             tablet.check_and_mutate(operation).await
         }
     };
@@ -123,7 +121,7 @@ pub async fn read_modify_write(
         Ok((table.clone(), operation))
     };
     let (table, operation) = context.with_table(&request.table, prepare).await?;
-    let wait = PeerWait::prepare_row(&table, wait_ms, &request.row)?;
+    let wait = PeerWait::prepare_conditional(&table, wait_ms, &request.row)?;
     let names = FamilyNames::of(&table.schema);
     let local = |tablet: Tablet| {
         let operation = operation.clone();
@@ -131,9 +129,7 @@ pub async fn read_modify_write(
         async move {
             context.admission.check_disk()?;
             tablet.throttle(WriteKind::Conditional).await?;
-            context
-                .replicator
-                .check_tablet_writer(&tablet, WriteKind::Conditional)?;
+            context.replicator.admit_conditional(&tablet).await?;
             let written = tablet.read_modify_write(operation).await?;
             let cells = written.into_iter().filter_map(|cell| {
                 let family = names.settings(cell.family)?;

@@ -10,7 +10,7 @@
 //!                 | token kind u8 | [write token (peer/write_token.rs)] | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
-//!                 | duplicate u8 | late_below u32
+//!                 | duplicate u8 | late_below u32 | promoted u32
 //! ```
 //! `first_seq..=last_seq` is the range of feed records that the message covers, even if none has rows for this tablet,
 //! so that the cursors of all tablets under a stream advance. The first message starts at 1 (or after the last
@@ -106,6 +106,8 @@ pub struct RemoteOutcome {
     pub duplicate: bool,
     /// The tablet files rows with a lower commit epoch as late writes (R21).
     pub late_below: u32,
+    /// The epoch of its region's latest failover, or 0.
+    pub promoted: u32,
 }
 
 impl RemotePart {
@@ -294,6 +296,7 @@ impl RemoteOutcome {
         }
         out.push(u8::from(self.duplicate));
         out.extend_from_slice(&self.late_below.to_le_bytes());
+        out.extend_from_slice(&self.promoted.to_le_bytes());
         out.into()
     }
 
@@ -310,6 +313,7 @@ impl RemoteOutcome {
             rows_quarantined_now: r.u64()?,
             duplicate: r.u8()? != 0,
             late_below: r.u32()?,
+            promoted: r.u32()?,
         };
         expect_end(&r)?;
         Ok(outcome)
@@ -408,6 +412,7 @@ mod tests {
             rows_quarantined_now: 10,
             duplicate: true,
             late_below: 11,
+            promoted: 12,
         };
         assert_eq!(RemoteOutcome::decode(&outcome.encode()).unwrap(), outcome);
     }

@@ -35,6 +35,8 @@ pub enum Unconfirmed {
     NoPeers,
     /// This peer has been promoted by a forced failover, so it files the write as a late write (R21).
     Superseded(RegionId),
+    /// A conditional write overlapped a failover, so another region may have made one without seeing it (INV-89).
+    Contested,
     /// This peer is still receiving its initial copy.
     Copying(RegionId),
     /// This peer has rows of the tablet in quarantine.
@@ -46,7 +48,10 @@ pub enum Unconfirmed {
 impl Unconfirmed {
     /// True if waiting longer cannot help.
     pub fn is_permanent(self) -> bool {
-        matches!(self, Unconfirmed::NoPeers | Unconfirmed::Superseded(_))
+        matches!(
+            self,
+            Unconfirmed::NoPeers | Unconfirmed::Superseded(_) | Unconfirmed::Contested
+        )
     }
 }
 
@@ -56,6 +61,10 @@ struct Link {
     report: Option<(PeerProgress, Duration)>,
     /// The greatest `late_below` that the peer has responded with.
     late_below: u32,
+    /// The epoch of the latest failover that the peer has responded with.
+    promoted: u32,
+    /// When a write first waited for the peer's first response.
+    awaited_at: Option<Duration>,
     /// When a write last found that the peer lacked nothing.
     caught_up_at: Option<Duration>,
 }
@@ -92,19 +101,44 @@ impl Progress {
         })
     }
 
-    /// Stores a peer's `late_below`. Returns true if it has increased.
-    pub(crate) fn report_late_below(
+    /// Stores a peer's `late_below` and `promoted`. Returns true if either has increased.
+    pub(crate) fn report_promotion(
         &mut self,
         schema: &TableSchema,
         (peer, link): (RegionId, u64),
-        epoch: u32,
+        late_below: u32,
+        promoted: u32,
     ) -> bool {
         let Some(entry) = self.entry(schema, peer, link) else {
             return false;
         };
-        let before = entry.late_below;
-        entry.late_below = before.max(epoch);
-        epoch > before
+        let is_news = late_below > entry.late_below || promoted > entry.promoted;
+        (entry.late_below, entry.promoted) = (entry.late_below.max(late_below), entry.promoted.max(promoted));
+        is_news
+    }
+
+    /// True if some region, this one included, was promoted after `owner_epoch`.
+    pub(crate) fn is_contested(&self, schema: &TableSchema, owner_epoch: u32) -> bool {
+        let own = schema.writer.as_ref().map(|writer| writer.promoted);
+        let peers = schema
+            .peers
+            .iter()
+            .filter_map(|peer| Some(self.get(schema, *peer)?.promoted));
+        peers.chain(own).any(|promoted| promoted > owner_epoch)
+    }
+
+    /// How long writes have been waiting for the first response of `peer`; `None` once its stream has had one.
+    pub(crate) fn first_contact_wait(
+        &mut self,
+        schema: &TableSchema,
+        peer: RegionId,
+        now: Duration,
+    ) -> Option<Duration> {
+        let link = self.entry(schema, peer, schema.link(peer)?)?;
+        let has_responded = link
+            .report
+            .is_some_and(|(progress, _)| progress.confirmed_seq.is_some() || progress.quarantined || progress.copying);
+        (!has_responded).then(|| now.saturating_sub(*link.awaited_at.get_or_insert(now)))
     }
 
     /// A peer that files the writes of this commit epoch as late writes.
@@ -234,12 +268,21 @@ mod tests {
         assert_eq!(progress.unconfirmed(&schema, 10, 0), Some(Unconfirmed::Behind(WEST)));
     }
 
+    /// INV-89.
+    #[test]
+    fn a_failover_of_an_active_active_table_contests_earlier_conditional_writes() {
+        let (schema, mut progress) = (linked(&[WEST]), Progress::default());
+        progress.report_promotion(&schema, (WEST, LINK), 0, 3);
+        assert!(progress.is_contested(&schema, 2) && !progress.is_contested(&schema, 3));
+        assert_eq!(progress.superseded_by(&schema, 0), None, "puts are still confirmed");
+    }
+
     /// INV-82.
     #[test]
     fn a_promoted_peer_confirms_no_write_of_an_earlier_epoch() {
         let (schema, mut progress) = (linked(&[WEST]), Progress::default());
-        progress.report_late_below(&schema, (WEST, LINK), 3);
-        progress.report_late_below(&schema, (WEST, LINK), 0);
+        progress.report_promotion(&schema, (WEST, LINK), 3, 3);
+        progress.report_promotion(&schema, (WEST, LINK), 0, 0);
         progress.report(&schema, (WEST, LINK), through(9), secs(0));
         assert_eq!(progress.unconfirmed(&schema, 9, 2), Some(Unconfirmed::Superseded(WEST)));
         assert_eq!(progress.unconfirmed(&schema, 9, 3), None);

@@ -8,11 +8,11 @@
 //! it stores an older cell there, and never had this one                   keep, for the same reason
 //! this tablet certainly had the cell                                      delete
 //! it may have had the cell                                                delete and salvage
-//! its region started the round, and neither sender nor writer is new     delete and salvage
+//! its region started a resync, and  neither sender nor writer is new     delete and salvage
 //! the cell is a late write, and neither sender nor writer is new          delete and salvage
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
-//! An earlier TTL or version limit counts as a delete only in the region that started the round, whose settings win.
+//! An earlier TTL or version limit counts as a delete only in the region that started a resync, whose settings win.
 //! An older cell proves nothing about one that the tablet may have had: a copy may have brought it after the purge.
 //! A cell that a stored tombstone hides is not salvaged. The sender may have received a third region's cell during this
 //! round, so such a cell is judged by this tablet's history with its writer too.

@@ -12,6 +12,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RPO_RETRY: Duration = Duration::from_millis(250);
 /// Retry delay until the schema has caught up with a peer's promotion.
 const SUPERSEDED_RETRY: Duration = Duration::from_millis(50);
+/// How long conditional writes wait for a stream's first response. A dead peer must not stop the owner.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Tablet {
     /// Records the progress of the stream to `peer` over `link`. A link that is not in the schema is ignored.
@@ -24,14 +26,31 @@ impl Tablet {
             .send_if_modified(|all| all.report(&schema, (peer, link), progress, now));
     }
 
-    /// Records that `peer` files writes with a commit epoch below `late_below` as late writes. Call it before
-    /// reporting the progress that the same response brings (INV-82).
-    pub fn report_late_below(&self, peer: RegionId, link: u64, late_below: u32) {
+    /// Records the `late_below` and `promoted` of a peer's response. Call it before reporting the progress that the
+    /// same response brings (INV-82).
+    pub fn report_promotion(&self, peer: RegionId, link: u64, late_below: u32, promoted: u32) {
         let shared = &self.inner.shared;
         let Some(schema) = shared.schema() else { return };
         shared
             .progress
-            .send_if_modified(|all| all.report_late_below(&schema, (peer, link), late_below));
+            .send_if_modified(|all| all.report_promotion(&schema, (peer, link), late_below, promoted));
+    }
+
+    /// True until the stream to `peer` has had a response, which would reveal a rollback of this region. It makes the
+    /// stream send something, and gives up two seconds after the first call.
+    pub fn awaits_first_contact(&self, peer: RegionId) -> bool {
+        let shared = &self.inner.shared;
+        let Some(schema) = shared.schema() else { return false };
+        let mut waited = None;
+        shared.progress.send_if_modified(|all| {
+            waited = all.first_contact_wait(&schema, peer, shared.clock.monotonic());
+            false
+        });
+        if waited == Some(Duration::ZERO) {
+            self.request_closed_timestamp();
+            self.expedite(shared.replication().feed_last_seq + 1);
+        }
+        waited.is_some_and(|waited| waited < FIRST_CONTACT_TIMEOUT)
     }
 
     /// Fails with `EPOCH_AHEAD` while a peer has been promoted to an epoch that the schema does not have yet.
@@ -97,10 +116,13 @@ impl Tablet {
     /// Waits up to `timeout` until every peer has applied all writes that this tablet, or its parent, acknowledged
     /// before the call. `epoch` is the commit epoch that the caller saw when it wrote. Returns `None` once they have.
     ///
+    /// A failover of an active-active table leaves the commit epoch alone. For its conditional writes, `owner_epoch` is
+    /// the latest failover that they have certainly followed; it is 0 for all other writes.
+    ///
     /// # Errors
     ///
     /// `NOT_LEADER`, `NO_QUORUM` or `TABLET_SPLIT`. Repeat the call at the next leader, or at both children.
-    pub async fn wait_for_peers(&self, epoch: u32, timeout: Duration) -> Result<Option<Unconfirmed>> {
+    pub async fn wait_for_peers(&self, epoch: u32, owner_epoch: u32, timeout: Duration) -> Result<Option<Unconfirmed>> {
         let shared = &self.inner.shared;
         let deadline = shared.clock.monotonic().saturating_add(timeout);
         // INV-82: a deposed leader may not have the write, and would confirm an earlier position.
@@ -123,7 +145,10 @@ impl Tablet {
         let mut has_asked = false;
         loop {
             let schema = shared.schema().ok_or_else(error::schema_pending)?;
-            let unconfirmed = progress.borrow_and_update().unconfirmed(&schema, seq, epoch);
+            let unconfirmed = match &*progress.borrow_and_update() {
+                all if owner_epoch != 0 && all.is_contested(&schema, owner_epoch) => Some(Unconfirmed::Contested),
+                all => all.unconfirmed(&schema, seq, epoch),
+            };
             let remaining = deadline.saturating_sub(shared.clock.monotonic());
             if unconfirmed.is_none_or(Unconfirmed::is_permanent) || remaining.is_zero() {
                 return Ok(unconfirmed);

@@ -27,6 +27,7 @@ fn owned(revision: u64, mode: ReplicationMode, owner: RegionId, epoch: u32) -> T
         epoch,
         fenced: false,
         late_below: 0,
+        promoted: 0,
     });
     schema
 }

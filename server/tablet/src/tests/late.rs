@@ -24,6 +24,7 @@ pub fn promoted(schema: &mut TableSchema, owner: RegionId) {
         epoch: EPOCH,
         fenced: false,
         late_below: if owner == schema.region { EPOCH } else { 0 },
+        promoted: 0,
     });
 }
 

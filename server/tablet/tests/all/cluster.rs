@@ -809,6 +809,7 @@ async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
             epoch,
             fenced,
             late_below: 0,
+            promoted: 0,
         });
         schema
     };

@@ -1,6 +1,6 @@
 //! `tidemark dr failover`: promotes a region whose tables' owner is gone, after showing what may be missing.
 
-use super::status::{complete_through, millis};
+use super::status::{complete_through, loss, millis};
 use super::tables::{CONCURRENCY, Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
@@ -9,7 +9,7 @@ use crate::output::Printer;
 use clap::Args;
 use futures::StreamExt;
 use std::time::Duration;
-use tidemark_client::{Admin, FailoverOptions, FailoverOutcome};
+use tidemark_client::{Admin, CopyUse, FailoverOptions, FailoverOutcome, TableInfo};
 
 /// The default timeout. A request first waits for the lost owner, and then for the tablets.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ pub(crate) struct Failover {
     /// Show what may be missing, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Proceed although the owner responds or this region's copy is incomplete
+    /// Proceed although the owner responds, this region's copy is incomplete, or a peer may have been promoted
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation
@@ -52,7 +52,7 @@ pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
     if let Some(region) = &failover.to {
         admin = admin.in_region(region)?;
     }
-    let tables = failover.tables.resolve(&admin, |_| true).await?;
+    let tables = select(&failover, &admin).await?;
     let (total, force) = (tables.len(), failover.force);
     let mut failures = Vec::new();
     // The server refuses an unsafe plan before the prompt. A dry run lists the same objections as notes.
@@ -82,6 +82,23 @@ pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
     conclude("failover", total, failures).and(printed)
 }
 
+/// The tables to promote. Without `--force`, `--all` leaves out those that the region owns, unless it owns them all.
+async fn select(failover: &Failover, admin: &Admin) -> Result<Vec<String>> {
+    let all = failover.tables.resolve(admin, |_| true).await?;
+    let region = admin.cluster_status(false).await?.region;
+    let is_foreign = |table: &TableInfo| {
+        table.ownership.as_ref().is_some_and(|ours| ours.owner != region) || !table.state.allows(CopyUse::Read)
+    };
+    let foreign = failover.tables.resolve(admin, is_foreign).await;
+    let Some(foreign) = foreign.ok().filter(|_| !failover.force) else {
+        return Ok(all);
+    };
+    for table in all.iter().filter(|table| !foreign.contains(table)) {
+        eprintln!("{table} is left out: {region} is its owner already");
+    }
+    Ok(foreign)
+}
+
 /// Sends the request for each table. Returns the outcomes of those that succeeded, and adds the others to `failures`.
 async fn request(
     admin: &Admin,
@@ -105,14 +122,14 @@ async fn request(
 fn describe(table: &str, plan: &FailoverOutcome) -> Vec<String> {
     let (from, candidate) = (&plan.from, &plan.candidate);
     if *from == candidate.region {
-        return vec![format!("{table}: {from} is the owner already")];
+        let effect = match plan.notes.is_empty() {
+            true => format!("{from} is the owner already, so nothing changes"),
+            false => format!("{from} is promoted again, with the data that it has"),
+        };
+        let lines = [effect].into_iter().chain(plan.notes.iter().cloned());
+        return lines.map(|line| format!("{table}: {line}")).collect();
     }
-    let missing = match (complete_through(candidate), candidate.rpo) {
-        (Some(time), Some(rpo)) => {
-            format!("writes that {from} took since {time} may be missing (an RPO of up to {rpo:.1?})")
-        }
-        _ => format!("an unknown amount of the writes that {from} took may be missing"),
-    };
+    let missing = loss(from, candidate);
     let details = candidate.problems.iter().chain(&plan.notes).cloned();
     let lines = [missing].into_iter().chain(details);
     lines.map(|line| format!("{table}: {line}")).collect()

@@ -29,7 +29,7 @@ const COLUMNS: [&str; 12] = [
     "problems",
 ];
 
-/// Show who owns each table and whether a failover is safe now; exit with code 0 only if it is
+/// Show who owns each table and what a failover would lose; exit with code 0 only if that is within the limit
 #[derive(Debug, Args)]
 #[command(
     before_help = "\
@@ -48,23 +48,62 @@ pub(crate) struct Status {
 
 pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
     let names: Vec<&str> = status.tables.iter().map(String::as_str).collect();
-    let status = context
-        .admin_with_timeout(context.timeout_or(TIMEOUT))
-        .await?
-        .dr_status(&names)
-        .await?;
+    let admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    let status = admin.dr_status(&names).await?;
     if status.tables.is_empty() {
         return Err(none_replicated());
     }
     let printed = print(&status.tables, context.format);
-    let at_risk = status.tables.iter().filter(|table| !table.is_safe());
-    let at_risk: Vec<&str> = at_risk.map(|table| table.table.as_str()).collect();
-    // The verdict comes before a printing error, because a closed pipe exits with code 0.
-    if at_risk.is_empty() {
-        return printed;
+    if names.is_empty() {
+        let tables = admin.list_tables().await.unwrap_or_default().into_iter();
+        for table in tables.filter(|table| table.ownership.is_none()) {
+            eprintln!(
+                "note: {} is not replicated, so it would be lost with {}",
+                table.name, status.region
+            );
+        }
     }
-    let message = format!("a failover is not safe now for: {}", at_risk.join(", "));
-    Err(Failure::new(ExitStatus::Rejected, message).at(&format!("region {}", status.region)))
+    // The verdict comes before a printing error, because a closed pipe exits with code 0.
+    verdict(&status.tables, &status.region).map_or(printed, Err)
+}
+
+/// Says what a failover would lose, unless every table is safe. `here` is the region that has responded.
+fn verdict(tables: &[TableDrStatus], here: &str) -> Option<Failure> {
+    let at_risk: Vec<&TableDrStatus> = tables.iter().filter(|table| !table.is_safe()).collect();
+    let lost = at_risk.iter().filter(|table| !table.owner_reachable);
+    let losses = lost.filter_map(|table| {
+        let (owner, name) = (&table.ownership.owner, &table.table);
+        let candidate = table.candidates.iter().find(|candidate| candidate.region == here)?;
+        Some(format!(
+            "{owner}, the owner of {name}, is down; after a failover to {here}, {}",
+            loss(owner, candidate)
+        ))
+    });
+    let losses: Vec<String> = losses.collect();
+    let failure = match (&at_risk[..], &losses[..]) {
+        ([], _) => return None,
+        (_, []) => {
+            let names: Vec<&str> = at_risk.iter().map(|table| table.table.as_str()).collect();
+            Failure::new(
+                ExitStatus::Rejected,
+                format!("a failover is not safe now for: {}", names.join(", ")),
+            )
+        }
+        _ => Failure::new(ExitStatus::Rejected, losses.join("\n       ")).hint(format!(
+            "to resume writes, run in region {here}: tidemark dr failover --all"
+        )),
+    };
+    Some(failure.at(&format!("region {here}")))
+}
+
+/// What `candidate` may lack of the writes of `owner`.
+pub(super) fn loss(owner: &str, candidate: &Candidate) -> String {
+    match (complete_through(candidate), candidate.rpo) {
+        (Some(time), Some(rpo)) => {
+            format!("writes that {owner} took since {time} may be missing (an RPO of up to {rpo:.1?})")
+        }
+        _ => format!("an unknown amount of the writes that {owner} took may be missing"),
+    }
 }
 
 fn print(tables: &[TableDrStatus], format: OutputFormat) -> Result<()> {

@@ -78,8 +78,8 @@ fn losses(links: &[LinkStatus], peer: &str) -> Vec<String> {
     }
     if link.sync.is_some() || link.incomplete || link.broken {
         lines.push(format!(
-            "clients will take a partial table for complete; in the region that lacks data, export the writes that \
-             only it has, and run: tidemark table drop {table}"
+            "clients keep avoiding a copy that lacks data; to remove it, export the writes that only it has, and run \
+             there: tidemark table drop {table}"
         ));
     }
     for other in links.iter().map(|link| &link.peer).filter(|other| *other != peer) {

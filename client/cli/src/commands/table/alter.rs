@@ -157,6 +157,7 @@ mod tests {
             name: "t".into(),
             id: 1,
             history: String::new(),
+            state: Default::default(),
             families: families(&["m:ttl=30d".into(), "v:max-versions=3".into()]).unwrap(),
             max_future: Duration::ZERO,
             max_rpo: None,

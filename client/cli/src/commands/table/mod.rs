@@ -199,6 +199,8 @@ fn describe(context: &Context, table: &TableInfo) -> Result<()> {
         ("peers", table.peers.clone().into()),
         ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
         ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
+        ("state", table.state.to_string().into()),
+        ("history", table.history.as_str().into()),
     ];
     print_record(context.format, fields)
 }

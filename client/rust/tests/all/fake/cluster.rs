@@ -63,6 +63,7 @@ impl v1::cluster_server::Cluster for Node {
                 tablets: state.tablets.iter().map(|t| t.id).collect(),
             }],
             writable: led.map(|t| t.id).collect(),
+            ..v1::TableProbe::default()
         };
         let table = match state.routing_rejected {
             Some("PERMISSION_DENIED") => v1::TableProbe {

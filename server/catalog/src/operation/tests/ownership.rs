@@ -5,16 +5,16 @@ use super::*;
 use crate::{MaxRpo, MemberRole, Ownership, OwnershipChange, RoundPlan, RoundStep};
 use proptest::prelude::*;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
-use tidemark_base::{ReplicationMode, WriteKind};
+use tidemark_base::{CopyState, ReplicationMode, WriteKind};
 
-const EAST: (RegionId, &str) = (RegionId(1), "east");
-const WEST: (RegionId, &str) = (RegionId(2), "west");
+pub(super) const EAST: (RegionId, &str) = (RegionId(1), "east");
+pub(super) const WEST: (RegionId, &str) = (RegionId(2), "west");
 
-fn first(mode: ReplicationMode, owner: (RegionId, &str)) -> Ownership {
+pub(super) fn first(mode: ReplicationMode, owner: (RegionId, &str)) -> Ownership {
     Ownership::default().next(owner.0, mode, owner, false).unwrap()
 }
 
-fn change(change: OwnershipChange) -> Command {
+pub(super) fn change(change: OwnershipChange) -> Command {
     Command::ChangeOwnership {
         table: TableId(1),
         change,
@@ -34,12 +34,12 @@ impl Fixture {
         fixture
     }
 
-    fn ownership(&self) -> Ownership {
+    pub(super) fn ownership(&self) -> Ownership {
         self.table("t").ownership.clone().unwrap()
     }
 
     /// From the cached schema, which follows only if the revision has changed.
-    fn allows(&self, kind: WriteKind) -> bool {
+    pub(super) fn allows(&self, kind: WriteKind) -> bool {
         self.state.view.schema(TableId(1)).unwrap().allows(kind)
     }
 
@@ -100,12 +100,12 @@ fn a_standby_with_an_expired_link_is_incomplete_unless_the_primary_was_rebuilt()
         };
         fixture.run(expire).unwrap();
         let is_standby = (mode, owner) == (ActivePassive, WEST);
-        assert_eq!(fixture.table("t").is_incomplete(), is_standby);
+        assert_eq!(fixture.copy_state() == CopyState::Behind, is_standby);
 
         let mut rebuilt = with_west(MemberRole::Source);
         (rebuilt.members[1].cluster_id, rebuilt.resync) = ("rebuilt".into(), true);
         fixture.run(join("other", 1, rebuilt)).unwrap();
-        assert!(!fixture.table("t").is_incomplete());
+        assert_eq!(fixture.copy_state(), CopyState::Complete);
     }
 }
 
@@ -188,17 +188,6 @@ fn only_a_standby_stays_restricted_without_links() {
             .unwrap();
         assert!(fixture.allows(WriteKind::Conditional));
     }
-}
-
-#[test]
-fn a_rebuilt_owner_is_fenced_until_its_copy_is_complete() {
-    let mut fixture = Fixture::copying(Ownership {
-        restoring: true,
-        ..first(ActivePassive, EAST)
-    });
-    assert!(!fixture.allows(WriteKind::Plain));
-    fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
-    assert!(fixture.allows(WriteKind::Plain));
 }
 
 #[test]

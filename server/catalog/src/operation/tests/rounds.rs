@@ -2,8 +2,11 @@
 
 use super::*;
 use crate::MemberRole::{Joining, Merging, Source};
-use crate::{FrozenTable, LinkState, MemberRole, NewTable, RolledBack, RoundMember, RoundPlan, RoundStep, SyncPhase};
+use crate::{
+    FoundCopy, FrozenTable, LinkState, MemberRole, NewTable, RolledBack, RoundMember, RoundPlan, RoundStep, SyncPhase,
+};
 use std::collections::BTreeMap;
+use tidemark_base::CopyState;
 
 /// A plan in which this region has `role`. Peers are given by name and region ID; the name is also the cluster ID.
 fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
@@ -12,6 +15,11 @@ fn plan(role: MemberRole, peers: &[(&str, u16)]) -> RoundPlan {
         region: RegionId(region),
         cluster_id: cluster_id.into(),
         role,
+        found: FoundCopy {
+            history: "h".into(),
+            has_rows: true,
+            lost_data: false,
+        },
         unlinks_first: false,
         kept: BTreeMap::new(),
     };
@@ -38,7 +46,7 @@ pub(super) fn join(table: &str, round: u64, plan: RoundPlan) -> Command {
     Command::JoinRound {
         table,
         round,
-        plan,
+        plan: Box::new(plan),
         create,
     }
 }
@@ -66,7 +74,15 @@ impl Fixture {
         self.table("t").sync.as_ref().unwrap().phase
     }
 
-    fn west(&self) -> &crate::LinkRecord {
+    pub(super) fn copy_state(&self) -> CopyState {
+        self.table("t").state(RegionId(1))
+    }
+
+    fn lacks_data(&self) -> bool {
+        self.table("t").lacks_data("west")
+    }
+
+    pub(super) fn west(&self) -> &crate::LinkRecord {
         &self.table("t").links["west"]
     }
 }
@@ -79,7 +95,7 @@ fn a_round_passes_through_its_phases_in_order() {
     let schema = |fixture: &Fixture| fixture.state.view.schema(TableId(1)).unwrap();
     let frozen = schema(&fixture);
     assert_eq!((frozen.sync.unwrap().id, &frozen.peers[..]), (7, &[RegionId(2)][..]));
-    assert!(fixture.table("t").is_incomplete(), "from its first instant");
+    assert!(fixture.lacks_data(), "from its first instant");
     assert_eq!(fixture.state.view.tablets_of(TableId(1)).count(), 2);
     fixture.advance(7, [RoundStep::Done, RoundStep::Copied]);
     fixture.advance(6, [copy(true)]);
@@ -87,10 +103,10 @@ fn a_round_passes_through_its_phases_in_order() {
     fixture.advance(7, [copy(true), RoundStep::Done, copy(false), RoundStep::Copied]);
     let west = fixture.west();
     assert_eq!((west.state, west.peer_table), (LinkState::Enabled, Some(TableId(5))));
-    assert!(west.incomplete && west.is_bootstrapping(fixture.table("t")) && schema(&fixture) == frozen);
+    assert!(fixture.lacks_data() && west.is_bootstrapping(fixture.table("t")) && schema(&fixture) == frozen);
     fixture.advance(7, [RoundStep::Done]);
     assert!(schema(&fixture).sync.is_none() && schema(&fixture).revision > frozen.revision);
-    assert!(!fixture.table("t").is_incomplete() && !fixture.west().is_bootstrapping(fixture.table("t")));
+    assert!(!fixture.lacks_data() && !fixture.west().is_bootstrapping(fixture.table("t")));
     // A delayed request changes nothing, even after the link is gone.
     fixture.run(link(LinkChange::Remove)).unwrap();
     fixture.run(join("t", 7, with_west(Joining))).unwrap();
@@ -102,16 +118,18 @@ fn a_round_passes_through_its_phases_in_order() {
 fn a_region_is_incomplete_if_the_peer_had_rows_unless_it_is_the_source() {
     for (role, had_rows, expected) in [
         (Joining, true, [true, true]),
-        (Joining, false, [true, false]),
+        (Joining, false, [false, false]),
         (Merging, true, [false, true]),
         (Merging, false, [false, false]),
         (Source, true, [false, false]),
     ] {
         let mut fixture = Fixture::ready();
-        fixture.run(join("t", 1, with_west(role))).unwrap();
-        let freezing = fixture.west().incomplete;
+        let mut plan = with_west(role);
+        plan.members[1].found.has_rows = had_rows;
+        fixture.run(join("t", 1, plan)).unwrap();
+        let freezing = fixture.lacks_data();
         fixture.advance(1, [copy(had_rows)]);
-        assert_eq!([freezing, fixture.west().incomplete], expected, "{role:?} {had_rows}");
+        assert_eq!([freezing, fixture.lacks_data()], expected, "{role:?} {had_rows}");
     }
 }
 
@@ -135,7 +153,7 @@ fn a_replaced_link_keeps_its_options_and_what_it_lacks() {
         }
         fixture.run(link(damage(old))).unwrap();
         let new = fixture.west();
-        assert!(new.incomplete && !new.paused && !new.expired && new.rolled_back.is_none());
+        assert!(fixture.lacks_data() && !new.paused && !new.expired && new.rolled_back.is_none());
         assert_eq!((new.token, new.copy_rate), (3, Some(9)));
     }
 }
@@ -191,9 +209,9 @@ fn a_round_ends_with_its_last_link() {
     fixture.run(join("t", 1, three)).unwrap();
     let (table, peer, change) = ("t".into(), "north".into(), LinkChange::Remove);
     fixture.run(Command::SetLink { table, peer, change }).unwrap();
-    assert_eq!(fixture.table("t").unfinished_round().unwrap().departed, ["north"]);
+    assert!(fixture.table("t").unfinished_round().is_some() && fixture.table("t").departed().eq(["north"]));
     let number = fixture.west().link;
     fixture.run(link(LinkChange::Expire { link: number })).unwrap();
     assert_eq!(fixture.phase(), SyncPhase::Done);
-    assert!(fixture.table("t").is_incomplete(), "the copy never came");
+    assert!(fixture.lacks_data(), "the copy never came");
 }

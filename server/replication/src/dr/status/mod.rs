@@ -10,6 +10,7 @@ mod tests;
 use report::{LinkFacts, Outage, TableFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tidemark_base::ReplicationMode;
 use tidemark_catalog::Ownership;
 
 /// A table's owner, and whether its other regions could take over now.
@@ -49,8 +50,8 @@ pub(crate) struct Assessment {
     pub(crate) owner_reachable: bool,
     /// The links between the owner and this region allow a switchover.
     pub(crate) can_switch_over: bool,
-    /// It lacks data of any age, not only the owner's latest writes.
-    pub(crate) incomplete: bool,
+    /// A region that has much more of the owner's writes.
+    pub(crate) better: Option<String>,
 }
 
 /// What a region said about a table.
@@ -154,6 +155,7 @@ impl Survey<'_> {
                 problems.extend(self.ownership_problem(region, facts));
                 problems.extend(self.link_problems(region));
                 problems.extend(self.rpo_problem(region, rpo_ms));
+                problems.extend(self.third_region_problems(region));
                 problems
             }
         };
@@ -212,6 +214,60 @@ impl Survey<'_> {
             None => problems.push(format!(
                 "{owner} reports no link with {region}; run there: tidemark replication status {table}"
             )),
+        }
+        problems
+    }
+
+    /// A region that has the writes of `writer` through a time more than `margin_ms` later than `region` has.
+    fn ahead_of(&self, region: &str, writer: &str, margin_ms: u64) -> Option<&str> {
+        let through_ms = |at: &str| self.link(at, writer).map_or(0, |link| link.complete_through_ms);
+        let others = self
+            .responses
+            .keys()
+            .copied()
+            .filter(|other| ![region, writer].contains(other));
+        let best = others.max_by_key(|other| through_ms(other))?;
+        (through_ms(best) > through_ms(region).saturating_add(margin_ms)).then_some(best)
+    }
+
+    /// A region that would lose much less of the lost owner's writes than `region`, and could take over.
+    pub(crate) fn better_than(&self, region: &str) -> Option<&str> {
+        let ahead = self.ahead_of(region, self.owner(), self.max_rpo_ms.unwrap_or(self.lag_warn_ms));
+        ahead.filter(|other| {
+            !self.is_owner_reachable() && self.facts(other).is_some_and(|facts| facts.problems.is_empty())
+        })
+    }
+
+    /// INV-91: writes are never forwarded (R14), so the link with the owner says nothing about those of other regions.
+    fn third_region_problems(&self, region: &str) -> Vec<String> {
+        let (table, owner) = (self.table, self.owner());
+        let lacks = |writer: &str, holder: &str| {
+            let problem = format!("{region} may lack writes of {writer} that {holder} has");
+            match self.facts(writer) {
+                Some(_) => format!("{problem}; run in {region}: tidemark replication status {table}"),
+                None => format!(
+                    "{problem}; if {writer} is lost, run in the other regions: tidemark replication disable {table} \
+                     --peer {writer} --local-only; then run in region {holder}: tidemark replication resync {table} \
+                     --peer {region} --yes"
+                ),
+            }
+        };
+        let departed = self.facts(owner).into_iter().flat_map(|facts| &facts.departed);
+        let mut problems: Vec<String> = departed
+            .filter(|gone| *gone != region)
+            .map(|gone| lacks(gone, owner))
+            .collect();
+        let is_active = self.ownership.mode == ReplicationMode::ActiveActive;
+        let thirds = self.responses.keys().filter(|third| ![region, owner].contains(third));
+        for writer in thirds.filter(|third| is_active || self.ownership.former_owners.contains(**third)) {
+            // What a lost region has not shipped will not come by waiting.
+            let margin_ms = self
+                .facts(writer)
+                .map_or(0, |_| self.max_rpo_ms.unwrap_or(self.lag_warn_ms));
+            problems.extend(
+                self.ahead_of(region, writer, margin_ms)
+                    .map(|holder| lacks(writer, holder)),
+            );
         }
         problems
     }

@@ -3,7 +3,8 @@
 use crate::status::report::{LinkReport, StreamState};
 use prost::Message;
 use std::collections::BTreeSet;
-use tidemark_catalog::{CatalogView, RolledBack, TableRecord};
+use tidemark_base::CopyUse;
+use tidemark_catalog::{CatalogView, TableRecord};
 
 /// The request.
 #[derive(Message)]
@@ -37,6 +38,9 @@ pub(crate) struct TableFacts {
     /// Absent if everything has a leader, or if that is unknown.
     #[prost(message, optional, tag = "6")]
     pub(crate) outage: Option<Outage>,
+    /// See [`TableRecord::departed`].
+    #[prost(string, repeated, tag = "7")]
+    pub(crate) departed: Vec<String>,
 }
 
 /// The Raft groups that a table needs and that had no leader at one time.
@@ -92,22 +96,14 @@ pub(crate) struct Observation {
     pub(crate) has_catalog_quorum: bool,
 }
 
-/// True if the region lacks data of any age that the feed will not bring.
-pub(crate) fn is_incomplete(table: &TableRecord) -> bool {
-    let mut links = table.links.values();
-    table.is_incomplete() || links.any(|link| link.rolled_back == Some(RolledBack::Here))
-}
-
 impl TableFacts {
     /// `observed` is `None` if the region's nodes did not report in time.
     pub(crate) fn of(view: &CatalogView, table: &TableRecord, observed: Option<&Observation>) -> TableFacts {
         let (here, name) = (&view.region_name, &table.name);
         let unhealthy = |problem: String| format!("{problem}; run in {here}: tidemark cluster health");
         let (mut problems, mut links, mut outage) = (Vec::new(), Vec::new(), None);
-        if is_incomplete(table) {
-            problems.push(format!(
-                "the copy in {here} is incomplete; run there: tidemark replication status {name}"
-            ));
+        if let Err(error) = table.check((view.region, here), CopyUse::Promote) {
+            problems.push(format!("{}; {}", error.message(), error.next_action()));
         }
         match observed {
             None => problems.push(unhealthy(format!("the nodes of {here} did not report in time"))),
@@ -139,6 +135,7 @@ impl TableFacts {
             problems,
             links,
             outage,
+            departed: table.departed().cloned().collect(),
         }
     }
 }

@@ -128,7 +128,10 @@ impl Driver {
 /// The advice for the live link with `peer` after a third region has left the table.
 fn departure_warning(table: &TableRecord, peer: &str) -> Option<String> {
     table.links.get(peer).filter(|link| !link.expired)?;
-    let departed = &table.sync.as_ref().filter(|round| !round.departed.is_empty())?.departed;
+    let departed: Vec<&str> = table.departed().map(String::as_str).collect();
+    if departed.is_empty() || table.unfinished_round().is_some() {
+        return None;
+    }
     Some(format!(
         "the link with {} has ended, so this region and {peer} may have different parts of its writes (to make them \
          equal: tidemark replication resync {} --peer {peer} --yes)",

@@ -2,7 +2,7 @@
 
 use super::MemberState;
 use serde_json::{from_value, json};
-use tidemark_catalog::LinkRecord;
+use tidemark_catalog::{LinkRecord, TableRecord};
 
 /// The regions r0, r1, … with IDs from 1. Each has table `t` and has registered the others.
 pub(super) fn unlinked(count: usize) -> Vec<MemberState> {
@@ -21,6 +21,7 @@ pub(super) fn unlinked(count: usize) -> Vec<MemberState> {
         peers: (0..count).filter(|other| *other != at).map(peer).collect(),
         table: Some(from_value(table.clone()).unwrap()),
         had_rows: None,
+        has_rows: Some(true),
     };
     (0..count).map(member).collect()
 }
@@ -47,4 +48,8 @@ pub(super) fn link(members: &mut [MemberState], one: usize, other: usize, token:
 pub(super) fn link_mut(members: &mut [MemberState], at: usize, peer: usize) -> &mut LinkRecord {
     let links = &mut members[at].table.as_mut().unwrap().links;
     links.get_mut(&format!("r{peer}")).unwrap()
+}
+
+pub(super) fn table_mut(members: &mut [MemberState], at: usize) -> &mut TableRecord {
+    members[at].table.as_mut().unwrap()
 }

@@ -17,6 +17,8 @@ use tidemark_tablet::Tablet;
 
 /// How many tablets are asked for their status at a time.
 const TABLET_CALLS_MAX: usize = 16;
+/// How long a survey waits to learn whether a table has rows.
+const HAS_ROWS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The response of [`TabletMethod::SyncStatus`].
 #[derive(Clone, PartialEq, prost::Message)]
@@ -32,11 +34,22 @@ pub(crate) struct TabletSync {
     /// The schema revision, if a freeze would purge every tombstone written so far; otherwise 0.
     #[prost(uint64, tag = "4")]
     pub(crate) purgeable_revision: u64,
+    /// The tablet has ever had a row.
+    #[prost(bool, tag = "5")]
+    pub(crate) has_rows: bool,
 }
 
 impl TabletSync {
-    /// Needs no read barrier: within a round these facts stay true, so a stale response only delays it.
-    pub(crate) fn of(tablet: &Tablet) -> TabletSync {
+    /// Serves [`TabletMethod::SyncStatus`]. The request says whether the response must be linearizable. Within a round
+    /// these facts stay true, so a stale response only delays it.
+    pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
+        if from_body::<bool>(body)? {
+            tablet.read_index().await?;
+        }
+        Ok(to_body(&TabletSync::of(tablet)))
+    }
+
+    fn of(tablet: &Tablet) -> TabletSync {
         let (schema, state) = (tablet.schema(), tablet.replication_state());
         let schema = schema.filter(|_| state.purge_horizon.hlc >= state.hlc_max);
         let copies = state.sync.iter().flat_map(|sync| &sync.copies);
@@ -46,6 +59,7 @@ impl TabletSync {
             had_rows: state.sync.as_ref().is_some_and(|sync| sync.had_rows),
             copied: done.map(|(region, _)| u32::from(region.0)).collect(),
             purgeable_revision: schema.map_or(0, |schema| schema.revision),
+            has_rows: state.rows_applied > 0,
         }
     }
 }
@@ -65,7 +79,25 @@ impl LinkAdmin {
         {
             tracing::debug!(table = table.name, %error, "the sync round cannot advance yet");
         }
-        self.respond(&request.table).await
+        match request.linearizable {
+            true => Ok(to_body(&to_json(&self.survey_here(&view, &request.table).await)?)),
+            false => self.respond(&request.table).await,
+        }
+    }
+
+    /// This region's state for the plan of a round.
+    pub(crate) async fn survey_here(&self, view: &CatalogView, table: &str) -> MemberState {
+        let mut state = MemberState::of(view, table);
+        let Some(table) = view.table(table) else { return state };
+        let tablets: Vec<_> = view.tablets_of(table.id).map(|tablet| tablet.id).collect();
+        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletMethod::SyncStatus, &true);
+        let all = stream::iter(tablets).map(call).buffer_unordered(TABLET_CALLS_MAX);
+        let has_rows = all.try_any(|tablet: TabletSync| std::future::ready(tablet.has_rows));
+        state.has_rows = tokio::time::timeout(HAS_ROWS_TIMEOUT, has_rows)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        state
     }
 
     /// Handles [`crate::PeerMethod::JoinRound`]. Returns once the tablets have frozen.
@@ -86,7 +118,7 @@ impl LinkAdmin {
         let join = Command::JoinRound {
             table: request.table.clone(),
             round: request.round,
-            plan,
+            plan: Box::new(plan),
             create: Some(NewTable { families, split_at }),
         };
         self.catalog.execute(join).await?;
@@ -207,7 +239,7 @@ impl LinkAdmin {
         table: TableId,
     ) -> impl Stream<Item = Result<TabletSync>> + Send + use<'_> {
         let tablets: Vec<_> = view.tablets_of(table).map(|tablet| tablet.id).collect();
-        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletMethod::SyncStatus, &());
+        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletMethod::SyncStatus, &false);
         stream::iter(tablets).map(call).buffered(TABLET_CALLS_MAX)
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod driver;
 pub(crate) mod families;
 #[cfg(test)]
 mod fixture;
+mod history;
 pub(crate) mod member;
 mod owner;
 pub(crate) mod plan;
@@ -41,6 +42,8 @@ pub(crate) struct MemberState {
     pub(crate) table: Option<TableRecord>,
     /// Whether the table had rows when it froze for its latest round; `None` until all its tablets have.
     pub(crate) had_rows: Option<bool>,
+    /// Whether the table has ever had a row. Only a survey asks, and it may not find out.
+    pub(crate) has_rows: Option<bool>,
 }
 
 impl MemberState {
@@ -57,6 +60,7 @@ impl MemberState {
             peers: view.peers.values().cloned().collect(),
             table: table.cloned(),
             had_rows: frozen.map(|frozen| frozen.had_rows),
+            has_rows: None,
         }
     }
 
@@ -74,6 +78,16 @@ impl MemberState {
             .iter()
             .flat_map(TableRecord::live_links)
             .map(|(peer, _)| peer)
+    }
+
+    /// True unless it is known to have no rows.
+    pub(crate) fn may_have_rows(&self) -> bool {
+        self.table.is_some() && self.has_rows != Some(false)
+    }
+
+    /// The history of its table; empty without one.
+    pub(crate) fn history(&self) -> &str {
+        self.table.as_ref().map_or("", |table| &table.history)
     }
 
     /// The ID of its latest round; 0 if there was none.
@@ -98,7 +112,7 @@ impl MemberState {
 pub(crate) struct StatusRequest {
     #[prost(string, tag = "1")]
     pub(crate) table: String,
-    /// The response must reflect every completed catalog command.
+    /// A survey: the response must reflect every completed catalog command, and say whether the table has rows.
     #[prost(bool, tag = "2")]
     pub(crate) linearizable: bool,
     /// Advance the round first, instead of waiting for the next poll.

@@ -25,9 +25,15 @@ impl Survey {
         let (by, latest) = (RegionId(here.region), merged(self.members.iter()).unwrap_or_default());
         let mode = mode.filter(|_| !self.members.iter().any(has_links));
         let current = self.incumbent();
-        let kept = current
-            .as_ref()
-            .filter(|current| mode != Some(ReplicationMode::ActivePassive) && self.keeps(current));
+        // INV-90: a primary that takes part stays one, whichever region enables the link.
+        let is_primary = |current: &Ownership| {
+            let owner = self.member(&current.owner_name);
+            current.mode == ReplicationMode::ActivePassive
+                && owner.is_some_and(|owner| owner.history() == self.history())
+        };
+        let kept = current.as_ref().filter(|current| {
+            (mode != Some(ReplicationMode::ActivePassive) || is_primary(current)) && self.keeps(current)
+        });
         // A rebuilt region may have another ID.
         let owner = match kept.map(|kept| (kept, self.member(&kept.owner_name))) {
             Some((_, Some(member))) => (RegionId(member.region), &member.name[..]),
@@ -37,34 +43,23 @@ impl Survey {
         let mode = mode
             .or(current.as_ref().map(|current| current.mode))
             .unwrap_or_default();
-        let planned = match (latest.mode, latest.owner, &latest.owner_name[..]) == (mode, owner.0, owner.1) {
-            true => latest,
+        match (latest.mode, latest.owner, &latest.owner_name[..]) == (mode, owner.0, owner.1) {
+            true => Ok(latest),
             // Tables with separate histories continue above both.
-            false => latest.next(by, mode, owner, false)?.shared(),
-        };
-        let was_owner = current.as_ref().is_some_and(|current| current.owner_name == owner.1);
-        let is_wiped = self
-            .member(owner.1)
-            .is_some_and(|member| ownership_of(member).is_none());
-        Ok(Ownership {
-            restoring: was_owner && is_wiped,
-            ..planned
-        })
+            false => Ok(latest.next(by, mode, owner, false)?.shared()),
+        }
     }
 
-    fn member(&self, name: &str) -> Option<&MemberState> {
-        self.members.iter().find(|member| member.name == name)
-    }
-
-    /// The ownership of the regions that the others join: the coordinator and its peers, or else those with links.
+    /// The ownership of the regions that the others join: the coordinator and its peers, or else those with links,
+    /// or else those with the round's history.
     fn incumbent(&self) -> Option<Ownership> {
         let (here, all) = (self.coordinator(), || self.members.iter());
         let is_peer = |other: &MemberState| here.link(&other.name).is_some() || other.link(&here.name).is_some();
         if has_links(here) || all().any(is_peer) {
-            return merged(all().filter(|member| member.name == here.name || is_peer(member)));
+            return merged(all().filter(|member| member.history() == here.history() || is_peer(member)));
         }
         merged(all().filter(|member| has_links(member)))
-            .or_else(|| ownership_of(here).cloned())
+            .or_else(|| merged(all().filter(|member| member.history() == self.history())))
             .or_else(|| merged(all()))
     }
 
@@ -81,7 +76,7 @@ impl Survey {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{link, mesh, unlinked};
+    use super::super::fixture::{link, mesh, table_mut, unlinked};
     use super::*;
     use ReplicationMode::{ActiveActive, ActivePassive};
 
@@ -125,6 +120,7 @@ mod tests {
     fn a_joining_coordinator_does_not_take_the_table() {
         let mut members = unlinked(3);
         link(&mut members, 1, 2, 7);
+        table_mut(&mut members, 0).history = "other".into();
         let known = [None, Some(primary(2, 4)), Some(primary(2, 4))];
         assert_eq!(plan(members.clone(), &known, Some(ActivePassive)), primary(2, 4));
 
@@ -143,11 +139,18 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_owner_stays_the_owner_but_is_fenced() {
-        let fenced = Ownership {
-            restoring: true,
-            ..primary(1, 1)
-        };
-        assert_eq!(plan(mesh(2), &[Some(primary(1, 1)), None], None), fenced);
+    fn a_wiped_owner_stays_the_owner() {
+        assert_eq!(plan(mesh(2), &[Some(primary(1, 1)), None], None), primary(1, 1));
+    }
+
+    /// INV-90.
+    #[test]
+    fn a_deposed_primary_does_not_take_the_table_back_by_enabling_the_link() {
+        for mode in [None, Some(ActivePassive)] {
+            assert_eq!(
+                plan(unlinked(2), &[Some(primary(0, 1)), Some(primary(1, 3))], mode),
+                primary(1, 3)
+            );
+        }
     }
 }

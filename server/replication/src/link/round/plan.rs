@@ -3,7 +3,9 @@
 use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
-use tidemark_catalog::{LinkRecord, MemberRole, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord};
+use tidemark_catalog::{
+    FoundCopy, Gap, LinkRecord, MemberRole, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord,
+};
 
 /// The states of all regions of a table.
 pub(crate) struct Survey {
@@ -23,6 +25,10 @@ impl Survey {
         &self.members[1..]
     }
 
+    pub(super) fn member(&self, name: &str) -> Option<&MemberState> {
+        self.members.iter().find(|member| member.name == name)
+    }
+
     /// Every ordered pair of members.
     fn pairs(&self) -> impl Iterator<Item = (&MemberState, &MemberState)> {
         let all = self.members.iter();
@@ -34,6 +40,9 @@ impl Survey {
     pub(crate) fn check(&self) -> Result<()> {
         self.pairs()
             .try_for_each(|(at, other)| self.check_registered(at, other))?;
+        self.pairs()
+            .try_for_each(|(one, other)| self.check_history(one, other))?;
+        self.check_source()?;
         if !self.resync {
             return self.pairs().try_for_each(|(one, other)| self.check_intact(one, other));
         }
@@ -76,7 +85,12 @@ impl Survey {
 
     /// `enable` treats all members alike, so it must not merge a region that is known to be behind.
     fn check_intact(&self, one: &MemberState, other: &MemberState) -> Result<()> {
-        let Some(link) = one.link(&other.name).filter(|link| !is_intact(link)) else {
+        // A link that the peer has removed expires, but the two copies merge as after any `disable`.
+        let is_removed = |link: &LinkRecord| link.rolled_back.is_none() && other.link(&one.name).is_none();
+        let Some(link) = one
+            .link(&other.name)
+            .filter(|link| !link.is_intact() && !is_removed(link))
+        else {
             return Ok(());
         };
         let what = if link.expired { "has expired" } else { "was rolled back" };
@@ -89,7 +103,7 @@ impl Survey {
         Err(self.rejection(Reason::LinkStale, message).action(action))
     }
 
-    fn rejection(&self, reason: Reason, message: String) -> Error {
+    pub(super) fn rejection(&self, reason: Reason, message: String) -> Error {
         Error::new(ErrorKind::FailedPrecondition, reason, message).object(format!("table {}", self.table))
     }
 
@@ -100,18 +114,31 @@ impl Survey {
 
     /// True if `member` is known to lack data that `other` has had.
     fn lacks_data(&self, member: &MemberState, other: &MemberState) -> bool {
-        if member.table.is_none() || self.is_rebuilt(member) {
+        let Some(table) = member.table.as_ref().filter(|_| !self.has_forgotten(member, other)) else {
+            return true;
+        };
+        if self.is_rebuilt(member) {
             return true;
         }
         match (member.link(&other.name), other.link(&member.name)) {
             // The marks of the earlier link are obsolete.
             (Some(ours), Some(theirs)) if ours.token != theirs.token => ours.token < theirs.token,
             (ours, theirs) => {
-                ours.is_some_and(|link| link.incomplete || link.rolled_back == Some(RolledBack::Here))
+                table.gaps.get(&other.name).is_some_and(|gap| *gap != Gap::Departed)
                     || theirs.is_some_and(|link| link.has_given_up() || link.rolled_back == Some(RolledBack::Peer))
                     || (ours.is_some_and(|link| link.expired) && self.is_primary(other))
             }
         }
+    }
+
+    /// True if `other` has replicated the table with `member`, which no longer has that copy.
+    fn has_forgotten(&self, member: &MemberState, other: &MemberState) -> bool {
+        let knows = |table: &TableRecord| table.known_regions().any(|known| *known == other.name);
+        let was_linked = other
+            .table
+            .as_ref()
+            .is_some_and(|table| table.regions.contains_key(&member.name));
+        was_linked && other.history() == self.history() && !member.table.as_ref().is_some_and(knows)
     }
 
     /// True if `member` is an intact primary, and no member knows of a successor.
@@ -136,7 +163,7 @@ impl Survey {
     pub(crate) fn healthy_token(&self, one: &MemberState, other: &MemberState) -> Option<u64> {
         let (ours, theirs) = (one.link(&other.name)?, other.link(&one.name)?);
         let is_damaged = |member| self.is_rebuilt(member) || self.is_rolled_back(member);
-        let is_healthy = ours.token == theirs.token && is_intact(ours) && is_intact(theirs);
+        let is_healthy = ours.token == theirs.token && ours.is_intact() && theirs.is_intact();
         (is_healthy && !is_damaged(one) && !is_damaged(other)).then_some(ours.token)
     }
 
@@ -165,13 +192,18 @@ impl Survey {
                 region: RegionId(member.region),
                 cluster_id: member.cluster_id.clone(),
                 role: self.role(member),
+                found: FoundCopy {
+                    history: member.history().to_owned(),
+                    has_rows: member.may_have_rows(),
+                    lost_data: self.is_rolled_back(member)
+                        || self.members.iter().any(|other| self.has_forgotten(member, other)),
+                },
                 unlinks_first: unlinking.contains(&member.name),
                 kept: self.members.iter().filter_map(kept).collect(),
             }
         };
-        let table = self.coordinator().table.as_ref();
         RoundPlan {
-            history: table.map(|table| table.history.clone()).unwrap_or_default(),
+            history: self.history().to_owned(),
             resync: self.resync,
             request: None,
             ownership: None,
@@ -194,10 +226,6 @@ impl Survey {
     }
 }
 
-fn is_intact(link: &LinkRecord) -> bool {
-    !link.expired && link.rolled_back.is_none()
-}
-
 fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
     let bound = at.peer(&other.name).and_then(|peer| peer.cluster_id.as_ref());
     bound.is_some_and(|bound| *bound != other.cluster_id)
@@ -206,7 +234,7 @@ fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::link::round::fixture::{link, link_mut, mesh, unlinked};
+    use crate::link::round::fixture::{link, link_mut, mesh, table_mut, unlinked};
     use MemberRole::{Joining, Merging, Source};
 
     fn survey(members: &[MemberState], resync: bool) -> Survey {
@@ -257,7 +285,8 @@ mod tests {
             assert_eq!(rejected(&reversed(&members), true), wrong);
             assert_eq!(planned(&members, true), [(Source, 0), (Joining, 0)]);
             let theirs = link_mut(&mut members, 1, 0);
-            (theirs.expired, theirs.expired_by_peer, theirs.incomplete) = (true, true, true);
+            (theirs.expired, theirs.expired_by_peer) = (true, true);
+            table_mut(&mut members, 1).gaps.insert("r0".into(), Gap::Missed);
         }
         // Both gave up on their own.
         link_mut(&mut members, 1, 0).expired_by_peer = false;
@@ -305,7 +334,7 @@ mod tests {
         let mut members = mesh(3);
         (members[2].cluster_id, members[2].region, members[2].table) = ("new".into(), 9, None);
         // It was still copying from the lost cluster.
-        link_mut(&mut members, 0, 2).incomplete = true;
+        table_mut(&mut members, 0).gaps.insert("r2".into(), Gap::Partial);
         assert_eq!(planned(&members, true), [(Source, 1), (Source, 1), (Joining, 0)]);
         let expected = (Reason::PeerMismatch, resync_action("t", "r0", "r2"));
         assert_eq!(rejected(&members, false), expected);

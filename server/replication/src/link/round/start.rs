@@ -100,7 +100,7 @@ impl LinkAdmin {
         self.catalog.read_barrier().await?;
         let view = self.catalog.view();
         view.table_or_error(table)?;
-        let mut members = vec![MemberState::of(&view, table)];
+        let mut members = vec![self.survey_here(&view, table).await];
         members.push(self.inspect(&view, table, known_peer(&view, peer)?, resync).await?);
         let links_of = |member: &MemberState| -> Vec<(String, String)> {
             let peers = member.live_peers();
@@ -136,7 +136,7 @@ impl LinkAdmin {
         let join = Command::JoinRound {
             table: table.clone(),
             round,
-            plan: proposal.plan.clone(),
+            plan: Box::new(proposal.plan.clone()),
             create: None,
         };
         self.catalog.execute(join).await?;

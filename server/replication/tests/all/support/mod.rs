@@ -455,6 +455,10 @@ impl Region {
         self.catalog.view()
     }
 
+    pub fn state(&self, table: &str) -> tidemark_base::CopyState {
+        self.view().table(table).unwrap().state(self.id)
+    }
+
     pub async fn add_peer(&self, peer: &Region) {
         let record = PeerRecord {
             name: peer.name.clone(),

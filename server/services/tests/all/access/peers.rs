@@ -228,6 +228,7 @@ async fn no_call_or_copy_reaches_another_table() {
         region: RegionId(3),
         cluster_id: "forged".into(),
         role: tidemark_catalog::MemberRole::Joining,
+        found: Default::default(),
         unlinks_first: false,
         kept: Default::default(),
     };

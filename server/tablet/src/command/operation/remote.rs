@@ -241,6 +241,7 @@ fn outcome(ctx: &ApplyContext<'_>, stream: StreamId, rows: u64, duplicate: bool)
         rows_quarantined_now: state.quarantines_of(stream).map(|id| state.pins.rows(id)).sum(),
         duplicate,
         late_below: writer.map_or(0, |writer| writer.late_below),
+        promoted: writer.map_or(0, |writer| writer.promoted),
     };
     response::ok(&outcome.encode())
 }

@@ -1,0 +1,166 @@
+//! Tests of the states of a copy: how each is reached, what the commands do in it, and the way back (INV-88).
+
+use super::ownership::{EAST, WEST, change, first};
+use super::rounds::{copy, join, with_west};
+use super::*;
+use crate::{MemberRole, OwnershipChange, RolledBack, RoundMember, RoundPlan, RoundStep};
+use tidemark_base::CopyState::{self, Behind, Complete, Degraded, Diverged, Merging, Partial, Unlinked};
+use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
+use tidemark_base::{CopyUse, WriteKind};
+
+const STATES: [CopyState; 8] = [
+    Complete,
+    Degraded,
+    Diverged,
+    Unlinked,
+    Merging,
+    Behind,
+    Partial,
+    CopyState::RolledBack,
+];
+
+/// Table `t` in east, brought into `state` by commands.
+fn fixture_in(state: CopyState) -> Fixture {
+    let mut fixture = Fixture::ready();
+    let ownership = match state {
+        Unlinked => first(ActivePassive, WEST),
+        Diverged => first(ActiveActive, WEST),
+        Behind => first(ActiveActive, EAST),
+        _ => first(ActivePassive, EAST),
+    };
+    let mut plan = RoundPlan {
+        ownership: Some(ownership),
+        ..with_west(MemberRole::Joining)
+    };
+    plan.members[0].found.has_rows = state != Partial;
+    if state == Diverged {
+        fixture.run(peer("north", 3)).unwrap();
+        let (name, cluster_id) = ("north".to_owned(), "north".to_owned());
+        plan.members.push(RoundMember {
+            name,
+            cluster_id,
+            region: RegionId(3),
+            ..plan.members[1].clone()
+        });
+    }
+    fixture.run(join("t", 1, plan)).unwrap();
+    fixture.advance(1, [copy(true)]);
+    if !matches!(state, Merging | Partial) {
+        fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
+    }
+    let number = fixture.west().link;
+    let command = match state {
+        Degraded | Behind => link(LinkChange::MarkIncomplete { link: number }),
+        Unlinked => link(LinkChange::Remove),
+        CopyState::RolledBack => link(LinkChange::MarkRolledBack {
+            link: number,
+            side: RolledBack::Here,
+        }),
+        Diverged => Command::SetLink {
+            table: "t".into(),
+            peer: "north".into(),
+            change: LinkChange::Abandon,
+        },
+        Complete | Merging | Partial => Command::Barrier,
+    };
+    fixture.run(command).unwrap();
+    assert_eq!(fixture.copy_state(), state);
+    fixture
+}
+
+#[test]
+fn the_fence_and_schema_changes_follow_the_state() {
+    for state in STATES {
+        let mut fixture = fixture_in(state);
+        let (is_owner, mode) = (fixture.ownership().owner == EAST.0, fixture.ownership().mode);
+        for kind in [WriteKind::Plain, WriteKind::Conditional] {
+            let expected = state.allows(CopyUse::Write(mode, kind)) && (is_owner || !mode.restricts(kind));
+            assert_eq!(fixture.allows(kind), expected, "{state} {kind:?}");
+        }
+        let alter = Command::AlterTable {
+            request_id: RequestId([200; 16]),
+            name: "t".into(),
+            add: vec![FamilySpec::new("new")],
+            set: Vec::new(),
+            drop: Vec::new(),
+            max_future_micros: None,
+            max_rpo: Default::default(),
+        };
+        let refusal = fixture.run(alter).err().map(|error| error.reason());
+        assert_eq!(
+            refusal,
+            (!state.allows(CopyUse::ChangeSchema)).then_some(Reason::CopyIncomplete),
+            "{state}"
+        );
+    }
+}
+
+#[test]
+fn missing_data_is_remembered_after_the_link_is_removed() {
+    for state in [Behind, Partial, CopyState::RolledBack] {
+        let mut fixture = fixture_in(state);
+        fixture.run(link(LinkChange::Abandon)).unwrap();
+        assert_eq!(fixture.copy_state(), state);
+        assert!(
+            fixture
+                .table("t")
+                .remedy("east")
+                .starts_with("run in region west: tidemark replication resync t")
+        );
+    }
+}
+
+#[test]
+fn a_round_completes_every_state_but_only_at_its_end() {
+    for (state, is_unlinked) in STATES.into_iter().flat_map(|state| [(state, false), (state, true)]) {
+        let mut fixture = fixture_in(state);
+        if is_unlinked {
+            fixture.run(link(LinkChange::Abandon)).unwrap();
+        }
+        fixture.run(join("t", 2, with_west(MemberRole::Joining))).unwrap();
+        fixture.advance(2, [copy(true), RoundStep::Copied]);
+        assert!(
+            !matches!(state, Partial | CopyState::RolledBack) || fixture.copy_state() == Partial,
+            "{state}"
+        );
+        assert_ne!(fixture.copy_state(), Complete, "{state}");
+        fixture.advance(2, [RoundStep::Done]);
+        assert_eq!(fixture.copy_state(), Complete, "{state}");
+        assert_eq!(
+            fixture.allows(WriteKind::Conditional),
+            fixture.ownership().owner == EAST.0
+        );
+    }
+}
+
+#[test]
+fn a_forced_failover_makes_every_state_usable() {
+    for state in STATES {
+        let mut fixture = fixture_in(state);
+        let epoch = fixture.ownership().epoch;
+        fixture.run(change(OwnershipChange::Failover { epoch })).unwrap();
+        assert!(matches!(fixture.copy_state(), Complete | Degraded), "{state}");
+        assert!(fixture.allows(WriteKind::Conditional), "{state}");
+        fixture.run(link(LinkChange::Abandon)).unwrap();
+        assert_eq!(fixture.copy_state(), Complete, "{state}");
+    }
+}
+
+/// INV-87.
+#[test]
+fn every_table_has_its_own_history_and_a_round_adopts_only_the_table_that_it_found() {
+    let mut fixture = Fixture::ready();
+    let mut histories = Vec::new();
+    for _ in 0..2 {
+        let _ = fixture.run(Command::DropTable { name: "t".into() });
+        fixture.run(Create::new("t", &["m"]).command()).unwrap();
+        histories.push(fixture.table("t").history.clone());
+    }
+    assert!(histories[0].len() == 32 && histories[0] != histories[1]);
+    let mut plan = with_west(MemberRole::Joining);
+    plan.members[0].found.history.clone_from(&histories[0]);
+    fixture.rejected(join("t", 1, plan.clone()), Reason::SyncOutdated);
+    plan.members[0].found.history.clone_from(&histories[1]);
+    fixture.run(join("t", 1, plan)).unwrap();
+    assert_eq!(fixture.table("t").history, "h");
+}
