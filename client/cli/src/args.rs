@@ -41,7 +41,7 @@ pub(crate) struct Cli {
 /// The commands, in the order in which the help lists them.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create, list, describe, alter and drop tables
+    /// Create, list, describe, alter, rename and drop tables
     #[command(
         subcommand,
         before_help = "\

@@ -323,7 +323,7 @@ pub enum Command {
         /// The table.
         name: String,
     },
-    /// Renames a table that has never been linked.
+    /// Renames a table that has no links.
     RenameTable {
         /// The table.
         #[serde(with = "serde_adapter")]

@@ -483,7 +483,7 @@ impl Admin {
         self.execute(Idempotency::None, request, drop).await.map(|_| ())
     }
 
-    /// Renames the table with this [ID](TableInfo::id), which must never have been replicated. Grants stay with the
+    /// Renames the table with this [ID](TableInfo::id), which must have no replication links. Grants stay with the
     /// names. IDs belong to one region, so an unpinned handle uses the first.
     pub async fn rename_table(&self, id: u64, name: &str) -> Result<TableInfo> {
         let name = name.to_owned();

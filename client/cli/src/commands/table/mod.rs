@@ -1,4 +1,4 @@
-//! `tidemark table`: creates, lists, describes, alters, splits and drops tables.
+//! `tidemark table`: creates, lists, describes, alters, splits, renames and drops tables.
 
 mod alter;
 mod scrub;
@@ -40,6 +40,7 @@ pub(crate) enum Command {
     Alter(alter::Alter),
     Scrub(scrub::Scrub),
     Split(split::Split),
+    Rename(Rename),
     Drop(Drop),
 }
 
@@ -84,6 +85,24 @@ pub(crate) struct Create {
     if_not_exists: bool,
 }
 
+/// Give a table another name
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark table rename telemetry telemetry_old
+  tidemark table rename telemetry_restored telemetry",
+    after_help = "\
+The table keeps its cells and its backups. Grants and tokens stay with the names: whoever may use the new name may use \
+this table. It needs admin on the cluster, and acts in one region. Disable the table's replication first."
+)]
+pub(crate) struct Rename {
+    /// Table name
+    table: String,
+    /// New name, which must be unused
+    new: String,
+}
+
 /// Drop a table and all its cells
 #[derive(Debug, Args)]
 #[command(before_help = "Examples:\n  tidemark table drop telemetry --yes")]
@@ -118,6 +137,15 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Alter(alter) => describe(context, &alter::run(alter, context).await?),
         Command::Scrub(scrub) => scrub::run(scrub, context).await,
         Command::Split(split) => describe(context, &split::run(split, context).await?),
+        Command::Rename(Rename { table, new }) => {
+            if table == new {
+                return Err(Failure::usage(format!("table {table} has that name already")).hint("choose another name"));
+            }
+            let admin = context.admin().await?;
+            let info = admin.rename_table(admin.get_table(&table).await?.id, &new).await?;
+            eprintln!("renamed {table} to {new}; grants stay with the names, see: tidemark access list");
+            describe(context, &info)
+        }
         Command::Drop(Drop { table, yes }) => {
             if !yes {
                 return Err(Failure::usage(format!("dropping {table} deletes all its cells"))
