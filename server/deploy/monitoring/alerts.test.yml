@@ -594,3 +594,39 @@ tests:
       - eval_time: 18m
         expr: count by (region) (ALERTS{alertname="TidemarkOpenFilesNearLimit",alertstate="firing"})
         exp_samples: [{labels: '{region="east"}', value: 1}]
+
+  # East's jobs succeed once, at hour 1, and west's all the time. North's never do.
+  - name: TidemarkJobOverdue
+    interval: 5m
+    input_series:
+      - {series: 'tidemark_job_last_success_timestamp_seconds{region="east",task="backup"}', values: '3600x480'}
+      - {series: 'tidemark_job_last_success_timestamp_seconds{region="west",task="backup"}', values: '0+300x480'}
+      - {series: 'kube_cronjob_created{region="east",cronjob="tidemark-prune"}', values: '1x480'}
+      - {series: 'kube_cronjob_status_last_successful_time{region="east",cronjob="tidemark-prune"}', values: '3600x480'}
+      - {series: 'kube_cronjob_created{region="north",cronjob="db-tidemark-verify"}', values: '129600x480'}
+      - {series: 'kube_cronjob_created{region="north",cronjob="other-backup"}', values: '1x480'}
+    promql_expr_test:
+      - eval_time: 37h30m
+        expr: count by (region, task) (ALERTS{alertname="TidemarkJobOverdue",alertstate="firing"})
+        exp_samples: [{labels: '{region="north",task="verify"}', value: 1}]
+      - eval_time: 38h30m
+        expr: count by (region, task, severity) (ALERTS{alertname="TidemarkJobOverdue",alertstate="firing"})
+        exp_samples:
+          - {labels: '{region="east",task="backup",severity="critical"}', value: 1}
+          - {labels: '{region="east",task="prune",severity="warning"}', value: 1}
+          - {labels: '{region="north",task="verify",severity="warning"}', value: 1}
+
+  # The task verify is expected only once a table is replicated.
+  - name: TidemarkJobMissing
+    interval: 1m
+    input_series:
+      - {series: 'tidemark_job_last_success_timestamp_seconds{task="prune"}', values: '1x150'}
+      - {series: 'tidemark_replication_link_state{region="east",state="healthy"}', values: '_x70 1x80'}
+    promql_expr_test:
+      - {eval_time: 59m, expr: 'ALERTS{alertname="TidemarkJobMissing",alertstate="firing"}'}
+      - eval_time: 65m
+        expr: count by (task) (ALERTS{alertname="TidemarkJobMissing",alertstate="firing"})
+        exp_samples: [{labels: '{task="backup"}', value: 1}]
+      - eval_time: 140m
+        expr: count by (task) (ALERTS{alertname="TidemarkJobMissing",alertstate="firing"})
+        exp_samples: [{labels: '{task="backup"}', value: 1}, {labels: '{task="verify"}', value: 1}]

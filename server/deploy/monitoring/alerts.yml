@@ -430,3 +430,38 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
           runbook_url: docs/operations/limits.md#too-many-connections
+
+  - name: tidemark-jobs
+    rules:
+      # From node_exporter's textfile collector or from kube-state-metrics. 0 for a job that has never succeeded.
+      - record: task:tidemark_job_last_success:timestamp_seconds
+        expr: |
+          tidemark_job_last_success_timestamp_seconds
+          or label_replace(
+            max by (cluster, region, namespace, cronjob) (
+              kube_cronjob_status_last_successful_time{cronjob=~".*tidemark.*-(backup|prune|verify)"}
+              or 0 * kube_cronjob_created{cronjob=~".*tidemark.*-(backup|prune|verify)"}
+            ),
+            "task", "$1", "cronjob", ".*-(.+)"
+          )
+
+      - alert: TidemarkJobOverdue
+        expr: time() - task:tidemark_job_last_success:timestamp_seconds > 36 * 3600
+        for: 1h
+        labels: {severity: '{{ if eq $labels.task "backup" }}critical{{ else }}warning{{ end }}'}
+        annotations:
+          summary: >-
+            The scheduled {{ $labels.task }} of {{ or $labels.cronjob $labels.instance }} has not succeeded in 36 hours.
+          runbook_url: docs/operations/back-up-and-restore.md#a-job-is-overdue-or-missing
+
+      - alert: TidemarkJobMissing
+        expr: |
+          absent(task:tidemark_job_last_success:timestamp_seconds{task="backup"})
+          or absent(task:tidemark_job_last_success:timestamp_seconds{task="prune"})
+          or (absent(task:tidemark_job_last_success:timestamp_seconds{task="verify"})
+            and on () tidemark_replication_link_state)
+        for: 1h
+        labels: {severity: '{{ if eq $labels.task "backup" }}critical{{ else }}warning{{ end }}'}
+        annotations:
+          summary: "No scheduled {{ $labels.task }} reports to Prometheus."
+          runbook_url: docs/operations/back-up-and-restore.md#a-job-is-overdue-or-missing

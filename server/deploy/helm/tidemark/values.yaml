@@ -73,6 +73,34 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
+# CronJobs; see docs/operations/back-up-and-restore.md. The alert TidemarkJobOverdue assumes daily runs.
+jobs:
+  # An s3://, az:// or gs:// URL, for backup and prune.
+  location: ""
+  # A Secret with the store's AWS_*, AZURE_* or GOOGLE_* variables, or a service account that has a role there.
+  storeSecretName: ""
+  serviceAccountName: ""
+  # A Secret whose key `token` holds an API token. backup needs `read` on the tables, and verify needs `admin` on them.
+  tokenSecretName: ""
+  backup:
+    enabled: false
+    schedule: "0 1 * * *"
+    tables: []
+  prune:
+    enabled: false
+    schedule: "0 13 * * *"
+    keep: 7
+    keepWithin: 30d
+  # Compares all replicated tables with their peers.
+  verify:
+    enabled: false
+    schedule: "0 4 * * *"
+  deadlineSeconds: 82800
+  resources:
+    requests:
+      cpu: 500m
+      memory: 512Mi
+
 clusterDomain: cluster.local
 podAnnotations: {}
 nodeSelector: {}

@@ -12,7 +12,9 @@ use tidemark_harness::skip;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../server/deploy/helm/tidemark");
 const ALL_OPTIONS: &str = "peerService.enabled=true,serviceMonitor.enabled=true,serviceMonitor.tokenSecretName=t,\
-    tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca,nodeSelector.disk=ssd,storage.className=fast";
+    tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca,nodeSelector.disk=ssd,storage.className=fast,\
+    jobs.backup.enabled=true,jobs.prune.enabled=true,jobs.verify.enabled=true,jobs.backup.tables={a,b},\
+    jobs.location=s3://backups,jobs.tokenSecretName=t,jobs.storeSecretName=s";
 
 fn helm(arguments: &[&str]) -> Result<String> {
     let output = Command::new("helm")
@@ -59,6 +61,8 @@ fn the_chart_passes_lint_and_rejects_bad_values() {
         ("replica=6", "replica"),
         ("serviceMonitor.enabled=true", "tokenSecretName"),
         ("tls.certManager.enabled=true", "issuerRef"),
+        ("jobs.prune.enabled=true", "jobs.location"),
+        ("jobs.verify.enabled=true", "jobs.tokenSecretName"),
     ] {
         let error = render(values).unwrap_err().to_string();
         assert!(error.contains(named), "{values}: {error}");
@@ -72,6 +76,21 @@ fn the_chart_passes_lint_and_rejects_bad_values() {
         object(&objects, "Role")["rules"][0]["resourceNames"][0],
         object(&objects, "StatefulSet")["metadata"]["name"]
     );
+}
+
+#[test]
+fn the_cron_jobs_have_the_names_that_the_alerts_expect_and_are_no_nodes() {
+    let objects = render(ALL_OPTIONS).unwrap();
+    let jobs: Vec<&Value> = objects.iter().filter(|object| object["kind"] == "CronJob").collect();
+    let names: Vec<&Value> = jobs.iter().map(|job| &job["metadata"]["name"]).collect();
+    assert_eq!(names, ["tidemark-backup", "tidemark-prune", "tidemark-verify"]);
+    let pod = &jobs[0]["spec"]["jobTemplate"]["spec"]["template"];
+    assert_eq!(pod["spec"]["containers"][0]["env"][1]["value"], "a b");
+    assert_ne!(
+        pod["metadata"]["labels"],
+        object(&objects, "Service")["spec"]["selector"]
+    );
+    assert!(object(&objects, "ConfigMap")["data"]["job.sh"].is_string());
 }
 
 #[test]

@@ -15,7 +15,8 @@ use tidemark_harness::{TlsFiles, https_get};
 const DEMO_TIMEOUT: Duration = Duration::from_secs(600);
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// Alerts about the disk and the speed of the machine, which may rightly be pending or firing where the test runs.
-const OF_THE_MACHINE: &str = "Tidemark(DiskFilling|SlowDisk|WritesStalled|FrequentElections|ErrorRate)";
+/// It has no scheduled jobs either.
+const OF_THE_MACHINE: &str = "Tidemark(DiskFilling|SlowDisk|WritesStalled|FrequentElections|ErrorRate|JobMissing)";
 
 fn monitoring(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -263,7 +264,11 @@ async fn prometheus_scrapes_the_demo_and_the_dashboard_and_alerts_find_their_ser
         prometheus.wait_for_series(alert).await?;
     }
     // Some series exist only during an outage, and others only before it.
-    for selector in selectors(&fs::read_to_string(monitoring("alerts.yml"))?) {
+    let rules = fs::read_to_string(monitoring("alerts.yml"))?;
+    for selector in selectors(&rules)
+        .into_iter()
+        .filter(|name| !name.starts_with("tidemark_job_"))
+    {
         prometheus
             .wait_for_series(&format!("count_over_time({selector}[1h])"))
             .await?;

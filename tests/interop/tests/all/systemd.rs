@@ -9,9 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tidemark_harness::world::binary;
-use tidemark_harness::{Certs, LoopbackNet};
+use tidemark_harness::{Certs, LoopbackNet, World, WorldOptions};
 
 const UNIT: &str = include_str!("../../../../server/deploy/systemd/tidemarkd.service");
+const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../server/deploy");
 const SETTINGS: &str = include_str!("../../../../server/deploy/systemd/tidemark.toml");
 
 /// Runs a command that must succeed, and returns all that it prints.
@@ -72,6 +73,47 @@ fn the_unit_is_valid_and_hardened() -> Result<()> {
         .args(["security", "--offline=true", "--threshold=15"])
         .arg(&path))
     .map(drop)
+}
+
+#[test]
+fn the_timer_and_its_unit_are_valid() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    for kind in ["service", "timer"] {
+        let unit = fs::read_to_string(format!("{DEPLOY}/systemd/tidemark-job@.{kind}"))?;
+        let path = dir.path().join(format!("tidemark-job@backup.{kind}"));
+        fs::write(&path, unit.replace("/usr/local/bin/tidemark-job", "/bin/true"))?;
+        let warnings = run(analyze().arg("verify").arg(&path))?;
+        ensure!(!warnings.contains("tidemark-job"), "{warnings}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_records_a_success_only_if_every_table_was_backed_up() -> Result<()> {
+    let (dir, world) = (tempfile::tempdir()?, World::start(WorldOptions::one(1)).await?);
+    let (cli, address) = (binary("tidemark")?, world.regions[0].addresses().join(","));
+    let create = ["--address", &address, "table", "create", "t", "--family", "m"];
+    run(Command::new(&cli).args(create))?;
+    let path = format!("{}:/usr/bin:/bin", cli.parent().context("no directory")?.display());
+    for (task, tables, succeeds) in [
+        ("backup", "absent t", false),
+        ("backup", "t", true),
+        ("prune", "", true),
+    ] {
+        let outcome = run(Command::new("bash")
+            .args([&format!("{DEPLOY}/helm/tidemark/scripts/job.sh"), task])
+            .current_dir(&dir)
+            .envs([("PATH", &path), ("TIDEMARK_ADDRESS", &address)])
+            .envs([("BACKUP_TABLES", tables), ("BACKUP_URL", "backups")])
+            .envs([("PRUNE_FLAGS", "--keep 1"), ("METRICS_DIR", ".")]));
+        let metric = fs::read_to_string(dir.path().join(format!("{task}.prom")))?;
+        ensure!(
+            outcome.is_ok() == succeeds && metric.ends_with("} 0\n") != succeeds,
+            "{outcome:?} {metric}"
+        );
+        ensure!(dir.path().join("backups").exists());
+    }
+    Ok(())
 }
 
 /// Writes the example settings for a region of one node, whose files are in `dir`.
