@@ -51,7 +51,7 @@ impl BackupError {
             BackupError::Client(error) => error.action(),
             BackupError::Damaged { .. } => {
                 "replace the file from a copy, or use a backup that tidemark backup verify accepts; \
-                 take a new one with tidemark backup create --full"
+                 take a new one with tidemark backup create"
             }
             BackupError::Store { .. } => {
                 "check the location, its free space, and the AWS_*, AZURE_* or GOOGLE_* environment variables"

@@ -9,7 +9,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
 use tidemark_base::names::check_name;
 
-/// The table, the start time in UTC and a random suffix: `telemetry-20260101T020000.000Z-3fa9c1`. Sorts by time.
+/// The table, the start time in UTC and a random suffix: `telemetry-20260101T020000.000Z-3fa9c1`.
+/// The time is that of one machine, so it never decides which backup of a table is the newer one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct BackupId {

@@ -1,20 +1,20 @@
-//! Finds the backups in a location and determines their state.
+//! Finds the backups in a location and determines their order and their state.
 
 use crate::error::{BackupError, Result};
 use crate::id::BackupId;
-use crate::manifest::{LEASE, Lease, MANIFEST, Manifest, open};
+use crate::lease::{Lease, is_being_restored};
+use crate::manifest::{MANIFEST, Manifest, Source};
 use crate::now_ms;
 use crate::store::Store;
 use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A backup without a manifest counts as running for this long after it last renewed its lease.
-pub(crate) const LEASE_MS: i64 = 15 * 60 * 1_000;
 const CONCURRENCY: usize = 8;
 
 /// What is known about a backup without reading its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It has a manifest, and all files of its chain exist with the right sizes.
+    /// It has a manifest, and all files of its chain exist with the right sizes and without known damage.
     Complete,
     /// Like `Complete`, but the region's copy of the table was incomplete. It is restored only by its ID.
     Partial,
@@ -31,6 +31,19 @@ pub enum State {
     },
 }
 
+impl State {
+    /// The word that `tidemark backup list` shows.
+    pub fn name(&self) -> &'static str {
+        match self {
+            State::Complete => "complete",
+            State::Partial => "partial",
+            State::Running => "running",
+            State::Incomplete => "incomplete",
+            State::Damaged { .. } => "damaged",
+        }
+    }
+}
+
 /// A backup in a location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
@@ -42,9 +55,20 @@ pub struct Backup {
     pub manifest: Option<Manifest>,
     /// The earlier backups that it builds on, oldest first.
     pub chain: Vec<BackupId>,
+    /// Its table, if its manifest or its lease is readable.
+    pub source: Option<Source>,
+    /// Its [`Manifest::sequence`]; 0 without a source.
+    pub sequence: u64,
+    /// A restore of it was active in the last 15 minutes.
+    pub is_being_restored: bool,
 }
 
 impl Backup {
+    /// The history ID of its table, if that is known.
+    pub fn history(&self) -> Option<&str> {
+        self.source.as_ref().map(|source| source.history.as_str())
+    }
+
     /// The manifest of a complete or partial backup, or else the reason why it cannot be used.
     pub fn complete(&self) -> Result<&Manifest> {
         match (&self.state, &self.manifest) {
@@ -69,13 +93,30 @@ fn damage(error: BackupError) -> Result<State> {
     }
 }
 
-/// Lists the backups of one table or of all, oldest first.
+/// Lists all backups, or those of the histories that were ever backed up under a table name. The backups of each
+/// history follow each other, oldest first.
 pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
-    let mut ids = store.ids().await?;
-    ids.retain(|id| table.is_none_or(|table| id.table() == table));
-    let inspected = stream::iter(ids).map(|id| inspect(store, id)).buffered(CONCURRENCY);
-    let inspected: Vec<Option<Backup>> = inspected.try_collect().await?;
-    let mut backups: Vec<Backup> = inspected.into_iter().flatten().collect();
+    list_at(store, table, None, now_ms()).await
+}
+
+/// Like [`list`], with one more history, and with leases judged at `now_ms`.
+pub(crate) async fn list_at(
+    store: &Store,
+    table: Option<&str>,
+    history: Option<&str>,
+    now_ms: i64,
+) -> Result<Vec<Backup>> {
+    let has_name = |id: &BackupId| table.is_none_or(|table| id.table() == table);
+    let (named, others): (Vec<BackupId>, Vec<BackupId>) = store.ids().await?.into_iter().partition(has_name);
+    let mut backups = inspect_all(store, named, now_ms).await?;
+    let histories: BTreeSet<&str> = backups.iter().filter_map(Backup::history).chain(history).collect();
+    let found = stream::iter(&others).map(|id| history_of(store, id));
+    let found: Vec<Option<String>> = found.buffered(CONCURRENCY).try_collect().await?;
+    let is_renamed = |history: &Option<String>| history.as_deref().is_some_and(|history| histories.contains(history));
+    let renamed = others.into_iter().zip(found).filter(|(_, history)| is_renamed(history));
+    let renamed = renamed.map(|(id, _)| id).collect();
+    backups.extend(inspect_all(store, renamed, now_ms).await?);
+    sort(&mut backups);
     for at in 0..backups.len() {
         if !matches!(backups[at].state, State::Complete | State::Partial) {
             continue;
@@ -93,48 +134,85 @@ pub async fn list(store: &Store, table: Option<&str>) -> Result<Vec<Backup>> {
     Ok(backups)
 }
 
+/// IDs only arrange the histories, and backups that started at the same time (INV-93).
+fn sort(backups: &mut [Backup]) {
+    backups.sort_by(|a, b| a.id.cmp(&b.id));
+    let mut firsts = BTreeMap::new();
+    backups
+        .iter()
+        .filter(|backup| backup.source.is_some())
+        .for_each(|backup| {
+            firsts
+                .entry(backup.history().map(str::to_owned))
+                .or_insert_with(|| backup.id.clone());
+        });
+    backups.sort_by_cached_key(|backup| {
+        let first = firsts.get(&backup.history().map(str::to_owned));
+        (first.unwrap_or(&backup.id).clone(), backup.sequence)
+    });
+}
+
+/// Prefers the lease, which is small.
+async fn history_of(store: &Store, id: &BackupId) -> Result<Option<String>> {
+    if let (Some(lease), _) = Lease::load(store, id, 0).await? {
+        return Ok(Some(lease.source.history));
+    }
+    match Manifest::load(store, id).await {
+        Ok(manifest) => Ok(manifest.map(|manifest| manifest.source.history)),
+        Err(error) => damage(error).map(|_| None),
+    }
+}
+
+async fn inspect_all(store: &Store, ids: Vec<BackupId>, now_ms: i64) -> Result<Vec<Backup>> {
+    let inspected = stream::iter(ids).map(|id| inspect(store, id, now_ms));
+    let inspected: Vec<Option<Backup>> = inspected.buffered(CONCURRENCY).try_collect().await?;
+    Ok(inspected.into_iter().flatten().collect())
+}
+
 /// The state of a backup's own files; `None` if it has none. Some object stores keep listing an emptied directory.
-async fn inspect(store: &Store, id: BackupId) -> Result<Option<Backup>> {
-    let (state, manifest) = match Manifest::load(store, &id).await {
+async fn inspect(store: &Store, id: BackupId, now_ms: i64) -> Result<Option<Backup>> {
+    let loaded = Manifest::load(store, &id).await;
+    let sizes = store.sizes(&id).await?;
+    let (mut state, manifest) = match loaded {
         Ok(Some(manifest)) => {
             let intact = match manifest.partial {
                 Some(_) => State::Partial,
                 None => State::Complete,
             };
-            let checked = manifest.check_sizes(store).await;
+            let checked = manifest.check_files(store, &sizes).await;
             (checked.map(|()| intact).or_else(damage)?, Some(manifest))
         }
-        Ok(None) if store.sizes(&id).await?.is_empty() => return Ok(None),
+        Ok(None) if sizes.is_empty() => return Ok(None),
         Ok(None) => (State::Incomplete, None),
         Err(error) => (damage(error)?, None),
     };
-    let (state, chain) = match &manifest {
-        Some(manifest) => (state, manifest.chain.clone()),
+    let (source, sequence, chain) = match &manifest {
+        Some(manifest) => (Some(manifest.source.clone()), manifest.sequence, manifest.chain.clone()),
         None => {
             // The lease is written first, and read after the other files. If it is missing, a prune has removed it.
-            let found = store.get(&id, LEASE).await?;
-            let is_fresh = found
-                .as_ref()
-                .is_some_and(|(_, modified_ms)| now_ms() - modified_ms < LEASE_MS);
-            let lease = found.and_then(|(bytes, _)| open::<Lease>(&bytes).ok());
-            let is_held = is_fresh && lease.as_ref().is_none_or(|lease| !lease.released);
-            let state = match state {
-                State::Incomplete if is_held => State::Running,
-                other => other,
-            };
-            (state, lease.map(|lease| lease.chain).unwrap_or_default())
+            let (lease, is_held) = Lease::load(store, &id, now_ms).await?;
+            if state == State::Incomplete && is_held {
+                state = State::Running;
+            }
+            lease.map_or_else(Default::default, |lease| {
+                (Some(lease.source), lease.sequence, lease.chain)
+            })
         }
     };
     Ok(Some(Backup {
+        is_being_restored: is_being_restored(store, &id, sizes.keys(), now_ms).await?,
         id,
         state,
         manifest,
         chain,
+        source,
+        sequence,
     }))
 }
 
 /// The backup with this ID, or else the newest finished one that is not partial. That may be damaged: an older one is
-/// never chosen in its place. Without an ID, the list must be of one table, and of one region unless `region` is given.
+/// never chosen in its place. Without an ID, the list must be of one history, and of one region unless `region` is
+/// given: the newest backup may be that of a new, empty table, or that of the old primary after a failover.
 pub fn select<'a>(
     store: &Store,
     backups: &'a [Backup],
@@ -146,38 +224,59 @@ pub fn select<'a>(
         let found = backups.iter().find(|backup| backup.id == *id);
         return found.ok_or_else(|| BackupError::rejected(format!("{url} has no backup {id}"), list));
     }
-    let mut tables: Vec<&str> = backups.iter().map(|backup| backup.id.table()).collect();
-    tables.sort_unstable();
-    tables.dedup();
-    if tables.len() > 1 {
-        let message = format!("{url} has backups of several tables: {}", tables.join(", "));
-        return Err(BackupError::rejected(message, "add --source TABLE or --backup ID"));
+    let is_partial = |backup: &Backup| backup.manifest.as_ref().is_some_and(|found| found.partial.is_some());
+    let mut choices: Vec<&Backup> = Vec::new();
+    for backup in backups {
+        // A backup of an unknown source may be any region's newest, so it is not skipped.
+        let is_elsewhere = origin(backup)
+            .zip(region)
+            .is_some_and(|((_, its), region)| its != region);
+        if is_elsewhere || matches!(backup.state, State::Running | State::Incomplete) {
+            continue;
+        }
+        match choices.iter_mut().find(|choice| origin(choice) == origin(backup)) {
+            Some(choice) if is_partial(backup) && !is_partial(choice) => {}
+            Some(choice) => *choice = backup,
+            None => choices.push(backup),
+        }
     }
-    let is_finished = |backup: &&Backup| matches!(backup.state, State::Complete | State::Damaged { .. });
-    let manifests = backups.iter().filter_map(|backup| backup.manifest.as_ref());
-    let mut regions: Vec<&str> = manifests.map(|manifest| manifest.source.region.as_str()).collect();
-    regions.sort_unstable();
-    regions.dedup();
-    // After a failover, the newest backup may be that of the old primary.
-    if region.is_none() && regions.len() > 1 {
-        let message = format!(
-            "{url} has backups of the table from several regions: {}",
-            regions.join(", ")
-        );
-        return Err(BackupError::rejected(
-            message,
-            "add --source-region REGION or --backup ID",
-        ));
+    match choices[..] {
+        [only] if !is_partial(only) => Ok(only),
+        [] | [_] => {
+            let from = region.map(|region| format!(" from region {region}"));
+            let message = format!("{url} has no complete backup{} to choose", from.unwrap_or_default());
+            Err(BackupError::rejected(message, list))
+        }
+        _ => Err(ambiguous(url, &choices)),
     }
-    // A backup with an unreadable manifest may be the region's newest, so it is not skipped.
-    let qualifies = |backup: &&Backup| {
-        backup.manifest.as_ref().is_none_or(|manifest| {
-            manifest.partial.is_none() && region.is_none_or(|region| manifest.source.region == region)
-        })
-    };
-    let newest = backups.iter().filter(qualifies).rfind(is_finished);
-    let from = region
-        .map(|region| format!(" from region {region}"))
-        .unwrap_or_default();
-    newest.ok_or_else(|| BackupError::rejected(format!("{url} has no complete backup{from} to choose"), list))
+}
+
+/// The history and the region.
+pub(crate) fn origin(backup: &Backup) -> Option<(&str, &str)> {
+    backup
+        .history()
+        .zip(backup.source.as_ref().map(|source| source.region.as_str()))
+}
+
+fn ambiguous(url: &str, choices: &[&Backup]) -> BackupError {
+    let mut message = format!("{url} has backups of several tables, histories or regions; the newest of each is:");
+    for choice in choices {
+        let details = match (&choice.manifest, &choice.state) {
+            (Some(manifest), state) => {
+                let Source { region, history, .. } = &manifest.source;
+                format!(
+                    "{}, {} cells, region {region}, history {history}",
+                    state.name(),
+                    manifest.table_cells()
+                )
+            }
+            (None, _) => "its manifest is unreadable".to_owned(),
+        };
+        message += &format!("\n  {} ({details})", choice.id);
+    }
+    let action = format!(
+        "choose one: tidemark backup restore --from {url} --backup ID --table NEW; or narrow the choice with \
+         --source TABLE or --source-region REGION"
+    );
+    BackupError::rejected(message, action)
 }

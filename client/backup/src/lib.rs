@@ -9,7 +9,8 @@
 //! |---|---|
 //! | `store` | the location: URLs, checksummed reads and writes |
 //! | `id`, `manifest`, `page` | the names and formats of the files |
-//! | `inventory` | which backups a location holds, and their state |
+//! | `lease` | the files that protect a running backup or restore from `prune` |
+//! | `inventory` | which backups a location holds, their order and their state |
 //! | `coverage` | whether the region's copy of the table is complete |
 //! | `create` | full and incremental backups |
 //! | `merge` | turns a chain of backups into the table's cells |
@@ -21,6 +22,7 @@ mod create;
 mod error;
 mod id;
 mod inventory;
+mod lease;
 mod manifest;
 mod merge;
 mod page;

@@ -14,20 +14,19 @@ use tidemark_base::{ColumnTypes, RowRange, ValueType};
 use tidemark_client::{Compression, ExportMark, Family, Layout};
 
 pub(crate) const MANIFEST: &str = "manifest";
-pub(crate) const LEASE: &str = "lease";
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
-/// The table that a backup was taken from. Only backups with equal sources form a chain.
+/// The table that a backup was taken from. Only backups of one history and region form a chain.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Source {
     /// The cluster's name.
     pub cluster: String,
     /// The region's name.
     pub region: String,
-    /// The table's name.
+    /// The table's name at the time.
     pub table: String,
-    /// The table's ID, which changes if it is dropped and created again.
-    pub table_id: u64,
+    /// The table's history ID. Its regions share it, and a rename keeps it.
+    pub history: String,
 }
 
 /// Describes a finished backup. It is written after all other files.
@@ -37,6 +36,11 @@ pub struct Manifest {
     pub id: BackupId,
     /// The table.
     pub source: Source,
+    /// One more than the greatest that the location had for the history when the backup started.
+    pub sequence: u64,
+    /// The `sequence` of the first backup since which the region has provably lost none of the writes that were
+    /// backed up. A rollback starts a new line.
+    pub line: u64,
     /// The earlier backups that a restore needs, oldest first. Empty for a full backup.
     pub chain: Vec<BackupId>,
     /// Why the region's copy of the table was incomplete, if it was.
@@ -50,22 +54,11 @@ pub struct Manifest {
     pub bytes: u64,
     /// The number of those files.
     pub files: u64,
-    /// Cells that had expired at this time are not part of the backup, although earlier files may hold them.
-    pub(crate) expiry_micros: i64,
     pub(crate) max_future_ms: u64,
     /// Sorted by name.
     pub(crate) families: Vec<StoredFamily>,
     /// The tablets at the start, in order.
     pub(crate) parts: Vec<Part>,
-}
-
-/// Written first and renewed while a backup runs.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Lease {
-    /// The earlier backups that it builds on.
-    pub(crate) chain: Vec<BackupId>,
-    /// The backup has failed and writes no more.
-    pub(crate) released: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,8 +67,23 @@ pub(crate) struct Part {
     pub(crate) rows: RowRange,
     /// A list of the [`Piece`]s that partition the rows.
     pub(crate) index: FileRef,
-    /// More than one if the tablet split during the backup.
+    /// How many cells the tablet had in the rows. Merging the chain must give as many.
+    pub(crate) table_cells: u64,
+    /// The merge may give more: the changes of a large row were read over some time, during which cells can disappear.
+    pub(crate) is_lower_bound: bool,
+    /// They partition the rows. More than one if the tablet split during the backup, or a page got no mark.
     pub(crate) spans: Vec<Span>,
+}
+
+impl Part {
+    /// Describes the difference if a merge of the rows did not give as many cells as the table had.
+    pub(crate) fn check_count(&self, id: &BackupId, merged: u64) -> Option<String> {
+        let (expected, start) = (self.table_cells, self.rows.start.escape_ascii());
+        let agrees = merged == expected || (merged > expected && self.is_lower_bound);
+        let describe =
+            || format!("backup {id} gives {merged} cells for the tablet at \"{start}\", which had {expected}");
+        (!agrees).then(describe)
+    }
 }
 
 /// Where the next backup of some rows continues.
@@ -83,7 +91,7 @@ pub(crate) struct Part {
 pub(crate) struct Span {
     #[serde(with = "hex_range")]
     pub(crate) rows: RowRange,
-    pub(crate) mark: Option<[u64; 3]>,
+    pub(crate) mark: Option<[u64; 6]>,
 }
 
 /// Rows that were read at one point in time.
@@ -93,6 +101,8 @@ pub(crate) struct Piece {
     pub(crate) rows: RowRange,
     /// The piece replaces all its rows, so earlier backups are not needed for them.
     pub(crate) full: bool,
+    /// Cells that had expired at this time are not part of the backup, although earlier ones may hold them.
+    pub(crate) expiry_micros: i64,
     /// Pages. Only a large row has more than one.
     pub(crate) files: Vec<FileRef>,
 }
@@ -169,6 +179,16 @@ impl StoredFamily {
 }
 
 impl Manifest {
+    /// How many cells the table had.
+    pub fn table_cells(&self) -> u64 {
+        self.parts.iter().map(|part| part.table_cells).sum()
+    }
+
+    /// Equal for backups of which the later one supersedes the earlier: the history, the region and the line.
+    pub fn lineage(&self) -> (&str, &str, u64) {
+        (&self.source.history, &self.source.region, self.line)
+    }
+
     /// The manifest of a backup, or `None` if it has none.
     pub(crate) async fn load(store: &Store, id: &BackupId) -> Result<Option<Manifest>> {
         let Some((bytes, _)) = store.get(id, MANIFEST).await? else {
@@ -197,11 +217,12 @@ impl Manifest {
         open(&bytes).map_err(|problem| store.damaged(&self.id, &part.index.name, problem))
     }
 
-    /// Checks from a listing that this backup's own files exist and have their sizes.
-    pub(crate) async fn check_sizes(&self, store: &Store) -> Result<()> {
-        let mut sizes = store.sizes(&self.id).await?;
-        sizes.retain(|name, _| name != MANIFEST && name != LEASE);
-        if (sizes.len() as u64, sizes.values().sum::<u64>()) == (self.files, self.bytes) {
+    /// Checks from a listing that this backup's own files exist, have their sizes, and are not known to be damaged.
+    pub(crate) async fn check_files(&self, store: &Store, sizes: &BTreeMap<String, u64>) -> Result<()> {
+        store.check_noted(&self.id, sizes.keys()).await?;
+        let is_data = |name: &str| name.ends_with(".cells") || name.ends_with(".index");
+        let data = sizes.iter().filter(|(name, _)| is_data(name));
+        if data.fold((0, 0), |(files, bytes), (_, size)| (files + 1, bytes + size)) == (self.files, self.bytes) {
             return Ok(());
         }
         for part in &self.parts {
@@ -212,10 +233,13 @@ impl Manifest {
         Ok(())
     }
 
-    /// The mark from which the next backup of `rows` continues, if one covers them all.
-    pub(crate) fn mark(&self, rows: &RowRange) -> Option<ExportMark> {
+    /// The first of `rows` that have one mark, and that mark, from which their next backup continues.
+    pub(crate) fn mark(&self, rows: &RowRange) -> (RowRange, Option<ExportMark>) {
         let mut spans = self.parts.iter().flat_map(|part| &part.spans);
-        spans.find(|span| span.rows.includes(rows))?.mark.map(ExportMark)
+        match spans.find(|span| span.rows.contains(&rows.start)) {
+            Some(span) => (rows.intersect(&span.rows), span.mark.map(ExportMark)),
+            None => (rows.clone(), None),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! window   rows in which no backup changes its piece; backups below a full piece are not read
 //! row      backups below one that replaces the row do not count
-//! column   the newest backup wins at each timestamp; then the newest backup's version limit and TTL apply
+//! column   the newest backup wins at each timestamp; then its version limit applies, and its TTL as of the piece
 //! ```
 //! Each backup of the chain has one page in memory.
 
@@ -131,7 +131,7 @@ pub(crate) async fn merge(store: &Store, chain: &[Manifest], rows: &RowRange, si
         }
         let needed = &mut layers[..depth];
         while let Some(row) = next_row(needed, &window) {
-            merge_row(needed, &row, newest, sink).await?;
+            merge_row(needed, &row, sink).await?;
         }
         match window.end.filter(|end| rest.contains(end)) {
             Some(start) => rest.start = start,
@@ -145,7 +145,12 @@ fn next_row(layers: &[Layer<'_>], window: &RowRange) -> Option<Vec<u8>> {
     window.contains(row).then(|| row.to_vec())
 }
 
-async fn merge_row(layers: &mut [Layer<'_>], row: &[u8], newest: &Manifest, sink: &mut impl Sink) -> Result<()> {
+async fn merge_row(layers: &mut [Layer<'_>], row: &[u8], sink: &mut impl Sink) -> Result<()> {
+    let newest = &layers[0];
+    let (families, expiry_micros) = (
+        newest.families,
+        newest.piece.as_ref().map_or(0, |piece| piece.expiry_micros),
+    );
     let replacing = layers.iter().position(|layer| layer.replaced.contains(row));
     let counted = replacing.map_or(layers.len(), |at| at + 1);
     let (layers, superseded) = layers.split_at_mut(counted);
@@ -155,7 +160,7 @@ async fn merge_row(layers: &mut [Layer<'_>], row: &[u8], newest: &Manifest, sink
         }
     }
     while let Some((family, qualifier)) = next_column(layers, row) {
-        let (settings, column) = (&newest.families[family], Some((family, &qualifier[..])));
+        let (settings, column) = (&families[family], Some((family, &qualifier[..])));
         let mut sources: Vec<usize> = (0..layers.len())
             .filter(|at| layers[*at].column(row) == column)
             .collect();
@@ -172,7 +177,7 @@ async fn merge_row(layers: &mut [Layer<'_>], row: &[u8], newest: &Manifest, sink
             if previous.replace(timestamp) != Some(timestamp) {
                 versions += 1;
                 let is_evicted = settings.max_versions.is_some_and(|max| versions > u64::from(max));
-                if !is_evicted && !settings.is_expired(timestamp, newest.expiry_micros) {
+                if !is_evicted && !settings.is_expired(timestamp, expiry_micros) {
                     sink.push(family, &layer.page).await?;
                 }
             }

@@ -1,20 +1,24 @@
-//! Removes backups that are no longer needed.
+//! Removes backups that are no longer needed (INV-93).
 
 use crate::error::{BackupError, Result};
 use crate::id::BackupId;
-use crate::inventory::{Backup, State, list};
-use crate::manifest::{LEASE, MANIFEST, Source};
+use crate::inventory::{Backup, State, list, list_at};
+use crate::lease::{LEASE, is_being_restored};
+use crate::manifest::{MANIFEST, Manifest, Source};
 use crate::store::Store;
+use crate::verify::{Verified, verify};
+use crate::{PARALLEL_DEFAULT, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The files that are removed first, in order. After an interruption, a lease without a manifest would look like a
 /// running backup, and a manifest without its data like a damaged one.
 pub(crate) const REMOVED_FIRST: [&str; 2] = [LEASE, MANIFEST];
 
-/// Which backups to keep. Running backups, and the chains of all that are kept, are always kept.
+/// Which backups to keep. Those that are being taken or restored, and the chains of all that are kept, always stay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// The newest complete backups of each [`Source`], and all finished ones since a time. Incomplete ones are removed.
+    /// The newest complete backups of each [`Manifest::lineage`], and all finished ones since a time. Incomplete ones
+    /// are removed.
     Policy {
         /// How many complete backups to keep. At least one is kept.
         newest: usize,
@@ -30,17 +34,17 @@ pub enum Retention {
 pub struct PrunePlan {
     /// The backups to remove, newest first, so that an interrupted prune breaks no chain.
     pub remove: Vec<BackupId>,
-    /// For each source that loses a finished backup, the newest complete one that remains. Verify these first.
+    /// For each lineage that loses a finished backup, the newest complete one that remains.
     pub relies_on: Vec<BackupId>,
-    /// The sources that would have no complete backup left.
+    /// The sources of the lineages that would have no complete backup left.
     pub emptied: Vec<Source>,
 }
 
-fn source_of(backup: &Backup) -> Option<&Source> {
-    backup.manifest.as_ref().map(|manifest| &manifest.source)
+fn lineage_of(backup: &Backup) -> Option<(&str, &str, u64)> {
+    backup.manifest.as_ref().map(Manifest::lineage)
 }
 
-/// Decides what to remove from a listing. Fails if a named backup is absent, running, or needed by another.
+/// Decides what to remove from a listing. Fails if a named backup is absent, in use, or needed by another.
 pub fn plan_prune(backups: &[Backup], retention: &Retention) -> Result<PrunePlan> {
     let wanted = match retention {
         Retention::Policy { newest, since_ms } => by_policy(backups, (*newest).max(1), *since_ms),
@@ -58,9 +62,11 @@ pub fn plan_prune(backups: &[Backup], retention: &Retention) -> Result<PrunePlan
         remove: removed.iter().map(|backup| backup.id.clone()).collect(),
         ..PrunePlan::default()
     };
-    for source in removed.into_iter().filter_map(source_of).collect::<BTreeSet<_>>() {
+    let manifests = removed.into_iter().filter_map(|backup| backup.manifest.as_ref());
+    let lineages: BTreeMap<_, _> = manifests.map(|lost| (lost.lineage(), &lost.source)).collect();
+    for (lineage, source) in lineages {
         let remains = |backup: &&Backup| {
-            backup.state == State::Complete && source_of(backup) == Some(source) && kept.contains(&backup.id)
+            backup.state == State::Complete && lineage_of(backup) == Some(lineage) && kept.contains(&backup.id)
         };
         match backups.iter().rfind(remains) {
             Some(backup) => plan.relies_on.push(backup.id.clone()),
@@ -71,16 +77,17 @@ pub fn plan_prune(backups: &[Backup], retention: &Retention) -> Result<PrunePlan
 }
 
 fn by_policy(backups: &[Backup], newest: usize, since_ms: Option<i64>) -> Vec<&Backup> {
-    let mut newer_complete: BTreeMap<Option<&Source>, usize> = BTreeMap::new();
+    let mut newer_complete: BTreeMap<_, usize> = BTreeMap::new();
     let mut wanted = Vec::new();
     for backup in backups.iter().rev() {
         // A damaged backup may be repairable, so it stays until enough complete ones follow it. One with an unreadable
-        // manifest has no source, so it stays until it is named. A partial one may have the only copy of some
+        // manifest has no lineage, so it stays until it is named. A partial one may have the only copy of some
         // writes, so it stays as long as a damaged one.
-        let newer = newer_complete.entry(source_of(backup)).or_default();
+        let newer = newer_complete.entry(lineage_of(backup)).or_default();
         let is_recent = *newer < newest || since_ms.is_some_and(|since| backup.id.started_ms() >= since);
         *newer += usize::from(backup.state == State::Complete);
         match backup.state {
+            _ if backup.is_being_restored => wanted.push(backup),
             State::Running => wanted.push(backup),
             State::Complete | State::Partial | State::Damaged { .. } if is_recent => wanted.push(backup),
             _ => {}
@@ -92,15 +99,12 @@ fn by_policy(backups: &[Backup], newest: usize, since_ms: Option<i64>) -> Vec<&B
 fn all_except<'a>(backups: &'a [Backup], ids: &[BackupId]) -> Result<Vec<&'a Backup>> {
     let is_wanted = |backup: &&Backup| !ids.contains(&backup.id);
     for id in ids {
-        let state = backups
-            .iter()
-            .find(|backup| backup.id == *id)
-            .map(|backup| &backup.state);
+        let named = backups.iter().find(|backup| backup.id == *id);
         let needs_it = |backup: &&Backup| backup.state != State::Incomplete && backup.chain.contains(id);
-        let (message, action) = match (state, backups.iter().filter(is_wanted).find(needs_it)) {
+        let (message, action) = match (named, backups.iter().filter(is_wanted).find(needs_it)) {
             (None, _) => (format!("there is no backup {id}"), "tidemark backup list --from URL"),
-            (Some(State::Running), _) => (
-                format!("backup {id} may still be running"),
+            (Some(backup), _) if backup.state == State::Running || backup.is_being_restored => (
+                format!("backup {id} may still be running, or being restored"),
                 "wait until it has been inactive for 15 minutes",
             ),
             (_, Some(other)) => (
@@ -114,20 +118,63 @@ fn all_except<'a>(backups: &'a [Backup], ids: &[BackupId]) -> Result<Vec<&'a Bac
     Ok(backups.iter().filter(is_wanted).collect())
 }
 
-/// Removes the backups of `plan` that a fresh listing still allows to remove, and returns them.
+/// Verifies the backups that `plan` relies on. It then removes those of its backups that a fresh listing still allows
+/// to remove, and returns them.
 pub async fn prune(
     store: &Store,
     table: Option<&str>,
     retention: &Retention,
     plan: &PrunePlan,
+    progress: &dyn Fn(Progress),
 ) -> Result<Vec<BackupId>> {
-    let mut ids = plan_prune(&list(store, table).await?, retention)?.remove;
-    ids.retain(|id| plan.remove.contains(id));
-    for id in &ids {
-        for name in REMOVED_FIRST {
-            store.delete(id, vec![name.to_owned()]).await?;
+    let Some(first) = plan.remove.first() else {
+        return Ok(Vec::new());
+    };
+    let is_relied_on = |backup: &&Backup| plan.relies_on.contains(&backup.id);
+    let all = list(store, table).await?;
+    let kept: Vec<&Backup> = all.iter().filter(is_relied_on).collect();
+    for Verified { id, problems } in verify(store, &all, &kept, PARALLEL_DEFAULT, progress).await? {
+        if let Some(problem) = problems.first() {
+            let message = format!("nothing was removed, because backup {id} cannot be restored: {problem}");
+            let action = "replace the file from a copy, or take a new backup with tidemark backup create";
+            return Err(BackupError::rejected(message, action));
         }
+    }
+    // The verification can take hours.
+    let now_ms = store.now_ms(first).await?;
+    let all = list_at(store, table, None, now_ms).await?;
+    let remaining = all.iter().filter(is_relied_on);
+    if remaining.filter(|backup| backup.state == State::Complete).count() < plan.relies_on.len() {
+        let message = "nothing was removed, because a backup that was to remain has been removed or damaged";
+        return Err(BackupError::rejected(message, "run it again"));
+    }
+    let allowed = plan_prune(&all, retention)?.remove;
+    let is_doomed = |backup: &&Backup| allowed.contains(&backup.id) && plan.remove.contains(&backup.id);
+    let (mut removed, mut needed) = (Vec::new(), Vec::new());
+    for backup in all.iter().rev().filter(is_doomed) {
+        match !needed.contains(&&backup.id) && withdraw(store, &backup.id, now_ms).await? {
+            true => removed.push(backup.id.clone()),
+            false => needed.extend(&backup.chain),
+        }
+    }
+    for id in &removed {
         store.delete_all(id).await?;
     }
-    Ok(ids)
+    Ok(removed)
+}
+
+/// Removes the manifest, unless a restore has started since the listing. A restore writes its lease and then reads the
+/// manifest, and this does the reverse, so one of them sees the other.
+pub(crate) async fn withdraw(store: &Store, id: &BackupId, now_ms: i64) -> Result<bool> {
+    let manifest = store.get(id, MANIFEST).await?;
+    for name in REMOVED_FIRST {
+        store.delete(id, vec![name.to_owned()]).await?;
+    }
+    if !is_being_restored(store, id, store.sizes(id).await?.keys(), now_ms).await? {
+        return Ok(true);
+    }
+    if let Some((bytes, _)) = manifest {
+        store.put(id, MANIFEST, bytes.to_vec()).await?;
+    }
+    Ok(false)
 }

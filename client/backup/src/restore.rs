@@ -2,6 +2,7 @@
 
 use crate::error::{BackupError, Result};
 use crate::id::random_suffix;
+use crate::lease::RestoreLease;
 use crate::manifest::{MANIFEST, Manifest, Part};
 use crate::merge::{Sink, merge};
 use crate::page::PageReader;
@@ -12,9 +13,10 @@ use std::cell::Cell;
 use std::time::Duration;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind};
+use tidemark_base::{Error, ErrorKind, RowRange};
 use tidemark_client::{
-    Admin, Client, ClientError, Family, FamilyChange, RowMutation, Table, TableChange, TableSpec, now_micros,
+    Admin, Client, ClientError, ExportOptions, Family, FamilyChange, RowMutation, ScanRequest, Table, TableChange,
+    TableSpec,
 };
 
 /// A request is sent once it has this size or this many cells. A large row takes several.
@@ -45,13 +47,36 @@ pub struct Restored {
     pub cells: u64,
     /// Cells that have expired since the backup. They were written only with [`RestoreOptions::without_ttl`].
     pub expired_cells: u64,
+    /// Why the cells are not those that the manifest counts, for the first key range in which they are not.
+    mismatch: Option<String>,
     /// Temporary tables of other restores to this name, which were killed or are still running.
     pub leftovers: Vec<String>,
 }
 
 /// Restores a backup as a new, unreplicated table in the client's first region. If it fails, or `cancel` completes
-/// first, it tries to drop its temporary table, and no table has the requested name.
+/// first, no table has the requested name. It tries to drop its temporary table, unless that is fully loaded.
+///
+/// `unprotected` is called with the cause if the location is not writable, so that `prune` cannot know of the restore.
 pub async fn restore(
+    client: &Client,
+    store: &Store,
+    manifest: &Manifest,
+    options: &RestoreOptions,
+    progress: &dyn Fn(Progress),
+    unprotected: impl FnOnce(BackupError),
+    cancel: impl Future<Output = ()>,
+) -> Result<Restored> {
+    let lease = RestoreLease::new(store, &manifest.id);
+    lease.write().await.unwrap_or_else(unprotected);
+    let restored = tokio::select! {
+        restored = restore_leased(client, store, manifest, options, progress, cancel) => restored,
+        never = lease.renew() => match never {},
+    };
+    lease.release().await;
+    restored
+}
+
+async fn restore_leased(
     client: &Client,
     store: &Store,
     manifest: &Manifest,
@@ -59,6 +84,14 @@ pub async fn restore(
     progress: &dyn Fn(Progress),
     cancel: impl Future<Output = ()>,
 ) -> Result<Restored> {
+    // INV-93: a prune that has not seen the lease has removed the manifest by now.
+    if Manifest::load(store, &manifest.id).await?.is_none() {
+        let action = format!("choose another: tidemark backup list --from {}", store.url());
+        return Err(BackupError::rejected(
+            format!("backup {} has just been pruned", manifest.id),
+            action,
+        ));
+    }
     let (admin, name) = (client.admin().in_region_at(0)?, &options.table);
     check_name("table", name).map_err(|error| BackupError::rejected(error.message(), error.next_action()))?;
     let tables = admin.list_tables().await.map_err(explain_denial)?;
@@ -74,8 +107,7 @@ pub async fn restore(
     let job = Job {
         table: client.table(&spec.name).in_region_at(0)?,
         meter: Meter::new(manifest.parts.len(), progress),
-        now_micros: now_micros(),
-        may_exist: Cell::new(true),
+        must_drop: Cell::new(true),
         store,
         manifest,
         chain,
@@ -87,7 +119,7 @@ pub async fn restore(
             leftovers: names,
             ..restored
         }),
-        Err(error) if job.may_exist.get() => Err(clean_up(&admin, &job.spec.name, error).await),
+        Err(error) if job.must_drop.get() => Err(clean_up(&admin, &job.spec.name, error).await),
         Err(error) => Err(error),
     }
 }
@@ -151,9 +183,8 @@ struct Job<'a> {
     spec: TableSpec,
     table: Table,
     options: &'a RestoreOptions,
-    now_micros: i64,
-    /// False once the creation of the temporary table has been denied.
-    may_exist: Cell<bool>,
+    /// False if the creation of the temporary table was denied, and once the table is worth keeping.
+    must_drop: Cell<bool>,
     meter: Meter<'a>,
 }
 
@@ -170,10 +201,15 @@ impl Job<'_> {
         let set_families = loading.families.iter_mut().filter_map(take_ttl).collect();
         let load = async {
             let created = admin.create_table(loading).await.map_err(|error| {
-                self.may_exist.set(error.kind() != ErrorKind::PermissionDenied);
+                self.must_drop.set(error.kind() != ErrorKind::PermissionDenied);
                 explain_denial(error)
             })?;
-            let parts = stream::iter(&self.manifest.parts).map(|part| self.load_part(part));
+            // The cluster's clock decides what has expired. That of this machine might discard live cells.
+            let page = self
+                .table
+                .export(&created, &RowRange::all(), ExportOptions::default())
+                .await?;
+            let parts = stream::iter(&self.manifest.parts).map(|part| self.load_part(part, page.now_micros));
             let parts = parts.buffer_unordered(self.options.parallel.max(1));
             Ok::<_, BackupError>((created.id, parts.try_collect::<Vec<Restored>>().await?))
         };
@@ -190,18 +226,33 @@ impl Job<'_> {
         if admin.alter_table(&self.spec.name, change.clone()).await.is_err() {
             admin.alter_table(&self.spec.name, change).await?;
         }
-        admin.rename_table(id, &self.options.table).await?;
+        self.must_drop.set(false);
+        let (temporary, name) = (&self.spec.name, &self.options.table);
+        let kept = |problem: String, advice: &str| {
+            let message = format!("{problem}; the cells are in table {temporary}");
+            BackupError::rejected(message, format!("{advice}: tidemark table rename {temporary} {name}"))
+        };
+        if let Some(mismatch) = parts.iter().find_map(|part| part.mismatch.clone()) {
+            return Err(kept(
+                mismatch,
+                "drop that table and restore another backup, or accept it as it is",
+            ));
+        }
+        let renamed = admin.rename_table(id, name).await;
+        renamed.map_err(|error| kept(error.to_string(), "check tidemark table list, free the name, and run"))?;
         Ok(Restored {
             rows: parts.iter().map(|part| part.rows).sum(),
             cells: parts.iter().map(|part| part.cells).sum(),
             expired_cells: parts.iter().map(|part| part.expired_cells).sum(),
-            leftovers: Vec::new(),
+            ..Restored::default()
         })
     }
 
-    async fn load_part(&self, part: &Part) -> Result<Restored> {
+    async fn load_part(&self, part: &Part, now_micros: i64) -> Result<Restored> {
         let mut loader = Loader {
             job: self,
+            now_micros,
+            merged: 0,
             batch: Vec::new(),
             batch_bytes: 0,
             batch_cells: 0,
@@ -210,14 +261,31 @@ impl Job<'_> {
         };
         merge(self.store, &self.chain, &part.rows, &mut loader).await?;
         loader.flush().await?;
+        let (mut restored, rows) = (loader.restored, &part.rows);
+        // The table has no TTLs yet, so it must have exactly what was written.
+        let found = self.table.count(ScanRequest::range(rows.clone())).await?;
+        if (found.rows, found.cells) != (restored.rows, restored.cells) {
+            let message = format!(
+                "the new table has {} cells in {} rows where {} cells in {} rows were written",
+                found.cells, found.rows, restored.cells, restored.rows
+            );
+            return Err(BackupError::rejected(
+                message,
+                "run it again, and let nothing else write to the table",
+            ));
+        }
+        restored.mismatch = part.check_count(&self.manifest.id, loader.merged);
         self.meter.add(1, 0);
-        Ok(loader.restored)
+        Ok(restored)
     }
 }
 
 /// Writes the cells of one part in batches.
 struct Loader<'a> {
     job: &'a Job<'a>,
+    now_micros: i64,
+    /// The cells that the chain gave, including the expired ones.
+    merged: u64,
     batch: Vec<RowMutation>,
     batch_bytes: usize,
     batch_cells: u64,
@@ -242,7 +310,8 @@ impl Loader<'_> {
 impl Sink for Loader<'_> {
     async fn push(&mut self, family: usize, cell: &PageReader) -> Result<()> {
         let job = self.job;
-        if job.manifest.families[family].is_expired(cell.timestamp, job.now_micros) {
+        self.merged += 1;
+        if job.manifest.families[family].is_expired(cell.timestamp, self.now_micros) {
             self.restored.expired_cells += 1;
             if !job.options.without_ttl {
                 return Ok(());

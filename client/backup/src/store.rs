@@ -1,8 +1,8 @@
 //! The location of backups: a directory, or a prefix in S3, Azure Blob Storage or Google Cloud Storage.
 
 use crate::error::{BackupError, Result};
-use crate::id::BackupId;
-use crate::manifest::FileRef;
+use crate::id::{BackupId, random_suffix};
+use crate::manifest::{FileRef, open, seal};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use object_store::aws::AmazonS3Builder;
@@ -17,6 +17,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use url::Url;
 use xxhash_rust::xxh3::xxh3_128;
+
+/// Appended to the name of a file that has failed its checksum, for a note beside it.
+const DAMAGE_NOTE: &str = ".damaged";
+const WRONG_CHECKSUM: &str = "does not match its checksum";
 
 /// A location. Each backup is a directory in it, and other contents are ignored.
 #[derive(Clone, Debug)]
@@ -155,12 +159,41 @@ impl Store {
         Ok(Some((bytes, modified_ms)))
     }
 
-    /// Reads a file and compares it with its checksum.
+    /// The time by the store's own clock, which is the one that dates leases. Briefly adds a file to a backup.
+    pub(crate) async fn now_ms(&self, id: &BackupId) -> Result<i64> {
+        let name = format!("clock-{:06x}", random_suffix());
+        self.put(id, &name, Vec::new()).await?;
+        let found = self.get(id, &name).await?;
+        self.delete(id, vec![name.clone()]).await?;
+        let (_, modified_ms) = found.ok_or_else(|| self.failed(id, &name, "another prune has removed it"))?;
+        Ok(modified_ms)
+    }
+
+    /// Reads a file and compares it with its checksum. Damage is noted beside the file if the location is writable, so
+    /// that no later backup builds on it and no prune relies on it (INV-93).
     pub(crate) async fn read(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
+        let read = self.read_checked(id, file).await;
+        if matches!(&read, Err(BackupError::Damaged { problem, .. }) if problem == WRONG_CHECKSUM) {
+            let _ = self.put(id, &format!("{}{DAMAGE_NOTE}", file.name), seal(file)?).await;
+        }
+        read
+    }
+
+    /// Reads those files again for which `names` has a note of damage. A note does not outlive a repair that way.
+    pub(crate) async fn check_noted(&self, id: &BackupId, names: impl Iterator<Item = &String>) -> Result<()> {
+        for name in names.filter(|name| name.ends_with(DAMAGE_NOTE)) {
+            if let Some(file) = self.get(id, name).await?.and_then(|(bytes, _)| open(&bytes).ok()) {
+                self.read_checked(id, &file).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_checked(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
         let found = self.get(id, &file.name).await?.map(|(bytes, _)| bytes);
         self.check_size(id, file, found.as_ref().map(|bytes| bytes.len() as u64))?;
         let intact = found.filter(|bytes| checksum(bytes) == file.checksum);
-        intact.ok_or_else(|| self.damaged(id, &file.name, "does not match its checksum"))
+        intact.ok_or_else(|| self.damaged(id, &file.name, WRONG_CHECKSUM))
     }
 
     pub(crate) fn check_size(&self, id: &BackupId, file: &FileRef, found: Option<u64>) -> Result<()> {
@@ -171,7 +204,7 @@ impl Store {
         }
     }
 
-    /// The backups' directories, oldest first.
+    /// The backups' directories, in the order of their IDs.
     pub(crate) async fn ids(&self) -> Result<Vec<BackupId>> {
         let listed = self.objects.list_with_delimiter(Some(&self.root)).await;
         let listed = listed.map_err(|error| BackupError::Store {

@@ -1,7 +1,10 @@
 //! Tests of the formats, the merge and pruning, over a location that the tests fill themselves.
 
-use crate::create::choose_base;
-use crate::manifest::{LEASE, Lease, MANIFEST, Part, Piece, StoredFamily, open, seal};
+mod retention;
+
+use crate::create::previous_backup;
+use crate::lease::{LEASE, Lease};
+use crate::manifest::{MANIFEST, Part, Piece, StoredFamily, open, seal};
 use crate::merge::{Sink, merge};
 use crate::page::{PageReader, PageWriter, Replaced, bucket_of};
 use crate::prune::REMOVED_FIRST;
@@ -35,6 +38,20 @@ fn memory() -> Store {
     Store::new(Arc::new(InMemory::new()), "root".into(), "memory:///root")
 }
 
+fn choose_base<'a>(all: &'a [Backup], source: &Source, chain_max: usize) -> Option<&'a Manifest> {
+    crate::create::choose_base(previous_backup(all, source), chain_max, &mut Vec::new())
+}
+
+async fn write_lease(store: &Store, manifest: &Manifest, released: bool) {
+    let lease = Lease {
+        source: manifest.source.clone(),
+        sequence: manifest.sequence,
+        chain: manifest.chain.clone(),
+        released,
+    };
+    store.put(&manifest.id, LEASE, seal(&lease).unwrap()).await.unwrap();
+}
+
 fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
     let limited = Family {
         max_versions: Some(2),
@@ -52,15 +69,16 @@ fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
             cluster: "test".into(),
             region: "east".into(),
             table: "t".into(),
-            table_id: 1,
+            history: "1".into(),
         },
+        sequence: started_ms as u64,
+        line: 1,
         chain: chain.iter().map(|earlier| earlier.id.clone()).collect(),
         partial: None,
         finished_ms: started_ms,
         cells: 0,
         bytes: 0,
         files: 0,
-        expiry_micros: 1_000 + EXPIRED_THROUGH,
         max_future_ms: 0,
         families: families.map(|(id, family)| StoredFamily::new(*id, family)).collect(),
         parts: Vec::new(),
@@ -76,6 +94,7 @@ fn ranges(splits: &BTreeSet<u8>) -> Vec<RowRange> {
 
 /// Writes a backup with one part. Each piece has its rows, whether it is full, and its cells.
 async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, contents: Vec<(RowRange, bool, Cells)>) {
+    write_lease(store, manifest, true).await;
     let mut pieces = Vec::new();
     for (rows, full, cells) in contents {
         let (cells, mut files) = (Vec::from_iter(cells), Vec::new());
@@ -99,7 +118,12 @@ async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, cont
             (manifest.files, manifest.bytes) = (manifest.files + 1, manifest.bytes + file.bytes);
             files.push(file);
         }
-        pieces.push(Piece { rows, full, files });
+        pieces.push(Piece {
+            rows,
+            full,
+            expiry_micros: 1_000 + EXPIRED_THROUGH,
+            files,
+        });
     }
     let index = store
         .put(&manifest.id, "0.index", seal(&pieces).unwrap())
@@ -109,6 +133,8 @@ async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, cont
     manifest.parts = vec![Part {
         rows: RowRange::all(),
         index,
+        table_cells: 1,
+        is_lower_bound: false,
         spans: Vec::new(),
     }];
     store
@@ -118,10 +144,13 @@ async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, cont
 }
 
 async fn small_backup(store: &Store, started_ms: i64, chain: &[&Manifest]) -> Manifest {
-    let mut manifest = manifest(started_ms, chain);
+    with_one_cell(store, manifest(started_ms, chain)).await
+}
+
+async fn with_one_cell(store: &Store, mut manifest: Manifest) -> Manifest {
     let piece = (
         RowRange::all(),
-        chain.is_empty(),
+        manifest.chain.is_empty(),
         Cells::from([((1, 0, 0, Reverse(5)), 7)]),
     );
     write(store, &mut manifest, &Replaced::default(), vec![piece]).await;
@@ -258,11 +287,12 @@ fn golden() {
     );
 
     let json = concat!(
-        r#"{"id":"a-b-20260101T020000.007Z-00beef","source":{"cluster":"c","region":"r","table":"a-b","table_id":1},"#,
-        r#""chain":[],"finished_ms":1,"cells":2,"bytes":3,"files":4,"expiry_micros":5,"max_future_ms":6,"#,
+        r#"{"id":"a-b-20260101T020000.007Z-00beef","source":{"cluster":"c","region":"r","table":"a-b","history":"h"},"#,
+        r#""sequence":5,"line":4,"chain":[],"finished_ms":1,"cells":2,"bytes":3,"files":4,"max_future_ms":6,"#,
         r#""families":[{"id":7,"name":"m","ttl_ms":8,"max_versions":null,"compression":"zstd","block_ms":9,"#,
         r#""value_type":"float64","column_types":{"ff":"bool"}}],"parts":[{"rows":["",null],"#,
-        r#""index":{"name":"i","bytes":1,"checksum":"0"},"spans":[{"rows":["","6d"],"mark":[1,2,3]}]}]}"#
+        r#""index":{"name":"i","bytes":1,"checksum":"0"},"table_cells":9,"is_lower_bound":false,"#,
+        r#""spans":[{"rows":["","6d"],"mark":[1,2,3,4,5,6]}]}]}"#
     );
     let manifest: Manifest = serde_json::from_str(json).unwrap();
     assert_eq!(serde_json::to_string(&manifest).unwrap(), json);
@@ -281,7 +311,8 @@ fn golden() {
     };
     assert_eq!(manifest.families, [StoredFamily::new(7, &family)]);
     assert_eq!(manifest.families[0].settings(), Some(family));
-    assert!(manifest.mark(&RowRange::row(b"a")).is_some() && manifest.mark(&RowRange::all()).is_none());
+    let (rows, mark) = manifest.mark(&RowRange::all());
+    assert!(rows.end == Some("m".into()) && mark.is_some() && manifest.mark(&RowRange::row(b"z")).1.is_none());
 }
 
 async fn states(store: &Store) -> Vec<State> {
@@ -319,7 +350,7 @@ async fn every_damaged_or_missing_file_is_named() {
         }
         let all = list(&store, None).await.unwrap();
         assert!(all[1].complete().is_err());
-        assert_eq!(choose_base(&all, &full.source, 9, &mut Vec::new()), None);
+        assert_eq!(choose_base(&all, &full.source, 9), None);
         std::fs::write(&path, intact).unwrap();
         assert_eq!(states(&store).await, [State::Complete, State::Complete]);
     }
@@ -331,9 +362,9 @@ async fn a_chain_is_bounded_and_stays_with_one_table() {
     let full = small_backup(&store, 1, &[]).await;
     let newest = small_backup(&store, 2, &[&full]).await;
     let all = list(&store, Some("t")).await.unwrap();
-    let base = |source: &Source, chain_max| choose_base(&all, source, chain_max, &mut Vec::new());
+    let base = |source: &Source, chain_max| choose_base(&all, source, chain_max);
     let recreated = Source {
-        table_id: 2,
+        history: "2".into(),
         ..full.source.clone()
     };
     assert_eq!(base(&full.source, 3), Some(&newest));
@@ -347,14 +378,10 @@ async fn prune_keeps_chains_and_running_backups() {
     let base_of_running = small_backup(&store, 2, &[]).await;
     let full = small_backup(&store, 3, &[]).await;
     let newest = small_backup(&store, 4, &[&full]).await;
-    let [running, failed, abandoned] = [5, 6, 7].map(|started_ms| BackupId::new("t", started_ms));
-    for (id, base, released) in [(&running, &base_of_running, false), (&failed, &unused, true)] {
-        let chain = vec![base.id.clone()];
-        store
-            .put(id, LEASE, seal(&Lease { chain, released }).unwrap())
-            .await
-            .unwrap();
-    }
+    let (running, failed) = (manifest(5, &[&base_of_running]), manifest(6, &[&unused]));
+    write_lease(&store, &running, false).await;
+    write_lease(&store, &failed, true).await;
+    let (running, failed, abandoned) = (running.id, failed.id, BackupId::new("t", 7));
     store.put(&abandoned, "0-0.cells", vec![0]).await.unwrap();
     assert_eq!(
         states(&store).await[4..],
@@ -378,7 +405,7 @@ async fn prune_keeps_chains_and_running_backups() {
         (&plan.relies_on[..], plan.emptied.len()),
         (std::slice::from_ref(&newest.id), 0)
     );
-    let removed = prune(&store, None, &retention, &plan).await.unwrap();
+    let removed = prune(&store, None, &retention, &plan, &|_| {}).await.unwrap();
     assert_eq!(removed, [abandoned, failed, unused.id]);
     assert_eq!(
         store.ids().await.unwrap(),
@@ -388,12 +415,15 @@ async fn prune_keeps_chains_and_running_backups() {
 
 #[test]
 fn neither_a_damaged_backup_nor_another_table_displaces_the_last_good_one() {
-    let backup = |started_ms, table_id, state| {
+    let backup = |started_ms, history: u8, state| {
         let mut manifest = manifest(started_ms, &[]);
-        manifest.source.table_id = table_id;
+        manifest.source.history = history.to_string();
         Backup {
             id: manifest.id.clone(),
             state,
+            source: Some(manifest.source.clone()),
+            sequence: manifest.sequence,
+            is_being_restored: false,
             manifest: Some(manifest),
             chain: Vec::new(),
         }
@@ -427,7 +457,7 @@ async fn a_partial_backup_is_no_base_no_default_and_displaces_nothing() {
     assert_eq!(states(&store).await, [State::Complete, State::Partial]);
 
     let all = list(&store, None).await.unwrap();
-    assert_eq!(choose_base(&all, &good.source, 9, &mut Vec::new()), None);
+    assert_eq!(choose_base(&all, &good.source, 9), None);
     let chosen = |id| select(&store, &all, id, None).unwrap().complete().unwrap();
     assert_eq!((chosen(None), chosen(Some(&partial.id))), (&good, &partial));
     let retention = Retention::Policy {
@@ -458,14 +488,10 @@ async fn a_restore_does_not_choose_between_regions() {
 #[tokio::test]
 async fn an_interrupted_prune_leaves_no_running_backup() {
     let store = memory();
-    let id = small_backup(&store, crate::now_ms(), &[]).await.id;
-    let lease = Lease {
-        chain: Vec::new(),
-        released: false,
-    };
-    store.put(&id, LEASE, seal(&lease).unwrap()).await.unwrap();
+    let manifest = small_backup(&store, 1, &[]).await;
+    write_lease(&store, &manifest, false).await;
     for (name, state) in REMOVED_FIRST.into_iter().zip([State::Complete, State::Incomplete]) {
-        store.delete(&id, vec![name.to_owned()]).await.unwrap();
+        store.delete(&manifest.id, vec![name.to_owned()]).await.unwrap();
         assert_eq!(states(&store).await, [state]);
     }
 }

@@ -7,7 +7,7 @@ use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
     acknowledge_feed, check_and_mutate, clear_late, clear_salvage, closed_timestamp, compare, discard, drain, hold,
-    import, read_modify_write, record_copy, remote, seal, set_schema, write,
+    import, read_modify_write, record_copy, record_export, remote, seal, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
@@ -46,6 +46,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "discard", |b| command(b, discard::KIND)),
     ("tablet-command", "import", |b| command(b, import::KIND)),
     ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
+    ("tablet-command", "record export", |b| command(b, record_export::KIND)),
     ("tablet-command", "hold", |b| command(b, hold::KIND)),
     ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
     ("tablet-command", "clear late", |b| command(b, clear_late::KIND)),

@@ -161,6 +161,7 @@ fn commands() {
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
         command("import", import::encode(&imported)),
         command("record-copy", record_copy::encode(&copied)),
+        command("record-export", record_export::encode(3)),
         command("hold", hold::encode(held)),
         command("clear-salvage", clear_salvage::encode()),
         command("clear-late", clear_late::encode(3)),

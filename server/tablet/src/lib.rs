@@ -80,6 +80,7 @@ mod write_sampler;
 pub use apply::idempotency::Token;
 pub use apply::log_clock::LogClock;
 pub use command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
+pub use command::operation::record_export::ExportRecord;
 pub use command::operation::seal::Split;
 pub use command::response::OwnedCell;
 pub use descriptor::TabletDescriptor;

@@ -39,9 +39,9 @@ Examples:
   tidemark backup create telemetry --to s3://backups/tidemark
   tidemark backup create telemetry --to /mnt/backups --full",
     after_help = "\
-If the location has a backup of this table, only the changes are uploaded. The backup has every write that this region \
-acknowledged before it started. Credentials come from the AWS_*, AZURE_* or GOOGLE_* environment variables. --timeout \
-applies to each page and defaults to 2m."
+If the location has an intact backup of this table from this region, only the changes are uploaded. The backup has \
+every write that this region acknowledged before it started. Credentials come from the AWS_*, AZURE_* or GOOGLE_* \
+environment variables. --timeout applies to each page and defaults to 2m."
 )]
 pub(crate) struct Create {
     /// Table name
@@ -82,7 +82,7 @@ struct Location {
     /// Location: a directory, or a file://, s3://, az:// or gs:// URL
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Only the backups of the table with this name
+    /// Only the backups of the tables that have had this name
     #[arg(long, value_name = "TABLE")]
     source: Option<String>,
 }
@@ -132,9 +132,10 @@ Examples:
   tidemark backup prune --from s3://backups/tidemark --keep 7
   tidemark backup prune --from /mnt/backups --keep-within 30d --dry-run",
     after_help = "\
-Keeps running backups, each table's newest complete backup, and all that a kept backup builds on. Without --keep, \
---keep-within or --backup, it removes only incomplete backups. It first verifies the newest remaining backup of each \
-affected table, and removes nothing if that is damaged. It needs no cluster."
+Keeps the backups that are being taken or restored, and all that a kept backup builds on. Backups count separately for \
+each table history and region, and before and after a rollback, and the newest complete one of each always stays. \
+Without --keep, --keep-within or --backup, it removes only incomplete backups. It first verifies the newest remaining \
+backup of each affected table, and removes nothing if that is damaged. It needs no cluster."
 )]
 pub(crate) struct Prune {
     #[command(flatten)]
@@ -148,9 +149,6 @@ pub(crate) struct Prune {
     /// Remove exactly this backup, even if it is a table's last one; repeatable
     #[arg(long, value_name = "ID", conflicts_with_all = ["keep", "keep_within"])]
     backup: Vec<BackupId>,
-    /// Check only the sizes of the remaining backups' files, without downloading them
-    #[arg(long)]
-    no_verify: bool,
     /// Show what would be removed
     #[arg(long)]
     dry_run: bool,
@@ -167,8 +165,8 @@ Examples:
   tidemark backup restore --from s3://backups/tidemark --table telemetry_restored
   tidemark backup restore --from /mnt/backups --source telemetry --table archive --no-ttl",
     after_help = "\
-The table is loaded under a temporary name and renamed when it is complete. It is not replicated. The cluster may have \
-any size. --timeout applies to each batch and defaults to 2m."
+The table is loaded under a temporary name and renamed once its counts agree with the manifest. It is a new history, \
+and is not replicated. The cluster may have any size. --timeout applies to each batch and defaults to 2m."
 )]
 pub(crate) struct Restore {
     #[command(flatten)]
@@ -176,7 +174,7 @@ pub(crate) struct Restore {
     /// Name of the new table, which must not exist
     #[arg(long, value_name = "NEW")]
     table: String,
-    /// The backup to restore [default: the newest finished one that is not partial]
+    /// The backup to restore [default: the newest that is not partial, if all are of one history and region]
     #[arg(long, value_name = "ID")]
     backup: Option<BackupId>,
     /// Choose among the backups of this region; required if the location has several
@@ -299,23 +297,24 @@ async fn create(create: Create, context: &Context) -> Result<()> {
     print_record(context.format, &fields)
 }
 
-fn state_name(state: &State) -> &'static str {
-    match state {
-        State::Complete => "complete",
-        State::Partial => "partial",
-        State::Running => "running",
-        State::Incomplete => "incomplete",
-        State::Damaged { .. } => "damaged",
-    }
-}
-
 async fn list(list: List, context: &Context) -> Result<()> {
     let (store, all) = list.location.list().await?;
     if all.is_empty() {
         eprintln!("found no backups in {}", store.url());
     }
     let columns = [
-        "backup", "table", "region", "state", "started", "kind", "chain", "cells", "bytes",
+        "backup",
+        "table",
+        "history",
+        "sequence",
+        "region",
+        "state",
+        "started",
+        "kind",
+        "chain",
+        "cells",
+        "table_cells",
+        "bytes",
     ];
     let mut printer = Printer::stdout(context.format, &columns)?;
     for backup in &all {
@@ -326,12 +325,15 @@ async fn list(list: List, context: &Context) -> Result<()> {
         printer.push(vec![
             backup.id.to_string().into(),
             backup.id.table().into(),
-            manifest.map(|manifest| manifest.source.region.as_str()).into(),
-            state_name(&backup.state).into(),
+            backup.history().into(),
+            backup.source.as_ref().map(|_| backup.sequence).into(),
+            backup.source.as_ref().map(|source| source.region.as_str()).into(),
+            backup.state.name().into(),
             started(&backup.id).into(),
             manifest.map(kind).into(),
             manifest.map(|manifest| manifest.chain.len() + 1).into(),
             manifest.map(|manifest| manifest.cells).into(),
+            manifest.map(Manifest::table_cells).into(),
             manifest.map(|manifest| manifest.bytes).into(),
         ])?;
     }
@@ -396,36 +398,47 @@ impl Prune {
     }
 }
 
+/// Whether this is the newest complete backup of a line that another line of its history and region has followed.
+fn precedes_rollback(all: &[Backup], backup: &Backup) -> bool {
+    let Some(manifest) = backup.manifest.as_ref().filter(|_| backup.state == State::Complete) else {
+        return false;
+    };
+    let (history, region, line) = manifest.lineage();
+    let later = all
+        .iter()
+        .filter(|other| other.state == State::Complete && other.sequence > backup.sequence);
+    let mut lineages = later.filter_map(|other| other.manifest.as_ref().map(Manifest::lineage));
+    lineages
+        .find(|next| (next.0, next.1) == (history, region))
+        .is_some_and(|next| next.2 != line)
+}
+
 async fn prune(prune: Prune, context: &Context) -> Result<()> {
     let ((store, all), retention) = (prune.location.list().await?, prune.retention());
     let plan = backups::plan_prune(&all, &retention)?;
     let mut removed = plan.remove.clone();
     if !prune.dry_run && !removed.is_empty() {
         let doomed = all.iter().filter(|backup| removed.contains(&backup.id));
-        let describe = |backup: &Backup| format!("removes {} ({})", backup.id, state_name(&backup.state));
+        let describe = |backup: &Backup| format!("removes {} ({})", backup.id, backup.state.name());
         let mut consequences: Vec<String> = doomed.map(describe).collect();
         for source in &plan.emptied {
             let (table, region) = (&source.table, &source.region);
             consequences.push(format!(
-                "leaves no complete backup of table {table} from region {region}"
+                "removes the last complete backup of a history of table {table} from region {region}, or the last one \
+                 from before a rollback"
             ));
         }
         confirm(&format!("pruning {}", store.url()), &consequences, prune.yes)?;
-        if !prune.no_verify {
-            let kept: Vec<&Backup> = all
-                .iter()
-                .filter(|backup| plan.relies_on.contains(&backup.id))
-                .collect();
-            let results = backups::verify(&store, &all, &kept, PARALLEL_DEFAULT, &show_progress("verified")).await?;
-            require_intact(&results).map_err(|failure| failure.context("nothing was removed"))?;
-        }
-        removed = backups::prune(&store, prune.location.source.as_deref(), &retention, &plan).await?;
+        let (table, progress) = (prune.location.source.as_deref(), show_progress("verified"));
+        removed = backups::prune(&store, table, &retention, &plan, &progress).await?;
     }
-    for running in all.iter().filter(|backup| backup.state == State::Running) {
-        eprintln!(
-            "note: {} and the backups that it builds on stay: it was active in the last 15 minutes, and may finish",
-            running.id
-        );
+    for backup in all.iter().filter(|backup| !removed.contains(&backup.id)) {
+        let id = &backup.id;
+        if backup.state == State::Running || backup.is_being_restored {
+            eprintln!("note: {id} and its chain stay: it was being taken or restored in the last 15 minutes");
+        } else if precedes_rollback(&all, backup) {
+            eprintln!("note: {id} stays: it is the last backup from before a rollback or a rebuild of its region");
+        }
     }
     let verb = if prune.dry_run { "would remove" } else { "removed" };
     eprintln!("{verb} {} of {} backups", removed.len(), all.len());
@@ -450,9 +463,16 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
         started(id)
     );
     warn_if_partial(manifest);
-    let is_skipped = |other: &&Backup| restore.backup.is_none() && other.id > *id && other.state != State::Complete;
-    for newer in all.iter().filter(is_skipped) {
-        eprintln!("note: the newer backup {} is {}", newer.id, state_name(&newer.state));
+    let of_history = |other: &&Backup| restore.backup.is_none() && other.history() == Some(&source.history);
+    for other in all.iter().filter(of_history) {
+        if other.sequence > manifest.sequence && other.state != State::Complete {
+            eprintln!("note: the newer backup {} is {}", other.id, other.state.name());
+        } else if precedes_rollback(&all, other) {
+            eprintln!(
+                "note: the older backup {} may have writes that a rollback or a rebuild has lost",
+                other.id
+            );
+        }
     }
     let options = RestoreOptions {
         table: restore.table.clone(),
@@ -461,7 +481,8 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
         parallel: restore.parallel.get(),
     };
     let progress = show_progress("restored");
-    let restored = backups::restore(&client, &store, manifest, &options, &progress, interrupted()?).await?;
+    let warn = |cause| eprintln!("warning: pause any prune of this location, which cannot see this restore: {cause}");
+    let restored = backups::restore(&client, &store, manifest, &options, &progress, warn, interrupted()?).await?;
     if restored.expired_cells > 0 && !restore.no_ttl {
         eprintln!(
             "warning: {} cells have expired since the backup and were left out; to get them, restore with --no-ttl",

@@ -13,7 +13,51 @@ use tidemark_proto::v1;
 
 /// Identifies the writes that an export has seen. Store the numbers as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExportMark(pub [u64; 3]);
+pub struct ExportMark(pub [u64; 6]);
+
+impl ExportMark {
+    /// True if this mark also holds for the pages of `previous`, provided that their `mark_range` is the same.
+    pub fn continues(&self, previous: &ExportMark) -> bool {
+        self.0[0] == previous.0[0]
+    }
+
+    fn from_wire(wire: v1::ExportMark) -> ExportMark {
+        let now = wire.now_micros.cast_unsigned();
+        ExportMark([
+            wire.export,
+            wire.index,
+            wire.generation,
+            now,
+            wire.local_hlc,
+            wire.settled_hlc,
+        ])
+    }
+
+    fn to_wire(self) -> v1::ExportMark {
+        let [export, index, generation, now, local_hlc, settled_hlc] = self.0;
+        v1::ExportMark {
+            export,
+            index,
+            generation,
+            now_micros: now.cast_signed(),
+            local_hlc,
+            settled_hlc,
+        }
+    }
+}
+
+/// How [`Table::export`] relates a page to earlier ones. The default reads all cells.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ExportOptions {
+    /// The mark that an earlier export got for all of the range. Only the changes since then are returned.
+    pub since: Option<ExportMark>,
+    /// Return all cells, and use `since` only for [`ExportPage::diverged`].
+    pub full: bool,
+    /// The previous page's mark, if its `mark_range` contains the start of the range.
+    pub previous: Option<ExportMark>,
+    /// The previous page's `inside`.
+    pub inside: Option<ExportPosition>,
+}
 
 /// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `HOLD_EXPIRED`.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +78,11 @@ pub struct ExportPage {
     pub replaced_ranges: Vec<RowRange>,
     /// The page has all cells of its rows whose XXH3-64 modulo 16,384 is listed here, ascending.
     pub replaced_buckets: Vec<u32>,
-    /// The `since` for the next export of `mark_range`, valid for this page and all that are read after it.
+    /// How many cells the rows have, including those that the page leaves out as unchanged.
+    pub visible_cells: u64,
+    /// The tablet cannot prove that it has the writes that `since` has seen, as after a rollback.
+    pub diverged: bool,
+    /// The `since` for the next export of the page's rows.
     pub mark: Option<ExportMark>,
     /// The rows of the tablet that was read.
     pub mark_range: RowRange,
@@ -45,24 +93,16 @@ pub struct ExportPage {
 impl Table {
     /// Reads the first page of `range`: all cells, or the changes since a mark. Use a handle that is pinned to the
     /// region in which `table` was read. Fails with `TABLE_NOT_FOUND` if the table has been dropped since.
-    pub async fn export(
-        &self,
-        table: &TableInfo,
-        range: &RowRange,
-        since: Option<ExportMark>,
-        inside: Option<ExportPosition>,
-    ) -> Result<ExportPage> {
+    pub async fn export(&self, table: &TableInfo, range: &RowRange, options: ExportOptions) -> Result<ExportPage> {
         let request = v1::ExportRequest {
             table: self.name.to_string(),
             table_id: table.id,
             revision: table.revision,
             range: Some(wire_range(range)),
-            since: since.map(|ExportMark([history, local_hlc, settled_hlc])| v1::ExportMark {
-                history,
-                local_hlc,
-                settled_hlc,
-            }),
-            inside: inside.map(|position| position.0),
+            since: options.since.map(ExportMark::to_wire),
+            full: options.full,
+            previous: options.previous.map(ExportMark::to_wire),
+            inside: options.inside.map(|position| position.0),
         };
         let options = &self.shared.options;
         let call = Call {
@@ -90,9 +130,9 @@ fn page(response: v1::ExportResponse) -> ExportPage {
         cells: response.cells,
         replaced_ranges: response.replaced_ranges.into_iter().map(range).collect(),
         replaced_buckets: response.replaced_buckets,
-        mark: response
-            .mark
-            .map(|mark| ExportMark([mark.history, mark.local_hlc, mark.settled_hlc])),
+        visible_cells: response.visible_cells,
+        diverged: response.diverged,
+        mark: response.mark.map(ExportMark::from_wire),
         mark_range: range(response.mark_range.unwrap_or_default()),
         inside: response.inside.map(ExportPosition),
     }

@@ -6,11 +6,11 @@ use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
-use tidemark_base::resume::{CellPosition, ResumeToken};
+use tidemark_base::resume::CellPosition;
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
-use tidemark_tablet::{ExportMark, ExportPage, ExportPosition, ExportRequest, Tablet};
+use tidemark_tablet::{ExportMark, ExportPage, ExportPosition, ExportRecord, ExportRequest, Tablet};
 
 /// Handles `Export`.
 pub async fn export(
@@ -28,7 +28,7 @@ pub async fn export(
         if table.id.0 == request.table_id {
             return Ok(table.clone());
         }
-        let message = format!("table {} was dropped and created again", table.name);
+        let message = format!("the name {} now belongs to another table", table.name);
         let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
         Err(error.action("start the backup again").into())
     };
@@ -57,12 +57,10 @@ async fn page(
         let read = ExportRequest {
             rows: rows.clone(),
             revision: request.revision,
-            identity: identity(context, request.table_id),
-            since: request.since.as_ref().map(|mark| ExportMark {
-                history: mark.history,
-                local_hlc: mark.local_hlc,
-                settled_hlc: mark.settled_hlc,
-            }),
+            export: context.rng_source.next_u64(),
+            since: request.since.as_ref().map(mark),
+            full: request.full,
+            previous: request.previous.as_ref().map(mark),
             inside: request.inside.as_ref().map(position),
         };
         let page = replica.export_page(read, permit).await?;
@@ -77,13 +75,17 @@ async fn page(
     Ok(response)
 }
 
-/// An unsafe recovery can lose writes without leaving a tombstone. It always removes nodes, so those count too.
-fn identity(context: &ServiceContext, table: u64) -> u64 {
-    let view = context.catalog.view();
-    let mut bytes = table.to_le_bytes().to_vec();
-    bytes.extend(view.cluster_id.iter().flat_map(|id| id.bytes()));
-    bytes.extend(view.removed.iter().flat_map(|node| node.0.to_le_bytes()));
-    ResumeToken::fingerprint(&bytes)
+fn mark(wire: &v1::ExportMark) -> ExportMark {
+    ExportMark {
+        record: ExportRecord {
+            export: wire.export,
+            index: wire.index,
+        },
+        generation: wire.generation,
+        now_micros: wire.now_micros,
+        local_hlc: wire.local_hlc,
+        settled_hlc: wire.settled_hlc,
+    }
 }
 
 fn position(wire: &v1::ExportPosition) -> ExportPosition {
@@ -123,8 +125,13 @@ fn wire_page(page: ExportPage, tablet: &RowRange) -> v1::ExportResponse {
         cells: page.cells,
         replaced_ranges: page.replaced_ranges.iter().map(wire_range).collect(),
         replaced_buckets: page.replaced_buckets.into_iter().map(u32::from).collect(),
+        visible_cells: page.visible_cells,
+        diverged: page.diverged,
         mark: page.mark.map(|mark| v1::ExportMark {
-            history: mark.history,
+            export: mark.record.export,
+            index: mark.record.index,
+            generation: mark.generation,
+            now_micros: mark.now_micros,
             local_hlc: mark.local_hlc,
             settled_hlc: mark.settled_hlc,
         }),

@@ -8,6 +8,7 @@
 //! 'b' …                batch tokens (batch_tokens.rs)
 //! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
 //! 'd'                  the quarantine key at which draining resumes
+//! 'e'                  the exports that have read the tablet (command/operation/record_export.rs)
 //! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64 | epoch u32
 //! 'l'                  rows that are counted by other tablets, after a split (inherit.rs)
 //! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64

@@ -3,7 +3,8 @@
 //! INV-83: applying a page to the rows as an earlier export saw them gives the rows as they are now.
 //!
 //! ```text
-//! the history differs from the mark's               all rows are replaced
+//! the tablet lacks the mark's record (INV-92)       all rows are replaced
+//! the generation differs, or the clock went back    all rows are replaced
 //! a delete since the mark may have touched the row  the row is replaced (sync/deletes.rs, which outlives tombstones)
 //! otherwise                                         only cells that were committed after the mark
 //! ```
@@ -11,7 +12,9 @@
 
 use super::Tablet;
 use crate::apply::state::for_each;
+use crate::command::operation::record_export::{self, ExportRecord, Exports, KEY_EXPORTS};
 use crate::error;
+use crate::propose::proposal::Proposal;
 use crate::read::spawn_scan;
 use crate::sync::deletes::Deletes;
 use crate::sync::state::{KEY_BACKDATED, KEY_PURGED, PREFIX_RECENT, load_recent};
@@ -22,7 +25,7 @@ use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::resume::CellPosition;
 use tidemark_base::{CellRef, CommitTs, Error, ErrorKind, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
 use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// A page ends with the row in which it reaches this size, or has visited this much storage.
 const PAGE_BYTES: usize = 2 << 20;
@@ -35,8 +38,12 @@ const HOLD_HLC: u64 = (10 * 60 * 1_000) << 16;
 /// Identifies the writes that an export has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportMark {
-    /// Changes with every event after which the two bounds prove nothing.
-    pub history: u64,
+    /// A tablet that has this record has everything that the export saw.
+    pub record: ExportRecord,
+    /// Changes with every event after which the two bounds prove nothing. 0 if they never did.
+    pub generation: u64,
+    /// The export lacks the cells that had expired at this time.
+    pub now_micros: i64,
     /// The export has seen this region's writes through this hlc.
     pub local_hlc: u64,
     /// The export has seen every region's writes through this hlc, of any epoch.
@@ -61,10 +68,14 @@ pub struct ExportRequest {
     pub rows: RowRange,
     /// The least schema revision to read with.
     pub revision: u64,
-    /// Identifies the table. It must change when the tablet may have lost committed writes.
-    pub identity: u64,
-    /// A mark of this tablet or an ancestor; `None` for all cells.
+    /// A random number, which becomes the ID of the export unless `previous` is continued.
+    pub export: u64,
+    /// The mark of an earlier export of these rows; `None` for all cells.
     pub since: Option<ExportMark>,
+    /// Return all cells, and use `since` only for [`ExportPage::diverged`].
+    pub full: bool,
+    /// The mark of the preceding page, if that was read from this tablet or an ancestor.
+    pub previous: Option<ExportMark>,
     /// Continues the first row of `rows`.
     pub inside: Option<ExportPosition>,
 }
@@ -84,7 +95,11 @@ pub struct ExportPage {
     pub replaced_ranges: Vec<RowRange>,
     /// The page has all cells of its rows whose XXH3-64 modulo 16,384 is listed here, ascending.
     pub replaced_buckets: Vec<u16>,
-    /// Covers the whole tablet, for this page and later ones. `None` if the next export must be a full one.
+    /// How many cells the rows have, including those that the page leaves out as unchanged.
+    pub visible_cells: u64,
+    /// The tablet lacks the record of `since`, so it may have lost writes that the earlier export saw.
+    pub diverged: bool,
+    /// Covers this page, and the preceding ones with the same export ID. `None` if it could not be recorded.
     pub mark: Option<ExportMark>,
     /// Set if more pages of the page's only row follow.
     pub inside: Option<ExportPosition>,
@@ -103,7 +118,7 @@ impl Tablet {
             None => request.rows.intersect(&self.descriptor().range),
         };
         let (start, cut) = (request.rows.start.clone(), request.inside.as_ref().map(|at| at.cut));
-        let tablet = self.clone();
+        let (tablet, previous) = (self.clone(), request.previous);
         let read = move |should_continue: CancelCheck<'_>| {
             let page = tablet.read_page(schema, &request, should_continue);
             page.map_err(|e| error::engine(tablet.descriptor(), e))
@@ -112,6 +127,10 @@ impl Tablet {
         let state = self.replication_state();
         if cut.is_some_and(|cut| state.purge_horizon.hlc > cut.hlc) {
             let message = "garbage collection has passed the point at which a large row is being read";
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::HoldExpired, message));
+        }
+        if cut.is_some() && previous.is_some() && page.mark.is_none() {
+            let message = "the tablet may have lost writes while a large row was being read";
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::HoldExpired, message));
         }
         if page.rows.is_empty() {
@@ -130,10 +149,21 @@ impl Tablet {
                 after: None,
             });
         }
+        if let Some(mark) = page.mark {
+            page.mark = self.record_export(mark).await;
+        }
         Ok(page)
     }
 
-    /// Blocks. The page has no rows if the first one is too large for it.
+    /// A failure only makes the next export larger, so it is no error: a tablet with a full disk can be backed up.
+    async fn record_export(&self, mut mark: ExportMark) -> Option<ExportMark> {
+        let command = record_export::encode(mark.record.export);
+        let proposed = self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder));
+        mark.record.index = Reader::new(&proposed.await.ok()?).u64().ok()?;
+        Some(mark)
+    }
+
+    /// Blocks. The page has no rows if the first one is too large for it. Its mark is not recorded yet.
     fn read_page(
         &self,
         schema: Arc<TableSchema>,
@@ -142,8 +172,16 @@ impl Tablet {
     ) -> std::result::Result<ExportPage, EngineError> {
         // The mark is taken before the snapshot and the deletes are read after it, so both err towards copying more.
         let engine = self.engine()?;
-        let mark = self.export_mark(&*engine, &schema, request.identity)?;
+        let exports = Exports::decode(&engine.state(KEY_EXPORTS)?.unwrap_or_default()).map_err(inconsistent)?;
+        let [since, previous] =
+            [request.since, request.previous].map(|mark| mark.filter(|mark| exports.contains(mark.record)));
         let inside = request.inside.as_ref();
+        let mark = match (previous, inside) {
+            // Older bounds hold for later pages too. Only they are older than the cut of a large row.
+            (Some(previous), _) => Some(previous),
+            (None, Some(_)) => None,
+            (None, None) => Some(self.export_mark(&*engine, &schema, request.export)?),
+        };
         let after = inside.and_then(|at| at.after.clone());
         let spec = ReadSpec {
             ranges: vec![request.rows.clone()],
@@ -152,7 +190,8 @@ impl Tablet {
         };
         let (cut, now_micros) = (inside.map_or(CommitTs::MAX, |at| at.cut), self.now_micros());
         let mut cursor = engine.read_as_of(&spec, cut, now_micros, should_continue)?;
-        let changes = Changes::load(&*engine, &schema, request)?;
+        let usable = since.filter(|since| !request.full && since.now_micros <= now_micros);
+        let changes = Changes::load(&*engine, &schema, usable)?;
         let mut page = ExportPage {
             schema,
             now_micros,
@@ -160,7 +199,12 @@ impl Tablet {
             cells: Bytes::new(),
             replaced_ranges: Vec::new(),
             replaced_buckets: Vec::new(),
-            mark,
+            visible_cells: 0,
+            diverged: since != request.since,
+            mark: mark.map(|mark| ExportMark {
+                now_micros: mark.now_micros.max(now_micros),
+                ..mark
+            }),
             inside: None,
         };
         match inside {
@@ -174,26 +218,29 @@ impl Tablet {
         &self,
         engine: &dyn Engine,
         schema: &TableSchema,
-        identity: u64,
-    ) -> std::result::Result<Option<ExportMark>, EngineError> {
-        let history = history(engine, schema, identity)?;
+        export: u64,
+    ) -> std::result::Result<ExportMark, EngineError> {
+        let generation = generation(engine, schema)?;
         let state = self.replication_state();
         let safe_point = state.gc_safe_point(schema, &self.descriptor().range);
         // A late write of an earlier epoch can evict a version and itself be hidden by a delete from before the mark.
         let may_evict_unseen = safe_point.epoch < schema.epoch && !engine.limits().is_empty();
-        let mark = ExportMark {
-            history,
+        let has_bounds = schema.sync.is_none() && !may_evict_unseen;
+        Ok(ExportMark {
+            record: ExportRecord { export, index: 0 },
+            generation: if has_bounds { generation } else { 0 },
+            now_micros: 0,
             local_hlc: state.hlc_max,
             settled_hlc: safe_point.hlc,
-        };
-        Ok((schema.sync.is_none() && !may_evict_unseen).then_some(mark))
+        })
     }
 }
 
-fn history(engine: &dyn Engine, schema: &TableSchema, identity: u64) -> std::result::Result<u64, EngineError> {
+/// Never 0.
+fn generation(engine: &dyn Engine, schema: &TableSchema) -> std::result::Result<u64, EngineError> {
     let mut bytes = schema.epoch.to_le_bytes().to_vec();
     bytes.extend_from_slice(&engine.state(KEY_BACKDATED)?.unwrap_or_default());
-    Ok(xxh3_64_with_seed(&bytes, identity))
+    Ok(xxh3_64(&bytes) | 1)
 }
 
 fn inconsistent(error: Malformed) -> EngineError {
@@ -213,10 +260,10 @@ impl Changes {
     fn load(
         engine: &dyn Engine,
         schema: &TableSchema,
-        request: &ExportRequest,
+        since: Option<ExportMark>,
     ) -> std::result::Result<Changes, EngineError> {
-        let history = history(engine, schema, request.identity)?;
-        let since = request.since.filter(|since| since.history == history);
+        let generation = generation(engine, schema)?;
+        let since = since.filter(|since| since.generation == generation);
         let mut deletes = Deletes::default();
         if let Some(since) = since {
             // In this order, because a freeze moves deletes from the first record to the second.
@@ -266,6 +313,7 @@ fn read_rows(
     page: &mut ExportPage,
 ) -> std::result::Result<(), EngineError> {
     let (mut cells, mut replaced, mut rows) = (CellsBuilder::new(), false, 0u64);
+    let mut row_cells = 0;
     while cursor.advance()? {
         let cell = cursor.cell();
         if cursor.is_row_start() {
@@ -274,7 +322,9 @@ fn read_rows(
                 break;
             }
             (replaced, rows) = (changes.replaces(cell.row), rows + 1);
+            row_cells = 0;
         }
+        (page.visible_cells, row_cells) = (page.visible_cells + 1, row_cells + 1);
         if !replaced && !changes.is_new(cell.commit_ts) {
             continue;
         }
@@ -286,6 +336,7 @@ fn read_rows(
                 }
             });
             keep_other_rows.map_err(inconsistent)?;
+            page.visible_cells -= row_cells;
             page.rows.end = Some(Bytes::copy_from_slice(cell.row));
             break;
         }
@@ -314,6 +365,7 @@ fn read_inside(
     let mut cells = CellsBuilder::new();
     while cursor.advance()? {
         let cell = cursor.cell();
+        page.visible_cells += 1;
         if replaced || changes.is_new(cell.commit_ts) {
             cells.push(packed(&cell));
         }

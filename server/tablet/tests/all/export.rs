@@ -1,9 +1,12 @@
 //! INV-83: the pages that backups are made of.
 
 use crate::support::*;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{BatchBuilder, Reason, RowRange, Scope, TimestampRange};
-use tidemark_tablet::{ExportPage, ExportRequest};
+use tidemark_tablet::{ExportMark, ExportPage, ExportRequest};
+
+static NEXT_EXPORT: AtomicU64 = AtomicU64::new(1);
 
 fn request(start: &'static str) -> ExportRequest {
     ExportRequest {
@@ -12,8 +15,10 @@ fn request(start: &'static str) -> ExportRequest {
             end: None,
         },
         revision: 1,
-        identity: 1,
+        export: NEXT_EXPORT.fetch_add(1, Ordering::Relaxed),
         since: None,
+        full: false,
+        previous: None,
         inside: None,
     }
 }
@@ -53,13 +58,76 @@ async fn a_page_has_the_new_cells_and_the_whole_rows_that_had_a_delete() {
     assert_eq!(cells(&changes), [(b'a', 1, b'2'), (b'b', 5, b'1')]);
     assert_eq!((changes.replaced_buckets.len(), changes.replaced_ranges.len()), (1, 0));
 
-    next.identity = 2;
+    assert_eq!((changes.visible_cells, changes.diverged), (4, false));
+
+    // The earlier export lacks the cells that its clock, which was ahead, took for expired.
+    next.since = full.mark.map(|mark| ExportMark {
+        now_micros: i64::MAX,
+        ..mark
+    });
     let other = tablet.export_page(next.clone(), ()).await.unwrap();
     assert_eq!((cells(&other).len(), other.replaced_ranges), (4, vec![RowRange::all()]));
     next.revision = 2;
     let early = tablet.export_page(next, ()).await;
     assert_eq!(early.unwrap_err().reason(), Reason::SchemaPending);
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tablet_accepts_a_mark_only_if_it_has_recorded_all_its_pages() {
+    // INV-92. The second cluster stands for the first after a rollback to between the two pages of an export.
+    let mut lost = Cluster::start_stable(1, schema(1, EAST, &[])).await;
+    let mut rolled_back = Cluster::start_stable(1, schema(1, EAST, &[])).await;
+    let (first, mut marks) = (request(""), Vec::new());
+    for cluster in [&lost, &rolled_back] {
+        write_with_retry(cluster, put("a", 1, "1")).await;
+        marks.push(
+            cluster
+                .leader()
+                .await
+                .export_page(first.clone(), ())
+                .await
+                .unwrap()
+                .mark,
+        );
+    }
+    for timestamp in 0..5 {
+        write_with_retry(&lost, put("b", timestamp, "1")).await;
+    }
+    let second = ExportRequest {
+        previous: marks[0],
+        ..request("b")
+    };
+    let mark = lost.leader().await.export_page(second, ()).await.unwrap().mark;
+    assert_eq!(mark.unwrap().record.export, first.export);
+
+    // Its log and its clock pass those of the mark.
+    for _ in 0..20 {
+        write_with_retry(&rolled_back, put("c", 1, "1")).await;
+    }
+    let tablet = rolled_back.leader().await;
+    let next = ExportRequest {
+        since: mark,
+        previous: mark,
+        ..request("")
+    };
+    let page = tablet.export_page(next.clone(), ()).await.unwrap();
+    assert_eq!((page.diverged, cells(&page).len()), (true, 2));
+    assert_eq!(
+        (page.replaced_ranges, page.mark.unwrap().record.export),
+        (vec![RowRange::all()], next.export)
+    );
+    for (full, count) in [(false, 1), (true, 2)] {
+        let next = ExportRequest {
+            since: marks[1],
+            full,
+            ..request("")
+        };
+        let page = tablet.export_page(next, ()).await.unwrap();
+        assert_eq!((page.diverged, cells(&page).len()), (false, count));
+    }
+    lost.stop().await;
+    rolled_back.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,13 +144,16 @@ async fn all_pages_of_a_large_row_show_one_moment() {
         (vec![(b'a', 1, b'1')], Some("b".into()))
     );
 
+    assert_eq!(first.visible_cells, 1);
+
     let (mut next, mut read) = (request("b"), Vec::new());
     loop {
         let page = tablet.export_page(next.clone(), ()).await.unwrap();
         assert_eq!(page.rows, RowRange::row(b"b"));
         read.extend(cells(&page));
         write_with_retry(&cluster, put("b", 0, "2")).await;
-        next.inside = page.inside;
+        assert_eq!(page.visible_cells, cells(&page).len() as u64);
+        (next.inside, next.previous) = (page.inside, page.mark);
         if next.inside.is_none() {
             assert_eq!(page.replaced_ranges, [RowRange::row(b"b")]);
             break;

@@ -295,7 +295,59 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
         location.create(&cli, "incremental").await?;
         ensure!(location.restore(&cli, "copy", &[]).await?["rows"] == 4);
         ensure!(cluster.clients[0].admin().get_table("copy").await?.peers.is_empty());
-        ensure_equal(&east, &cluster.clients[0].table("copy")).await
+        ensure_equal(&east, &cluster.clients[0].table("copy")).await?;
+
+        let rename = ["table", "rename", TABLE, "old"];
+        cli.rejected(&rename, 1, &["replication disable"]).await?;
+        cluster.clients[0]
+            .admin()
+            .disable_replication(TABLE, "west", false)
+            .await?;
+        cli.ok(&rename).await.map(drop)
+    })
+    .await;
+}
+
+/// INV-92, INV-93.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_rollback_nor_a_new_table_continues_or_displaces_a_chain() {
+    run_test(async {
+        let mut cluster = TestCluster::one(1, "").await?;
+        create_table(&cluster).await?;
+        let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
+        let (start, snapshot) = (now_micros() - HOUR, cluster.world.root().join("snapshot"));
+        write_samples(&table, start, 0..2).await?;
+        location.create(&cli, "full").await?;
+        cluster.world.regions[0].stop_all(TIMEOUT)?;
+        cluster.world.regions[0].node(1)?.back_up_to(&snapshot)?;
+        cluster.world.start_all().await?;
+        table.delete_range(RowRange::prefix(b"d05"), ..).await?;
+        location.create(&cli, "incremental").await?;
+
+        cluster.world.regions[0].stop_all(TIMEOUT)?;
+        cluster.world.regions[0].node(1)?.restore_from(&snapshot)?;
+        cluster.world.start_all().await?;
+        for second in 2..6 {
+            write_samples(&table, start, second..second + 1).await?;
+        }
+        let admin = cluster.clients[0].admin();
+        admin.split_table(TABLE, ["d200"]).await?;
+        location.create(&cli, "full").await?;
+        location.create(&cli, "incremental").await?;
+        location.restore(&cli, "copy", &[]).await?;
+        ensure_equal(&table, &cluster.clients[0].table("copy")).await?;
+
+        cli.ok(&["table", "rename", TABLE, "old"]).await?;
+        cli.ok(&["table", "rename", "copy", TABLE]).await?;
+        location.create(&cli, "full").await?;
+        let url = location.url();
+        let renamed = cli.ok(&["backup", "create", "old", "--to", &url]).await?;
+        ensure!(renamed.contains("incremental"), "{renamed}");
+        cli.ok(&["backup", "prune", "--from", &url, "--keep", "1", "--yes"])
+            .await?;
+        ensure!(location.states(&cli).await? == ["complete"; 6]);
+        let restore = ["backup", "restore", "--from", &url, "--source", TABLE, "--table", "new"];
+        cli.rejected(&restore, 1, &["several", "--backup ID"]).await.map(drop)
     })
     .await;
 }

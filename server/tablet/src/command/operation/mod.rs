@@ -17,6 +17,7 @@ pub(crate) mod hold;
 pub(crate) mod import;
 pub(crate) mod read_modify_write;
 pub(crate) mod record_copy;
+pub(crate) mod record_export;
 pub(crate) mod remote;
 pub(crate) mod seal;
 pub(crate) mod set_schema;
