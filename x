@@ -76,6 +76,8 @@ Test for longer
   nemesis --profile P [--minutes M] [--seed S] [--kills N] [--count N] [--json FILE] [--show-plan] [--without-root]
            inject faults into real servers and check the history; needs root unless --without-root is given
            P: kill, pause, partition, wan-cut, region-kill, power-loss, disk-full, fsync, clock, topology, mix
+  nemesis --profile operator [--seed S] [--count N] [--binaries DIR] [--show-plan]
+           run recovery commands and faults in random order, follow the errors' advice and audit; needs no root
   mutants [--mutant NAME] [--layer rules|groups|simulation|servers]... [--json FILE] [--list]
            enable one deliberate bug at a time, and fail unless the tests detect it
   fuzz [TARGET] [--seconds N]
@@ -573,6 +575,9 @@ run_soak() {
     fi
     say "nemesis: $third min with seed $seed"
     "$TARGET/debug/tidemark-nemesis" "${faults[@]}" --seed "$seed" --minutes "$third" || failed+=(nemesis)
+    say "nemesis: $third operator sequences from seed $seed"
+    seq "$seed" $((seed + third - 1)) | xargs -n 1 "$TARGET/debug/tidemark-nemesis" --profile operator --seed ||
+        failed+=(operator)
     ./x fuzz all --seconds $((third * 60 / ${#targets[@]} + 1)) || failed+=(fuzzing)
     ((${#failed[@]} == 0)) || die "soak failed: ${failed[*]}"
     say "soak passed"

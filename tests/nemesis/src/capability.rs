@@ -79,6 +79,9 @@ pub fn check_network() -> Result<()> {
 pub fn missing(options: &Options) -> Vec<Missing> {
     let mut missing = Vec::new();
     let profile = options.profile;
+    if profile == Profile::Operator {
+        return missing;
+    }
     let mix = profile == Profile::Mix;
     if !options.without_root {
         if !rustix::process::geteuid().is_root() {

@@ -13,6 +13,8 @@
 //!                         └─ report     results and the checkers' verdict
 //! capability, orphans, host: prerequisites, cleanup after killed runs, host commands
 //! ```
+//! The profile `operator` has a plan, a load and checks of its own, in [`incident`].
+//!
 //! The second binary, `tidemark-link` (`./x link`), injects no faults. It runs any `tidemark` command against two
 //! regions joined by a WAN link with a given round-trip time.
 //!
@@ -26,6 +28,7 @@ pub mod disk;
 pub mod expect;
 pub mod fault;
 pub mod host;
+pub mod incident;
 pub mod link_counts;
 pub mod load;
 pub mod monitor;

@@ -1,11 +1,14 @@
 //! `tidemark-nemesis`: checks prerequisites, runs the plan, prints the report and cleans up.
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
+use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
 use tidemark_nemesis::cluster::run_name;
-use tidemark_nemesis::options::Options;
+use tidemark_nemesis::incident::{self, Script};
+use tidemark_nemesis::options::{Options, Profile};
 use tidemark_nemesis::plan::Plan;
 use tidemark_nemesis::progress::Progress;
 use tidemark_nemesis::report::Report;
@@ -13,12 +16,24 @@ use tidemark_nemesis::{capability, network, orphans, run};
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let plan = Plan::of(&options);
-    if options.show_plan {
-        print!("{plan}");
-        return ExitCode::SUCCESS;
+    if let Some(conflict) = options.conflict() {
+        Options::command_for_update()
+            .error(ErrorKind::ArgumentConflict, conflict)
+            .exit();
     }
-    match execute(&options, &plan) {
+    let outcome = match options.profile {
+        Profile::Operator => {
+            let script = Script::of(options.seed, options.count);
+            execute(&options, &script, |dir| {
+                block_on(incident::run(&options, &script, dir, &Progress::new()))
+            })
+        }
+        _ => {
+            let plan = Plan::of(&options);
+            execute(&options, &plan, |dir| run_in_namespace(&options, &plan, dir))
+        }
+    };
+    match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -29,27 +44,31 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(options: &Options, plan: &Plan) -> Result<bool> {
+fn execute(options: &Options, plan: &dyn Display, run: impl FnOnce(&Path) -> Result<Report>) -> Result<bool> {
+    if options.show_plan {
+        print!("{plan}");
+        return Ok(true);
+    }
     if options.without_root {
         eprintln!(
             "without root: servers use loopback and plain directories, so there are no network, power-loss or \
              disk-full faults. Profiles: {}",
             capability::rootless().join(", ")
         );
-    } else {
+    } else if options.profile != Profile::Operator {
         orphans::remove();
     }
     capability::check(options)?;
     eprint!("{plan}");
     let prefix = format!("tidemark-nemesis-{}-", std::process::id());
     let dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
-    let outcome = run_in_namespace(options, plan, dir.path());
+    let outcome = run(dir.path());
     let good = outcome.as_ref().is_ok_and(|report| report.ok);
     if options.keep || !good {
         let kept = dir.keep();
         // The disks are unmounted by now. Their images hold the nodes' data.
         eprintln!(
-            "configurations, logs, data and history.jsonl are kept in {}",
+            "configurations, logs, data and the history are kept in {}",
             kept.display()
         );
     }
@@ -68,6 +87,10 @@ fn run_in_namespace(options: &Options, plan: &Plan, dir: &Path) -> Result<Report
     if let Some(namespace) = &namespace {
         network::enter(namespace)?;
     }
+    block_on(run::run(options, plan, network, dir, &progress))
+}
+
+fn block_on(run: impl Future<Output = Result<Report>>) -> Result<Report> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(4)
         .enable_all()
@@ -75,7 +98,7 @@ fn run_in_namespace(options: &Options, plan: &Plan, dir: &Path) -> Result<Report
         .context("cannot start the runtime")?;
     let outcome = runtime.block_on(async {
         tokio::select! {
-            outcome = run::run(options, plan, network, dir, &progress) => outcome,
+            outcome = run => outcome,
             _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         }
     });
@@ -89,11 +112,11 @@ fn publish(options: &Options, report: &Report) -> Result<()> {
         let json = serde_json::to_string_pretty(report)?;
         std::fs::write(path, json + "\n").with_context(|| format!("cannot write {}", path.display()))?;
     }
-    println!(
-        "\nTidemark nemesis {}: two regions, three servers each\n{}",
-        report.profile,
-        report.text()
-    );
+    let servers = match options.profile {
+        Profile::Operator => "one server per region",
+        _ => "two regions, three servers each",
+    };
+    println!("\nTidemark nemesis {}: {servers}\n{}", report.profile, report.text());
     println!("{}", report.last_line());
     Ok(())
 }

@@ -10,10 +10,12 @@ Examples:
   ./x nemesis --profile mix --minutes 30 --seed 7  all faults, for half an hour
   ./x nemesis --profile kill --kills 100           leader failover time: p50, p99
   ./x nemesis --profile power-loss --count 200     200 power losses
+  ./x nemesis --profile operator --seed 4          30 faults and recovery commands in random order
   ./x nemesis --profile partition --show-plan      print the plan without running it
 
 Needs root (namespaces, mounts) and the packages iproute2, iptables, xfsprogs, faketime, util-linux. With --without-root
-the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock, topology.";
+the servers listen on loopback and only these profiles work: kill, pause, region-kill, fsync, clock, topology.
+The operator profile always runs on loopback.";
 
 const EQUAL_WITHIN_S: u64 = 90;
 
@@ -42,10 +44,14 @@ pub struct Options {
     #[arg(conflicts_with_all = ["kills", "minutes"])]
     pub count: Option<u32>,
 
-    /// Seconds that the regions may take to converge after the load stops.
+    /// Seconds that the regions may take to converge after the load stops, or to recover in the operator profile.
     #[arg(long, value_name = "N", default_value_t = EQUAL_WITHIN_S)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3_600))]
     pub equal_within: u64,
+
+    /// Test the tidemarkd and tidemark in this directory. Only for the operator profile.
+    #[arg(long, value_name = "DIR")]
+    pub binaries: Option<PathBuf>,
 
     /// Write the report to this file as JSON.
     #[arg(long, value_name = "FILE")]
@@ -89,10 +95,12 @@ pub enum Profile {
     Topology,
     /// All of the above.
     Mix,
+    /// Failovers, resyncs, schema changes and backups between outages, wipes and disk rollbacks.
+    Operator,
 }
 
 impl Profile {
-    /// Every profile except [`Profile::Mix`].
+    /// The profiles that [`Profile::Mix`] combines.
     pub const SINGLE: [Profile; 10] = [
         Profile::Kill,
         Profile::Pause,
@@ -120,6 +128,7 @@ impl Profile {
             Profile::Clock => "clock",
             Profile::Topology => "topology",
             Profile::Mix => "mix",
+            Profile::Operator => "operator",
         }
     }
 
@@ -131,13 +140,25 @@ impl Profile {
             | Profile::RegionKill
             | Profile::Fsync
             | Profile::Clock
-            | Profile::Topology => false,
+            | Profile::Topology
+            | Profile::Operator => false,
             Profile::Partition | Profile::WanCut | Profile::PowerLoss | Profile::DiskFull | Profile::Mix => true,
         }
     }
 }
 
 impl Options {
+    /// Why the options do not fit the profile, if they do not.
+    pub fn conflict(&self) -> Option<&'static str> {
+        match self.profile {
+            Profile::Operator if self.minutes.is_some() || self.kills.is_some() => {
+                Some("the operator profile takes --count, not --minutes or --kills")
+            }
+            Profile::Operator => None,
+            _ => self.binaries.as_ref().map(|_| "--binaries needs --profile operator"),
+        }
+    }
+
     /// How long the regions may take to converge.
     pub fn equal_within(&self) -> Duration {
         Duration::from_secs(self.equal_within)
@@ -157,6 +178,9 @@ impl Options {
         }
         if self.equal_within != EQUAL_WITHIN_S {
             command += &format!(" --equal-within {}", self.equal_within);
+        }
+        if let Some(binaries) = &self.binaries {
+            command += &format!(" --binaries {}", binaries.display());
         }
         if self.without_root {
             command += " --without-root";

@@ -358,6 +358,7 @@ impl Generator {
             ],
             Profile::Clock => self.clocks(leader, other_leader),
             Profile::Topology => self.topology_changes(leader, other_leader, follower),
+            Profile::Operator => unreachable!("the operator profile has a script instead of a plan"),
             Profile::Mix => Profile::SINGLE.into_iter().flat_map(|p| self.faults(p)).collect(),
         }
     }

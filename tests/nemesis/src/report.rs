@@ -126,15 +126,16 @@ impl Report {
                 g.p50_ms, g.p99_ms, g.max_ms, g.count
             );
         }
-        let _ = writeln!(
-            out,
-            "  {} operations, {} succeeded; {} leader changes; converged {} after the load",
-            self.operations,
-            self.succeeded,
-            self.leader_changes,
-            self.converged_ms
-                .map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms"))
-        );
+        let _ = write!(out, "  {} operations, {} succeeded", self.operations, self.succeeded);
+        // The operator profile has no history, and reports each of its recoveries as a step.
+        if self.verdict.is_some() {
+            let converged = self
+                .converged_ms
+                .map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms"));
+            let changes = self.leader_changes;
+            let _ = write!(out, "; {changes} leader changes; converged {converged} after the load");
+        }
+        out.push('\n');
         for (kind, count) in &self.rejections {
             let _ = writeln!(out, "  {count:>9} {kind}");
         }

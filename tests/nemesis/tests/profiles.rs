@@ -99,6 +99,12 @@ fn topology() -> Result<()> {
     run_profile("topology")
 }
 
+/// A failover during a cut, with late writes, and the failback.
+#[test]
+fn operator() -> Result<()> {
+    run_nemesis(&["--profile", "operator", "--seed", "1", "--count", "8"])
+}
+
 /// Regression test: while the allocator replaced the C library's, a preloaded library that looks up missing symbols, as
 /// libfaketime does, crashed the server at startup.
 #[test]

@@ -16,7 +16,7 @@
 mod conflicts;
 mod devices;
 mod failover;
-mod pacer;
+pub(crate) mod pacer;
 mod probes;
 mod registers;
 mod schema_changes;
