@@ -87,6 +87,7 @@ mod tests {
             owner: owner.into(),
             epoch: 1,
             switching_to: None,
+            failback: None,
         };
         let mut link = LinkStatus {
             peer: "east".into(),

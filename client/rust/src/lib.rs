@@ -104,7 +104,9 @@ pub use admin::{
     QuarantineEntry, RecoveredTablet, Recovery, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport,
     StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
 };
-pub use admin::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus};
+pub use admin::{
+    Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,
+};
 pub use admin::{Finding, Health};
 pub use admin::{LateChange, LatePage, LateTotals, LateWrite};
 pub use client::Client;

@@ -220,6 +220,7 @@ pub enum LinkChange {
 /// A command to the catalog's state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "commands are rare, and few exist at a time")]
 pub enum Command {
     /// Bootstraps the cluster. It is the first command, issued by the leader and by every seed at start. Its envelope
     /// carries the issuing node's region and seeds. Later bootstraps of the same cluster have no effect and return the

@@ -16,8 +16,8 @@
 //! | `command` | commands and their results |
 //! | `access` | grants, tokens and revoked certificates, and their exchange with peers |
 //! | `families` | the merge of two regions' families |
-//! | `ownership` | the region that owns a table, and its epochs |
 //! | `copy` | what this region's copy of a table lacks, and its state |
+//! | `ownership`, `failback` | the region that owns a table, its epochs, and what a failover has left to undo |
 //! | `state`, `operation/*` | the replicated state, and one file per command |
 //! | `placement` | replica and leader placement for a new table |
 //! | `machine`, `store` | the Raft state machine and its state file |
@@ -37,6 +37,7 @@ mod copy;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod executor;
+mod failback;
 mod families;
 mod forward;
 mod leader_cache;
@@ -60,6 +61,7 @@ pub use command::{
     Command, CommandOutput, FamilyChange, FamilySpec, LinkChange, MergeMode, NewTable, RequestId, RoundStep,
 };
 pub use copy::{Gap, Membership};
+pub use failback::Failback;
 pub use families::{MaxRpo, MaxRpoChange, Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;

@@ -181,6 +181,7 @@ fn ownership_command() -> impl Strategy<Value = Command> {
     let change = prop_oneof![
         Just(OwnershipChange::Failover { epoch }),
         Just(OwnershipChange::SetMode { epoch, mode }),
+        any::<bool>().prop_map(move |drill| OwnershipChange::SetFailback { epoch, drill }),
         (1u64..6).prop_map(|revision| OwnershipChange::AbortSwitchover { revision }),
     ];
     ((1u64..3).prop_map(TableId), change).prop_map(|(table, change)| Command::ChangeOwnership { table, change })

@@ -2,6 +2,7 @@
 //!
 //! The serde attributes define the stored format; see the `codec` module before changing a name.
 
+use crate::failback::Failback;
 use crate::families::is_default;
 use crate::serde_adapter;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use tidemark_base::names::check_name;
 use tidemark_base::schema::next_epoch;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result, Writer};
 
-/// A table's owner as this region knows it. The first five fields travel between regions; the others are local.
+/// A table's owner as this region knows it. The first six fields travel between regions; the others are local.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     /// Which writes are restricted to the owner.
@@ -25,6 +26,9 @@ pub struct Ownership {
     pub epoch: u32,
     /// The epoch of new commit timestamps: the latest in which the table was active-passive, or 0.
     pub commit_epoch: u32,
+    /// What a failover or a drill has left to undo.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failback: Failback,
     /// See [`Writer::late_below`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub late_below: u32,
@@ -98,6 +102,13 @@ pub enum OwnershipChange {
         #[serde(with = "serde_adapter")]
         mode: ReplicationMode,
     },
+    /// Records that a drill is about to move the table, or ends its pending failback. The owner must be this region.
+    SetFailback {
+        /// The expected [`Ownership::epoch`].
+        epoch: u32,
+        /// True to record a drill.
+        drill: bool,
+    },
     /// Makes this region the owner without the owner's consent (R21). A throttling max-rpo only alerts afterwards.
     Failover {
         /// The expected [`Ownership::epoch`].
@@ -119,6 +130,7 @@ impl Ownership {
             owner_name: self.owner_name.clone(),
             epoch: self.epoch,
             commit_epoch: self.commit_epoch,
+            failback: self.failback.clone(),
             ..Ownership::default()
         }
     }
@@ -126,6 +138,9 @@ impl Ownership {
     /// Validates a value that came from another region.
     pub fn check(&self) -> Result<()> {
         check_name("region", &self.owner_name)?;
+        if self.failback.is_pending() {
+            check_name("region", &self.failback.to)?;
+        }
         let is_consistent = match self.mode {
             ReplicationMode::ActiveActive => self.commit_epoch <= self.epoch,
             ReplicationMode::ActivePassive => self.commit_epoch == self.epoch,
@@ -167,6 +182,7 @@ impl Ownership {
             }
         }
         merged.commit_epoch = self.commit_epoch.max(theirs.commit_epoch);
+        merged.failback = (&self.failback).max(&theirs.failback).clone();
         merged
     }
 

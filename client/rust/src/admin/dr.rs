@@ -26,6 +26,19 @@ pub struct Ownership {
     pub epoch: u32,
     /// The target of a switchover that is draining. Only the owner reports it.
     pub switching_to: Option<String>,
+    /// What a failover or a drill has left to undo.
+    pub failback: Option<Failback>,
+}
+
+/// What it takes to bring a table back to normal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failback {
+    /// The region that the table returns to. It may be the owner already.
+    pub to: String,
+    /// A drill moves the table, and no failover has followed.
+    pub drill: bool,
+    /// The `max-rpo` that a failover changed from throttle to alert, unless it has been set since.
+    pub throttle: Option<Duration>,
 }
 
 impl Ownership {
@@ -198,6 +211,27 @@ impl Admin {
         Ok(required(response.ownership)?.into())
     }
 
+    /// Records that a drill is about to move the table, so that [`Ownership::failback`] names its present owner.
+    ///
+    /// # Errors
+    /// [`Reason::OwnershipChanged`] unless this handle's region owns the table in `epoch`.
+    pub async fn begin_drill(&self, table: &str, epoch: u32) -> Result<()> {
+        self.set_failback(table, epoch, true).await
+    }
+
+    /// Removes [`Ownership::failback`] without moving the table. Fails like [`Admin::begin_drill`].
+    pub async fn end_failback(&self, table: &str, epoch: u32) -> Result<()> {
+        self.set_failback(table, epoch, false).await
+    }
+
+    async fn set_failback(&self, table: &str, epoch: u32, drill: bool) -> Result<()> {
+        let table = table.to_owned();
+        let request = v1::SetFailbackRequest { table, epoch, drill };
+        let set = |t: Target, r| async move { Ok(t.dr().set_failback(t.request(r)).await?.into_inner()) };
+        self.pinned().execute(Idempotency::Idempotent, request, set).await?;
+        Ok(())
+    }
+
     /// Reports whether a failover of these tables is safe now. No names select all replicated tables. It asks the other
     /// regions, which takes a few seconds if one of them does not respond.
     pub async fn dr_status(&self, tables: &[&str]) -> Result<DrStatus> {
@@ -247,6 +281,11 @@ impl From<v1::Ownership> for Ownership {
             owner: ownership.owner,
             epoch: ownership.epoch,
             switching_to: Some(ownership.switching_to).filter(|to| !to.is_empty()),
+            failback: ownership.failback.map(|failback| Failback {
+                to: failback.to,
+                drill: failback.drill,
+                throttle: (failback.throttle_ms > 0).then(|| Duration::from_millis(failback.throttle_ms)),
+            }),
         }
     }
 }

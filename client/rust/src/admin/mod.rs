@@ -29,7 +29,9 @@ pub use access::{
     AccessList, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege, RevokedCertificate, TokenInfo,
     WhoAmI,
 };
-pub use dr::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus};
+pub use dr::{
+    Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,
+};
 pub use health::{Finding, Health};
 pub use late::{LateChange, LatePage, LateTotals, LateWrite};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};

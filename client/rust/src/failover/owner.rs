@@ -115,6 +115,7 @@ mod tests {
             owner: owner.to_owned(),
             epoch: number << 16,
             switching_to: None,
+            failback: None,
         })
     }
 

@@ -28,6 +28,9 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     }
     let table = table_mut(state, request.name)?;
     let changed = altered(TableFamilies::of(table), request)?.store(table);
+    if request.max_rpo != MaxRpoChange::default() {
+        crate::failback::forget_throttle(table);
+    }
     let output = CommandOutput::Table(table.id);
     Ok(Outcome { changed, output })
 }

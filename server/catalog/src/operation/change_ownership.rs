@@ -20,6 +20,7 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, change: &OwnershipCha
         None if matches!(change, OwnershipChange::Merge(_)) => return Ok(Outcome::unchanged(CommandOutput::Done)),
         None => return Err(conflict(table, "the table has no owner")),
     };
+    let next = crate::failback::record(table, change, next);
     if let (OwnershipChange::Failover { .. }, Some(limit)) = (change, &mut table.max_rpo)
         && limit.throttle
     {
@@ -92,6 +93,7 @@ fn changed(
             None => Ok(ours.clone()),
             Some(_) => Ok(with_switchover(None)),
         },
+        OwnershipChange::SetFailback { epoch, .. } => expect(*epoch, true).map(|()| ours.clone()),
         OwnershipChange::SetMode { epoch, mode } => {
             expect(*epoch, true)?;
             match &ours.switchover {

@@ -62,7 +62,7 @@ impl Replicator {
         if is_needed && record.max_rpo.is_some_and(|limit| limit.throttle) {
             notes.push(format!(
                 "max-rpo changes from throttle to alert, or the lag of the lost region would stop all writes; to \
-                 change it back later: tidemark table alter {table} --max-rpo DURATION --on-max-rpo throttle"
+                 change it back later: tidemark dr failback {table}"
             ));
         }
         if is_needed && !dry_run {
@@ -97,6 +97,16 @@ impl Replicator {
     pub async fn switchover(&self, table: &str, to: &str, drain_timeout: Duration) -> Result<SwitchoverOutcome> {
         self.check_home()?;
         self.inner.owners.switchover(table, to, drain_timeout).await
+    }
+
+    /// Records that a drill is about to move the table, or else ends its pending failback (ADR 64).
+    ///
+    /// Errors: OWNERSHIP_CHANGED (unless this region owns the table in `epoch`), NOT_REPLICATED.
+    pub async fn set_failback(&self, table: &str, epoch: u32, drill: bool) -> Result<()> {
+        self.check_home()?;
+        let id = owned(&self.inner.catalog.view(), table)?.0.id;
+        let change = OwnershipChange::SetFailback { epoch, drill };
+        self.inner.owners.change(id, change).await
     }
 
     /// Changes the table's mode and keeps its owner. Returns once all its regions enforce the mode. Safe to retry.

@@ -128,6 +128,7 @@ inspect! { m;
     v1::SwitchoverRequest => table(&m.table).action(json!({"to": m.to, "drain_timeout_ms": m.drain_timeout_ms})),
     v1::FailoverRequest => table(&m.table).action(json!({"dry_run": m.dry_run, "force": m.force})),
     v1::SetModeRequest => table(&m.table).action(json!({"mode": m.mode().as_str_name()})),
+    v1::SetFailbackRequest => table(&m.table).action(json!({"epoch": m.epoch, "drill": m.drill})),
     v1::ListLateWritesRequest => table(&m.table),
     v1::ClearLateWritesRequest => table(&m.table).action(json!({ "writes": m.expected })),
     // The handler checks each of its tables.

@@ -101,7 +101,7 @@ rules! {
         DiscardQuarantine | ClearSalvage => TABLE_ADMIN,
     }
     "tidemark.v1" DisasterRecovery {
-        Switchover | Failover | SetMode | ClearLateWrites => TABLE_ADMIN,
+        Switchover | Failover | SetMode | SetFailback | ClearLateWrites => TABLE_ADMIN,
         ListLateWrites => on_table(&[READ]),
         DrStatus => inspected(Need::AnyGrant, &[Need::Describe]),
     }

@@ -100,6 +100,18 @@ impl DisasterRecovery for DrService {
         .await
     }
 
+    async fn set_failback(&self, request: Request<v1::SetFailbackRequest>) -> RpcResult<v1::SetFailbackResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |_| async move {
+            self.context.refresh_catalog(0).await?;
+            let v1::SetFailbackRequest { table, epoch, drill } = message;
+            self.context.replicator.set_failback(&table, epoch, drill).await?;
+            Ok(v1::SetFailbackResponse {})
+        };
+        let name = "DisasterRecovery.SetFailback";
+        handle(&self.context, name, &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn dr_status(&self, request: Request<v1::DrStatusRequest>) -> RpcResult<v1::DrStatusResponse> {
         let (metadata, authorization, message) = authorize_later(request);
         let denied = |error: Error| to_status(&error, None);

@@ -29,6 +29,11 @@ pub(crate) fn ownership(ownership: &Ownership) -> v1::Ownership {
         owner: ownership.owner_name.clone(),
         epoch: ownership.epoch,
         switching_to: switchover.map(|switchover| switchover.to.clone()).unwrap_or_default(),
+        failback: ownership.failback.is_pending().then(|| v1::Failback {
+            to: ownership.failback.to.clone(),
+            drill: ownership.failback.drill,
+            throttle_ms: ownership.failback.throttle_ms,
+        }),
     }
 }
 

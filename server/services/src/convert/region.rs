@@ -79,6 +79,10 @@ fn wire_owner(ownership: Ownership) -> wire::TableOwner {
         name: ownership.owner_name,
         epoch: ownership.epoch,
         commit_epoch: ownership.commit_epoch,
+        failback_version: ownership.failback.version,
+        failback_to: ownership.failback.to,
+        failback_drill: ownership.failback.drill,
+        failback_throttle_ms: ownership.failback.throttle_ms,
     }
 }
 
@@ -92,6 +96,12 @@ fn owner(owner: wire::TableOwner) -> Result<Ownership> {
         owner_name: owner.name,
         epoch: owner.epoch,
         commit_epoch: owner.commit_epoch,
+        failback: tidemark_catalog::Failback {
+            version: owner.failback_version,
+            to: owner.failback_to,
+            drill: owner.failback_drill,
+            throttle_ms: owner.failback_throttle_ms,
+        },
         ..Ownership::default()
     };
     ownership.check().map(|()| ownership)

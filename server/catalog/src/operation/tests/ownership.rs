@@ -200,3 +200,92 @@ fn a_failover_stops_throttling() {
     assert!(fixture.allows(WriteKind::Plain) && fixture.table("t").max_rpo_stamp > stamp);
     assert_eq!(fixture.table("t").max_rpo, limit(false));
 }
+
+impl Fixture {
+    /// A table with a complete copy and a throttling max-rpo of one second.
+    fn throttled(owner: (RegionId, &str)) -> Fixture {
+        let mut fixture = Fixture::copying(first(ActivePassive, owner));
+        fixture.advance(1, [RoundStep::Copied, RoundStep::Done]);
+        fixture.set_throttle(true);
+        fixture
+    }
+
+    fn set_throttle(&mut self, throttle: bool) {
+        let alter = Command::AlterTable {
+            request_id: RequestId((self.serial + 1).to_be_bytes()),
+            name: "t".into(),
+            add: Vec::new(),
+            set: Vec::new(),
+            drop: Vec::new(),
+            max_future_micros: None,
+            max_rpo: crate::MaxRpoChange {
+                ms: Some(1_000),
+                throttle: Some(throttle),
+            },
+        };
+        self.run(alter).unwrap();
+    }
+
+    fn fail_over(&mut self) {
+        let epoch = self.ownership().epoch;
+        self.run(change(OwnershipChange::Failover { epoch })).unwrap();
+    }
+
+    fn switch_to_west(&mut self) {
+        let revision = self.fence();
+        self.run(change(OwnershipChange::CommitSwitchover { revision }))
+            .unwrap();
+    }
+
+    fn pending(&self) -> Option<(String, u64)> {
+        let failback = self.ownership().failback;
+        failback.is_pending().then_some((failback.to, failback.throttle_ms))
+    }
+}
+
+#[test]
+fn a_failover_is_recorded_until_the_table_has_returned_and_its_max_rpo_is_set() {
+    let mut fixture = Fixture::throttled(WEST);
+    fixture.fail_over();
+    let recorded = fixture.ownership().shared();
+    fixture.fail_over();
+    assert_eq!(fixture.pending(), Some(("west".into(), 1_000)));
+    fixture.set_throttle(false);
+    assert_eq!(fixture.pending(), Some(("west".into(), 0)), "the operator has chosen");
+    fixture.switch_to_west();
+    fixture.run(change(OwnershipChange::Merge(recorded))).unwrap();
+    assert_eq!(fixture.pending(), None);
+
+    let mut fixture = Fixture::throttled(WEST);
+    fixture.fail_over();
+    fixture.switch_to_west();
+    assert_eq!(fixture.pending(), Some(("west".into(), 1_000)));
+}
+
+#[test]
+fn a_failover_back_does_not_make_the_table_belong_to_the_other_region() {
+    let mut fixture = Fixture::throttled(EAST);
+    let mut theirs = fixture.ownership().next(WEST.0, ActivePassive, WEST, true).unwrap();
+    (theirs.failback.version, theirs.failback.to) = (1, "east".into());
+    fixture.run(change(OwnershipChange::Merge(theirs.shared()))).unwrap();
+    let end = |epoch| change(OwnershipChange::SetFailback { epoch, drill: false });
+    fixture.rejected(end(theirs.epoch), Reason::OwnershipChanged);
+    fixture.fail_over();
+    assert_eq!(fixture.pending(), Some(("east".into(), 1_000)));
+    fixture.rejected(end(theirs.epoch), Reason::OwnershipChanged);
+    fixture.run(end(fixture.ownership().epoch)).unwrap();
+    assert_eq!(fixture.pending(), None);
+}
+
+#[test]
+fn only_the_switchover_of_a_drill_is_recorded() {
+    for drill in [false, true] {
+        let mut fixture = Fixture::throttled(EAST);
+        let epoch = fixture.ownership().epoch;
+        fixture
+            .run(change(OwnershipChange::SetFailback { epoch, drill }))
+            .unwrap();
+        fixture.switch_to_west();
+        assert_eq!(fixture.pending(), drill.then(|| ("east".into(), 0)));
+    }
+}

@@ -83,7 +83,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ("Replication", "ListQuarantine ReadSalvage", READERS),
     (
         "DisasterRecovery",
-        "Switchover Failover SetMode ClearLateWrites",
+        "Switchover Failover SetMode SetFailback ClearLateWrites",
         TABLE_ADMINS,
     ),
     ("DisasterRecovery", "ListLateWrites", READERS),
