@@ -2,12 +2,14 @@
 
 use crate::connection::{Connection, Settings};
 use crate::failure::{Failure, Result};
-use crate::output::OutputFormat;
+use crate::output::{OutputFormat, say};
 use crate::syntax::time::duration_arg;
 use clap::Args;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ClientError, ClientOptionsBuilder, Peer, Reason, RetryPolicy, Table};
+use tidemark_client::{
+    Admin, Client, ClientError, ClientOptionsBuilder, Peer, Reason, RegionEndpoints, RetryPolicy, Table,
+};
 
 /// The default for `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,12 +64,28 @@ impl Context {
 
     /// Connects with `timeout` as the retry deadline.
     pub(crate) async fn client_with_timeout(&self, timeout: Duration) -> Result<Client> {
-        self.connect(timeout, 1).await
+        self.connect(timeout, 1, self.regions()?).await
     }
 
     /// Connects with `connections` connections per node.
     pub(crate) async fn client_with_connections(&self, connections: usize) -> Result<Client> {
-        self.connect(self.timeout_or(TIMEOUT), connections).await
+        self.connect(self.timeout_or(TIMEOUT), connections, self.regions()?)
+            .await
+    }
+
+    /// The configured regions, in order of preference.
+    pub(crate) fn regions(&self) -> Result<Vec<RegionEndpoints>> {
+        Ok(self.connection()?.settings.regions())
+    }
+
+    /// Connects to one of [`Context::regions`] alone.
+    pub(crate) async fn client_of_region(&self, timeout: Duration, region: RegionEndpoints) -> Result<Client> {
+        self.connect(timeout, 1, vec![region]).await
+    }
+
+    /// Connects to a peer region alone, at its registered addresses.
+    pub(crate) async fn client_of_peer(&self, timeout: Duration, peer: &Peer) -> Result<Client> {
+        Ok(Client::connect(with_timeout(self.peer_options(peer)?, timeout).build()?).await?)
     }
 
     /// The certificate with which commands authenticate, if there is one and it is readable.
@@ -88,19 +106,11 @@ impl Context {
         Ok(self.connection.get_or_init(|| connection))
     }
 
-    async fn connect(&self, timeout: Duration, connections: usize) -> Result<Client> {
+    async fn connect(&self, timeout: Duration, connections: usize, regions: Vec<RegionEndpoints>) -> Result<Client> {
         let started = Instant::now();
-        let min = Duration::from_millis(10);
         let connection = self.connection()?;
-        let mut options = (connection.settings.options())
-            .request_timeout(timeout.clamp(min, Duration::from_secs(30)))
-            .startup_timeout(timeout.clamp(min, STARTUP_TIMEOUT))
-            .connections_per_node(connections)
-            .retry(RetryPolicy {
-                deadline: timeout.max(min),
-                ..RetryPolicy::default()
-            });
-        for region in connection.settings.regions() {
+        let mut options = with_timeout(connection.settings.options(), timeout).connections_per_node(connections);
+        for region in regions {
             options = options.endpoints(region);
         }
         let client = Client::connect(options.build()?).await;
@@ -186,9 +196,21 @@ impl Context {
     /// Prints to stderr if `--verbose` is set.
     pub(crate) fn verbose(&self, text: &str) {
         if self.global.verbose {
-            eprintln!("{text}");
+            say(text);
         }
     }
+}
+
+/// Makes `timeout` the retry deadline.
+fn with_timeout(options: ClientOptionsBuilder, timeout: Duration) -> ClientOptionsBuilder {
+    let min = Duration::from_millis(10);
+    options
+        .request_timeout(timeout.clamp(min, Duration::from_secs(30)))
+        .startup_timeout(timeout.clamp(min, STARTUP_TIMEOUT))
+        .retry(RetryPolicy {
+            deadline: timeout.max(min),
+            ..RetryPolicy::default()
+        })
 }
 
 /// Adds what the settings have to do with a failure to connect.

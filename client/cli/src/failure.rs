@@ -1,5 +1,6 @@
 //! Command errors: their exit codes and their `error:` / `where:` / `hint:` report on stderr.
 
+use crate::output::say;
 use std::process::ExitCode;
 use std::{fmt, io};
 use tidemark_client::{ClientError, ErrorKind, Reason};
@@ -88,6 +89,11 @@ impl Failure {
         self.code == ExitStatus::Usage
     }
 
+    /// Whether the same request may succeed later.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.code, ExitStatus::Unavailable | ExitStatus::UnknownOutcome)
+    }
+
     /// Marks the command as partially successful.
     pub(crate) fn partial(mut self) -> Failure {
         self.code = ExitStatus::Partial;
@@ -105,12 +111,12 @@ impl Failure {
         if self.quiet {
             return ExitCode::SUCCESS;
         }
-        eprintln!("error: {}", self.message);
+        say(format_args!("error: {}", self.message));
         if !self.location.is_empty() {
-            eprintln!("where: {}", self.location);
+            say(format_args!("where: {}", self.location));
         }
         if !self.hint.is_empty() {
-            eprintln!("next:  {}", self.hint);
+            say(format_args!("next:  {}", self.hint));
         }
         ExitCode::from(self.code as u8)
     }

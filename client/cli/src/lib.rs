@@ -7,6 +7,7 @@
 //! | `confirm` | Asking before a command destroys something |
 //! | `context` | Global flags, and connecting the client |
 //! | `connection`, `profiles` | Addresses and credentials from flags, the environment and the profiles file |
+//! | `live_region` | Choosing a region for the commands that must work while one is lost |
 //! | `syntax` | Parsing and formatting of bytes, times, families, selections and split points |
 //! | `output` | Table, JSON and CSV output |
 //! | `listing` | Streaming cells to the output of `get`, `scan` and `export` |
@@ -27,6 +28,7 @@ mod connection;
 mod context;
 mod failure;
 mod listing;
+mod live_region;
 mod output;
 mod peer_wait;
 mod profiles;

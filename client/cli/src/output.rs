@@ -140,6 +140,12 @@ impl<W: Write> Printer<W> {
     }
 }
 
+/// Prints a line to stderr. Unlike `eprintln!` it does not panic if the terminal or the pipe is gone, so that the
+/// command can finish its work.
+pub(crate) fn say(line: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
 /// A typed value as an output field. JSON has no NaN and no infinities, so these are strings. Strings and bytes are
 /// escaped.
 pub(crate) fn json_value(value: &tidemark_client::Value) -> Value {

@@ -3,6 +3,7 @@
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::live_region::{self, Need};
 use crate::output::{Printer, print_record};
 use crate::syntax::size::format_size;
 use crate::syntax::time::{duration_arg, format_time};
@@ -264,7 +265,7 @@ fn warn_if_partial(manifest: &Manifest) {
 
 async fn create(create: Create, context: &Context) -> Result<()> {
     let store = Store::open(&create.to)?;
-    let client = context.client_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    let client = live_region::connect(context, context.timeout_or(TIMEOUT), Need::Copy(&create.table)).await?;
     let options = CreateOptions {
         chain_max: if create.full { 1 } else { create.max_chain.into() },
         parallel: create.parallel.get(),

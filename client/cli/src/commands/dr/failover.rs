@@ -5,6 +5,7 @@ use super::tables::{CONCURRENCY, Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
+use crate::live_region::{self, Need};
 use crate::output::Printer;
 use clap::Args;
 use futures::StreamExt;
@@ -30,7 +31,7 @@ switchover`, which loses nothing."
 pub(crate) struct Failover {
     #[command(flatten)]
     tables: Tables,
-    /// The region to promote, which must be one of the connection's [default: its first region]
+    /// The region to promote, which must be one of the connection's [default: the first that is available]
     #[arg(long, value_name = "REGION")]
     to: Option<String>,
     /// Show what may be missing, and change nothing
@@ -47,11 +48,11 @@ pub(crate) struct Failover {
 type Outcomes = Vec<(String, FailoverOutcome)>;
 
 pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
-    // The handle is pinned, so the region that is shown is the one that is promoted.
-    let mut admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
-    if let Some(region) = &failover.to {
-        admin = admin.in_region(region)?;
-    }
+    // The client has one region, so the region that is shown is the one that is promoted.
+    let need = (failover.to.as_deref()).map_or(Need::Tables(&failover.tables.names), Need::Region);
+    let admin = live_region::connect(context, context.timeout_or(TIMEOUT), need)
+        .await?
+        .admin();
     let tables = select(&failover, &admin).await?;
     let (total, force) = (tables.len(), failover.force);
     let mut failures = Vec::new();

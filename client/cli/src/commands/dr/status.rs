@@ -3,6 +3,7 @@
 use super::tables::none_replicated;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::live_region::{self, Need};
 use crate::output::{OutputFormat, Printer};
 use crate::syntax::time::format_time;
 use clap::Args;
@@ -48,7 +49,8 @@ pub(crate) struct Status {
 
 pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
     let names: Vec<&str> = status.tables.iter().map(String::as_str).collect();
-    let admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    let client = live_region::connect(context, context.timeout_or(TIMEOUT), Need::Tables(&status.tables)).await?;
+    let admin = client.admin();
     let status = admin.dr_status(&names).await?;
     if status.tables.is_empty() {
         return Err(none_replicated());
@@ -60,6 +62,15 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
             eprintln!(
                 "note: {} is not replicated, so it would be lost with {}",
                 table.name, status.region
+            );
+        }
+    }
+    for TableDrStatus { table, ownership, .. } in &status.tables {
+        if let Some(failback) = &ownership.failback {
+            let cause = if failback.drill { "a drill" } else { "a failover" };
+            eprintln!(
+                "{table}: not back to normal after {cause}; it belongs in {}: tidemark dr failback {table}",
+                failback.to
             );
         }
     }

@@ -13,7 +13,7 @@ pub(super) const CONCURRENCY: usize = 16;
 pub(super) struct Tables {
     /// Table names
     #[arg(value_name = "TABLE", required_unless_present = "all", conflicts_with = "all")]
-    names: Vec<String>,
+    pub(super) names: Vec<String>,
     /// Select all replicated tables
     #[arg(long)]
     all: bool,
