@@ -1,5 +1,6 @@
 //! `tidemark replication`: starts, repairs, stops and monitors the replication of tables with peer regions.
 
+mod all;
 mod disable;
 mod progress;
 mod quarantine;
@@ -7,11 +8,14 @@ mod salvage;
 mod sync;
 mod verify;
 
+pub(crate) use verify::compare;
+
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::output::{OutputFormat, Printer, print_record};
 use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
+use futures::StreamExt;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,6 +26,8 @@ const WAIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(200);
 /// The least time that `wait` gives a status request, which takes a second or more while a node is down.
 const LAST_POLL: Duration = Duration::from_secs(3);
+/// How many tables `wait --all` polls at the same time.
+const WAITS_MAX: usize = 16;
 
 /// The `replication` subcommands.
 #[derive(Debug, Subcommand)]
@@ -82,11 +88,15 @@ pub(crate) struct Status {
 #[command(before_help = "\
 Examples:
   tidemark replication wait telemetry
-  tidemark replication wait telemetry --max-lag 0ms    # after stopping the writers
+  tidemark replication wait --all --max-lag 0ms    # after stopping the writers
   tidemark replication wait telemetry --peer west --max-lag 250ms --timeout 5m")]
 pub(crate) struct Wait {
     /// Table name
-    table: String,
+    #[arg(required_unless_present = "all")]
+    table: Option<String>,
+    /// Wait for all replicated tables
+    #[arg(long, conflicts_with = "table")]
+    all: bool,
     /// Wait only for this peer [default: all peers]
     #[arg(long)]
     peer: Option<String>,
@@ -104,7 +114,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Pause(link) => pause(link, context).await,
         Command::Resume(link) => resume(link, context).await,
         Command::Status(status) => show(status, context).await,
-        Command::Wait(wait) => wait_for(wait, context).await,
+        Command::Wait(wait) => wait_for_tables(wait, context).await,
         Command::Verify(verify) => verify::run(verify, context).await,
         Command::Quarantine(command) => quarantine::run(command, context).await,
         Command::Salvage(command) => salvage::run(command, context).await,
@@ -307,18 +317,44 @@ fn fail_if_expired(links: &[LinkStatus]) -> Result<()> {
     Err(Failure::new(ExitStatus::Rejected, message).hint(link.action.as_str()))
 }
 
-async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
-    let timeout = context.timeout_or(WAIT);
+async fn wait_for_tables(wait: Wait, context: &Context) -> Result<()> {
+    let columns = ["table", "lag_ms", "lag_exact", "waited_ms"];
     let started = Instant::now();
-    let admin = context.admin_with_timeout(timeout).await?;
+    let admin = context.admin_with_timeout(context.timeout_or(WAIT)).await?;
+    if let Some(table) = &wait.table {
+        let record = wait_for(&admin, table, &wait, started, context).await?;
+        return print_record(context.format, &columns.into_iter().zip(record).collect::<Vec<_>>());
+    }
+    let tables = all::tables(&admin, wait.peer.as_deref()).await?;
+    let waits = tables
+        .iter()
+        .map(|table| wait_for(&admin, &table.name, &wait, started, context));
+    let outcomes: Vec<_> = futures::stream::iter(waits).buffered(WAITS_MAX).collect().await;
+    let (mut records, mut failures) = (Vec::new(), Vec::new());
+    for (table, outcome) in tables.iter().zip(outcomes) {
+        match outcome {
+            Ok(record) => records.push(record),
+            Err(failure) => failures.push((table.name.clone(), failure)),
+        }
+    }
+    let printed = Printer::stdout(context.format, &columns).and_then(|mut printer| {
+        records.into_iter().try_for_each(|record| printer.push(record))?;
+        printer.finish()
+    });
+    all::conclude("wait", failures).and(printed)
+}
+
+/// Returns the table's output record once it has caught up.
+async fn wait_for(admin: &Admin, table: &str, wait: &Wait, started: Instant, context: &Context) -> Result<Vec<Value>> {
+    let timeout = context.timeout_or(WAIT);
     // Confirming a status involves the peers' catalogs, so it starts only once the links appear to have caught up.
     let mut confirm = false;
     loop {
         let waited = started.elapsed();
         let status = async {
             match confirm {
-                true => admin.confirmed_replication_status(&wait.table).await,
-                false => admin.replication_status(Some(&wait.table), false).await,
+                true => admin.confirmed_replication_status(table).await,
+                false => admin.replication_status(Some(table), false).await,
             }
         };
         let mut links = match tokio::time::timeout(timeout.saturating_sub(waited).max(LAST_POLL), status).await {
@@ -329,7 +365,7 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
             }
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => {
-                let message = format!("timed out: the replication status of {} is unavailable", wait.table);
+                let message = format!("timed out: the replication status of {table} is unavailable");
                 return Err(Failure::new(ExitStatus::Unavailable, message).hint("tidemark cluster status"));
             }
         };
@@ -341,8 +377,8 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
                 .map(|peer| format!(" with {peer}"))
                 .unwrap_or_default();
             return Err(
-                Failure::new(ExitStatus::Rejected, format!("{} is not replicated{with}", wait.table))
-                    .hint(format!("tidemark replication enable {} --peer NAME", wait.table)),
+                Failure::new(ExitStatus::Rejected, format!("{table} is not replicated{with}"))
+                    .hint(format!("tidemark replication enable {table} --peer NAME")),
             );
         }
         fail_if_expired(&links)?;
@@ -357,15 +393,11 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
         let Some(behind) = behind else {
             let lag_ms = links.iter().map(|link| link.lag_ms).max().unwrap_or(0);
             let exact = links.iter().all(|link| link.lag_exact);
-            return print_record(
-                context.format,
-                &[
-                    ("table", wait.table.into()),
-                    ("lag_ms", lag_value(context.format, lag_ms, exact)),
-                    ("lag_exact", exact.into()),
-                    ("waited_ms", (started.elapsed().as_millis() as u64).into()),
-                ],
+            let (lag, waited_ms) = (
+                lag_value(context.format, lag_ms, exact),
+                started.elapsed().as_millis() as u64,
             );
+            return Ok(vec![table.into(), lag, exact.into(), waited_ms.into()]);
         };
         if started.elapsed() + POLL > timeout {
             let LinkStatus {
@@ -383,13 +415,10 @@ async fn wait_for(wait: Wait, context: &Context) -> Result<()> {
                 format!(": {cause}")
             };
             let lag = describe_lag(*lag_ms, *lag_exact);
-            let message = format!(
-                "timed out: {peer} is {lag} behind on {}, link is {state}{because}",
-                wait.table
-            );
+            let message = format!("timed out: {peer} is {lag} behind on {table}, link is {state}{because}");
             return Err(Failure::new(ExitStatus::Unavailable, message)
                 .hint(action.as_str())
-                .hint(format!("tidemark replication status {} --tablets", wait.table)));
+                .hint(format!("tidemark replication status {table} --tablets")));
         }
         tokio::time::sleep(POLL).await;
     }

@@ -1,6 +1,6 @@
 //! `tidemark replication verify`: compares a table with a peer region's copy, and repairs the differences.
 
-use super::{Link, resolve_peer};
+use super::{Link, all, resolve_peer};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
@@ -39,6 +39,7 @@ const COLUMNS: [&str; 8] = [
     before_help = "\
 Examples:
   tidemark replication verify telemetry --peer west
+  tidemark replication verify --all
   tidemark replication verify telemetry --peer west --prefix device-17
   tidemark replication verify telemetry --peer west --repair --from east --yes",
     after_help = "\
@@ -46,8 +47,15 @@ Differences describe the peer: a cell is changed there, missing there, extra the
 another write). Exit code 3 means that the comparison could not be completed."
 )]
 pub(crate) struct Verify {
-    #[command(flatten)]
-    link: Link,
+    /// Table name
+    #[arg(required_unless_present = "all")]
+    table: Option<String>,
+    /// Compare all replicated tables, one after the other, with each of their peers
+    #[arg(long, conflicts_with_all = ["table", "prefix", "start", "end", "repair"])]
+    all: bool,
+    /// Peer region name; optional with --all, or if there is only one
+    #[arg(long)]
+    peer: Option<String>,
     /// Only rows whose key starts with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
@@ -80,29 +88,71 @@ pub(super) async fn run(verify: Verify, context: &Context) -> Result<()> {
     };
     let rows = selection.range()?;
     let admin = context.admin_with_timeout(context.timeout_or(TIMEOUT)).await?;
+    let here = admin.cluster_status(false).await?.region;
+    let mut listing = Listing {
+        format: context.format,
+        names_link: verify.all,
+        printer: None,
+    };
+    let Some(table) = verify.table else {
+        return verify_all(&admin, &here, verify.peer.as_deref(), verify.limit, listing).await;
+    };
+    let link = Link {
+        table,
+        peer: verify.peer,
+    };
     let request = Verification {
-        peer: resolve_peer(&admin, &verify.link, true).await?,
-        table: verify.link.table,
+        peer: resolve_peer(&admin, &link, true).await?,
+        table: link.table,
         rows,
         repair_from: verify.from,
         limit: verify.limit,
     };
-    let here = admin.cluster_status(false).await?.region;
     if let Some(source) = &request.repair_from {
         confirm_repair(&request, &here, source, verify.yes)?;
     }
+    let verdict = verify_link(&admin, &request, &here, &mut listing).await;
+    let printed = listing.finish(verdict.is_ok());
+    verdict.and(printed)
+}
+
+/// Continues after a failure, so that one broken link does not leave the other tables unchecked.
+async fn verify_all(admin: &Admin, here: &str, only: Option<&str>, limit: u32, mut listing: Listing) -> Result<()> {
+    let mut failures = Vec::new();
+    for table in all::tables(admin, only).await? {
+        for peer in table.peers.iter().filter(|peer| only.is_none_or(|only| only == *peer)) {
+            let request = Verification {
+                limit,
+                ..Verification::new(&table.name, peer)
+            };
+            if let Err(failure) = verify_link(admin, &request, here, &mut listing).await {
+                failures.push((format!("{} with {peer}", table.name), failure));
+            }
+        }
+    }
+    let printed = listing.finish(failures.is_empty());
+    all::conclude("verification", failures).and(printed)
+}
+
+async fn verify_link(admin: &Admin, request: &Verification, here: &str, listing: &mut Listing) -> Result<()> {
     let mut report = Report {
-        request: &request,
+        request,
         here,
-        format: context.format,
-        printer: None,
+        listing,
         listed_cells: 0,
         // indicatif hides the spinner if stderr is not a terminal.
         bar: ProgressBar::new_spinner(),
         logged: Instant::now(),
     };
     report.bar.enable_steady_tick(Duration::from_millis(200));
-    let last = compare(&admin, &mut report).await;
+    let show = |page: std::result::Result<&VerifyPage, &Failure>| match page {
+        Ok(page) => report.show(page),
+        Err(failure) => {
+            report.progress(format!("retrying: {failure}"));
+            Ok(())
+        }
+    };
+    let last = compare(admin, request, show).await;
     report.finish(last)
 }
 
@@ -120,13 +170,17 @@ fn confirm_repair(request: &Verification, here: &str, source: &str, yes: bool) -
     confirm(&format!("repairing {table} from {source}"), &consequences, yes)
 }
 
-/// Requests and shows pages until the last one, which it returns.
-async fn compare(admin: &Admin, report: &mut Report<'_>) -> Result<VerifyPage> {
+/// Requests pages until the last one, which it returns. `show` gets each page, and each failure that is retried.
+pub(crate) async fn compare(
+    admin: &Admin,
+    request: &Verification,
+    mut show: impl FnMut(std::result::Result<&VerifyPage, &Failure>) -> Result<()>,
+) -> Result<VerifyPage> {
     let (mut resume, mut advanced) = (Vec::new(), Instant::now());
     loop {
-        let failure = match admin.verify_replication(report.request, &resume).await {
+        let failure = match admin.verify_replication(request, &resume).await {
             Ok(page) => {
-                report.show(&page)?;
+                show(Ok(&page))?;
                 let Some(next) = page.next.clone() else { return Ok(page) };
                 (resume, advanced) = (next, Instant::now());
                 continue;
@@ -135,22 +189,53 @@ async fn compare(admin: &Admin, report: &mut Report<'_>) -> Result<VerifyPage> {
             Err(error) if error.reason() == Reason::VerifyBlocked => Failure::from(error).unavailable(),
             Err(error) => Failure::from(error),
         };
-        let may_pass = matches!(failure.code(), ExitStatus::Unavailable | ExitStatus::UnknownOutcome);
-        if resume.is_empty() || !may_pass || advanced.elapsed() > INTERRUPTION_MAX {
+        if resume.is_empty() || !failure.is_transient() || advanced.elapsed() > INTERRUPTION_MAX {
             return Err(failure.context("the verification is incomplete"));
         }
-        report.progress(format!("retrying: {failure}"));
+        show(Err(&failure))?;
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// The output of a run.
-struct Report<'a> {
-    request: &'a Verification,
-    here: String,
+/// The differences on stdout.
+struct Listing {
     format: OutputFormat,
+    /// Each record starts with its table and peer.
+    names_link: bool,
     /// Created for the first difference.
     printer: Option<Printer>,
+}
+
+impl Listing {
+    fn printer(&mut self) -> Result<&mut Printer> {
+        let link: &[&str] = if self.names_link { &["table", "peer"] } else { &[] };
+        Ok(match &mut self.printer {
+            Some(printer) => printer,
+            none => none.insert(Printer::stdout(self.format, &[link, &COLUMNS[..]].concat())?),
+        })
+    }
+
+    fn push(&mut self, request: &Verification, mut record: Vec<Value>) -> Result<()> {
+        if self.names_link {
+            record.splice(..0, [request.table.as_str().into(), request.peer.as_str().into()]);
+        }
+        self.printer()?.push(record)
+    }
+
+    /// An empty list is printed only if it means that the regions are equal.
+    fn finish(&mut self, is_equal: bool) -> Result<()> {
+        if is_equal && self.format != OutputFormat::Table {
+            self.printer()?;
+        }
+        self.printer.take().map_or(Ok(()), Printer::finish)
+    }
+}
+
+/// The output of one comparison.
+struct Report<'a> {
+    request: &'a Verification,
+    here: &'a str,
+    listing: &'a mut Listing,
     listed_cells: u64,
     bar: ProgressBar,
     logged: Instant,
@@ -159,14 +244,12 @@ struct Report<'a> {
 impl Report<'_> {
     fn show(&mut self, page: &VerifyPage) -> Result<()> {
         for difference in &page.differences {
-            let record = record(difference, &self.here, &self.request.peer);
-            let printer = match &mut self.printer {
-                Some(printer) => printer,
-                none => none.insert(Printer::stdout(self.format, &COLUMNS)?),
-            };
+            let record = record(difference, self.here, &self.request.peer);
             // A closed pipe normally ends a command with code 0, which would claim that the regions are equal.
             let closed = |error| Failure::new(ExitStatus::Rejected, format!("cannot list the differences: {error}"));
-            self.bar.suspend(|| printer.push(record)).map_err(closed)?;
+            self.bar
+                .suspend(|| self.listing.push(self.request, record))
+                .map_err(closed)?;
             self.listed_cells += difference.cells;
         }
         let pass = if page.rechecking {
@@ -195,14 +278,14 @@ impl Report<'_> {
     /// Completes the output. Succeeds only if the run has ended and the regions are equal.
     fn finish(self, last: Result<VerifyPage>) -> Result<()> {
         self.bar.finish_and_clear();
-        let printer = match self.printer {
-            None if self.format != OutputFormat::Table && last.is_ok() => Some(Printer::stdout(self.format, &COLUMNS)?),
-            printer => printer,
+        // A table is held back until it is complete, and belongs before the summary.
+        let printed = match self.listing.format {
+            OutputFormat::Table => self.listing.finish(false),
+            _ => Ok(()),
         };
-        let printed = printer.map_or(Ok(()), Printer::finish);
         let VerifyPage { totals, equal, .. } = last?;
         let Verification { table, peer, .. } = self.request;
-        let (here, exchanged) = (&self.here, format_size(totals.bytes_exchanged));
+        let (here, exchanged) = (self.here, format_size(totals.bytes_exchanged));
         eprintln!("compared {} cells; exchanged {exchanged} between regions", totals.cells);
         let unlisted = (totals.differing() + totals.remaining).saturating_sub(self.listed_cells);
         if unlisted > 0 {
@@ -221,8 +304,8 @@ impl Report<'_> {
             (format!("{} cells after the repair", totals.remaining), hint.to_owned())
         } else if totals.differing() > totals.repaired {
             let hint = format!(
-                "to keep one region's cells, add --repair --from REGION; to keep the writes of both: \
-                 tidemark replication resync {table} --peer {peer}"
+                "to keep one region's cells: tidemark replication verify {table} --peer {peer} --repair --from \
+                 REGION; to keep the writes of both: tidemark replication resync {table} --peer {peer}"
             );
             (summary(&totals), hint)
         } else {
