@@ -69,7 +69,7 @@ Examples:
   tidemark replication status"
     )]
     Replication(replication::Command),
-    /// Switch tables over to another region, fail over, and check that it is safe
+    /// Switch tables over to another region, fail over and back, and check that it is safe
     #[command(
         subcommand,
         before_help = "\

@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::Value;
 use tidemark_client::{LateChange, LateTotals, LateWrite, TimestampRange};
 
-const COLUMNS: [&str; 10] = [
+pub(super) const COLUMNS: [&str; 10] = [
     "origin",
     "committed",
     "operation",
@@ -91,7 +91,7 @@ fn summary(printed: u64, totals: LateTotals) -> String {
 }
 
 /// The values of [`COLUMNS`].
-fn record(write: LateWrite) -> Vec<Value> {
+pub(super) fn record(write: LateWrite) -> Vec<Value> {
     let (mut family, mut qualifier, mut scope) = (None, None, Vec::new());
     let mut put = [Value::Null, Value::Null, Value::Null];
     let operation = match write.change {

@@ -1,6 +1,7 @@
 //! `tidemark dr`: moves the ownership of replicated tables between regions, and reports whether that is safe.
 
 mod drill;
+mod failback;
 mod failover;
 mod late_writes;
 mod mode;
@@ -20,6 +21,7 @@ pub(crate) enum Command {
     Status(status::Status),
     Switchover(switchover::Switchover),
     Failover(failover::Failover),
+    Failback(failback::Failback),
     LateWrites(late_writes::LateWrites),
     Drill(drill::Drill),
     Mode(mode::SetMode),
@@ -30,6 +32,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Status(status) => status::run(status, context).await,
         Command::Switchover(switchover) => switchover::run(switchover, context).await,
         Command::Failover(failover) => failover::run(failover, context).await,
+        Command::Failback(failback) => failback::run(failback, context).await,
         Command::LateWrites(late) => late_writes::run(late, context).await,
         Command::Drill(drill) => drill::run(drill, context).await,
         Command::Mode(mode) => mode::run(mode, context).await,

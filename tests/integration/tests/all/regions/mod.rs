@@ -5,6 +5,7 @@ mod canary;
 mod clocks;
 mod credentials;
 mod drill;
+mod failback;
 mod failover;
 mod freeze;
 mod identity;

@@ -1,0 +1,419 @@
+//! Carries out the failback of one table. Every step may be repeated.
+
+use super::late;
+use super::regions::Regions;
+use super::select::Task;
+use super::state::{Kind, Obstacle, Views, obstacle};
+use crate::commands::replication::compare;
+use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::say;
+use futures::future::join_all;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+use tidemark_client::{Ownership, Reason, TableChange, TableInfo, Verification, VerifyPage};
+use tokio::time::{Instant, sleep, timeout_at};
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long a table may make no progress, unless there is a `--timeout`.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// The same during a copy, which outlasts a restart of either region.
+const COPY_STALL_MAX: Duration = Duration::from_secs(600);
+/// How long a link must look broken before it is resynced.
+const DAMAGE_GRACE: Duration = Duration::from_secs(3);
+/// The same around a sync round. A new link looks broken until a retry finds that the peer has it too.
+const ROUND_GRACE: Duration = Duration::from_secs(20);
+/// The lag that counts as caught up, unless the table's max-rpo is lower. A switchover can drain that much.
+const LAG_MAX: Duration = Duration::from_secs(5);
+/// How often a resync, a verification or a switchover is started.
+const ATTEMPTS_MAX: u32 = 3;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What this run has done to a table.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    resyncs: u32,
+    verified_cells: Option<u64>,
+    late: late::Saved,
+    salvaged_cells: u64,
+    is_throttle_restored: bool,
+}
+
+impl Outcome {
+    pub(super) const COLUMNS: [&str; 9] = [
+        "table",
+        "from",
+        "owner",
+        "resynced",
+        "verified_cells",
+        "late_writes",
+        "late_writes_files",
+        "salvaged_cells",
+        "throttle_restored",
+    ];
+
+    /// `None` if there was nothing to do.
+    pub(super) fn record(self, task: &Task) -> Option<Vec<Value>> {
+        let is_news = task.record.is_some() || self.resyncs > 0;
+        is_news.then_some(vec![
+            task.table.as_str().into(),
+            task.owner.as_str().into(),
+            task.to.as_str().into(),
+            (self.resyncs > 0).into(),
+            self.verified_cells.into(),
+            self.late.writes.into(),
+            self.late.files.into(),
+            self.salvaged_cells.into(),
+            self.is_throttle_restored.into(),
+        ])
+    }
+}
+
+/// When a wait has last come closer to its end.
+struct Progress {
+    at: Instant,
+    least: BTreeMap<&'static str, u64>,
+}
+
+impl Progress {
+    fn new() -> Progress {
+        Progress {
+            at: Instant::now(),
+            least: BTreeMap::new(),
+        }
+    }
+
+    fn has_stalled(&mut self, obstacle: &Obstacle) -> bool {
+        for &(measure, left) in &obstacle.left {
+            if self.least.get(measure).is_none_or(|least| left < *least) {
+                self.least.insert(measure, left);
+                self.at = Instant::now();
+            }
+        }
+        self.at.elapsed()
+            >= if obstacle.kind == Kind::Copying {
+                COPY_STALL_MAX
+            } else {
+                STALL_MAX
+            }
+    }
+}
+
+pub(super) struct Job<'a> {
+    pub(super) task: &'a Task,
+    pub(super) outcome: Outcome,
+    regions: &'a Regions<'a>,
+    /// The latest reports.
+    views: Views,
+    /// The epoch whose late writes have been saved.
+    prepared: Option<u32>,
+    reported: Option<Instant>,
+}
+
+impl<'a> Job<'a> {
+    pub(super) fn new(task: &'a Task, regions: &'a Regions<'a>) -> Job<'a> {
+        Job {
+            task,
+            outcome: Outcome::default(),
+            regions,
+            views: Views::new(),
+            prepared: None,
+            reported: None,
+        }
+    }
+
+    /// The steps that the table needs as things stand.
+    pub(super) async fn plan(mut self) -> String {
+        let Task { owner, to, record, .. } = self.task;
+        let record = record.as_ref();
+        let mut steps = match self.observe(LAG_MAX).await {
+            Err(failure) => return format!("cannot fail back: {failure}"),
+            Ok(None) => Vec::new(),
+            Ok(Some(Obstacle { kind, why, .. })) => vec![match kind {
+                Kind::Damaged(region) => format!("resync {region} from {owner}, because {why}"),
+                _ => format!("wait, because {why}"),
+            }],
+        };
+        steps.extend(
+            record
+                .filter(|record| !record.drill)
+                .map(|_| "verify; save the late writes".to_owned()),
+        );
+        steps.extend(
+            record
+                .and_then(|record| record.throttle)
+                .map(|limit| format!("let max-rpo {limit:?} throttle again")),
+        );
+        steps.push(match to == owner {
+            true => format!("leave the table with {owner}"),
+            false => format!("switch over from {owner} to {to}"),
+        });
+        steps.join("; ")
+    }
+
+    /// Makes the regions equal, and saves the late writes.
+    pub(super) async fn prepare(&mut self, deadline: Option<Instant>, directory: &Path) -> Result<()> {
+        self.settle(deadline).await?;
+        let epoch = self.owned()?.1.epoch;
+        // Only a failover or a resync can have left anything behind.
+        if self.task.record.as_ref().is_some_and(|record| !record.drill) || self.outcome.resyncs > 0 {
+            for peer in self.owned()?.0.peers.clone() {
+                self.verify(&peer, deadline).await?;
+            }
+            // After a second failover, more than one region has a list.
+            for region in self.views.keys() {
+                let admin = self.regions.admin(region).await?;
+                late::save_and_clear(&admin, region, &self.task.table, directory, &mut self.outcome.late).await?;
+            }
+            self.report_salvage();
+        }
+        self.prepared = Some(epoch);
+        Ok(())
+    }
+
+    /// Restores the settings and the owner. It has no deadline, because another table may have used up `--timeout`.
+    pub(super) async fn finish(&mut self) -> Result<()> {
+        let Task { table, owner, to, .. } = self.task;
+        if self.task.record.is_none() {
+            return Ok(());
+        }
+        // A throttle would stop the writes if a region had gone since.
+        self.settle(None).await?;
+        let (info, ownership) = self.owned()?;
+        let throttle = ownership.failback.as_ref().and_then(|record| record.throttle);
+        if throttle.is_some() && throttle == info.max_rpo && !info.rpo_throttle {
+            let change = TableChange {
+                rpo_throttle: Some(true),
+                ..TableChange::default()
+            };
+            self.regions.admin(owner).await?.alter_table(table, change).await?;
+            self.outcome.is_throttle_restored = true;
+            self.say("max-rpo throttles again");
+            self.settle(None).await?;
+        }
+        let ownership = match to == owner {
+            true => self.owned()?.1.clone(),
+            false => self.switch_over().await?,
+        };
+        if ownership.failback.is_some() {
+            self.regions
+                .admin(to)
+                .await?
+                .end_failback(table, ownership.epoch)
+                .await?;
+        }
+        self.say(format_args!("back to normal; {to} is the owner"));
+        Ok(())
+    }
+
+    /// Waits until the regions know the owner, and have all that was written before they did. Resyncs if it must.
+    async fn settle(&mut self, deadline: Option<Instant>) -> Result<()> {
+        let (mut progress, mut agreed, mut damaged) = (Progress::new(), None::<Instant>, None::<Instant>);
+        loop {
+            let lag_max = self
+                .owned()
+                .ok()
+                .and_then(|(info, _)| info.max_rpo)
+                .unwrap_or(LAG_MAX)
+                .min(LAG_MAX);
+            let waited = agreed.map_or(Duration::ZERO, |since| since.elapsed());
+            let Some(obstacle) = self.observe(lag_max.min(waited)).await? else {
+                return Ok(());
+            };
+            agreed = (obstacle.kind == Kind::Behind).then(|| agreed.unwrap_or_else(Instant::now));
+            damaged = matches!(obstacle.kind, Kind::Damaged(_)).then(|| damaged.unwrap_or_else(Instant::now));
+            let mut failure = Failure::new(ExitStatus::Unavailable, &obstacle.why).hint(&obstacle.next);
+            if let Kind::Damaged(region) = &obstacle.kind
+                && damaged.is_some_and(|since| since.elapsed() >= self.grace())
+            {
+                // A resync after the verification would bring back late writes that nobody has saved.
+                if self.prepared.is_some() || self.outcome.resyncs == ATTEMPTS_MAX {
+                    return Err(failure.replace_hint(self.task.command()));
+                }
+                match self.resync(region).await {
+                    Ok(()) => {
+                        self.say(format_args!("resyncing {region}, because {}", obstacle.why));
+                        (progress, damaged) = (Progress::new(), None);
+                        continue;
+                    }
+                    Err(error) if error.is_transient() => failure = error,
+                    Err(error) => return Err(error),
+                }
+            }
+            if deadline.map_or_else(
+                || progress.has_stalled(&obstacle),
+                |deadline| Instant::now() >= deadline,
+            ) {
+                return Err(failure.context("timed out"));
+            }
+            // The first look at a table that is being written finds a lag that is of no interest.
+            if obstacle.kind != Kind::Behind || waited >= LAG_MAX {
+                self.report(format_args!("waiting: {failure}"));
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    async fn observe(&mut self, lag_max: Duration) -> Result<Option<Obstacle>> {
+        let (Task { table, owner, .. }, regions) = (self.task, self.regions);
+        let confirm = self.prepared.is_some();
+        let own = regions.view(owner, table, confirm).await;
+        let info = own.as_ref().ok().and_then(|view| view.table.as_ref());
+        let peers = info.map(|info| info.peers.clone()).unwrap_or_default();
+        let others = join_all(peers.iter().map(|peer| regions.view(peer, table, confirm))).await;
+        self.views.clear();
+        for (region, view) in peers.into_iter().zip(others).chain([(owner.clone(), own)]) {
+            self.views.insert(region, view.map_err(|failure| failure.to_string()));
+        }
+        let epoch = self.owned().ok().map(|(_, ownership)| ownership.epoch);
+        if self.prepared.zip(epoch).is_some_and(|(prepared, now)| prepared != now) {
+            let message = format!("another command has changed the owner or mode of {table} meanwhile");
+            return Err(Failure::new(ExitStatus::Rejected, message));
+        }
+        obstacle(self.task, &self.views, lag_max)
+    }
+
+    /// The table as its owner has last reported it.
+    fn owned(&self) -> Result<(&TableInfo, &Ownership)> {
+        let view = self.views.get(&self.task.owner).and_then(|view| view.as_ref().ok());
+        let info = view.and_then(|view| view.table.as_ref());
+        let owned = info.and_then(|info| Some((info, info.ownership.as_ref()?)));
+        owned.ok_or_else(|| Failure::new(ExitStatus::Unavailable, "the owner has not reported the table"))
+    }
+
+    fn grace(&self) -> Duration {
+        let mut links = self.views.values().flatten().flat_map(|view| &view.links);
+        match self.outcome.resyncs > 0 || links.any(|link| link.sync.is_some()) {
+            true => ROUND_GRACE,
+            false => DAMAGE_GRACE,
+        }
+    }
+
+    /// Starts a round in the owner. The server refuses it if the owner's copy is the worse one, or of another history.
+    async fn resync(&mut self, region: &str) -> Result<()> {
+        let (Task { table, owner, .. }, regions) = (self.task, self.regions);
+        let _turn = regions.resyncing.lock().await;
+        for (new, view) in &self.views {
+            let info = view.as_ref().ok().and_then(|view| view.table.as_ref());
+            if info.is_none_or(|info| info.ownership.is_none()) {
+                for peer in self.views.keys().filter(|peer| *peer != new) {
+                    let introduced = regions.introduce(new, peer, table).await;
+                    introduced.map_err(|failure| failure.context(&format!("registering {peer} in {new}")))?;
+                }
+            }
+        }
+        let admin = regions.admin(owner).await?;
+        let error = match admin.plan_resync(table, region).await {
+            Err(error) => error,
+            Ok(_) => {
+                let plan = admin.resync_replication(table, region, Default::default()).await?;
+                self.outcome.resyncs += 1;
+                plan.notes.iter().for_each(|note| self.say(note));
+                return Ok(());
+            }
+        };
+        let is_unreachable = error.reason() == Reason::PeerUnreachable;
+        let failure = Failure::from(error).context(&format!("resyncing {region} from {owner}"));
+        let (now, known) = (regions.describe(region).await?, regions.peer(region));
+        // The registered addresses may be a gateway that the operator has chosen, so they are not replaced unasked.
+        let has_moved = known.is_some_and(|known| known.addresses.iter().all(|old| !now.addresses.contains(old)));
+        Err(match is_unreachable && has_moved {
+            true => failure.replace_hint(format!(
+                "if {region} has new addresses, run in the other regions: tidemark peer add {region} --region-id {} \
+                 --addresses {}",
+                now.region_id,
+                now.addresses.join(",")
+            )),
+            false => failure,
+        })
+    }
+
+    async fn verify(&mut self, peer: &str, deadline: Option<Instant>) -> Result<()> {
+        let Task { table, owner, .. } = self.task;
+        let request = Verification {
+            limit: 0,
+            ..Verification::new(table, peer)
+        };
+        let mut attempts = 1;
+        self.say(format_args!("comparing {owner} and {peer}"));
+        let last = loop {
+            let admin = self.regions.admin(owner).await?;
+            let show = |page: std::result::Result<&VerifyPage, &Failure>| {
+                self.report(match page {
+                    Ok(page) => format!("compared {} of {} tablets with {peer}", page.tablets_done, page.tablets),
+                    Err(failure) => format!("retrying: {failure}"),
+                });
+                Ok(())
+            };
+            let compared = match (compare(&admin, &request, show), deadline) {
+                (comparison, Some(deadline)) => timeout_at(deadline, comparison).await,
+                (comparison, None) => Ok(comparison.await),
+            };
+            match compared.map_err(|_| Failure::new(ExitStatus::Unavailable, "timed out during the verification"))? {
+                Err(failure) if failure.is_transient() && attempts < ATTEMPTS_MAX => attempts += 1,
+                last => break last?,
+            }
+            self.settle(deadline).await?;
+        };
+        if !last.equal {
+            let (cells, ranges) = (last.totals.differing(), last.totals.unreadable);
+            let message =
+                format!("{cells} cells differ between {owner} and {peer}, and {ranges} ranges are unreadable");
+            let next = format!("run in region {owner}: tidemark replication verify {table} --peer {peer}");
+            return Err(Failure::new(ExitStatus::Rejected, message).hint(next));
+        }
+        self.outcome.verified_cells = Some(last.totals.cells);
+        Ok(())
+    }
+
+    /// The salvage lists stay in their regions, because only the operator can tell which cells should return.
+    fn report_salvage(&mut self) {
+        for (region, view) in &self.views {
+            let links = view.iter().flat_map(|view| &view.links);
+            let cells = links.map(|link| link.salvaged_cells).max().unwrap_or(0);
+            if cells > 0 {
+                let peer = self.regions.peer(region);
+                let flags = peer.map(|peer| format!(" {}", self.regions.context.peer_flags(&peer)));
+                let export = format!("tidemark{} replication salvage export", flags.unwrap_or_default());
+                let table = &self.task.table;
+                self.say(format_args!(
+                    "the salvage list of {region} has {cells} cells; run: {export} {table}"
+                ));
+            }
+            self.outcome.salvaged_cells += cells;
+        }
+    }
+
+    async fn switch_over(&mut self) -> Result<Ownership> {
+        let Task { table, owner, to, .. } = self.task;
+        let mut attempts = 1;
+        loop {
+            let error = match self.regions.admin(owner).await?.switchover(table, to, None).await {
+                Ok(outcome) => return Ok(outcome.ownership),
+                Err(error) => error,
+            };
+            let (reason, failure) = (error.reason(), Failure::from(error));
+            let may_pass = failure.is_transient() || matches!(reason, Reason::SwitchoverAborted | Reason::WrongCluster);
+            if !may_pass || attempts == ATTEMPTS_MAX {
+                return Err(failure);
+            }
+            self.say(format_args!("retrying: {failure}"));
+            attempts += 1;
+            sleep(POLL).await;
+            // Drops a connection that a load balancer has led to the new owner.
+            let _ = self.regions.view(owner, table, false).await;
+        }
+    }
+
+    fn say(&self, text: impl std::fmt::Display) {
+        say(format_args!("{}: {text}", self.task.table));
+    }
+
+    fn report(&mut self, text: impl std::fmt::Display) {
+        if self.reported.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
+            self.reported = Some(Instant::now());
+            self.say(text);
+        }
+    }
+}
