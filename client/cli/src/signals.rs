@@ -16,3 +16,22 @@ pub(crate) fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin>
         poll_fn(move |cx| terminate.poll_recv(cx)),
     ))
 }
+
+/// Like [`stop_requests`], and also yields for SIGHUP and SIGQUIT, for a command that must undo its work first.
+pub(crate) fn stop_requests_and_hangups() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
+    #[cfg(unix)]
+    let (mut hangup, mut quit) = {
+        use tokio::signal::unix::{SignalKind, signal};
+        (signal(SignalKind::hangup())?, signal(SignalKind::quit())?)
+    };
+    #[cfg(windows)]
+    let (mut hangup, mut quit) = (
+        tokio::signal::windows::ctrl_close()?,
+        tokio::signal::windows::ctrl_logoff()?,
+    );
+    let others = select(
+        poll_fn(move |cx| hangup.poll_recv(cx)),
+        poll_fn(move |cx| quit.poll_recv(cx)),
+    );
+    Ok(select(stop_requests()?, others))
+}

@@ -1,12 +1,15 @@
 //! `dr drill` measures a switchover and its return, and leaves the table with its owner whatever fails.
 
 use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows, wait_owner};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use std::process::Stdio;
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, run_test};
+use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::{CommandOutput, Tidemark};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// On a busy machine, a drill may rightly refuse to start.
 async fn run_past_the_check(cli: &Tidemark, drill: &[&str]) -> Result<CommandOutput> {
@@ -59,6 +62,55 @@ async fn a_drill_reports_against_its_objectives_and_stops_safely() {
         cluster.world.regions[WEST].kill_all()?;
         east.rejected(&drill("2m"), 1, &["check: FAILED"]).await?;
         ensure!(cluster.clients[EAST].admin().get_table(TABLE).await?.ownership == epoch);
+        Ok(())
+    })
+    .await;
+}
+
+/// Starts a drill whose output nobody reads, and ends it with `signal` while west is the owner. Returns its exit code.
+async fn signal_a_drill(cluster: &TestCluster, signal: Signal) -> Result<Option<i32>> {
+    loop {
+        let mut drill = tokio::process::Command::new(tidemark_harness::world::binary("tidemark")?)
+            .env_clear()
+            .args(["--address", &cluster.world.regions[EAST].addresses().join(",")])
+            .args(["dr", "drill", TABLE, "--hold", "1h", "--yes"])
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let mut lines = BufReader::new(drill.stderr.take().context("no stderr")?).lines();
+        let mut has_moved = false;
+        while !has_moved && let Some(line) = lines.next_line().await? {
+            has_moved = line == "switch over: ok";
+        }
+        // On a busy machine, a drill may rightly refuse to start. The test's deadline bounds the attempts.
+        if has_moved {
+            drop((lines, drill.stdout.take()));
+            let pid = drill.id().and_then(|id| Pid::from_raw(id as i32));
+            kill_process(pid.context("the drill has ended")?, signal)?;
+            return Ok(drill.wait().await?.code());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drill_returns_the_table_after_a_hangup_and_a_failback_does_after_a_kill() {
+    run_test(async {
+        let cluster = active_passive(WorldOptions::two(1)).await?;
+        let east = cluster.cli(EAST)?;
+        let is_normal = async || {
+            let ownership = cluster.clients[EAST].admin().get_table(TABLE).await?.ownership;
+            anyhow::Ok(ownership.is_some_and(|now| now.owner == "east" && now.failback.is_none()))
+        };
+        ensure!(signal_a_drill(&cluster, Signal::HUP).await? == Some(1));
+        ensure!(is_normal().await?);
+        expect_rows(&cluster.table(EAST), "", 0).await?;
+
+        signal_a_drill(&cluster, Signal::KILL).await?;
+        east.rejected(&["dr", "drill", TABLE, "--yes"], 1, &["dr failback"])
+            .await?;
+        east.ok(&["dr", "failback", "--all", "--yes"]).await?;
+        ensure!(is_normal().await?);
         Ok(())
     })
     .await;

@@ -11,6 +11,7 @@ mod report;
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
+use crate::output::say;
 use crate::syntax::time::duration_arg;
 use clap::Args;
 use probes::Probes;
@@ -37,7 +38,8 @@ Examples:
   tidemark dr drill telemetry --to west --rto 2s --rpo 1s --report drill.json --yes",
     after_help = "\
 The drill writes probe rows to the family _drill, which it adds to the table, and deletes them at the end. After a \
-failed check or Ctrl-C it returns the table to its owner."
+failed check, Ctrl-C or the loss of its terminal it returns the table to its owner. If it is killed, run: tidemark dr \
+failback TABLE"
 )]
 pub(crate) struct Drill {
     /// Table name
@@ -70,6 +72,14 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
     let admin = context.admin_with_timeout(timeout).await?;
     let status = status_of(&admin, &drill.table).await?;
     let (from, to) = (status.ownership.owner.clone(), target(&drill, &status)?);
+    // The drill's switchovers would replace the record of where the table belongs.
+    if status.ownership.failback.is_some() {
+        let message = format!(
+            "{} is not back to normal after a failover or another drill",
+            drill.table
+        );
+        return Err(failed(message).hint(format!("tidemark dr failback {}", drill.table)));
+    }
     let consequences = [
         format!("{to} takes over from {from} and then gives the table back; writes pause briefly both times"),
         format!("clients that know only {from} cannot make the writes that need the owner meanwhile"),
@@ -89,14 +99,13 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
         Ok::<_, Failure>(client)
     };
     if let Some(client) = report.step("check", connected.await, |_| format!("{to} can take over")) {
-        rehearse(&drill, &client, &mut report).await?;
+        rehearse(&drill, &client, status.ownership.epoch, &mut report).await?;
     }
     report.finish();
-    report.print(context.format)?;
-    if let Some(file) = file {
-        report.write_json(file)?;
-    }
-    report.verdict()
+    let written = file.map_or(Ok(()), |file| report.write_json(file));
+    let printed = report.print(context.format);
+    // The verdict comes before a printing error, because a closed pipe exits with code 0.
+    report.verdict().and(written).and(printed)
 }
 
 async fn status_of(admin: &Admin, table: &str) -> Result<TableDrStatus> {
@@ -160,7 +169,7 @@ async fn check_health(client: &Client, regions: &[&str]) -> Result<()> {
     Ok(())
 }
 
-async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result<()> {
+async fn rehearse(drill: &Drill, client: &Client, epoch: u32, report: &mut Report) -> Result<()> {
     let (table, from, to) = (&drill.table, report.from.clone(), report.to.clone());
     // Sent to the original owner, whose view decides whether it has the table back.
     let admin = client.admin().in_region(&from)?;
@@ -177,7 +186,7 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
     if !is_interrupted {
         // Never abandoned midway: a switchover that completed later would undo the return.
         switches.push(probes.elapsed());
-        let outcome = admin.switchover(table, &to, None).await.map_err(Failure::from);
+        let outcome = switch_away(&admin, table, &to, epoch).await;
         if let Some(switched) = report.step("switch over", outcome, |_| format!("{to} is the owner")) {
             let away = async {
                 let (compared, ()) = tokio::join!(compare(&admin, drill, &to), tokio::time::sleep(drill.hold));
@@ -215,9 +224,15 @@ async fn rehearse(drill: &Drill, client: &Client, report: &mut Report) -> Result
     Ok(())
 }
 
-/// Resolves on SIGINT or SIGTERM.
+/// Records the drill first, so that `dr failback` returns the table if this process is killed.
+async fn switch_away(admin: &Admin, table: &str, to: &str, epoch: u32) -> Result<SwitchoverOutcome> {
+    admin.begin_drill(table, epoch).await?;
+    Ok(admin.switchover(table, to, None).await?)
+}
+
+/// Resolves on SIGINT, SIGTERM, SIGHUP or SIGQUIT.
 async fn interrupted() {
-    match crate::signals::stop_requests() {
+    match crate::signals::stop_requests_and_hangups() {
         Ok(mut requests) => _ = futures::StreamExt::next(&mut requests).await,
         Err(_) => std::future::pending().await,
     }
@@ -262,14 +277,19 @@ async fn check_unchanged(admin: &Admin, table: &str, switched: &SwitchoverOutcom
     }
 }
 
-/// Does nothing if the first switchover was rolled back.
+/// Only removes the record of the drill if the first switchover was rolled back.
 async fn switch_back(admin: &Admin, table: &str, owner: &str) -> Result<()> {
     let mut attempts = 1;
     loop {
         match admin.switchover(table, owner, None).await {
-            Ok(_) => return Ok(()),
+            Ok(SwitchoverOutcome { ownership, .. }) => {
+                if ownership.failback.is_some_and(|failback| failback.drill) {
+                    admin.end_failback(table, ownership.epoch).await?;
+                }
+                return Ok(());
+            }
             Err(error) if attempts == SWITCH_BACK_ATTEMPTS => return Err(error.into()),
-            Err(error) => eprintln!("switch back: {error}; retrying"),
+            Err(error) => say(format_args!("switch back: {error}; retrying")),
         }
         attempts += 1;
         tokio::time::sleep(SETTLE).await;

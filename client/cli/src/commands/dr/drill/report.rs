@@ -3,7 +3,7 @@
 use super::failed;
 use super::probes::Observed;
 use crate::failure::Result;
-use crate::output::{OutputFormat, Printer};
+use crate::output::{OutputFormat, Printer, say};
 use crate::syntax::time::format_time;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -85,7 +85,7 @@ impl Report {
             at_ms: self.started.elapsed().as_millis(),
             detail,
         };
-        eprintln!("{}: {}", step.step, step.result());
+        say(format_args!("{}: {}", step.step, step.result()));
         self.steps.push(step);
     }
 
@@ -143,15 +143,15 @@ impl Report {
     pub(super) fn verdict(&self) -> Result<()> {
         let (table, from, to) = (&self.table, &self.from, &self.to);
         let Some(step) = self.steps.iter().find(|step| !step.passed) else {
-            eprintln!("the drill passed; {from} is the owner of {table} again");
+            say(format_args!("the drill passed; {from} is the owner of {table} again"));
             return Ok(());
         };
         let failure = failed(format!("the drill failed at step \"{}\": {}", step.step, step.detail));
         Err(failure.hint(match self.returned {
             true => format!("the drill left {table} with {from}; see: tidemark dr status {table}"),
             false => format!(
-                "{to} may still be the owner. If it is running: tidemark dr switchover {table} --to {from}. If it is \
-                 lost, run in {from}: tidemark dr failover {table}"
+                "{to} may still be the owner. If it is running: tidemark dr failback {table}. If it is lost, run in \
+                 {from}: tidemark dr failover {table}"
             ),
         }))
     }
