@@ -102,7 +102,7 @@ impl Catalog {
         Ok(Catalog { executor })
     }
 
-    /// This node's current view. It may lag behind the leader but never goes back.
+    /// This node's current view. It may lag behind the leader but never goes back, even across a restart (INV-94).
     pub fn view(&self) -> Arc<CatalogView> {
         self.executor.published.view()
     }

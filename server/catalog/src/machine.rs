@@ -1,9 +1,8 @@
 //! The catalog's Raft state machine: applies commands, publishes views, flushes, and creates and installs snapshots.
 //!
-//! The state file is rewritten after every [`FLUSH_COMMANDS`] changes, when consensus requests it, and when a new
-//! incarnation registers, a table changes, or a link stops being usable or complete, because that must be known before
-//! the log is replayed. Between flushes the Raft log provides durability: a restart loads the file and replays the
-//! rest, the last entries only once a quorum confirms them.
+//! **INV-94** Every change is written to the state file before its view is published. A restart replays the last
+//! entries of the log only once a quorum confirms them, and until then the node would act on a view that it had left.
+//! The exception is a disk that rejects the file: the view is published anyway, so that a table can be dropped.
 
 use crate::codec;
 use crate::command::Response;
@@ -23,9 +22,6 @@ use tidemark_consensus::{
 };
 use tidemark_runtime::fs::ReplaceError;
 use tokio::sync::watch;
-
-/// State-changing commands between two automatic flushes.
-const FLUSH_COMMANDS: u64 = 64;
 
 /// The latest view, shared with readers.
 pub(crate) struct Published {
@@ -67,7 +63,8 @@ pub(crate) struct Machine {
     state: CatalogState,
     published: Arc<Published>,
     durable_index: u64,
-    commands_unflushed: u64,
+    /// The revision of the view in the state file.
+    durable_revision: u64,
     /// The error of a write with an unknown outcome. The next apply reports it, which stops this replica.
     poison: Option<String>,
 }
@@ -90,8 +87,8 @@ impl Machine {
             durable_index: applied.position.map_or(0, |position| position.index),
             applied,
             published: Arc::new(Published::new(state.view.clone())),
+            durable_revision: state.view.revision,
             state,
-            commands_unflushed: 0,
             poison: None,
         })
     }
@@ -129,12 +126,11 @@ impl Machine {
         match store::save(&self.dir, &self.applied, &self.state) {
             Ok(()) => {
                 self.durable_index = self.applied.position.map_or(0, |position| position.index);
-                self.commands_unflushed = 0;
+                self.durable_revision = self.state.view.revision;
             }
-            // The log retains the unflushed commands. The flush is retried on request or after `FLUSH_COMMANDS` more.
+            // The log retains the unflushed commands. The flush is retried on request and with the next entry.
             Err(error @ ReplaceError::NotReplaced(_)) => {
                 tracing::warn!(path = %store::path(&self.dir).display(), %error, "catalog not flushed");
-                self.commands_unflushed = 0;
             }
             Err(error @ ReplaceError::Uncertain(_)) => {
                 self.poison = Some(format!("{}: {error}", store::path(&self.dir).display()))
@@ -149,26 +145,6 @@ impl Machine {
     }
 }
 
-/// Counts the facts that must hold from the first instant after a restart: incarnations, removals, marks on links,
-/// and the tables, which local reads need without a quorum.
-fn urgent_facts(view: &CatalogView) -> (usize, usize, [usize; 3], [u64; 3]) {
-    let links = view.tables.values().flat_map(|table| table.links.values());
-    (
-        view.nodes.values().filter(|node| !node.incarnation.is_empty()).count(),
-        view.removed.len(),
-        [
-            links.clone().filter(|link| link.rolled_back.is_some()).count(),
-            links.filter(|link| link.expired).count(),
-            view.tables.values().map(|table| table.regions.len()).sum(),
-        ],
-        [
-            view.next_tablet,
-            view.tablets.len() as u64,
-            view.tables.values().map(|table| table.revision).sum(),
-        ],
-    )
-}
-
 impl StateMachine for Machine {
     fn applied(&mut self) -> std::result::Result<AppliedState, StateMachineFault> {
         Ok(self.applied.clone())
@@ -177,8 +153,6 @@ impl StateMachine for Machine {
     fn apply(&mut self, entries: Vec<Entry>) -> std::result::Result<Vec<Bytes>, ApplyError> {
         self.check_poison()?;
         let before = self.state.view.revision;
-        let known = urgent_facts(&self.state.view);
-        let access = self.state.view.access.clone();
         let mut responses = Vec::with_capacity(entries.len());
         for entry in entries {
             let response = match entry.payload {
@@ -187,25 +161,18 @@ impl StateMachine for Machine {
                     self.applied.membership = Some((entry.position, bytes));
                     Bytes::new()
                 }
-                Payload::Command(bytes) => {
-                    let revision = self.state.view.revision;
-                    let response = self.apply_command(&bytes)?;
-                    // Count only changes: every request for a dropped table can add a barrier command.
-                    self.commands_unflushed += u64::from(self.state.view.revision != revision);
-                    codec::encode_response(&response)
-                }
+                Payload::Command(bytes) => codec::encode_response(&self.apply_command(&bytes)?),
             };
             self.applied.position = Some(entry.position);
             responses.push(response);
         }
-        if self.state.view.revision != before {
-            self.published.publish(self.state.view.clone());
-        }
-        // A node that restarts without a quorum serves local reads, and must not forget a revocation.
-        let is_urgent = urgent_facts(&self.state.view) != known || !Arc::ptr_eq(&access, &self.state.view.access);
-        if self.commands_unflushed >= FLUSH_COMMANDS || is_urgent {
+        // Only changes are flushed: every request for a dropped table can add a barrier command.
+        if self.state.view.revision != self.durable_revision {
             self.flush();
             self.check_poison()?;
+        }
+        if self.state.view.revision != before {
+            self.published.publish(self.state.view.clone());
         }
         Ok(responses)
     }
@@ -261,7 +228,7 @@ impl StateMachine for Machine {
         self.applied = stored.applied;
         self.state = stored.state;
         self.durable_index = self.applied.position.map_or(0, |position| position.index);
-        self.commands_unflushed = 0;
+        self.durable_revision = self.state.view.revision;
         self.published.publish(self.state.view.clone());
         Ok(self.applied.clone())
     }

@@ -314,8 +314,9 @@ proptest! {
                 if fault == 2 {
                     faulty.request_flush();
                 }
-                let durable = faulty.durable_index();
+                let (durable, view) = (faulty.durable_index(), faulty.published().view());
                 faulty = Machine::open(&dir, &identity()).unwrap();
+                prop_assert_eq!(faulty.published().view(), view, "INV-94");
                 prop_assert_eq!(faulty.applied().unwrap().position.map_or(0, |p| p.index), durable);
             } else if fault == 3 {
                 let checkpoint = home.path().join(format!("checkpoint-{turn}"));
@@ -337,76 +338,33 @@ proptest! {
     }
 }
 
-#[test]
-fn flushes_by_itself_after_enough_commands() {
-    let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
-    let commands = (0..FLUSH_COMMANDS as u8)
-        .map(|request| (request, register(2, &format!("zone-{request}"))))
-        .collect();
-    let log = log(commands);
-    machine.apply(log[..FLUSH_COMMANDS as usize].to_vec()).unwrap();
-    assert_eq!(machine.durable_index(), 0);
-    machine.apply(log[FLUSH_COMMANDS as usize..].to_vec()).unwrap();
-    assert_eq!(machine.durable_index(), FLUSH_COMMANDS + 2);
-}
-
 /// Every request for a dropped table may cause a barrier.
 #[test]
 fn barriers_do_not_trigger_a_flush() {
     let home = tempfile::tempdir().unwrap();
     let mut machine = Machine::open(home.path(), &identity()).unwrap();
     let barriers = (0..=u8::MAX).map(|request| (request, Command::Barrier)).collect();
-    machine.apply(log(barriers)).unwrap();
-    assert_eq!(machine.durable_index(), 0);
+    let log = log(barriers);
+    machine.apply(log[..3].to_vec()).unwrap();
+    machine.apply(log[3..].to_vec()).unwrap();
+    assert_eq!(machine.durable_index(), 2);
 }
 
-/// The log is replayed only after an election, and a node must reject other incarnations before that.
+/// The next entry, even a barrier, makes up for a flush that the disk has rejected.
 #[test]
-fn a_new_incarnation_is_flushed_immediately() {
+fn a_view_that_was_not_flushed_is_published_and_flushed_later() {
     let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
-    let mut command = register(9, "a");
-    if let Command::RegisterNode { incarnation, .. } = &mut command {
-        *incarnation = "life".into();
-    }
-    machine.apply(log(vec![(77, command)])).unwrap();
-    let reopened = Machine::open(home.path(), &identity()).unwrap();
-    assert_eq!(reopened.published().view().nodes[&NodeId(9)].incarnation, "life");
-}
-
-#[test]
-fn a_revocation_is_flushed_immediately() {
-    let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
+    let (dir, away) = (home.path().join("catalog"), home.path().join("away"));
+    let mut machine = Machine::open(&dir, &identity()).unwrap();
     let revoke = Command::ChangeAccess(AccessChange::RevokeCertificate([9; 32]));
-    machine.apply(log(vec![(77, revoke)])).unwrap();
-    let reopened = Machine::open(home.path(), &identity()).unwrap();
-    assert!(
-        reopened
-            .published()
-            .view()
-            .access
-            .is_certificate_revoked(&[9; 32], false)
-    );
-}
-
-/// A node that restarts without a quorum does not learn that its last entry is committed, but serves local reads.
-#[test]
-fn a_new_table_is_flushed_immediately() {
-    let home = tempfile::tempdir().unwrap();
-    let mut machine = Machine::open(home.path(), &identity()).unwrap();
-    let create = Command::CreateTable {
-        request_id: RequestId([1; 16]),
-        name: "t".into(),
-        families: Vec::new(),
-        split_at: Vec::new(),
-        max_future_micros: None,
-        if_not_exists: false,
-    };
-    machine.apply(log(vec![(77, create)])).unwrap();
-    let reopened = Machine::open(home.path(), &identity()).unwrap();
-    assert!(reopened.published().view().table("t").is_some());
+    let log = log(vec![(1, revoke), (2, Command::Barrier)]);
+    std::fs::rename(&dir, &away).unwrap();
+    machine.apply(log[..4].to_vec()).unwrap();
+    let view = machine.published().view();
+    assert!(view.access.is_certificate_revoked(&[9; 32], false) && machine.durable_index() == 0);
+    std::fs::rename(&away, &dir).unwrap();
+    machine.apply(log[4..].to_vec()).unwrap();
+    assert_eq!(Machine::open(&dir, &identity()).unwrap().published().view(), view);
 }
 
 #[test]
@@ -466,12 +424,12 @@ fn an_uncertain_write_poisons_and_a_rejected_one_does_not() {
     // Without the directory the new file cannot be written, and the old state is untouched.
     std::fs::rename(&dir, home.path().join("away")).unwrap();
     machine.request_flush();
-    assert_eq!(machine.durable_index(), 0);
+    assert_eq!(machine.durable_index(), 1);
     machine.apply(log[2..3].to_vec()).unwrap();
     // A directory at the file's path makes the rename fail, which always counts as uncertain.
     std::fs::create_dir_all(store::path(&dir).join("x")).unwrap();
     machine.request_flush();
-    assert_eq!(machine.durable_index(), 0);
+    assert_eq!(machine.durable_index(), 1);
     assert!(machine.apply(log[3..].to_vec()).is_err());
 }
 
