@@ -8,6 +8,8 @@ use tidemark_catalog::{CatalogView, Origin, TabletRecord};
 pub(super) struct Local {
     pub(super) node: NodeId,
     pub(super) is_running: bool,
+    /// It has a log, a vote or a tombstone.
+    pub(super) has_state: bool,
     /// It runs, but has stopped with an error.
     pub(super) has_failed: bool,
     /// It is damaged, and its reseed has begun.
@@ -29,7 +31,7 @@ pub(super) enum Action {
     Vacate,
     /// Deletes it and its tombstone.
     Destroy,
-    /// Waits for a catalog barrier. After a restart the view may predate the move that brought the replica here.
+    /// Waits for a catalog barrier. The view may predate the move that brought the replica here, or its removal.
     ConfirmView,
 }
 
@@ -51,6 +53,10 @@ pub(super) fn decide(view: &CatalogView, is_current: bool, id: TabletId, local: 
         return view.is_dropped(id).then_some(Action::Destroy);
     };
     if !record.is_on(local.node) {
+        // INV-96: an unsafe recovery is under way, and may have planned to continue from this former replica.
+        if has_lost_majority(view, record) {
+            return None;
+        }
         let action = if is_current {
             Action::Vacate
         } else {
@@ -62,9 +68,17 @@ pub(super) fn decide(view: &CatalogView, is_current: bool, id: TabletId, local: 
         return Some(Action::Discard);
     }
     if !local.is_running {
-        return Some(Action::Start);
+        // INV-94: a replica that was deleted looks like one that is new. A child has its parent's rows, which local
+        // reads need without a quorum.
+        let is_certain = is_current || local.has_state || matches!(record.origin, Origin::Split(_));
+        return Some(if is_certain { Action::Start } else { Action::ConfirmView });
     }
     local.has_failed.then_some(Action::Reopen)
+}
+
+fn has_lost_majority(view: &CatalogView, record: &TabletRecord) -> bool {
+    let remaining = record.replicas.iter().filter(|node| !view.removed.contains(node));
+    remaining.count() <= record.replicas.len() / 2
 }
 
 /// INV-56: only a tablet's original replicas initialize its group, and only once. Two empty replacements would
@@ -98,6 +112,7 @@ mod tests {
         let mut view = CatalogView::empty("east", RegionId(1));
         let on = |node| Local {
             node: NodeId(node),
+            has_state: true,
             ..Local::default()
         };
         assert_eq!(decide(&view, true, ID, &on(1)), None, "it is newer than the view");
@@ -113,6 +128,36 @@ mod tests {
         };
         assert_eq!(decide(&view, true, ID, &vacated(7)), None);
         assert_eq!(decide(&view, true, ID, &vacated(4)), Some(Action::Start));
+    }
+
+    /// INV-94.
+    #[test]
+    fn a_replica_is_created_only_on_a_current_view() {
+        let mut view = CatalogView::empty("east", RegionId(1));
+        view.tablets.insert(ID, moving());
+        for node in [1, 4].map(NodeId) {
+            let nothing = Local {
+                node,
+                ..Local::default()
+            };
+            assert_eq!(decide(&view, false, ID, &nothing), Some(Action::ConfirmView));
+            assert_eq!(decide(&view, true, ID, &nothing), Some(Action::Start));
+        }
+    }
+
+    /// INV-96.
+    #[test]
+    fn a_former_replica_is_kept_while_its_tablet_awaits_a_recovery() {
+        let mut view = CatalogView::empty("east", RegionId(1));
+        view.tablets.insert(ID, moving());
+        let former = Local {
+            node: NodeId(7),
+            ..Local::default()
+        };
+        view.removed.insert(NodeId(1));
+        assert_eq!(decide(&view, true, ID, &former), Some(Action::Vacate));
+        view.removed.insert(NodeId(2));
+        assert_eq!(decide(&view, true, ID, &former), None);
     }
 
     /// INV-56.

@@ -129,7 +129,12 @@ impl TabletRegistry {
     /// Reconciles this node's replicas with the catalog until shutdown.
     pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         let mut changes = self.catalog.watch();
-        loop {
+        // INV-94: tablets may have been removed while this node was down. Without a quorum it starts the replicas that
+        // it has, because local reads and an unsafe recovery need them.
+        if self.catalog.view().tablets_on(self.deps.node).next().is_some() {
+            shutdown.run_until_cancelled(self.confirm_view()).await;
+        }
+        while !shutdown.is_cancelled() {
             self.reconcile().await;
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -192,9 +197,14 @@ impl TabletRegistry {
             .lock()
             .retain(|id| known.contains(id) && !placed.contains(id));
         if actions.iter().any(|(_, action)| *action == Action::ConfirmView) {
-            let barrier = tokio::time::timeout(BARRIER_TIMEOUT, self.catalog.read_barrier()).await;
-            self.has_current_view
-                .store(matches!(barrier, Ok(Ok(()))), Ordering::Relaxed);
+            self.confirm_view().await;
+        }
+    }
+
+    async fn confirm_view(&self) {
+        if let Ok(Ok(())) = tokio::time::timeout(BARRIER_TIMEOUT, self.catalog.read_barrier()).await {
+            self.has_current_view.store(true, Ordering::Relaxed);
+            self.wake();
         }
     }
 
@@ -204,6 +214,7 @@ impl TabletRegistry {
         Local {
             node: self.deps.node,
             is_running: running.is_some(),
+            has_state: running.is_some() || self.deps.host.has_state(id.group()),
             has_failed: running.is_some_and(|tablet| tablet.error().is_some()),
             is_discarding: self.damage_stage(id) == Some(Stage::Discarding),
             is_vacated: self.vacated.lock().contains(&id),
