@@ -28,6 +28,7 @@ pub(crate) enum Command {
     },
     /// Continue from the surviving replicas after a majority is lost for good; acknowledged writes may be lost
     #[command(before_help = "Examples:\n  tidemark cluster recover --lost 2,3 --dry-run\n  \
+        tidemark cluster recover --lost 2,3 --plan 5f0c2e9a71d4b836\n  \
         tidemark cluster recover --lost 2,3 --yes")]
     Recover(super::recover::Recover),
     /// Make a copy of a cluster independent: remove its links and peers without contacting them

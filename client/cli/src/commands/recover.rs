@@ -22,6 +22,9 @@ pub(crate) struct Recover {
     /// Only list the tablets that would be recovered
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
+    /// Run without asking, but only if the plan still has this ID, which --dry-run prints
+    #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
+    plan: Option<String>,
     /// Accept the loss without asking
     #[arg(long)]
     yes: bool,
@@ -30,13 +33,22 @@ pub(crate) struct Recover {
 pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
     let admin = context.admin().await?;
     let plan = admin.plan_recovery(&command.lost).await?;
-    let consequences = consequences(&plan, &command.lost);
-    confirm("an unsafe recovery", &consequences, command.yes || command.dry_run)?;
+    let digest = digest(&plan);
+    if command.plan.as_ref().is_some_and(|reviewed| *reviewed != digest) {
+        let failure = Failure::new(ExitStatus::Rejected, "the plan has changed; nothing was done");
+        return Err(failure.hint("repeat the command with --dry-run instead of --plan, and review the new plan"));
+    }
+    let is_confirmed = command.yes || command.plan.is_some();
+    confirm(
+        "an unsafe recovery",
+        &consequences(&plan),
+        is_confirmed || command.dry_run,
+    )?;
     if command.dry_run {
-        eprintln!("nothing was changed");
+        eprintln!("nothing was changed; to run exactly this plan, replace --dry-run with --plan {digest}");
         return print(&plan.tablets, context);
     }
-    let mut done = admin.recover(&command.lost).await?;
+    let mut done = admin.recover(&plan).await?;
     // A retried request reports only the remainder.
     let is_missing = |planned: &RecoveredTablet| done.tablets.iter().all(|tablet| tablet.id != planned.id);
     let earlier: Vec<RecoveredTablet> = plan.tablets.into_iter().filter(is_missing).collect();
@@ -44,6 +56,9 @@ pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
     done.tablets.sort_by_key(|tablet| tablet.id);
     print(&done.tablets, context)?;
     match done.damaged_tables.is_empty() {
+        true if done.tablets.is_empty() && plan.catalog_node.is_none() => {
+            eprintln!("nothing was left to recover; every tablet has a leader. Next:");
+        }
         true => eprintln!("recovered; every tablet has a leader. Next:"),
         false => eprintln!("recovered, except for the tablets that cannot start. Next:"),
     }
@@ -64,13 +79,24 @@ pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
     Err(Failure::new(ExitStatus::Rejected, message).hint("repair or rebuild them: see docs/operations/corruption.md"))
 }
 
-fn consequences(plan: &Recovery, lost: &[u64]) -> Vec<String> {
-    let names: Vec<String> = lost.iter().map(|node| format!("n{node}")).collect();
+/// Identifies a plan from one invocation to the next.
+fn digest(plan: &Recovery) -> String {
+    let mut plan = plan.clone();
+    plan.lost.sort_unstable();
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(format!("{plan:?}").as_bytes()))
+}
+
+fn consequences(plan: &Recovery) -> Vec<String> {
+    let names = |nodes: &[u64]| Vec::from_iter(nodes.iter().map(|node| format!("n{node}"))).join(", ");
     let removal = format!(
         "removes {} for good; their data can never be used again",
-        names.join(", ")
+        names(&plan.lost)
     );
-    let mut lines = Vec::from_iter((!lost.is_empty()).then_some(removal));
+    let mut lines = Vec::from_iter((!plan.lost.is_empty()).then_some(removal));
+    lines.push(format!(
+        "uses the replicas of {}; if another node has survived, start it and add it to --address",
+        names(&plan.survivors)
+    ));
     lines.extend(plan.catalog_node.map(|node| {
         format!("the catalog continues from n{node}; the latest changes of tables, families and links may be lost")
     }));

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! until every group has a leader and no split is running:
-//!     the lost nodes must be silent, and all others report their replicas -> `plan`
+//!     `survey`: the lost nodes must be silent, and all others that anyone knows report their replicas -> `plan`
+//!     stop unless the operator has confirmed that plan
 //!     the catalog has no majority: force it, which also removes the lost nodes, and start over
 //!     otherwise: record the plan in the catalog, then force each tablet
 //! ```
@@ -11,14 +12,16 @@
 //! and marked the table's links as rolled back. Each round starts from the reports alone, so a run can be repeated.
 
 mod plan;
+mod survey;
 #[cfg(test)]
 mod tests;
 
 pub use plan::Forced;
+pub use survey::NodeReport;
 
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
-use plan::{Plan, Reports};
+use plan::Plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +75,11 @@ pub struct ForceOrder {
 /// RPCs to the nodes of the region, this one included. Each times out by itself.
 pub trait RecoveryRpc: Send + Sync {
     /// Calls [`inspect`] on the node.
-    fn inspect(&self, node: NodeId) -> BoxFuture<'_, Result<BTreeMap<GroupId, ReplicaReport>>>;
+    ///
+    /// From then on, the nodes in its report can be called too.
+    fn inspect(&self, node: NodeId) -> BoxFuture<'_, Result<NodeReport>>;
+    /// Like [`RecoveryRpc::inspect`], for whichever node of this region runs at the address.
+    fn inspect_at<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeReport>>;
     /// Calls [`force`] on the node.
     fn force(&self, node: NodeId, order: ForceOrder) -> BoxFuture<'_, Result<()>>;
     /// True if the node responds to a ping.
@@ -135,7 +142,12 @@ pub struct Preview {
     pub forced: Vec<Forced>,
     /// The tablets that would stay unavailable, because none of their replicas can start.
     pub unusable: Vec<TabletId>,
+    /// The nodes that have reported.
+    pub survivors: Vec<NodeId>,
 }
+
+/// Fails unless the operator has confirmed a plan that includes this one.
+pub type Confirmation<'a> = &'a (dyn Fn(&Preview) -> Result<()> + Sync);
 
 /// One run of the recovery.
 pub struct Recoverer<'a> {
@@ -145,6 +157,8 @@ pub struct Recoverer<'a> {
     pub rpc: &'a dyn RecoveryRpc,
     /// The nodes that the operator has declared lost.
     pub lost: BTreeSet<NodeId>,
+    /// Addresses at which the operator's client looks for the region.
+    pub addresses: &'a [String],
 }
 
 impl Recoverer<'_> {
@@ -152,16 +166,16 @@ impl Recoverer<'_> {
     ///
     /// If the catalog is among them, only the node from which it continues has a view that can be trusted.
     pub async fn preview(&self) -> Result<Preview> {
-        let (mut view, mut plan) = self.survey().await?;
+        let (mut preview, mut plan) = self.survey(self.addresses).await?;
         if plan
             .forced
             .first()
             .is_none_or(|forced| forced.group != GroupId::CATALOG)
         {
             self.catalog.read_barrier().await?;
-            (view, plan) = self.survey().await?;
+            (preview, plan) = self.survey(&[]).await?;
         }
-        let present = self.lost.iter().find(|node| view.nodes.contains_key(node));
+        let present = self.lost.iter().find(|node| preview.view.nodes.contains_key(node));
         if plan.forced.is_empty() && (present.is_some() || self.lost.is_empty()) {
             check_usable(&plan.unusable)?;
             let message = "the catalog and every tablet still have a majority, so nothing needs an unsafe recovery";
@@ -171,17 +185,16 @@ impl Recoverer<'_> {
             };
             return Err(rejected(message.to_owned()).action(action));
         }
-        let (forced, unusable) = (plan.forced, plan.unusable);
-        Ok(Preview { view, forced, unusable })
+        Ok(preview)
     }
 
     /// Recovers, and returns the groups that it has forced. Call [`Recoverer::preview`] first, which rejects a
     /// needless run. Fails with `RECOVERY_INCOMPLETE` after `timeout`.
-    pub async fn run(&self, timeout: Duration) -> Result<Vec<Forced>> {
+    pub async fn run(&self, confirmation: Confirmation<'_>, timeout: Duration) -> Result<Vec<Forced>> {
         let (mut done, mut obstacle) = (Vec::new(), "the first round has not ended".to_owned());
         let rounds = async {
             loop {
-                match self.round(&mut done).await {
+                match self.round(confirmation, &mut done).await {
                     Err(error) if error.reason() != Reason::RecoveryRejected => obstacle = error.message().to_owned(),
                     outcome => return outcome,
                 }
@@ -198,10 +211,12 @@ impl Recoverer<'_> {
     }
 
     /// Succeeds once nothing is left to do.
-    async fn round(&self, done: &mut Vec<Forced>) -> Result<()> {
-        let (view, plan) = self.survey().await?;
+    async fn round(&self, confirmation: Confirmation<'_>, done: &mut Vec<Forced>) -> Result<()> {
+        let (preview, plan) = self.survey(&[]).await?;
+        let view = &preview.view;
         let waiting = |message: String| Err(Error::unavailable(Reason::RecoveryIncomplete, message, ROUND_PAUSE));
         if let Some(catalog) = plan.forced.first().filter(|forced| forced.group == GroupId::CATALOG) {
+            confirmation(&preview)?;
             self.force_all(&[*catalog], done).await?;
             return waiting("the catalog has just been recovered".to_owned());
         }
@@ -217,6 +232,8 @@ impl Recoverer<'_> {
         if has_changed || plan.forced.iter().any(|forced| is_outdated(forced.group)) {
             return waiting("the catalog keeps changing".to_owned());
         }
+        // INV-96: this comes after the checks above, because an outdated view gives a plan that would never run.
+        confirmation(&preview)?;
         let continued = plan.forced.iter().map(|forced| TabletRecovery::Continue {
             tablet: TabletId(forced.group.0),
             node: forced.node,
@@ -261,36 +278,18 @@ impl Recoverer<'_> {
         outcome
     }
 
-    /// Checks that exactly the lost nodes are silent, and plans from the others' reports.
-    async fn survey(&self) -> Result<(Arc<CatalogView>, Plan)> {
+    /// Plans from the survivors' reports.
+    async fn survey(&self, addresses: &[String]) -> Result<(Preview, Plan)> {
         let view = self.catalog.view();
-        for node in self.lost.iter().filter(|node| !view.removed.contains(node)) {
-            view.node_or_error(*node)?;
-        }
-        let ask = async |node: NodeId| match self.lost.contains(&node) {
-            true if self.rpc.responds(node).await => Err(rejected(format!("{node} is running, so it is not lost"))
-                .action("name only nodes that are gone for good: tidemark node list")),
-            true => Ok(None),
-            false => match self.rpc.inspect(node).await {
-                Ok(replicas) => Ok(Some((node, replicas))),
-                Err(error) => Err(Error::new(
-                    ErrorKind::FailedPrecondition,
-                    Reason::RecoveryIncomplete,
-                    format!(
-                        "{node} does not respond, and may have newer replicas: {}",
-                        error.message()
-                    ),
-                )
-                .action("start it, list it in seeds if it has moved, or add it to --lost if it is gone")),
-            },
-        };
-        let responses = join_all(view.nodes.keys().copied().map(ask)).await;
-        let reports: Reports = responses
-            .into_iter()
-            .filter_map(Result::transpose)
-            .collect::<Result<_>>()?;
+        let reports = survey::survey(self.rpc, &view, &self.lost, addresses).await?;
         let plan = plan::plan(&view, &reports);
-        Ok((view, plan))
+        let preview = Preview {
+            view,
+            forced: plan.forced.clone(),
+            unusable: plan.unusable.clone(),
+            survivors: reports.into_keys().collect(),
+        };
+        Ok((preview, plan))
     }
 }
 

@@ -136,7 +136,7 @@ inspect! { m;
 
     v1::SetNodeStateRequest => cluster().action(json!({"node": m.node, "state": m.state().as_str_name()})),
     v1::ConfirmMoveRequest | v1::DetachRequest => cluster().action(json!({})),
-    v1::RecoverRequest => cluster().action(json!({"lost": m.lost, "accept_loss": m.accept_loss})),
+    v1::RecoverRequest => cluster().action(json!({"lost": m.lost, "accept_loss": m.confirmed.is_some()})),
 
     v1::GrantRequest => cluster().action(grant(&m.principal, m.permissions(), &m.table)),
     v1::RevokeRequest => {

@@ -63,6 +63,8 @@ pub struct NodeClients {
     catalog: OnceLock<Catalog>,
     nodes: Mutex<BTreeMap<NodeId, Arc<NodeChannels>>>,
     address_states: Mutex<BTreeMap<NodeId, AddressState>>,
+    /// The addresses of nodes that the catalog does not list yet.
+    unlisted: Mutex<BTreeMap<NodeId, String>>,
     fatal_rejection: watch::Sender<Option<Error>>,
 }
 
@@ -108,6 +110,7 @@ impl NodeClients {
             catalog: OnceLock::new(),
             nodes: Mutex::default(),
             address_states: Mutex::default(),
+            unlisted: Mutex::default(),
             fatal_rejection: watch::Sender::new(None),
         })
     }
@@ -122,6 +125,11 @@ impl NodeClients {
     /// Other errors are ignored.
     pub fn note_rejection(&self, error: &Error) {
         note_rejection(&self.fatal_rejection, error);
+    }
+
+    /// The error that [`Self::note_rejection`] has recorded.
+    pub fn rejection(&self) -> Option<Error> {
+        self.fatal_rejection.borrow().clone()
     }
 
     /// Resolves with the error once [`Self::note_rejection`] has recorded one. The node can never join and should exit.
@@ -404,7 +412,7 @@ fn stream_error(fatal_rejection: &watch::Sender<Option<Error>>, status: &Status)
     transport_error(status)
 }
 
-fn with_size_limits(client: InternodeClient<Channel>) -> InternodeClient<Channel> {
+pub(super) fn with_size_limits(client: InternodeClient<Channel>) -> InternodeClient<Channel> {
     client
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -483,7 +491,12 @@ pub(super) async fn call_with_timeout<T>(
 
 fn note_rejection(fatal_rejection: &watch::Sender<Option<Error>>, error: &Error) {
     if [Reason::NodeIdInUse, Reason::NodeRemoved, Reason::CatalogMismatch].contains(&error.reason()) {
-        fatal_rejection.send_replace(Some(error.clone()));
+        // INV-95: no other rejection hides a removal, which the node must record.
+        fatal_rejection.send_modify(|noted| {
+            if noted.as_ref().is_none_or(|noted| noted.reason() != Reason::NodeRemoved) {
+                *noted = Some(error.clone());
+            }
+        });
     }
 }
 

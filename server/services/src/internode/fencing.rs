@@ -37,7 +37,12 @@ pub(super) fn check(
     context
         .catalog
         .check_sender(from, &header.catalog_id, catalog_message)?;
-    context.nodes.check_sender(from, &header.from_address)
+    context.nodes.check_sender(from, &header.from_address)?;
+    // INV-96: the sender may have a newer catalog, and be the only other survivor.
+    if !view.nodes.contains_key(&from) && view.catalog_id() == Some(&header.catalog_id) {
+        context.nodes.note_unlisted(from, &header.from_address);
+    }
+    Ok(())
 }
 
 /// Stops this node if it is a seed that lost its directory, and is about to found a region next to its old one. Once it

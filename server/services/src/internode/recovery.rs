@@ -1,29 +1,59 @@
-//! The internode calls of an unsafe recovery: their client, and the conversions of their messages.
+//! The internode calls of an unsafe recovery: their client, the report that a node serves, and the conversions
+//! of their messages.
 
-use super::client::{NodeClients, call_with_timeout};
+use super::client::{NodeClients, call_with_timeout, with_size_limits};
+use super::fencing;
+use crate::context::ServiceContext;
+use crate::rpc::channel::channel;
+use crate::rpc::errors::deadline_exceeded;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, GroupId, NodeId, Reason, Result, TabletId};
 use tidemark_catalog::Operation;
 use tidemark_consensus::LogPosition;
-use tidemark_control::recovery::{ForceOrder, RecoveryRpc, ReplicaReport};
-use tidemark_proto::internal as wire;
+use tidemark_control::recovery::{self, ForceOrder, NodeReport, RecoveryRpc, ReplicaReport};
+use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
+use tonic::transport::Channel;
 
 /// Timeout of a report, which waits for one round of vote checks.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of an order, which waits for the replica to apply its log.
 const FORCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout of a report from an address that the client has named. A frozen node there must not use up the request.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// This long after its start, a node has been pinged by every node that knows it, and is starting its replicas.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// The receiver of a request to an address.
+const ANY_NODE: NodeId = NodeId(0);
+
+impl NodeClients {
+    async fn inspect_with(&self, mut client: InternodeClient<Channel>, node: NodeId) -> Result<NodeReport> {
+        let header = self.header(node);
+        let rpc = client.inspect_replicas(wire::InspectReplicasRequest { header });
+        let response = call_with_timeout(node, INSPECT_TIMEOUT, rpc).await?;
+        for known in &response.nodes {
+            self.note_unlisted(NodeId(known.node), &known.address);
+        }
+        Ok(NodeReport {
+            node: NodeId(response.node),
+            replicas: response.replicas.into_iter().map(report_from).collect::<Result<_>>()?,
+            nodes: response.nodes.iter().map(|known| NodeId(known.node)).collect(),
+            removed: response.removed.into_iter().map(NodeId).collect(),
+        })
+    }
+}
 
 impl RecoveryRpc for NodeClients {
-    fn inspect(&self, node: NodeId) -> BoxFuture<'_, Result<BTreeMap<GroupId, ReplicaReport>>> {
+    fn inspect(&self, node: NodeId) -> BoxFuture<'_, Result<NodeReport>> {
+        Box::pin(async move { self.inspect_with(self.bulk_client(node)?, node).await })
+    }
+
+    fn inspect_at<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeReport>> {
         Box::pin(async move {
-            let header = self.header(node);
-            let mut client = self.bulk_client(node)?;
-            let rpc = client.inspect_replicas(wire::InspectReplicasRequest { header });
-            let response = call_with_timeout(node, INSPECT_TIMEOUT, rpc).await?;
-            response.replicas.into_iter().map(report_from).collect()
+            let client = with_size_limits(InternodeClient::new(channel(self.dialer(), address)?));
+            let report = tokio::time::timeout(ADDRESS_TIMEOUT, self.inspect_with(client, ANY_NODE)).await;
+            report.unwrap_or_else(|_| Err(deadline_exceeded(ADDRESS_TIMEOUT)))
         })
     }
 
@@ -47,6 +77,39 @@ impl RecoveryRpc for NodeClients {
     }
 }
 
+/// Reports this node's replicas and the nodes that it knows. `uptime` is the time for which it has been listening.
+pub(super) async fn serve_inspect(
+    context: &ServiceContext,
+    mut header: wire::RequestHeader,
+    uptime: Duration,
+) -> Result<wire::InspectReplicasResponse> {
+    let node = context.identity.node;
+    // A node without a catalog may be about to found another region.
+    if header.to == ANY_NODE.0 && context.catalog.id().is_some() {
+        header.to = node.0;
+    }
+    fencing::check(context, &header, None)?;
+    if uptime < SETTLE_TIME {
+        let message = format!("{node} has just started, and may not have heard from all nodes yet");
+        return Err(Error::unavailable(
+            Reason::RecoveryIncomplete,
+            message,
+            SETTLE_TIME - uptime,
+        ));
+    }
+    let damaged = context.node_info.pong().damaged;
+    let reports = recovery::inspect(&context.host, &context.tablets.all(), &damaged).await;
+    let known = context.nodes.known_nodes().into_iter();
+    Ok(wire::InspectReplicasResponse {
+        replicas: reports.into_iter().map(wire_report).collect(),
+        node: node.0,
+        nodes: known
+            .map(|(node, address)| wire::KnownNode { node: node.0, address })
+            .collect(),
+        removed: context.catalog.view().removed.iter().map(|node| node.0).collect(),
+    })
+}
+
 pub(super) fn order_from(request: &wire::ForceLeaderRequest) -> ForceOrder {
     ForceOrder {
         group: GroupId(request.group),
@@ -56,7 +119,7 @@ pub(super) fn order_from(request: &wire::ForceLeaderRequest) -> ForceOrder {
     }
 }
 
-pub(super) fn wire_report((group, report): (GroupId, ReplicaReport)) -> wire::ReplicaReport {
+fn wire_report((group, report): (GroupId, ReplicaReport)) -> wire::ReplicaReport {
     let position = |position: Option<LogPosition>| position.map(|at| at.encode().into()).unwrap_or_default();
     let configurations = report.configurations.iter().map(|voters| wire::VoterSet {
         nodes: voters.iter().map(|node| node.0).collect(),

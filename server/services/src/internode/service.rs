@@ -6,7 +6,7 @@ use crate::context::ServiceContext;
 use crate::convert::{quarantine, region_id, scrub};
 use crate::internode::coalesce::coalesce;
 use crate::internode::raft_stream::{is_one_way, is_snapshot};
-use crate::internode::recovery::{order_from, wire_report};
+use crate::internode::recovery::{order_from, serve_inspect};
 use crate::internode::{fencing, join};
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use crate::rpc::errors::{Failure, deadline_exceeded, to_wire};
@@ -36,13 +36,20 @@ const RAFT_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 pub struct InternodeService {
     context: ServiceContext,
     shutdown: CancellationToken,
+    /// When the service was created, in monotonic time.
+    started: Duration,
 }
 
 impl InternodeService {
     /// Creates the service. Raft streams end on `shutdown`; otherwise the server's graceful shutdown would wait for
     /// them.
     pub fn new(context: ServiceContext, shutdown: CancellationToken) -> InternodeService {
-        InternodeService { context, shutdown }
+        let started = context.clock.monotonic();
+        InternodeService {
+            context,
+            shutdown,
+            started,
+        }
     }
 
     async fn raft_message(&self, request: wire::RaftRequest) -> Result<Bytes, Failure> {
@@ -314,11 +321,8 @@ impl Internode for InternodeService {
     ) -> RpcResult<wire::InspectReplicasResponse> {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
-            self.check_header(message.header)?;
-            let damaged = self.context.node_info.pong().damaged;
-            let reports = recovery::inspect(&self.context.host, &self.context.tablets.all(), &damaged).await;
-            let replicas = reports.into_iter().map(wire_report).collect();
-            Ok(wire::InspectReplicasResponse { replicas })
+            let uptime = self.context.clock.monotonic().saturating_sub(self.started);
+            Ok(serve_inspect(&self.context, message.header.unwrap_or_default(), uptime).await?)
         };
         handle(
             &self.context,

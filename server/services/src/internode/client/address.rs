@@ -1,6 +1,7 @@
 //! Decides at which address a node is reached, and whether a sender is that node or a copy of it (INV-45).
 
 use super::NodeClients;
+use std::collections::BTreeMap;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
 use tidemark_catalog::{Catalog, NodeRecord};
 
@@ -8,6 +9,8 @@ use tidemark_catalog::{Catalog, NodeRecord};
 /// a busy machine. Two spellings of one address also look like two addresses, and each switch between them would reopen
 /// all connections.
 const MISSED_PINGS: u32 = 3;
+/// The most nodes outside the catalog whose addresses are kept.
+const UNLISTED_MAX: usize = 1_024;
 
 /// What pings have revealed about a node's address.
 #[derive(Default)]
@@ -27,7 +30,7 @@ pub(super) struct AddressState {
 
 impl NodeClients {
     /// The nodes whose latest ping failed because of a certificate, theirs or this node's, with the error.
-    pub fn tls_errors(&self) -> std::collections::BTreeMap<NodeId, String> {
+    pub fn tls_errors(&self) -> BTreeMap<NodeId, String> {
         let states = self.address_states.lock();
         let errors = states
             .iter()
@@ -36,11 +39,37 @@ impl NodeClients {
     }
 
     /// The address currently in use for a node.
-    pub(super) fn address(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn address(&self, node: NodeId) -> Option<String> {
         match self.registered(node) {
             Some(address) if !self.is_stale(node, &address) => Some(address),
-            _ => self.seed(node),
+            _ => self.seed(node).or_else(|| self.unlisted().remove(&node)),
         }
+    }
+
+    /// Keeps the address of a node that the catalog does not list, because it joined while this node was behind.
+    pub(in crate::internode) fn note_unlisted(&self, node: NodeId, address: &str) {
+        let mut unlisted = self.unlisted.lock();
+        if !address.is_empty() && (unlisted.len() < UNLISTED_MAX || unlisted.contains_key(&node)) {
+            unlisted.insert(node, address.to_owned());
+        }
+    }
+
+    /// The noted nodes that the catalog has still neither listed nor removed.
+    fn unlisted(&self) -> BTreeMap<NodeId, String> {
+        let mut unlisted = self.unlisted.lock();
+        if let Some(view) = self.catalog.get().map(Catalog::view) {
+            unlisted.retain(|node, _| !view.nodes.contains_key(node) && !view.removed.contains(node));
+        }
+        unlisted.clone()
+    }
+
+    /// Every node that this one knows of, with the address at which it may be called (INV-96).
+    pub(in crate::internode) fn known_nodes(&self) -> BTreeMap<NodeId, String> {
+        let (mut known, view) = (self.unlisted(), self.catalog.get().map(Catalog::view));
+        let listed = view.iter().flat_map(|view| view.nodes.keys());
+        known.extend(listed.map(|node| (*node, self.address(*node).unwrap_or_default())));
+        known.insert(self.identity.node, self.identity.address.clone());
+        known
     }
 
     /// A node's address in the settings. That of a removed node may belong to anyone by now.

@@ -77,33 +77,38 @@ async fn a_stale_survivor_is_recovered_and_its_peer_returns_what_it_missed() {
     .await;
 }
 
-/// Node 1 has missed a table, of which node 4 has only the catalog's record.
+/// Node 1 has missed that node 4 has joined, and a table of which node 4 has the catalog's record (INV-96).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_plan_comes_from_the_newest_catalog_whichever_node_is_asked() {
     run_test(async {
         let mut cluster = TestCluster::one(3, "[cluster]\nrebalance = false\n").await?;
+        cluster.world.regions[EAST].node(1)?.stop(TIMEOUT)?;
         cluster.join_node('a').await?;
         let addresses = cluster.world.regions[EAST].addresses();
         let (first, fourth) = (Tidemark::new(&addresses[..1])?, Tidemark::new(&addresses[3..])?);
-        wait_for("node 1 to know node 4", TIMEOUT, || async {
-            Ok(first.ok(&["node", "list"]).await?.contains(&addresses[3]).then_some(()))
-        })
-        .await?;
-        cluster.world.regions[EAST].node(1)?.stop(TIMEOUT)?;
         cluster.create(&[]).await?;
-        put_rows(&cluster.table(EAST), "row-", 3).await?;
         fourth.ok(&["table", "describe", TABLE]).await?;
         for lost in [2, 3] {
             cluster.world.regions[EAST].node(lost)?.kill()?;
         }
         cluster.world.regions[EAST].node(1)?.start()?;
+        let recover = |last: [&'static str; 1]| [&["cluster", "recover", "--lost", "2,3"][..], &last].concat();
         let plan = wait_for("a plan", TIMEOUT, || async {
-            let plan = first.run(&["cluster", "recover", "--lost", "2,3", "--dry-run"]).await?;
+            let plan = first.run(&recover(["--dry-run"])).await?;
             ensure!(plan.code == 0, "{plan:?}");
-            Ok(Some(plan))
+            Ok(Some(plan.stderr))
         })
         .await?;
-        ensure!(plan.stderr.contains(&format!("table {TABLE}: ")), "{plan:?}");
+        ensure!(
+            plan.contains("continues from n4") && plan.contains(&format!("table {TABLE}: ")),
+            "{plan}"
+        );
+        first
+            .rejected(&recover(["--plan=0"]), 1, &["the plan has changed"])
+            .await?;
+        let id = plan.split_whitespace().last().unwrap_or_default();
+        first.ok(&["cluster", "recover", "--lost", "3,2", "--plan", id]).await?;
+        first.ok(&["table", "describe", TABLE]).await?;
         Ok(())
     })
     .await;
