@@ -9,18 +9,24 @@
 //!
 //! A joining node writes the file with node 0 before it asks for an ID, so that it asks with the same incarnation after
 //! a crash.
+//!
+//! An empty file `REMOVED` records that the region has removed the node (INV-95). It needs no space for data, which
+//! the disk of such a node may lack.
 
+use crate::serve::Excluded;
 use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
+use tidemark_base::Reason;
 use tidemark_catalog::REJOIN_ACTION;
 use tidemark_consensus::LogDisk;
 use tidemark_runtime::fs::{replace_file, temporary_path};
 
 const IDENTITY_FILE: &str = "identity.json";
+const REMOVED_FILE: &str = "REMOVED";
 
 /// The content of `identity.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +91,7 @@ impl DataDir {
             _lock: lock,
         };
         dir.load_identity(identity)?;
+        dir.check_not_removed()?;
         dir.check_log(log)?;
         Ok(dir)
     }
@@ -109,6 +116,12 @@ impl DataDir {
     /// Durably sets `log_begun`. Call this after the log exists on disk and before any Raft group runs.
     pub fn mark_log_begun(&self) -> Result<()> {
         self.update(|identity| identity.log_begun = true)
+    }
+
+    /// Durably records that the region has removed this node. The directory then never opens again.
+    pub(crate) fn mark_removed(&self) -> Result<()> {
+        let path = self.join(REMOVED_FILE);
+        replace_file(&path, &[]).map_err(|error| anyhow!("cannot write {}: {error}", path.display()))
     }
 
     /// The steps that replace this node if its directory is unusable.
@@ -146,6 +159,23 @@ impl DataDir {
         }
         *self.identity.lock() = found;
         Ok(())
+    }
+
+    /// INV-95: removed nodes that cannot reach their region would otherwise form a quorum among themselves.
+    fn check_not_removed(&self) -> Result<()> {
+        let path = self.join(REMOVED_FILE);
+        if !path
+            .try_exists()
+            .with_context(|| format!("cannot read {}", path.display()))?
+        {
+            return Ok(());
+        }
+        let Identity { node, region, .. } = self.identity();
+        let reason = Reason::NodeRemoved;
+        Err(Excluded(anyhow!(
+            "{reason}: n{node} was removed from region {region}; {REJOIN_ACTION}"
+        ))
+        .into())
     }
 
     fn check_log(&self, disk: &dyn LogDisk) -> Result<()> {

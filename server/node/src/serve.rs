@@ -19,7 +19,6 @@ use crate::saved_time;
 use crate::settings::Settings;
 use crate::wiring::{Layers, SharedDeps, spawn_tasks};
 use anyhow::{Context, Result, anyhow};
-use futures::FutureExt;
 use sd_notify::NotifyState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The error of a node that can never run with its data directory again: it was removed, or its ID belongs to another
 /// directory.
 #[derive(Debug)]
-pub struct Excluded(anyhow::Error);
+pub struct Excluded(pub(crate) anyhow::Error);
 
 impl Excluded {
     /// The exit status, which tells a supervisor that a restart is useless.
@@ -74,7 +73,7 @@ pub fn run(options: &Options) -> Result<()> {
         let node = Node::start(settings).await?;
         let why = wait_for_shutdown(until_stdin_closes, &node).await;
         notify(NotifyState::Stopping);
-        let rejection = node.peers.fatal_rejection().now_or_never();
+        let rejection = node.peers.rejection();
         match (node.stop(&why).await, rejection.map(|error| error.reason())) {
             (Err(error), Some(Reason::NodeRemoved | Reason::NodeIdInUse)) => Err(Excluded(error).into()),
             (outcome, _) => outcome,
@@ -131,7 +130,7 @@ pub struct Node {
     status: Arc<NodeStatus>,
     metrics: Metrics,
     _collector: Arc<NodeMetrics>,
-    _data: Arc<DataDir>,
+    data: Arc<DataDir>,
 }
 
 impl Node {
@@ -222,7 +221,7 @@ impl Node {
             status,
             metrics,
             _collector: collector,
-            _data: data,
+            data,
         })
     }
 
@@ -232,6 +231,7 @@ impl Node {
         tokio::select! {
             () = self.fatal.cancelled() => "an essential task failed".into(),
             rejected = self.peers.fatal_rejection() => {
+                self.remember_removal();
                 let why = format!("{}; {}", rejected.message(), rejected.next_action());
                 match rejected.reason() {
                     Reason::NodeRemoved => warn!(reason = %rejected.reason(), "{why}"),
@@ -240,6 +240,16 @@ impl Node {
                 self.fatal.cancel();
                 why
             }
+        }
+    }
+
+    /// INV-95: marks the data directory if this node has learned of its removal.
+    fn remember_removal(&self) {
+        let rejection = self.peers.rejection();
+        if rejection.is_some_and(|error| error.reason() == Reason::NodeRemoved)
+            && let Err(error) = self.data.mark_removed()
+        {
+            error!(%error, "cannot record the removal of this node; empty its data directory before it starts again");
         }
     }
 
@@ -296,6 +306,8 @@ impl Node {
             Err(_) => error!("shutdown timed out; acknowledged writes are safe in the Raft log"),
         }
         self.log.close();
+        // The node may have learned of it while it was stopping for another reason.
+        self.remember_removal();
         if self.fatal.is_cancelled() {
             Err(anyhow!("stopped because {why}"))
         } else {
@@ -349,6 +361,28 @@ fn log_start(settings: &Settings) {
 mod tests {
     use super::*;
     use crate::settings;
+
+    /// INV-95.
+    #[tokio::test]
+    async fn a_node_that_has_learned_of_its_removal_never_starts_again() {
+        use tidemark_base::{Error, ErrorKind};
+        let root = tempfile::tempdir().unwrap();
+        let node = Node::start(settings::single_node(root.path())).await.unwrap();
+        for reason in [Reason::NodeRemoved, Reason::CatalogMismatch] {
+            node.peers
+                .note_rejection(&Error::new(ErrorKind::FailedPrecondition, reason, "rejected"));
+        }
+        let why = node.ended().await;
+        node.stop(&why).await.unwrap_err();
+        let error = Node::start(settings::single_node(root.path()))
+            .await
+            .map(drop)
+            .unwrap_err();
+        assert!(
+            error.is::<Excluded>() && error.to_string().contains("NODE_REMOVED"),
+            "{error}"
+        );
+    }
 
     /// Otherwise a node that voted and then lost its log would look new and vote again.
     #[tokio::test]
