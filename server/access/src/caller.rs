@@ -99,12 +99,27 @@ impl Caller {
         self.0.as_ref().map(|caller| &caller.role)
     }
 
+    /// The fingerprint of a client's certificate, which a peer can revoke for the tables that it holds (INV-63).
+    fn client_fingerprint(&self) -> Option<&[u8; 32]> {
+        let caller = self.0.as_ref()?;
+        match (&caller.role, &caller.credential) {
+            (Role::Client(_), Credential::Certificate(certificate)) => Some(&certificate.fingerprint.0),
+            _ => None,
+        }
+    }
+
     /// Whether `policy` gives the caller what it needs on `table`, or on the whole cluster if that is `None`.
     pub(crate) fn meets(&self, policy: &AccessPolicy, need: Need, table: Option<&str>) -> bool {
         const REPLICATE: Need = Need::Permission(Permission::Replicate);
         let Some(role) = self.role() else { return false };
         let principals = || self.principals().iter();
-        let has = |permission| principals().any(|principal| policy.allows(principal, permission, table));
+        let has_on = |permission, table| {
+            principals().any(|principal| policy.allows(principal, permission, table))
+                && !self
+                    .client_fingerprint()
+                    .is_some_and(|key| policy.is_withdrawn(key, permission, table))
+        };
+        let has = |permission| has_on(permission, table);
         match (role, need) {
             (_, Need::Credentials) | (Role::Node, Need::Node) | (Role::Peer(_), Need::Peer) => true,
             (Role::Peer(_), REPLICATE) => has(Permission::Replicate),
@@ -113,8 +128,7 @@ impl Caller {
             (Role::Client(_), Need::AnyGrant) => principals().any(|principal| policy.has_any_grant(principal)),
             (Role::Client(_), Need::Permission(permission)) => has(permission),
             (Role::Client(_), Need::Describe) => {
-                let monitors = |principal| policy.allows(principal, Permission::Monitor, None);
-                has(Permission::Write) || has(Permission::Read) || principals().any(monitors)
+                has(Permission::Write) || has(Permission::Read) || has_on(Permission::Monitor, None)
             }
         }
     }

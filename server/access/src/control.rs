@@ -324,8 +324,15 @@ impl Enforcer {
         let (now_ms, name) = (self.options.clock.now_ms(), &caller.name);
         match &caller.credential {
             Credential::Certificate(certificate) => {
-                let is_client = matches!(caller.role, Role::Client(_));
-                let state = if policy.is_certificate_revoked(&certificate.fingerprint.0, is_client) {
+                let key = &certificate.fingerprint.0;
+                let is_revoked = match &caller.role {
+                    Role::Client(holders) => {
+                        policy.is_certificate_revoked(key, true)
+                            || holders.iter().any(|holder| policy.is_all_withdrawn(key, holder))
+                    }
+                    _ => policy.is_certificate_revoked(key, false),
+                };
+                let state = if is_revoked {
                     "has been revoked"
                 } else if i128::from(now_ms / 1_000) > i128::from(certificate.not_after) {
                     "has expired"

@@ -58,7 +58,7 @@ pub(crate) struct Grant {
     scope: Scope,
 }
 
-/// Revoke grants, here and in the peer regions
+/// Revoke grants: here, and on the shared tables in the peer regions
 #[derive(Debug, Args)]
 #[command(before_help = "\
 Examples:
@@ -199,8 +199,8 @@ fn print_certificates(list: &AccessList, context: &Context) -> Result<()> {
 fn partial_revocations_warning(count: usize) -> Option<String> {
     (count > 0).then(|| {
         format!(
-            "{count} imported revocation(s) apply to clients only: a node or admin certificate among them is still \
-             accepted here; to reject it in any role: tidemark cert revoke FINGERPRINT"
+            "{count} imported revocation(s) apply to clients only, and only on the shared tables: a node or admin \
+             certificate among them is still accepted here; to reject one entirely: tidemark cert revoke FINGERPRINT"
         )
     })
 }

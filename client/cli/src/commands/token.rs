@@ -22,7 +22,7 @@ pub(crate) enum Command {
         #[arg(long)]
         all: bool,
     },
-    /// Revoke an API token permanently, here and in the peer regions
+    /// Revoke an API token permanently: here, and on the shared tables in the peer regions
     #[command(before_help = "Examples:\n  tidemark token revoke ingest --yes")]
     Revoke {
         /// The token's name or ID
@@ -60,8 +60,15 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
                 return Err(Failure::usage("this is a token's secret, not its name")
                     .hint("find the name with: tidemark access whoami --token-file FILE"));
             }
-            let consequence = "it is rejected from now on, and its open streams end; this cannot be undone";
-            confirm(&format!("revoking token {token}"), &[consequence.to_owned()], yes)?;
+            let consequences = [
+                "it is rejected from now on, and its open streams end; this cannot be undone",
+                "in a peer region it loses only the tables shared with this one; if it has more, revoke it there too",
+            ];
+            confirm(
+                &format!("revoking token {token}"),
+                &consequences.map(str::to_owned),
+                yes,
+            )?;
             let warnings = context.admin().await?.revoke_token(&token).await?;
             eprintln!("revoked token {token}");
             warn(&warnings);

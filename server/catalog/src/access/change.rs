@@ -137,6 +137,13 @@ impl AccessPolicy {
         let Principal::Region(peer) = principal else {
             return Ok(AccessPolicy::new(records));
         };
+        // What the peer has revoked must not return when the peer loses the table.
+        for provenance in records
+            .provenances_mut()
+            .filter(|state| state.revoked_by.contains(peer))
+        {
+            provenance.revoked_on.extend(ended.iter().cloned());
+        }
         for provenance in records.grants.values_mut().filter(|state| state.via.contains(peer)) {
             match imported {
                 ImportedGrants::Keep => provenance.kept.extend(ended.iter().cloned()),
@@ -158,8 +165,10 @@ impl AccessPolicy {
     /// trust the peer, and use up their quotas.
     fn without_imports(self, peer: &str) -> AccessPolicy {
         let (mut records, scopes) = (self.records, self.delegations.get(peer));
+        let is_revocation = |state: &Provenance| state.revoked || state.revoked_by.contains(peer);
         records.grants.retain(|grant, state| {
-            let stays = state.revoked || !state.kept.is_empty() || scopes.is_some_and(|held| held.concerns(grant));
+            let stays =
+                is_revocation(state) || !state.kept.is_empty() || scopes.is_some_and(|held| held.concerns(grant));
             stays || !state.via.remove(peer) || !state.via.is_empty()
         });
         let holders: BTreeSet<Principal> = records
@@ -167,11 +176,15 @@ impl AccessPolicy {
             .map(|(grant, _)| grant.principal.clone())
             .collect();
         records.tokens.retain(|id, (_, state)| {
-            state.revoked || !state.via.iter().eq([peer]) || holders.contains(&Principal::Token(*id))
+            is_revocation(state) || !state.via.iter().eq([peer]) || holders.contains(&Principal::Token(*id))
         });
         if scopes.is_none() {
             let tokens = records.tokens.values_mut().map(|entry| &mut entry.1);
-            let revoked = records.grants.values_mut().chain(tokens).filter(|state| state.revoked);
+            let revoked = records
+                .grants
+                .values_mut()
+                .chain(tokens)
+                .filter(|state| is_revocation(state));
             for state in revoked.chain(records.certificates.values_mut().map(|entry| &mut entry.1)) {
                 if matches!(&state.quota, Quota::Peer(name) | Quota::Relayed(name) if name == peer) {
                     state.quota = Quota::Dropped;
@@ -271,7 +284,7 @@ impl Records {
         }
         let name = &token.name;
         let is_taken = |(other, provenance): &(TokenRecord, Provenance)| {
-            other.name == *name && !provenance.revoked && !other.is_expired(token.created_ms)
+            other.name == *name && !provenance.is_revoked() && !other.is_expired(token.created_ms)
         };
         if self.tokens.values().any(is_taken) {
             let message = format!("an active token is named {name}; its secret cannot be shown again");

@@ -1,9 +1,13 @@
 //! The exchange of the policy between regions: what a peer may see, and what is accepted from it (INV-63).
 //!
 //! A grant concerns a peer if its scope includes a table that the peer holds here. The peer sees those grants, their
-//! tokens and the revoked certificates, and may add and revoke the same. Grants to regions are never exchanged.
+//! tokens and the revoked certificates, and may add and revoke the same, each as far as it holds the access. Grants to
+//! regions are never exchanged.
+//!
+//! A revocation that applies only in part is shared with no region but the one that it came from. Another one would
+//! apply it to all that this region holds there, which may be more.
 
-use super::rights::{Rights, Scopes};
+use super::rights::{Rights, Scopes, Withdrawal};
 use super::{AccessPolicy, Grant, Principal, Provenance, Quota, Records, RevokedCertificate, TokenRecord};
 use crate::codec;
 use crate::limits::{ACCESS_ENTRIES_MAX, ACCESS_IMPORT_MAX};
@@ -79,6 +83,25 @@ enum Merged {
     NoRoom,
 }
 
+/// How much of an entry a peer has revoked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Revoked {
+    No,
+    /// On the tables that the peer holds.
+    InPart,
+    Entirely,
+}
+
+impl Revoked {
+    fn new(is_revoked: bool, holds_all: bool) -> Revoked {
+        match (is_revoked, holds_all) {
+            (false, _) => Revoked::No,
+            (true, false) => Revoked::InPart,
+            (true, true) => Revoked::Entirely,
+        }
+    }
+}
+
 impl AccessPolicy {
     /// True if the region holds a grant here, so that the policy is exchanged with it.
     pub fn is_shared_with(&self, peer: &str) -> bool {
@@ -100,7 +123,11 @@ impl AccessPolicy {
             if let Principal::Token(id) = &grant.principal {
                 tokens.insert(id);
             }
-            if provenance.revoked {
+            let withdrawal = Withdrawal::of(self.records.revocable(grant, provenance), &self.delegations);
+            if provenance.revoked
+                || provenance.revoked_by.contains(peer)
+                || withdrawal.is_some_and(|withdrawal| withdrawal.covers(&grant.privilege))
+            {
                 add(SharedEntry::RevokedGrant(grant.clone()), provenance);
             } else if provenance.via.contains(peer)
                 // The peer may trust this region with more than this region entrusted to the grant's source.
@@ -110,13 +137,15 @@ impl AccessPolicy {
             }
         }
         for (token, provenance) in tokens.into_iter().filter_map(|id| self.records.tokens.get(id)) {
-            match provenance.revoked {
+            match provenance.revoked || provenance.revoked_by.contains(peer) {
                 true => add(SharedEntry::RevokedToken(token.clone()), provenance),
                 false => add(SharedEntry::Token(token.clone()), provenance),
             }
         }
         for (revoked, provenance) in self.revoked_certificates() {
-            add(SharedEntry::RevokedCertificate(revoked.clone()), provenance);
+            if provenance.revoked_by.is_empty() || provenance.revoked_by.contains(peer) {
+                add(SharedEntry::RevokedCertificate(revoked.clone()), provenance);
+            }
         }
         // Revocations come first, so that they survive a truncation and are imported first.
         shared.own.sort_by_key(|entry| !entry.is_revocation());
@@ -201,6 +230,7 @@ impl<'a> Import<'a> {
         if !self.scopes.concerns(grant) || grant.check().is_err() {
             return Merged::Unchanged;
         }
+        let revoked = Revoked::new(revoked, self.scopes.may_revoke(&grant.privilege));
         if let Some(provenance) = self.records.grants.get_mut(grant) {
             return observe(provenance, self.peer, revoked, false);
         }
@@ -213,31 +243,44 @@ impl<'a> Import<'a> {
         if check_name("token", &token.name).is_err() {
             return Merged::Unchanged;
         }
+        let holds_all = self.scopes.is_cluster_admin();
         match self.records.tokens.get_mut(&token.id()) {
             Some((known, _)) if known.hash != token.hash => Merged::Unchanged,
             Some((known, provenance)) => {
-                // The earliest expiry wins, so no peer can extend a token's life.
+                // No peer can extend a token's life. Shortening it is a revocation, and has the same limit.
                 let earliest = known.expires_ms.into_iter().chain(token.expires_ms).min();
-                let is_shortened = std::mem::replace(&mut known.expires_ms, earliest) != earliest;
-                observe(provenance, self.peer, revoked, is_shortened)
+                let is_earlier = known.expires_ms != earliest;
+                if holds_all {
+                    known.expires_ms = earliest;
+                }
+                let revoked = Revoked::new(revoked || (is_earlier && !holds_all), holds_all);
+                observe(provenance, self.peer, revoked, is_earlier && holds_all)
             }
-            None => self.insert(1, revoked, |records, fresh| {
+            None => self.insert(1, Revoked::new(revoked, holds_all), |records, fresh| {
                 records.tokens.insert(token.id(), (token.clone(), fresh));
             }),
         }
     }
 
     fn certificate(&mut self, revoked: &RevokedCertificate) -> Merged {
-        let (fingerprint, clients_only) = (
-            revoked.fingerprint,
-            revoked.clients_only || !self.scopes.is_cluster_admin(),
-        );
+        let holds_all = self.scopes.is_cluster_admin();
+        let (fingerprint, clients_only) = (revoked.fingerprint, revoked.clients_only || !holds_all);
+        let in_part = if holds_all { Revoked::No } else { Revoked::InPart };
         if let Some((known, provenance)) = self.records.certificates.get_mut(&fingerprint) {
-            let is_widened = known.clients_only && !clients_only;
+            let is_partial = !provenance.revoked_by.is_empty();
+            let is_widened = (known.clients_only && !clients_only) || (is_partial && holds_all);
             known.clients_only &= clients_only;
-            return observe(provenance, self.peer, false, is_widened);
+            if holds_all {
+                provenance.revoked_by.clear();
+            }
+            return observe(
+                provenance,
+                self.peer,
+                if is_partial { in_part } else { Revoked::No },
+                is_widened,
+            );
         }
-        self.insert(2, false, |records, fresh| {
+        self.insert(2, in_part, |records, fresh| {
             let revoked = RevokedCertificate {
                 fingerprint,
                 clients_only,
@@ -246,22 +289,26 @@ impl<'a> Import<'a> {
         })
     }
 
-    fn insert(&mut self, kind: usize, revoked: bool, insert: impl FnOnce(&mut Records, Provenance)) -> Merged {
+    fn insert(&mut self, kind: usize, revoked: Revoked, insert: impl FnOnce(&mut Records, Provenance)) -> Merged {
         if self.used[kind] >= ACCESS_ENTRIES_MAX {
             return Merged::NoRoom;
         }
         self.used[kind] += 1;
         let mut fresh = self.fresh.clone();
-        fresh.revoked = revoked;
+        observe(&mut fresh, self.peer, revoked, false);
         insert(self.records, fresh);
         Merged::Changed
     }
 }
 
 /// Records that the peer has a known entry too. It needs no room, so a full quota never blocks its revocation.
-fn observe(provenance: &mut Provenance, peer: &str, revoked: bool, is_changed: bool) -> Merged {
+fn observe(provenance: &mut Provenance, peer: &str, revoked: Revoked, is_changed: bool) -> Merged {
     let is_new_source = !provenance.is_local() && provenance.via.insert(peer.to_owned());
-    let is_newly_revoked = revoked && !std::mem::replace(&mut provenance.revoked, true);
+    let is_newly_revoked = match revoked {
+        Revoked::No => false,
+        Revoked::InPart => !provenance.revoked && provenance.revoked_by.insert(peer.to_owned()),
+        Revoked::Entirely => !std::mem::replace(&mut provenance.revoked, true),
+    };
     match is_changed || is_new_source || is_newly_revoked {
         true => Merged::Changed,
         false => Merged::Unchanged,

@@ -2,6 +2,7 @@
 //!
 //! The policy is an observed-remove set. Revoking an entry sets a flag that no merge clears, so regions converge
 //! without clocks. An imported grant applies only as far as a region that it came from holds that access here (INV-63).
+//! A peer's revocation likewise applies only to the tables that it holds here.
 //! Entries are deleted only with [`ImportedGrants::Drop`], and revocations never.
 //!
 //! | module | responsibility |
@@ -25,7 +26,7 @@ pub use exchange::{SharedEntry, SharedPolicy};
 pub use grant::{Grant, Permission, Principal, Privilege, TokenId};
 
 use crate::serde_adapter;
-use rights::{Delegations, Rights};
+use rights::{Delegations, Rights, Withdrawal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
@@ -101,12 +102,28 @@ pub struct Provenance {
     /// Revoked privileges of those peers that still count for this grant; see [`ImportedGrants::Keep`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     kept: BTreeSet<Privilege>,
-    /// The grant or token is revoked, permanently.
+    /// The grant or token is revoked entirely and permanently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub revoked: bool,
+    revoked: bool,
+    /// The peers that have revoked it without holding all that it may allow. It no longer applies to their tables. A
+    /// certificate without any is revoked entirely.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoked_by: BTreeSet<String>,
+    /// Privileges that those peers have lost since. Their revocations keep applying to them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    revoked_on: BTreeSet<Privilege>,
+    /// Those revocations leave nothing of the grant or token. It is derived anew after each change: storing it would
+    /// let a peer revoke a token entirely before its grants on other tables have arrived.
+    #[serde(skip)]
+    is_void: bool,
 }
 
 impl Provenance {
+    /// True if revocations leave nothing of the grant or token.
+    pub fn is_revoked(&self) -> bool {
+        self.revoked || self.is_void
+    }
+
     fn is_local(&self) -> bool {
         self.via.is_empty()
     }
@@ -123,14 +140,33 @@ struct Records {
 impl Records {
     fn token(&self, id: &TokenId) -> Option<&TokenRecord> {
         let (token, provenance) = self.tokens.get(id)?;
-        (!provenance.revoked).then_some(token)
+        (!provenance.is_revoked()).then_some(token)
     }
 
     fn live_grants(&self) -> impl Iterator<Item = (&Grant, &Provenance)> {
         self.grants.iter().filter(|(grant, provenance)| match &grant.principal {
-            Principal::Token(id) => !provenance.revoked && self.token(id).is_some(),
-            _ => !provenance.revoked,
+            Principal::Token(id) => !provenance.is_revoked() && self.token(id).is_some(),
+            _ => !provenance.is_revoked(),
         })
+    }
+
+    /// The provenances whose revocations apply to a grant: its own, and its token's.
+    fn revocable<'a>(
+        &'a self,
+        grant: &Grant,
+        provenance: &'a Provenance,
+    ) -> impl Iterator<Item = &'a Provenance> + use<'a> {
+        let token = match &grant.principal {
+            Principal::Token(id) => self.tokens.get(id).map(|entry| &entry.1),
+            _ => None,
+        };
+        token.into_iter().chain([provenance])
+    }
+
+    fn provenances_mut(&mut self) -> impl Iterator<Item = &mut Provenance> {
+        let tokens = self.tokens.values_mut().map(|entry| &mut entry.1);
+        let certificates = self.certificates.values_mut().map(|entry| &mut entry.1);
+        self.grants.values_mut().chain(tokens).chain(certificates)
     }
 }
 
@@ -155,8 +191,8 @@ pub struct AccessPolicy {
 }
 
 impl AccessPolicy {
-    fn new(records: Records) -> AccessPolicy {
-        let (delegations, rights) = rights::index(&records);
+    fn new(mut records: Records) -> AccessPolicy {
+        let (delegations, rights) = rights::index(&mut records);
         AccessPolicy {
             records,
             delegations,
@@ -186,10 +222,27 @@ impl AccessPolicy {
         self.records.token(id)
     }
 
-    /// True if the certificate is revoked. `is_client` is false for node and admin certificates.
+    /// True if the certificate is revoked entirely. `is_client` is false for node and admin certificates.
     pub fn is_certificate_revoked(&self, fingerprint: &[u8; 32], is_client: bool) -> bool {
         let revoked = self.records.certificates.get(fingerprint);
-        revoked.is_some_and(|(revoked, _)| is_client || !revoked.clients_only)
+        revoked.is_some_and(|(revoked, state)| state.revoked_by.is_empty() && (is_client || !revoked.clients_only))
+    }
+
+    /// True if a peer's revocation of a client certificate takes this permission away.
+    pub fn is_withdrawn(&self, fingerprint: &[u8; 32], permission: Permission, table: Option<&str>) -> bool {
+        let withdrawal = self.certificate_withdrawal(fingerprint);
+        withdrawal.is_some_and(|withdrawal| withdrawal.takes(permission, table))
+    }
+
+    /// True if peers have revoked a client certificate, and that leaves nothing of what its holder may do.
+    pub fn is_all_withdrawn(&self, fingerprint: &[u8; 32], holder: &Principal) -> bool {
+        let withdrawal = self.certificate_withdrawal(fingerprint);
+        withdrawal.is_some_and(|withdrawal| self.rights.get(holder).is_none_or(|held| held.is_within(&withdrawal)))
+    }
+
+    fn certificate_withdrawal(&self, fingerprint: &[u8; 32]) -> Option<Withdrawal> {
+        let (_, provenance) = self.records.certificates.get(fingerprint)?;
+        Withdrawal::of([provenance], &self.delegations)
     }
 
     /// The grants, without revoked ones and those of revoked tokens, ordered by principal.
@@ -199,8 +252,8 @@ impl AccessPolicy {
 
     /// How much of one of [`AccessPolicy::grants`] applies.
     pub fn effect(&self, grant: &Grant, provenance: &Provenance) -> Effect {
-        match Rights::of(grant, provenance, &self.delegations) {
-            rights if rights.covers(&grant.privilege) => Effect::Full,
+        match Rights::remaining(grant, provenance, &self.records, &self.delegations) {
+            rights if rights.covers(&grant.privilege) && !rights.has_exceptions(&grant.privilege) => Effect::Full,
             rights if rights.is_empty() => Effect::None,
             rights => Effect::Partial(rights.privileges()),
         }
@@ -230,9 +283,10 @@ impl AccessPolicy {
             return Ok(found);
         }
         let named = || self.tokens().filter(|(record, _)| record.name == token);
-        let is_active = |(record, state): &&(TokenRecord, Provenance)| !state.revoked && !record.is_expired(now_ms);
+        let is_active =
+            |(record, state): &&(TokenRecord, Provenance)| !state.is_revoked() && !record.is_expired(now_ms);
         let message = match named().filter(is_active).count() {
-            0 | 1 => match named().max_by_key(|entry| (is_active(entry), !entry.1.revoked, entry.0.created_ms)) {
+            0 | 1 => match named().max_by_key(|entry| (is_active(entry), !entry.1.is_revoked(), entry.0.created_ms)) {
                 Some(found) => return Ok(found),
                 // The text is not repeated: it may be the secret.
                 None => "no token has this name or ID".to_owned(),

@@ -10,18 +10,19 @@ const NAMES: [&str; 3] = ["east", "west", "north"];
 const SCOPES: [Option<&str>; 3] = [None, Some("t"), Some("u")];
 /// The last one is the token whose hash consists of ones.
 const CLIENTS: [&str; 3] = ["cert:a", "group:b", "token:01010101010101010101010101010101"];
+const EXPIRIES: &[Option<u64>] = &[None, Some(1), Some(2)];
 
 fn privilege() -> impl Strategy<Value = (Permission, Option<&'static str>)> {
     (select(&Permission::ALL[..]), select(&SCOPES[..]))
 }
 
-/// Anything that a peer could send.
-fn shared() -> impl Strategy<Value = SharedPolicy> {
-    let entry = || {
+/// Anything that a peer could send, with these expiry times for the token.
+fn shared(expiries: &'static [Option<u64>]) -> impl Strategy<Value = SharedPolicy> {
+    let entry = move || {
         let principal = select(vec![CLIENTS[0], CLIENTS[1], CLIENTS[2], "region:west", "region:south"]);
         let grant =
             (principal, privilege(), 0u128..2).prop_map(|(who, (what, table), id)| forged(who, what, table, id));
-        let record = || proptest::option::of(1u64..4).prop_map(|expires_ms| token("svc", 1, expires_ms));
+        let record = || select(expiries).prop_map(|expires_ms| token("svc", 1, expires_ms));
         prop_oneof![
             12 => (grant, 0..4).prop_map(|(grant, die)| match die {
                 0 => SharedEntry::RevokedGrant(grant),
@@ -66,7 +67,8 @@ proptest! {
     #[test]
     fn merging_is_commutative_and_idempotent(
         (permission, table) in delegation(),
-        messages in vec((select(&NAMES[1..]), shared()), 1..5),
+        // Only a lying peer reports another expiry, and the order then decides whose report counts as a revocation.
+        messages in vec((select(&NAMES[1..]), shared(&[Some(1)])), 1..5),
     ) {
         let mut forward = east_trusting(permission, table);
         forward.grant("region:north", Permission::Replicate, Some("u")).unwrap();
@@ -82,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn a_peer_never_exceeds_its_grant((held, scope) in delegation(), policy in shared()) {
+    fn a_peer_never_exceeds_its_grant((held, scope) in delegation(), policy in shared(EXPIRIES)) {
         let mut east = east_trusting(held, scope);
         let west = Principal::Region("west".into());
         let before = east.policy.privileges(&west);
@@ -102,13 +104,26 @@ proptest! {
     }
 
     #[test]
-    fn a_peer_cannot_revoke_a_grant_on_another_table(mut policy in shared()) {
+    fn a_peer_takes_nothing_away_outside_its_table(mut policy in shared(EXPIRIES), scope in select(&SCOPES[..])) {
         let mut east = east_trusting(Permission::Admin, Some("t"));
-        east.grant("cert:a", Permission::Read, Some("u")).unwrap();
-        policy.own.extend(east.policy.grants().map(|(grant, _)| SharedEntry::RevokedGrant(grant.clone())));
+        let (token, privileges) = (token("svc", 1, None), Vec::new());
+        east.run(AccessChange::CreateToken { token: token.clone(), privileges }).unwrap();
+        for client in CLIENTS {
+            east.grant(client, Permission::Admin, scope).unwrap();
+            east.grant(client, Permission::Read, Some("u")).unwrap();
+        }
+        let before = east.policy.clone();
+        policy.own.extend(before.grants().map(|(grant, _)| SharedEntry::RevokedGrant(grant.clone())));
         east.run(AccessChange::Import { peer: "west".into(), policy }).unwrap();
-        prop_assert!(east.policy.allows(&Principal::Cert("a".into()), Permission::Read, Some("u")));
-        prop_assert!(east.policy.is_shared_with("west"));
+        prop_assert_eq!(east.policy.token(&token.id()), Some(&token));
+        for principal in CLIENTS.map(|name| name.parse().unwrap()) {
+            for (permission, table) in Permission::ALL.into_iter().flat_map(|what| [(what, None), (what, Some("u"))]) {
+                let may = |policy: &AccessPolicy| policy.allows(&principal, permission, table);
+                prop_assert!(!may(&before) || may(&east.policy));
+                prop_assert!(!east.policy.is_withdrawn(&[9; 32], permission, table));
+            }
+        }
+        prop_assert!(east.policy.is_shared_with("west") && !east.policy.is_certificate_revoked(&[9; 32], true));
     }
 
     /// Three regions grant, revoke and pull in any order, also from old copies of each other.

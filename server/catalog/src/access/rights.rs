@@ -1,8 +1,8 @@
 //! The index that answers authorization checks: each principal's rights, with imported grants limited to what the
-//! regions that they came from hold here (INV-63).
+//! regions that they came from hold here, and without the tables of the regions that have revoked them (INV-63).
 
 use super::{Grant, Permission, Principal, Privilege, Provenance, Records};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A set of permissions.
@@ -60,10 +60,25 @@ impl Scopes {
         self.cluster | table.and_then(|table| self.tables.get(table)).copied().unwrap_or(0)
     }
 
-    /// True if a peer with this delegation may see, pass on and revoke the grant.
+    /// True if a peer with this delegation may see the grant, and pass on or revoke its part of it.
     pub(super) fn concerns(&self, grant: &Grant) -> bool {
         let table = grant.privilege.table.as_deref();
         !matches!(grant.principal, Principal::Region(_)) && (table.is_none() || self.on(table) & !MONITOR != 0)
+    }
+
+    /// What a revocation by a peer with this delegation takes away. Every peer may pass on `monitor`, but one that
+    /// holds only tables cannot take it from a grant that was made here.
+    fn revocable(&self, table: Option<&str>) -> Mask {
+        match (self.on(table) & !MONITOR, table) {
+            (0, _) => 0,
+            (_, Some(_)) => Mask::MAX,
+            (_, None) => self.cluster,
+        }
+    }
+
+    /// True if a revocation by a peer with this delegation leaves nothing of the privilege.
+    pub(super) fn may_revoke(&self, privilege: &Privilege) -> bool {
+        implied(privilege) & !self.revocable(privilege.table.as_deref()) == 0
     }
 
     pub(super) fn is_cluster_admin(&self) -> bool {
@@ -74,6 +89,51 @@ impl Scopes {
 /// What each peer region may pass on, by name. A region without grants is absent.
 pub(super) type Delegations = BTreeMap<String, Arc<Scopes>>;
 
+/// What peers have taken away from a grant, token or certificate: the delegations that they hold or have held.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Withdrawal(Vec<Arc<Scopes>>);
+
+impl Withdrawal {
+    /// `None` if no peer has revoked any of the entries.
+    pub(super) fn of<'a>(
+        entries: impl IntoIterator<Item = &'a Provenance>,
+        delegations: &Delegations,
+    ) -> Option<Withdrawal> {
+        let mut all = Vec::new();
+        for provenance in entries
+            .into_iter()
+            .filter(|provenance| !provenance.revoked_by.is_empty())
+        {
+            let mut former = Scopes::default();
+            provenance
+                .revoked_on
+                .iter()
+                .for_each(|privilege| former.delegate(privilege));
+            all.push(Arc::new(former));
+            all.extend(
+                provenance
+                    .revoked_by
+                    .iter()
+                    .filter_map(|peer| delegations.get(peer).cloned()),
+            );
+        }
+        (!all.is_empty()).then_some(Withdrawal(all))
+    }
+
+    fn on(&self, table: Option<&str>) -> Mask {
+        self.0.iter().fold(0, |all, scopes| all | scopes.revocable(table))
+    }
+
+    pub(super) fn takes(&self, permission: Permission, table: Option<&str>) -> bool {
+        self.on(table) & bit(permission) != 0
+    }
+
+    /// True if nothing is left of the privilege.
+    pub(super) fn covers(&self, privilege: &Privilege) -> bool {
+        self.0.iter().any(|scopes| scopes.may_revoke(privilege))
+    }
+}
+
 /// What one principal may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rights {
@@ -81,22 +141,65 @@ pub(super) struct Rights {
     /// Imported grants on the cluster, by peer. They are not expanded to the peer's tables, because the peer could then
     /// make the index as large as its grants times its tables.
     limited: BTreeMap<String, (Mask, Arc<Scopes>)>,
+    /// The grants that peers have revoked in part.
+    reduced: Vec<(Rights, Withdrawal)>,
 }
 
 impl Rights {
-    /// The rights that one grant gives.
+    /// The rights that one grant gives, before any revocation by a peer.
     pub(super) fn of(grant: &Grant, provenance: &Provenance, delegations: &Delegations) -> Rights {
         let mut rights = Rights::default();
-        rights.add(grant, provenance, delegations);
+        rights.add(grant, provenance, delegations, |_| true);
         rights
     }
 
-    fn add(&mut self, grant: &Grant, provenance: &Provenance, delegations: &Delegations) {
+    /// The rights that one grant still gives.
+    pub(super) fn remaining(
+        grant: &Grant,
+        provenance: &Provenance,
+        records: &Records,
+        delegations: &Delegations,
+    ) -> Rights {
+        let mut rights = Rights::default();
+        rights.add_remaining(grant, provenance, records, delegations);
+        rights
+    }
+
+    fn add_remaining(&mut self, grant: &Grant, provenance: &Provenance, records: &Records, delegations: &Delegations) {
+        let revocable = || records.revocable(grant, provenance);
+        let Some(withdrawal) = Withdrawal::of(revocable(), delegations) else {
+            return self.add(grant, provenance, delegations, |_| true);
+        };
+        // Any peer may relay this grant, so two of them would otherwise keep it alive for each other.
+        if grant.privilege.permission == Permission::Monitor && !provenance.is_local() {
+            return;
+        }
+        let mut rights = Rights::default();
+        // A peer no longer passes on what it has revoked.
+        rights.add(grant, provenance, delegations, |peer| {
+            revocable().all(|state| !state.revoked_by.contains(peer))
+        });
+        if !rights.is_within(&withdrawal) {
+            self.reduced.push((rights, withdrawal));
+        }
+    }
+
+    fn add(
+        &mut self,
+        grant: &Grant,
+        provenance: &Provenance,
+        delegations: &Delegations,
+        counts: impl Fn(&str) -> bool,
+    ) {
         let (table, mask) = (grant.privilege.table.as_deref(), implied(&grant.privilege));
         if provenance.is_local() {
             return self.scopes.add(table, mask);
         }
-        for (peer, delegated) in provenance.via.iter().filter_map(|peer| delegations.get_key_value(peer)) {
+        let sources = || provenance.via.iter().filter(|peer| counts(peer));
+        if sources().next().is_none() {
+            return;
+        }
+        for (peer, delegated) in sources().filter_map(|peer| delegations.get_key_value(peer)) {
             self.scopes.add(table, mask & delegated.on(table));
             if table.is_none() {
                 self.limited.entry(peer.clone()).or_insert((0, delegated.clone())).0 |= mask;
@@ -112,7 +215,13 @@ impl Rights {
 
     fn on(&self, table: Option<&str>) -> Mask {
         let limited = self.limited.values().map(|(mask, scopes)| mask & scopes.on(table));
-        limited.fold(self.scopes.on(table), |all, mask| all | mask)
+        let reduced = self
+            .reduced
+            .iter()
+            .map(|(rights, taken)| rights.on(table) & !taken.on(table));
+        limited
+            .chain(reduced)
+            .fold(self.scopes.on(table), |all, mask| all | mask)
     }
 
     pub(super) fn allows(&self, permission: Permission, table: Option<&str>) -> bool {
@@ -124,18 +233,30 @@ impl Rights {
         self.allows(privilege.permission, privilege.table.as_deref())
     }
 
+    /// True if the privilege is on the cluster, and a peer may have revoked it on some tables.
+    pub(super) fn has_exceptions(&self, privilege: &Privilege) -> bool {
+        !self.reduced.is_empty() && privilege.table.is_none() && privilege.permission != Permission::Monitor
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.scopes == Scopes::default() && self.tables().all(|table| self.on(Some(table)) == 0)
+        self.is_within(&Withdrawal(Vec::new()))
+    }
+
+    /// True if the withdrawal leaves nothing. No table has the empty name, so it stands for all that are not named.
+    pub(super) fn is_within(&self, withdrawal: &Withdrawal) -> bool {
+        let is_taken = |table| self.on(table) & !withdrawal.on(table) == 0;
+        is_taken(None) && is_taken(Some("")) && self.tables().all(|table| is_taken(Some(table)))
     }
 
     fn tables(&self) -> impl Iterator<Item = &str> {
-        let limited = self.limited.values().flat_map(|(_, scopes)| scopes.tables.keys());
-        self.scopes.tables.keys().chain(limited).map(String::as_str)
+        let parts = self.reduced.iter().map(|(rights, _)| rights).chain([self]);
+        let scopes = parts.flat_map(|part| part.limited.values().map(|(_, scopes)| &**scopes).chain([&part.scopes]));
+        scopes.flat_map(|scopes| scopes.tables.keys()).map(String::as_str)
     }
 
     /// The shortest list of privileges that describes these rights.
     pub(super) fn privileges(&self) -> Vec<Privilege> {
-        let tables: std::collections::BTreeSet<&str> = self.tables().collect();
+        let tables: BTreeSet<&str> = self.tables().collect();
         let mut privileges = Vec::new();
         for table in std::iter::once(None).chain(tables.into_iter().map(Some)) {
             let mut left = self.on(table) & !table.map_or(0, |_| self.on(None));
@@ -151,8 +272,11 @@ impl Rights {
     }
 }
 
-/// Builds the index.
-pub(super) fn index(records: &Records) -> (Delegations, BTreeMap<Principal, Rights>) {
+/// Builds the index, and marks the grants and tokens of which the peers' revocations leave nothing.
+pub(super) fn index(records: &mut Records) -> (Delegations, BTreeMap<Principal, Rights>) {
+    records
+        .provenances_mut()
+        .for_each(|provenance| provenance.is_void = false);
     let mut delegations = Delegations::new();
     for (grant, _) in records.live_grants() {
         if let Principal::Region(peer) = &grant.principal {
@@ -162,8 +286,21 @@ pub(super) fn index(records: &Records) -> (Delegations, BTreeMap<Principal, Righ
     let mut rights: BTreeMap<Principal, Rights> = BTreeMap::new();
     for (grant, provenance) in records.live_grants() {
         let of_principal = rights.entry(grant.principal.clone()).or_default();
-        of_principal.add(grant, provenance, &delegations);
+        of_principal.add_remaining(grant, provenance, records, &delegations);
     }
     rights.retain(|_, rights| !rights.is_empty());
+    let is_void = |(grant, provenance): (&Grant, &Provenance)| {
+        records
+            .revocable(grant, provenance)
+            .any(|state| !state.revoked_by.is_empty())
+            && Rights::remaining(grant, provenance, records, &delegations).is_empty()
+    };
+    let void: Vec<bool> = records.grants.iter().map(is_void).collect();
+    for (provenance, is_void) in records.grants.values_mut().zip(void) {
+        provenance.is_void = is_void;
+    }
+    for (id, (_, provenance)) in &mut records.tokens {
+        provenance.is_void = !provenance.revoked_by.is_empty() && !rights.contains_key(&Principal::Token(*id));
+    }
     (delegations, rights)
 }

@@ -75,6 +75,12 @@ impl Region {
         principal.is_ok_and(|principal| self.policy.allows(&principal, permission, table))
     }
 
+    /// Whether the client certificate with the fingerprint of nines is rejected if it has this name.
+    fn rejects_certificate(&self, holder: &str) -> bool {
+        self.policy.is_certificate_revoked(&[9; 32], true)
+            || self.policy.is_all_withdrawn(&[9; 32], &holder.parse().unwrap())
+    }
+
     /// The principal's privileges as text.
     fn holds(&self, principal: &str) -> Vec<String> {
         let privileges = self.policy.privileges(&self.policy.resolve(principal, 0).unwrap());
@@ -242,8 +248,99 @@ fn a_rebuilt_region_gets_its_policy_back_and_a_restored_one_its_revocations() {
         assert!(region.allows("cert:a", Write, T) && region.allows("cert:all", Read, T));
         assert!(!region.allows("cert:b", Write, T) && !region.allows("token:svc", Write, T));
         assert!(region.policy.token(&TokenId::of_hash(&[1; 32])).is_none());
-        assert!(region.policy.is_certificate_revoked(&[9; 32], true));
+        assert!(region.rejects_certificate("cert:a"));
     }
+}
+
+/// East's clients with access to `t`, which west holds, and to `u`. West has revoked all that it can see of them.
+fn revoked_by_west() -> (Region, Region) {
+    let (mut east, mut west) = pair();
+    east.create_token(token("both", 1, None), "t").unwrap();
+    east.grant("token:both", Write, U).unwrap();
+    east.grant("token:both", Monitor, None).unwrap();
+    east.create_token(token("only", 2, None), "t").unwrap();
+    east.grant("cert:root", Admin, None).unwrap();
+    east.grant("cert:all", Write, None).unwrap();
+    west.pull(&east);
+    for hash in [[1; 32], [2; 32]] {
+        west.run(AccessChange::RevokeToken(hash)).unwrap();
+    }
+    west.revoke("cert:root", Admin, None).unwrap();
+    west.run(AccessChange::RevokeCertificate([9; 32])).unwrap();
+    east.pull(&west);
+    (east, west)
+}
+
+#[test]
+fn a_peer_revokes_access_only_to_its_tables_but_for_good() {
+    let (mut east, _) = revoked_by_west();
+    let check = |east: &Region| {
+        assert_eq!(east.holds("token:both"), ["monitor on the cluster", "write on table u"]);
+        assert!(east.policy.token(&TokenId::of_hash(&[2; 32])).is_none());
+        assert!(east.allows("cert:root", Admin, None) && east.allows("cert:root", Write, U));
+        assert!(!east.allows("cert:root", Write, T) && !east.allows("cert:root", Admin, T));
+        assert!(east.policy.is_withdrawn(&[9; 32], Write, T) && !east.policy.is_withdrawn(&[9; 32], Write, U));
+        assert!(!east.rejects_certificate("cert:all") && !east.rejects_certificate("cert:root"));
+    };
+    check(&east);
+    east.revoke_with("region:west", Privilege::new(Replicate, T), ImportedGrants::Drop)
+        .unwrap();
+    check(&east);
+    let stored = serde_json::to_string(&east.policy).unwrap();
+    assert_eq!(serde_json::from_str::<AccessPolicy>(&stored).unwrap(), east.policy);
+    east.create_token(token("only", 3, None), "t").unwrap();
+    east.run(AccessChange::RevokeToken([1; 32])).unwrap();
+    east.run(AccessChange::RevokeCertificate([9; 32])).unwrap();
+    assert!(east.holds("token:both").is_empty() && east.rejects_certificate("cert:root"));
+}
+
+#[test]
+fn relaying_does_not_widen_a_revocation() {
+    let ((mut east, _), mut north) = (revoked_by_west(), Region::new("north"));
+    east.grant("region:north", Admin, None).unwrap();
+    north.grant("region:east", Admin, None).unwrap();
+    north.pull(&east);
+    east.pull(&north);
+    for region in [east, north] {
+        assert!(region.allows("token:both", Write, U) && !region.allows("token:both", Write, T));
+        assert!(region.allows("cert:root", Admin, None) && !region.rejects_certificate("cert:all"));
+    }
+}
+
+#[test]
+fn a_token_ends_in_a_whole_mesh_although_its_grants_were_relayed() {
+    let mut east = linked("east", &["west", "north"]);
+    let (mut west, mut north) = (linked("west", &["east", "north"]), linked("north", &["east", "west"]));
+    east.create_token(token("svc", 1, None), "t").unwrap();
+    east.grant("token:svc", Monitor, None).unwrap();
+    east.grant("token:svc", Read, None).unwrap();
+    for is_revoked in [false, true] {
+        west.pull(&east);
+        north.pull(&east);
+        west.pull(&north);
+        north.pull(&west);
+        for region in [&west, &north] {
+            assert_eq!(region.policy.token(&TokenId::of_hash(&[1; 32])).is_none(), is_revoked);
+        }
+        east.run(AccessChange::RevokeToken([1; 32])).unwrap();
+    }
+}
+
+#[test]
+fn a_peer_cannot_end_a_token_by_its_expiry_or_ahead_of_its_grants() {
+    let (mut east, mut north) = (linked("east", &["west"]), Region::new("north"));
+    east.grant("region:north", Replicate, U).unwrap();
+    north.grant("region:east", Replicate, U).unwrap();
+    east.create_token(token("own", 1, None), "u").unwrap();
+    north.create_token(token("later", 2, None), "u").unwrap();
+    let attempts = vec![
+        SharedEntry::Token(token("own", 1, Some(1))),
+        SharedEntry::RevokedToken(token("later", 2, None)),
+    ];
+    east.import("west", &own(attempts));
+    east.pull(&north);
+    assert_eq!(east.policy.token(&TokenId::of_hash(&[1; 32])).unwrap().expires_ms, None);
+    assert!(east.allows("token:own", Write, U) && east.allows("token:later", Write, U));
 }
 
 #[test]
@@ -263,7 +360,7 @@ fn relaying_does_not_widen_a_grant() {
     north.import("east", &own(entries));
     west.pull(&north);
     assert!(west.holds("cert:evil").is_empty() && west.allows("cert:a", Write, T));
-    assert!(west.policy.is_certificate_revoked(&[9; 32], true) && !west.policy.is_certificate_revoked(&[9; 32], false));
+    assert!(north.rejects_certificate("cert:a") && !west.policy.is_certificate_revoked(&[9; 32], true));
     north.run(AccessChange::RevokeCertificate([9; 32])).unwrap();
     west.pull(&north);
     assert!(west.policy.is_certificate_revoked(&[9; 32], false));
@@ -341,7 +438,7 @@ fn a_dropped_region_leaves_its_successor_no_grants_and_an_empty_quota() {
         .unwrap();
     west.grant("region:east", Replicate, T).unwrap();
     assert!(!west.allows("token:backdoor", Write, T) && west.policy.tokens().next().is_none());
-    assert!(west.allows("cert:own", Read, T) && west.policy.is_certificate_revoked(&[9; 32], true));
+    assert!(west.allows("cert:own", Read, T) && west.rejects_certificate("cert:own"));
     let new = [1, 2].map(|id| SharedEntry::Grant(forged(&format!("cert:new{id}"), Read, T, id)));
     west.import("east", &own(new.into()));
     assert!(west.allows("cert:new2", Read, T));
@@ -371,7 +468,8 @@ fn the_formats_are_stable() {
     let stored = expand(concat!(
         r#"{"grants":[[GRANT,FROM],[{"principal":"region:east","privilege":{"permission":"replicate","table":"t"},"#,
         r#""id":"W1"},{"quota":"local"}]],"tokens":[[TOKEN,FROM]],"#,
-        r#""certificates":[[{"fingerprint":"HASH","clients_only":true},FROM]]}"#
+        r#""certificates":[[{"fingerprint":"HASH","clients_only":true},"#,
+        r#"{"quota":{"peer":"east"},"via":["east"],"revoked_by":["east"]}]]}"#
     ));
     assert_eq!(serde_json::to_string(&west.policy).unwrap(), stored);
     assert_eq!(serde_json::from_str::<AccessPolicy>(&stored).unwrap(), west.policy);

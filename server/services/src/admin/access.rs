@@ -11,13 +11,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
-use tidemark_catalog::access::{AccessChange, ImportedGrants, Permission, Principal, Privilege, TokenRecord};
+use tidemark_catalog::access::{
+    AccessChange, AccessPolicy, ImportedGrants, Permission, Principal, Privilege, Provenance, TokenRecord,
+};
 use tidemark_catalog::{CatalogView, Command, PeerRecord};
 use tidemark_proto::v1::{self, access_server::Access};
 use tonic::Request;
 
 /// How long `ListAccess` waits for a peer. It must stay usable while that region is down.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most warnings about partial revocations in one list.
+const PARTIAL_REVOCATIONS_SHOWN: usize = 100;
 
 /// Implements the `Access` gRPC service.
 pub struct AccessService {
@@ -124,7 +128,13 @@ impl AccessService {
             .filter(|peer| view.access.is_shared_with(&peer.name));
         let unsynced = join_all(peers.map(|peer| self.unsynced(&view, peer))).await;
         Ok(v1::ListAccessResponse {
-            warnings: self.warnings(unsynced.into_iter().flatten().collect()),
+            warnings: self.warnings(
+                unsynced
+                    .into_iter()
+                    .flatten()
+                    .chain(partial_revocations(&view.access))
+                    .collect(),
+            ),
             ..convert::wire_policy(&view.access, self.context.clock.now_ms())
         })
     }
@@ -236,6 +246,31 @@ fn missing_tables(view: &CatalogView, privileges: &[Privilege]) -> Vec<String> {
     let missing = tables.into_iter().filter(|table| view.table(table).is_none());
     let warning = |table| format!("table {table} does not exist; the grant applies once it does");
     missing.map(warning).collect()
+}
+
+/// A warning for each token and grant that peers have revoked, and that still applies outside their tables.
+fn partial_revocations(policy: &AccessPolicy) -> Vec<String> {
+    let warning = |what: String, provenance: &Provenance, command: String| {
+        let peers = Vec::from_iter(provenance.revoked_by.iter().map(String::as_str)).join(", ");
+        format!("{what} was revoked in {peers}, which ends only its access to the shared tables; to end all: {command}")
+    };
+    let is_partial = |provenance: &Provenance| !provenance.revoked_by.is_empty() && !provenance.is_revoked();
+    let tokens = policy.tokens().filter(|(_, provenance)| is_partial(provenance));
+    let tokens = tokens.map(|(token, provenance)| {
+        let command = format!("tidemark token revoke {}", token.id());
+        warning(format!("token {}", token.name), provenance, command)
+    });
+    let grants = policy.grants().filter(|(_, provenance)| is_partial(provenance));
+    let grants = grants.map(|(grant, provenance)| {
+        let (permission, principal) = (grant.privilege.permission, &grant.principal);
+        let command = format!("tidemark access revoke {permission} --from {principal} --all-tables");
+        warning(
+            format!("{permission} of {}", policy.label(principal)),
+            provenance,
+            command,
+        )
+    });
+    tokens.chain(grants).take(PARTIAL_REVOCATIONS_SHOWN).collect()
 }
 
 /// A warning if other grants give the principal some of what was revoked.

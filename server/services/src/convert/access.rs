@@ -80,14 +80,14 @@ pub fn wire_policy(policy: &AccessPolicy, now_ms: u64) -> v1::ListAccessResponse
     let mut tokens = Vec::new();
     for (token, provenance) in policy.tokens() {
         let expired = token.is_expired(now_ms);
-        *active.entry(&token.name).or_default() += usize::from(!expired && !provenance.revoked);
+        *active.entry(&token.name).or_default() += usize::from(!expired && !provenance.is_revoked());
         tokens.push(v1::TokenInfo {
             id: token.id().to_string(),
             name: token.name.clone(),
             created_ms: token.created_ms,
             expires_ms: token.expires_ms,
             expired,
-            revoked: provenance.revoked,
+            revoked: provenance.is_revoked(),
             via: via(provenance),
         });
     }
