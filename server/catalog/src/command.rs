@@ -150,12 +150,15 @@ pub enum MergeMode {
     Newest,
     /// The given settings win, with fresh stamps where needed. Generations merge as always: a drop is never undone.
     Override,
-    /// Like `Newest`, but without effect unless this link exists and [`crate::LinkRecord::carries_schema`].
+    /// [`TableFamilies::follow`]. No effect unless this link exists and [`crate::LinkRecord::carries_schema`].
     OverLink {
         /// The region that the families come from.
         peer: String,
         /// See [`crate::LinkRecord::link`].
         link: u64,
+        /// The retention changes that a running `table alter` of that region names.
+        #[serde(default, skip_serializing_if = "crate::RetentionScope::is_empty")]
+        scope: crate::RetentionScope,
     },
 }
 

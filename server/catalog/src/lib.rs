@@ -62,7 +62,9 @@ pub use command::{
 };
 pub use copy::{Gap, Membership};
 pub use failback::Failback;
-pub use families::{MaxRpo, MaxRpoChange, Merged, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
+pub use families::{
+    MaxRpo, MaxRpoChange, Merged, RetentionScope, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies,
+};
 pub use forward::CatalogForward;
 pub use leader_cache::LeaderCache;
 pub use operation::change_node::check_may_leave;

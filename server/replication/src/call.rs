@@ -5,6 +5,7 @@
 
 use crate::copy::CopyScope;
 use crate::dr::peer::OwnerRequest;
+use crate::link::retention::RetentionRequest;
 use crate::link::round::{JoinRequest, StatusRequest};
 use crate::protocol::{PeerLink, RegionIdentity, TabletAccess};
 use crate::status::sync::ProgressRequest;
@@ -74,6 +75,8 @@ methods! {
         // Schema changes: 60 to 79.
         /// Makes the peer ask for the caller's families now instead of at its next poll.
         SchemaChanged = 60,
+        /// Makes the peer fetch the named drops, TTLs and version limits from the caller, and give them to its tablets.
+        SyncRetention = 61,
 
         // Idle links: 80 to 99.
         /// Reports the streams that have nothing to ship.
@@ -149,6 +152,7 @@ impl PeerMethod {
             PeerMethod::JoinRound => from_body::<JoinRequest>(body)?.table,
             PeerMethod::CopyFilter | PeerMethod::FinishCopy => from_body::<CopyScope>(body)?.table,
             PeerMethod::CopyProgress => from_body::<ProgressRequest>(body)?.table,
+            PeerMethod::SyncRetention => from_body::<RetentionRequest>(body)?.table,
             PeerMethod::Verify => from_body::<RegionRequest>(body)?.table,
             PeerMethod::SyncOwner
             | PeerMethod::CheckTarget

@@ -151,13 +151,6 @@ impl Replicator {
         options.tasks.spawn("copier", copier.clone().run());
         let shipper = Arc::new(Shipper::new(deps));
         let verifier = Verifier::new(&options, &settings);
-        let receiver = Receiver::new(
-            options.catalog.clone(),
-            options.tablets.clone(),
-            options.clock.clone(),
-            metrics.clone(),
-            &settings,
-        );
         let (catalog, tablets, clock) = (
             || options.catalog.clone(),
             || options.tablets.clone(),
@@ -176,6 +169,7 @@ impl Replicator {
             rng_source: options.rng_source.fork(),
             timeout: Duration::from_millis(settings.admin_timeout_ms),
         });
+        let receiver = Receiver::new(admin.clone(), metrics.clone(), &settings);
         let rounds = Driver::spawn(admin.clone(), location.clone(), &options.tasks, stop.clone());
         let owners = Owners::spawn(
             admin.clone(),
@@ -323,6 +317,7 @@ impl Replicator {
             PeerMethod::RoundStatus => self.inner.admin.on_round_status(&from, body).await,
             PeerMethod::JoinRound => self.inner.admin.on_join_round(&from, body).await,
             PeerMethod::SchemaChanged => self.inner.monitor.on_schema_changed(&from).map(|()| Bytes::new()),
+            PeerMethod::SyncRetention => Box::pin(self.inner.admin.on_sync_retention(&from, body)).await,
             PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
             PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
             PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,

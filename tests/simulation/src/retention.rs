@@ -1,6 +1,6 @@
 //! An operator who changes the TTLs and version limits of the shared table, in any region and whatever the faults
-//! (R10, R11). The changes race with each other on their way to the peers. The last ones are made in one region only,
-//! so the others must follow (INV-53).
+//! (R10, R11). The changes race with each other, and faults refuse or interrupt them, so each is repeated until it
+//! succeeds (INV-97). The last ones are made in one region only.
 //!
 //! ```text
 //! versions    the limit is lowered, raised and removed
@@ -23,7 +23,7 @@ use tidemark_checkers::History;
 use tidemark_checkers::history::{
     Action, CommitTs, Family as FamilyRecord, Mutation, Operation, Outcome, Retention, RetentionChange,
 };
-use tidemark_client::{Client, Family, FamilyChange, Reason, TableChange};
+use tidemark_client::{Client, ClientError, ErrorKind, Family, FamilyChange, Reason, TableChange};
 
 /// The family whose limit changes. The regional tables have it too, with the constant limit [`FIRST_LIMIT`].
 pub const VERSIONS: &str = "versions";
@@ -45,25 +45,13 @@ const CHANGES: usize = 3;
 /// The first client ID; the other workloads use smaller ones.
 const CLIENT: u64 = 200;
 
-/// The kinds of faults that keep a region's feed from a peer.
-const PARTITIONS: [&str; 4] = ["cut-wan", "cut-wan-one-way", "hold-wan", "freeze-region"];
-
-const LIMIT_IN_PARTITION: &str = "limit changed during a partition";
-const RAISE_IN_PARTITION: &str = "TTL raised during a partition";
 const EXPIRED_REJECTED: &str = "expired cell rejected";
 const BACKFILL_REJECTED: &str = "backfill rejected until the peers knew";
 const BACKFILL_ACCEPTED: &str = "backfill accepted";
 const NEWEST_DELETED: &str = "newest version deleted under a limit";
 
 /// The coverage marks that [`marks`] counts.
-pub const MARKS: [&str; 6] = [
-    LIMIT_IN_PARTITION,
-    RAISE_IN_PARTITION,
-    EXPIRED_REJECTED,
-    BACKFILL_REJECTED,
-    BACKFILL_ACCEPTED,
-    NEWEST_DELETED,
-];
+pub const MARKS: [&str; 4] = [EXPIRED_REJECTED, BACKFILL_REJECTED, BACKFILL_ACCEPTED, NEWEST_DELETED];
 
 /// The timestamp of a cell that is this many days old when the run starts.
 pub fn days_ago(days: u32) -> i64 {
@@ -173,8 +161,7 @@ impl Schedule {
         self.last.iter().map(record).collect()
     }
 
-    /// Whether every region's catalog has the final settings. A merge only picks among values that some region has, so
-    /// they then stay.
+    /// Whether every region's catalog has the final settings.
     async fn is_everywhere(&self, clients: &[Client]) -> bool {
         for client in clients {
             for family in &self.last {
@@ -209,20 +196,20 @@ pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result
     let operate = async |(region, client): (usize, &Client)| {
         for (at, family) in &schedule.changes[region] {
             tokio::time::sleep((began + *at).saturating_sub(time::elapsed())).await;
-            set(client, family).await;
+            set(client, &clients, family).await;
         }
     };
     futures::future::join_all(clients.iter().enumerate().map(operate)).await;
     control.reached(Stage::Healed).await;
     let last = &clients[seed as usize % regions];
     for family in &schedule.last {
-        set(last, family).await;
+        set(last, &clients, family).await;
     }
     control.reached(Stage::Quiet).await;
-    // A change that was still under way, or whose abandoned request arrived late, may have a greater stamp.
+    // A change that was still under way, or whose abandoned request arrived late, may have replaced them.
     while !schedule.is_everywhere(&clients).await {
         for family in &schedule.last {
-            set(last, family).await;
+            set(last, &clients, family).await;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -246,35 +233,48 @@ async fn has(client: &Client, wanted: &Family) -> bool {
     table.is_ok_and(|table| table.families.iter().any(is_set))
 }
 
-/// Gives a family these settings. A response can be lost, so a failure is followed by reading the schema.
-async fn set(client: &Client, wanted: &Family) {
-    let admin = client.admin();
-    while !has(client, wanted).await {
-        let change = TableChange {
-            set_families: vec![FamilyChange {
-                ttl: Some(wanted.ttl),
-                max_versions: Some(wanted.max_versions),
-                ..FamilyChange::new(&wanted.name)
-            }],
-            ..TableChange::default()
-        };
-        match admin.alter_table(SHARED, change).await {
-            Ok(_) => return,
-            Err(error) => tracing::debug!(%error, "retrying"),
+/// Gives a family these settings in all regions.
+async fn set(client: &Client, all: &[Client], wanted: &Family) {
+    while let Err(error) = alter(client, wanted).await {
+        tracing::debug!(%error, "retrying");
+        // An interrupted command has left one region stricter. As the error advises, the others follow it first.
+        if (error.kind(), error.reason()) == (ErrorKind::FailedPrecondition, Reason::FamilySettingsMismatch)
+            && let Ok(strictest) = strictest(all, &wanted.name).await
+        {
+            let _ = alter(client, &strictest).await;
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Counts the situations of [`MARKS`] in a history.
-pub fn marks(history: &History) -> [(&'static str, u64); 6] {
-    let in_partition = |retention: &&Retention| {
-        let at = (retention.commit_ts.hlc >> 16).saturating_sub(time::EPOCH_SECONDS * 1_000) * 1_000_000;
-        let mut partitions = history.faults.iter().filter(|fault| PARTITIONS.contains(&&*fault.kind));
-        partitions.any(|fault| fault.began < at && fault.ended.is_none_or(|ended| at < ended))
+async fn alter(client: &Client, wanted: &Family) -> Result<(), ClientError> {
+    let change = TableChange {
+        set_families: vec![FamilyChange {
+            ttl: Some(wanted.ttl),
+            max_versions: Some(wanted.max_versions),
+            ..FamilyChange::new(&wanted.name)
+        }],
+        ..TableChange::default()
     };
-    let is_limit = |retention: &&Retention| matches!(retention.change, RetentionChange::MaxVersions(_));
-    let (limits, raises): (Vec<_>, Vec<_>) = history.retention.iter().filter(in_partition).partition(is_limit);
+    client.admin().alter_table(SHARED, change).await.map(drop)
+}
+
+/// The lowest TTL and the lowest limit that any region has for the family.
+async fn strictest(all: &[Client], name: &str) -> Result<Family, ClientError> {
+    let mut found = Vec::new();
+    for client in all {
+        let families = client.admin().get_table(SHARED).await?.families;
+        found.extend(families.into_iter().filter(|family| family.name == name));
+    }
+    Ok(Family {
+        ttl: found.iter().filter_map(|family| family.ttl).min(),
+        max_versions: found.iter().filter_map(|family| family.max_versions).min(),
+        ..Family::new(name)
+    })
+}
+
+/// Counts the situations of [`MARKS`] in a history.
+pub fn marks(history: &History) -> [(&'static str, u64); 4] {
     let rejected = |reason: Reason| {
         let errors = history
             .operations
@@ -298,8 +298,6 @@ pub fn marks(history: &History) -> [(&'static str, u64); 6] {
         _ => false,
     };
     [
-        (LIMIT_IN_PARTITION, limits.len()),
-        (RAISE_IN_PARTITION, raises.len()),
         (EXPIRED_REJECTED, rejected(Reason::CellExpired)),
         (BACKFILL_REJECTED, rejected(Reason::BackfillPending)),
         (BACKFILL_ACCEPTED, acknowledged(is_backfill)),

@@ -451,7 +451,7 @@ impl Admin {
             .map(TableInfo::from)
     }
 
-    /// Changes a table's schema.
+    /// Changes a table's schema. A drop, a TTL or a version limit needs all regions of a replicated table.
     pub async fn alter_table(&self, name: &str, change: TableChange) -> Result<TableInfo> {
         let request = convert::alter(name, change);
         let alter = |t: Target, r| async move { Ok(t.tables().alter_table(t.request(r)).await?.into_inner()) };

@@ -1,6 +1,8 @@
 //! What a merge changes and what it cannot, in words for operators.
 
 use super::MaxRpo;
+use crate::command::FamilyChange;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use tidemark_base::ColumnTypes;
 use tidemark_base::schema::{Compression, format_duration};
@@ -36,6 +38,67 @@ pub enum SchemaChange {
     MaxFuture(i64),
     /// The table's `max-rpo` changes.
     MaxRpo(Option<MaxRpo>),
+}
+
+impl SchemaChange {
+    /// True for a drop, and for any change of a TTL or a version limit.
+    pub fn is_retention(&self) -> bool {
+        matches!(
+            self,
+            SchemaChange::Drop(_) | SchemaChange::Ttl { .. } | SchemaChange::MaxVersions { .. }
+        )
+    }
+
+    /// True if the change deletes cells that were visible.
+    pub fn deletes_cells(&self) -> bool {
+        match self {
+            SchemaChange::Drop(_) => true,
+            SchemaChange::Ttl { from, to, .. } => to.is_some_and(|to| from.is_none_or(|from| to < from)),
+            SchemaChange::MaxVersions { from, to, .. } => to.is_some_and(|to| from.is_none_or(|from| to < from)),
+            _ => false,
+        }
+    }
+}
+
+/// The retention changes that one `table alter` names, by family.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionScope {
+    /// The families that it drops.
+    pub drop: Vec<String>,
+    /// Those whose TTL it sets.
+    pub ttl: Vec<String>,
+    /// Those whose version limit it sets.
+    pub max_versions: Vec<String>,
+}
+
+impl RetentionScope {
+    /// The scope of an `AlterTable` command with these fields.
+    pub fn of(set: &[FamilyChange], drop: &[String]) -> RetentionScope {
+        let names = |is_set: fn(&FamilyChange) -> bool| {
+            let changes = set.iter().filter(|change| is_set(change));
+            changes.map(|change| change.name.clone()).collect()
+        };
+        RetentionScope {
+            drop: drop.to_vec(),
+            ttl: names(|change| change.ttl_micros.is_some()),
+            max_versions: names(|change| change.max_versions.is_some()),
+        }
+    }
+
+    /// True if the command changes no retention.
+    pub fn is_empty(&self) -> bool {
+        *self == RetentionScope::default()
+    }
+
+    /// True if the command names this change.
+    pub fn covers(&self, change: &SchemaChange) -> bool {
+        match change {
+            SchemaChange::Drop(family) => self.drop.contains(family),
+            SchemaChange::Ttl { family, .. } => self.ttl.contains(family),
+            SchemaChange::MaxVersions { family, .. } => self.max_versions.contains(family),
+            _ => false,
+        }
+    }
 }
 
 /// In the syntax of `tidemark table alter`.

@@ -8,7 +8,7 @@
 //! Settings are compared only within one generation. Their stamps are equal only if no region has changed them since
 //! the family was created, so concurrent creations get the longer retention.
 
-use super::{MaxRpo, SchemaChange, SchemaConflict, Stamp, TableFamilies};
+use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, Stamp, TableFamilies};
 use crate::operation::family;
 use crate::record::FamilyRecord;
 use tidemark_base::Result;
@@ -64,6 +64,37 @@ impl TableFamilies {
             merged.changes.push(SchemaChange::MaxRpo(theirs.max_rpo));
         }
         merged
+    }
+
+    /// Merges a linked region's families, but keeps this region's families, TTLs and version limits outside `scope`
+    /// (INV-97). Within it, the other region's values win whatever their stamps.
+    pub fn follow(&self, theirs: &TableFamilies, scope: &RetentionScope, now: Stamp) -> Merged {
+        let mut offered = theirs.clone();
+        for ours in &self.live {
+            let (kept, name) = (&ours.settings, &ours.settings.name);
+            if theirs.has_dropped(ours) && !scope.drop.contains(name) {
+                offered.live.retain(|family| family.settings.name != *name);
+                offered.live.push(ours.clone());
+                offered.next_generations.insert(name.clone(), ours.generation + 1);
+            }
+            let mut live = offered.live.iter_mut();
+            if let Some(FamilyRecord { settings, stamps, .. }) = live.find(|family| family.settings.id == kept.id) {
+                let given = (&mut settings.ttl_micros, &mut stamps.ttl);
+                let wins = scope.ttl.contains(name).then_some(now);
+                settle(given, (kept.ttl_micros, ours.stamps.ttl), wins);
+                let given = (&mut settings.max_versions, &mut stamps.max_versions);
+                let wins = scope.max_versions.contains(name).then_some(now);
+                settle(given, (kept.max_versions, ours.stamps.max_versions), wins);
+            }
+        }
+        self.merge(&offered)
+    }
+
+    /// The drops, TTLs and version limits that `other` would have to apply to match these families.
+    pub fn retention_lacking_in(&self, other: &TableFamilies) -> Vec<SchemaChange> {
+        let mut changes = other.merge(&self.overriding(other, Stamp::default())).changes;
+        changes.retain(SchemaChange::is_retention);
+        changes
     }
 
     /// These families, with a fresh stamp on every setting that would otherwise lose against another value in `other`.
@@ -195,6 +226,15 @@ fn assign<T: Setting>((value, stamp): (&mut T, &mut Stamp), given: (T, Stamp)) -
         (*value, *stamp) = given;
     }
     (*value != old).then_some(old)
+}
+
+/// Makes an offered setting win a merge with `ours` at the time `wins`. Without a time, it cannot change the value.
+fn settle<T: Setting>((value, stamp): (&mut T, &mut Stamp), ours: (T, Stamp), wins: Option<Stamp>) {
+    match wins {
+        Some(now) => outrank((*value, stamp), ours, now),
+        None if *value != ours.0 => (*value, *stamp) = ours,
+        None => {}
+    }
 }
 
 /// Advances `stamp` if `rival` would change `value`.

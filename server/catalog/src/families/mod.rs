@@ -1,7 +1,8 @@
 //! The part of a table's schema that all its regions share, as a state-based CRDT (ADR 30).
 //!
 //! Regions exchange whole [`TableFamilies`] values and combine them with [`TableFamilies::merge`]. The merge is
-//! commutative, associative and idempotent, so they converge whatever the order, path or repetition (INV-53).
+//! commutative, associative and idempotent, so they converge whatever the order, path or repetition (INV-53). Over a
+//! link, [`TableFamilies::follow`] leaves out what could delete cells, unless an operator's command names it (INV-97).
 
 mod change;
 mod max_rpo;
@@ -9,7 +10,7 @@ mod merge;
 #[cfg(test)]
 mod tests;
 
-pub use change::{SchemaChange, SchemaConflict};
+pub use change::{RetentionScope, SchemaChange, SchemaConflict};
 pub use max_rpo::{MaxRpo, MaxRpoChange};
 pub use merge::Merged;
 

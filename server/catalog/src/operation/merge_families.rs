@@ -20,8 +20,8 @@ pub(crate) fn apply(
     let merged = match mode {
         MergeMode::Newest => ours.merge(theirs),
         MergeMode::Override => ours.merge(&theirs.overriding(&ours, now)),
-        MergeMode::OverLink { peer, link } => match table.links.get(peer) {
-            Some(record) if record.link == *link && record.carries_schema() => ours.merge(theirs),
+        MergeMode::OverLink { peer, link, scope } => match table.links.get(peer) {
+            Some(record) if record.link == *link && record.carries_schema() => ours.follow(theirs, scope, now),
             _ => return Ok(Outcome::unchanged(output)),
         },
     };

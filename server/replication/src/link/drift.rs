@@ -1,8 +1,9 @@
 //! Compares a linked table's families in two regions, and reports the changes that have not arrived (INV-53).
 //!
-//! The streams cannot tell: a region acknowledges and discards the cells of a family that it has dropped (R17), and
-//! applies cells under whatever limits it has. A pending change is whatever a merge would do, in either direction.
+//! The streams cannot tell: a region applies cells under whatever limits it has. A pending change is whatever a merge
+//! would do, in either direction. One of retention stays pending until an operator acts (INV-97).
 
+use crate::link::retention::resolve_action;
 use crate::status::report::LinkReport;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use tidemark_catalog::{LinkRecord, SchemaChange, SchemaConflict, TableFamilies};
@@ -14,8 +15,7 @@ pub(crate) struct PeerFamilies {
     pub(crate) held: bool,
 }
 
-/// True if the peer may merge this region's families. A pause holds schema changes back like writes, so that it also
-/// protects the peer from a mistaken drop.
+/// True if the peer may merge this region's families. A pause holds schema changes back like writes.
 pub(crate) fn sends_schema(link: &LinkRecord) -> bool {
     link.carries_schema() && !link.paused
 }
@@ -61,12 +61,13 @@ impl Lack {
         let table = report.table.clone();
         if !self.changes.is_empty() {
             let changes: Vec<String> = self.changes.iter().map(SchemaChange::to_string).collect();
-            let action = match self.held {
-                true => format!(
+            let action = match self.changes.iter().find(|change| change.is_retention()) {
+                Some(change) => resolve_action(&table, change, at, from),
+                None if self.held => format!(
                     "{from} holds them back; if its link is paused, run in region {from}: tidemark replication resume \
                      {table} --peer {at}"
                 ),
-                false => format!("they are applied automatically as soon as {at} can reach {from}"),
+                None => format!("they are applied automatically as soon as {at} can reach {from}"),
             };
             let list = changes.join(", ");
             report.warn(&format!(

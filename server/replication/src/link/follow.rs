@@ -7,6 +7,8 @@
 //!          ── families ────────────────────> MergeFamilies, then the same with its own peers
 //! ```
 //!
+//! Drops, TTLs and version limits do not follow this way (see [`super::retention`]).
+//!
 //! Families are taken only from responses, so a copy of the peer at other addresses cannot change them (INV-45). The
 //! nudge only saves time: if it is lost, the monitor's next poll does the same.
 
@@ -23,7 +25,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{Result, TableId};
-use tidemark_catalog::{Catalog, CatalogView, Command, LinkRecord, MergeMode, TableFamilies};
+use tidemark_catalog::{Catalog, CatalogView, Command, LinkRecord, MergeMode, RetentionScope, Stamp, TableFamilies};
 use tokio::sync::Notify;
 
 /// The least time between two exchanges with one peer.
@@ -155,7 +157,8 @@ pub(super) async fn merge(catalog: &Catalog, id: TableId, peer: &str, link: &Lin
         return;
     };
     let ours = TableFamilies::of(table);
-    let merged = ours.merge(theirs);
+    let scope = RetentionScope::default();
+    let merged = ours.follow(theirs, &scope, Stamp::default());
     if merged.families == ours {
         return;
     }
@@ -165,6 +168,7 @@ pub(super) async fn merge(catalog: &Catalog, id: TableId, peer: &str, link: &Lin
         mode: MergeMode::OverLink {
             peer: peer.to_owned(),
             link: link.link,
+            scope,
         },
     };
     let changes: Vec<String> = merged.changes.iter().map(ToString::to_string).collect();

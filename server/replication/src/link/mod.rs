@@ -8,6 +8,7 @@ pub(crate) mod follow;
 pub(crate) mod home;
 pub(crate) mod mesh;
 pub(crate) mod monitor;
+pub(crate) mod retention;
 pub(crate) mod rollback;
 pub(crate) mod round;
 mod schema_sync;

@@ -6,6 +6,7 @@
 //!      -> the records arrive; the checks above need only the header, so a rejection wastes no bandwidth
 //!      -> decompress (bounded), decode, verify checksums
 //!      -> commit timestamps within the clock offset?        else clock_quarantine; nothing is applied (R8)
+//!      -> drops, TTLs and version limits agreed?            else BUSY; nothing is applied (INV-98)
 //!      -> partition -> each tablet's leader, concurrently, waiting out leader changes and splits
 //!      -> all committed?                                    else the first error; a retry skips applied parts (R16)
 //! ```
@@ -15,10 +16,12 @@
 use crate::batch::{corrupt, decode_batch, decompress};
 use crate::call::{across_leader_changes, across_splits};
 use crate::grants::Grants;
+use crate::link::admin::LinkAdmin;
 use crate::link::rollback::check_not_rolled_back;
 use crate::memory::BatchMemory;
 use crate::protocol::{RegionIdentity, Ship, Shipped, TabletAccess};
 use crate::receive::partition::{ShipBatch, decode_records, partition_batch};
+use crate::receive::retention;
 use crate::settings::ReplicationSettings;
 use crate::ship::heartbeat::{Heartbeat, HeartbeatResponse, IdleStream};
 use crate::status::lag::millis_up;
@@ -68,6 +71,7 @@ pub(crate) struct Receiver {
     catalog: Catalog,
     tablets: Arc<dyn TabletAccess>,
     clock: SharedClock,
+    admin: Arc<LinkAdmin>,
     metrics: Arc<ReplicationMetrics>,
     memory: BatchMemory,
     reported: Mutex<BTreeMap<LinkKey, BTreeMap<u64, ReportedLag>>>,
@@ -75,16 +79,15 @@ pub(crate) struct Receiver {
 
 impl Receiver {
     pub(crate) fn new(
-        catalog: Catalog,
-        tablets: Arc<dyn TabletAccess>,
-        clock: SharedClock,
+        admin: Arc<LinkAdmin>,
         metrics: Arc<ReplicationMetrics>,
         settings: &ReplicationSettings,
     ) -> Receiver {
         Receiver {
-            catalog,
-            tablets,
-            clock,
+            catalog: admin.catalog.clone(),
+            tablets: admin.tablets.clone(),
+            clock: admin.clock.clone(),
+            admin,
             metrics,
             memory: BatchMemory::new(settings.receive_memory_bytes_max),
             reported: Mutex::default(),
@@ -115,6 +118,7 @@ impl Receiver {
                 ..Shipped::default()
             });
         }
+        retention::check(&self.admin, ship, &shipped.decoded).await?;
         let closed_ms = shipped.decoded.closed_ms;
         let batches = partition_batch(shipped, &tablets);
         let outcomes = join_all(batches.into_iter().map(|(tablet, batch)| self.apply(tablet, batch))).await;

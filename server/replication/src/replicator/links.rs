@@ -4,7 +4,7 @@ use super::Replicator;
 use crate::link::admin::{Enabled, LinkOptions, ResyncPlan};
 use crate::status::cause::Cause;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
-use tidemark_catalog::LinkChange;
+use tidemark_catalog::{Command, CommandOutput, LinkChange};
 
 impl Replicator {
     /// Replicates a table with a peer, and with every region that either replicates it with. Existing rows are merged.
@@ -45,6 +45,12 @@ impl Replicator {
         let plan = self.inner.admin.resync(table, peer, dry_run, request, options).await?;
         self.inner.monitor.refresh(table).await;
         Ok(plan)
+    }
+
+    /// Executes a [`Command::AlterTable`]. A drop, a TTL or a version limit needs every linked region, and is in force
+    /// in all of them on success (INV-97). After `UNKNOWN_OUTCOME`, only some have it.
+    pub async fn alter_table(&self, command: Command) -> Result<CommandOutput> {
+        Box::pin(self.inner.admin.alter_table(command, self.check_home())).await
     }
 
     /// Disables replication in both regions, or only here if `local_only`. Unshipped writes stay in their region.

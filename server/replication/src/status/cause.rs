@@ -22,6 +22,13 @@ pub enum Cause {
         /// How to allow it.
         action: String,
     },
+    /// The peer holds the stream back, because a change of retention has not reached both regions in time (INV-98).
+    RetentionDiffers {
+        /// The difference.
+        message: String,
+        /// How to resolve it.
+        action: String,
+    },
     /// The peer has no link with this region for the table.
     LinkMissing(String),
     /// The peer has not finished enabling its side of the link.
@@ -127,6 +134,10 @@ impl Cause {
                 message: format!("{}: {}", error.reason(), error.message()),
                 action: error.next_action().to_owned(),
             },
+            (Reason::FamilySettingsMismatch, ErrorKind::Busy) => Cause::RetentionDiffers {
+                message: error.message().to_owned(),
+                action: error.next_action().to_owned(),
+            },
             (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
             (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
             (Reason::LinkPreparing, _) => Cause::LinkPreparing(message),
@@ -166,7 +177,7 @@ impl Cause {
         match self {
             Cause::LinkPreparing(_) => Backoff::Short,
             Cause::PeerUnreachable(_) | Cause::PeerBusy(_) if transient => Backoff::Short,
-            Cause::PeerBusy(_) => Backoff::Moderate,
+            Cause::PeerBusy(_) | Cause::RetentionDiffers { .. } => Backoff::Moderate,
             _ => Backoff::Exponential,
         }
     }
@@ -177,6 +188,7 @@ impl Cause {
             self,
             Cause::LinkMissing(_)
                 | Cause::Denied { .. }
+                | Cause::RetentionDiffers { .. }
                 | Cause::LinkPreparing(_)
                 | Cause::TableMismatch(_)
                 | Cause::ClockQuarantine(_)
@@ -216,6 +228,7 @@ impl Cause {
             Cause::PeerUnreachable(why) => format!("{peer} is unreachable or unavailable: {why}"),
             Cause::TlsFailed(why) => format!("there is no secure connection to {peer}: {why}"),
             Cause::Denied { message, .. } => format!("replication with {peer} is not allowed: {message}"),
+            Cause::RetentionDiffers { message, .. } => format!("{peer} holds the stream back: {message}"),
             Cause::PeerBusy(why) => format!("{peer} is busy: {why}"),
             Cause::LinkMissing(why) => format!("{peer} has no link with this region for the table: {why}"),
             Cause::LinkPreparing(why) => format!("{peer} is still enabling replication: {why}"),
@@ -262,6 +275,7 @@ impl Cause {
                  and shipping resumes automatically"
             ),
             Cause::Denied { action, .. } => format!("{action}; writes are retained and shipping resumes automatically"),
+            Cause::RetentionDiffers { action, .. } => action.clone(),
             Cause::PeerBusy(_) | Cause::SchemaPending => String::new(),
             Cause::AwaitingResponse | Cause::FamiliesUnconfirmed => {
                 format!("if this persists, check the network, {peer}'s nodes and this region: tidemark cluster status")

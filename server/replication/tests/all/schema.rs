@@ -1,13 +1,15 @@
-//! Schema changes reach every region and converge, and status shows them until they have (INV-53).
+//! Schema changes reach every region and converge, and status shows them until they have (INV-53). Those that can
+//! delete cells are applied only by a running command (INV-97).
 
 use crate::support::{Region, Wires, east_and_west, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::limits::FAMILIES_MAX;
-use tidemark_base::{ColumnTypes, ValueType};
+use tidemark_base::{BatchBuilder, ColumnTypes, FamilyId, Reason, ValueType};
 use tidemark_catalog::{Command, FamilyChange, FamilySpec, LinkChange, RolledBack};
+use tidemark_runtime::Clock;
 
-const CENTURY: i64 = 100 * 365 * 86_400_000_000;
+const HOUR: i64 = 3_600_000_000;
 
 /// Name, generation, TTL and version limit of each family.
 fn families(region: &Region) -> Vec<(String, u32, Option<i64>, Option<u32>)> {
@@ -36,6 +38,41 @@ fn limit(max: u32) -> FamilyChange {
         max_versions: Some(Some(max)),
         ..FamilyChange::new("m")
     }
+}
+
+fn ttl(micros: i64) -> FamilyChange {
+    FamilyChange {
+        ttl_micros: Some(Some(micros)),
+        ..FamilyChange::new("m")
+    }
+}
+
+/// Writes a version of one column.
+async fn put_aged(region: &Region, age_micros: i64) {
+    let (mut batch, timestamp) = (BatchBuilder::new(), region.clock.now_micros() - age_micros);
+    batch.begin_row(b"a").unwrap();
+    batch.put(FamilyId::derive("m", 0), b"q", timestamp, b"v").unwrap();
+    batch.end_row().unwrap();
+    region.write("t", &batch.finish().unwrap()).await;
+}
+
+/// Waits until the peer refuses the region's stream.
+async fn until_held(region: &Region) {
+    let held = region.until_status("t", "the stream is held", |link| {
+        link.cause.contains("holds the stream back")
+    });
+    held.await;
+}
+
+async fn resync_and_expect(good: &Region, other: &Region, cells: u64) {
+    let settings = families(good);
+    good.replicator.resync("t", &other.name, false).await.unwrap();
+    for region in [good, other] {
+        let is_done = || region.view().table("t").unwrap().unfinished_round().is_none();
+        until("the round has ended", is_done).await;
+    }
+    until_equal("t", &[good, other]).await;
+    assert_eq!((families(other), other.digest("t").await.0), (settings, cells));
 }
 
 fn partition(wires: &Wires, a: &str, b: &str, cut: bool) {
@@ -74,34 +111,17 @@ async fn until_pending(region: &Region, expected: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_during_a_partition_are_pending_and_then_converge() {
+async fn additions_during_a_partition_are_pending_and_then_converge() {
     let (wires, east, west) = linked(61).await;
-    east.add_family("t", "old").await;
-    until("the family arrives", || has(&west, "old")).await;
-    until_pending(&east, &[]).await;
-
     partition(&wires, "east", "west", true);
-    east.change_family("t", limit(2)).await;
     east.add_family("t", "new").await;
     east.put("t", "a", "new", "1").await;
-    let ttl = FamilyChange {
-        ttl_micros: Some(Some(CENTURY)),
-        ..FamilyChange::new("m")
-    };
-    west.change_family("t", ttl).await;
-    west.drop_family("t", "old").await;
-    // The cells of a family that the peer has dropped must not hold up the others.
-    east.put("t", "b", "old", "dropped").await;
-    let pending = ["set-family m:max-versions=2 in west", "add-family new in west"];
-    assert_eq!(east.status("t").await.schema_pending, pending);
+    west.add_family("t", "other").await;
+    assert_eq!(east.status("t").await.schema_pending, ["add-family new in west"]);
 
     partition(&wires, "east", "west", false);
-    let expected = [
-        ("m".to_owned(), 0, Some(CENTURY), Some(2)),
-        ("new".to_owned(), 0, None, None),
-    ];
     for region in [&east, &west] {
-        until("the families converge", || families(region) == expected).await;
+        until("the families converge", || families(region).len() == 3).await;
         until_pending(region, &[]).await;
     }
     until_equal("t", &[&east, &west]).await;
@@ -111,7 +131,7 @@ async fn changes_during_a_partition_are_pending_and_then_converge() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_reaches_a_third_region_through_the_second_and_a_fast_clock_blocks_nothing() {
+async fn a_change_of_retention_needs_all_three_regions_and_a_fast_clock_blocks_nothing() {
     let (wires, east, west) = linked(62).await;
     let north = Region::start("north", 3, &wires, tablet_settings()).await;
     for region in [&east, &west] {
@@ -120,30 +140,119 @@ async fn a_change_reaches_a_third_region_through_the_second_and_a_fast_clock_blo
     }
     let all = [&east, &west, &north];
     link(&west, &north, &all).await;
-    partition(&wires, "east", "north", true);
+    let before = families(&east);
+    for (from, to) in [("east", "north"), ("north", "east")] {
+        wires.wire(from, to).partitioned.store(true, Ordering::Relaxed);
+        for (set, drop) in [(vec![limit(2)], &[][..]), (vec![ttl(HOUR)], &[]), (Vec::new(), &["m"])] {
+            let error = east.alter_everywhere("t", set, drop).await.unwrap_err();
+            assert!(error.message().contains("north cannot take part"), "{error}");
+        }
+        partition(&wires, "east", "north", false);
+    }
+    assert!(all.iter().all(|region| families(region) == before));
+
     east.skew(Duration::from_secs(3_600));
     for (region, max) in [(&east, 2), (&north, 3)] {
-        region.change_family("t", limit(max)).await;
-        let arrived = || all.iter().all(|region| families(region)[0].3 == Some(max));
-        until("the limit is everywhere", arrived).await;
+        region.alter_everywhere("t", vec![limit(max)], &[]).await.unwrap();
+        assert!(all.iter().all(|region| families(region)[0].3 == Some(max)));
     }
-    north.alter("t", vec![FamilySpec::new("m")], Vec::new(), &["m"]).await;
-    let renewed = || {
-        all.iter()
-            .all(|region| families(region) == [("m".to_owned(), 1, None, None)])
-    };
-    until("the new generation is everywhere", renewed).await;
+    north.alter_everywhere("t", Vec::new(), &["m"]).await.unwrap();
+    assert!(all.iter().all(|region| !has(region, "m")));
+    partition(&wires, "east", "north", true);
+    north.add_family("t", "m").await;
+    let renewed = || families(&east) == [("m".to_owned(), 1, None, None)];
+    until("the new generation arrives through west", renewed).await;
     for region in [east, west, north] {
         region.stop().await;
     }
+}
+
+/// INV-97, INV-98.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_drop_takes_no_newer_cells_and_none_are_acknowledged() {
+    let (wires, east, west) = linked(65).await;
+    partition(&wires, "east", "west", true);
+    east.drop_family("t", "m").await;
+    west.replicator.failover("t", false, false).await.unwrap();
+    west.put("t", "a", "m", "newer").await;
+    partition(&wires, "east", "west", false);
+
+    let warning = until_pending(&west, &["drop-family m in west"]).await;
+    assert!(warning.contains("in region west: tidemark table alter t --drop-family m"));
+    until_held(&west).await;
+    let error = east.replicator.resync("t", "west", false).await.unwrap_err();
+    assert_eq!(error.reason(), Reason::FamilyMismatch, "{error}");
+    // Another command does not take the drop along.
+    east.add_family("t", "n").await;
+    east.alter_everywhere("t", Vec::new(), &["n"]).await.unwrap();
+    assert!(has(&west, "m") && west.cells("t").len() == 1);
+
+    west.alter_everywhere("t", Vec::new(), &["m"]).await.unwrap();
+    until_pending(&west, &[]).await;
+    until_equal("t", &[&east, &west]).await;
+    east.stop().await;
+    west.stop().await;
+}
+
+/// INV-97, INV-98.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_lower_limits_take_no_cells_and_a_resync_undoes_them() {
+    let (wires, east, west) = linked(66).await;
+    partition(&wires, "east", "west", true);
+    east.change_family("t", limit(1)).await;
+    east.change_family("t", ttl(HOUR)).await;
+    for hours in 0..3 {
+        put_aged(&west, hours * HOUR).await;
+    }
+    partition(&wires, "east", "west", false);
+    until_held(&east).await;
+    let pending = ["set-family m:ttl=1h in west", "set-family m:max-versions=1 in west"];
+    until_pending(&west, &pending).await;
+
+    for raise in [limit(9), ttl(9 * HOUR)] {
+        let error = west.alter_everywhere("t", vec![raise], &[]).await.unwrap_err();
+        assert!(
+            error
+                .next_action()
+                .contains("in region west: tidemark replication resync")
+        );
+    }
+    let error = east.replicator.resync("t", "west", false).await.unwrap_err();
+    assert_eq!(error.reason(), Reason::FamilySettingsMismatch, "{error}");
+    resync_and_expect(&west, &east, 3).await;
+    east.stop().await;
+    west.stop().await;
+}
+
+/// INV-97.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_missed_a_raise_does_not_apply_it_late() {
+    let (wires, east, west) = linked(67).await;
+    east.alter_everywhere("t", vec![ttl(HOUR)], &[]).await.unwrap();
+    put_aged(&east, HOUR / 2).await;
+    until_equal("t", &[&east, &west]).await;
+    partition(&wires, "east", "west", true);
+    east.change_family("t", ttl(9 * HOUR)).await;
+    for region in [&east, &west] {
+        region.skew(Duration::from_secs(3_600));
+    }
+    partition(&wires, "east", "west", false);
+    until_pending(&west, &["set-family m:ttl=9h in west"]).await;
+    let error = west.alter_everywhere("t", vec![ttl(9 * HOUR)], &[]).await.unwrap_err();
+    assert_eq!(error.reason(), Reason::FamilySettingsMismatch, "{error}");
+    resync_and_expect(&east, &west, 1).await;
+    east.stop().await;
+    west.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pause_holds_changes_back_and_a_rolled_back_link_carries_none() {
     let (_wires, east, west) = linked(63).await;
     east.replicator.pause("t", "west").await.unwrap();
-    east.drop_family("t", "m").await;
-    let warning = until_pending(&west, &["drop-family m in west"]).await;
+    let error = east.alter_everywhere("t", Vec::new(), &["m"]).await.unwrap_err();
+    assert!(error.next_action().contains("replication resume t"), "{error}");
+    east.add_family("t", "held").await;
+    let warning = until_pending(&west, &["add-family held in west"]).await;
     assert!(
         warning.contains("in region east: tidemark replication resume t"),
         "{warning}"
@@ -151,9 +260,9 @@ async fn a_pause_holds_changes_back_and_a_rolled_back_link_carries_none() {
     west.add_family("t", "n").await;
     until("the other direction is open", || has(&east, "n")).await;
     west.replicator.confirmed_status(Some("t"), false).await.unwrap();
-    assert!(has(&west, "m"));
+    assert!(!has(&west, "held"));
     east.replicator.resume("t", "west").await.unwrap();
-    until("the drop arrives", || !has(&west, "m")).await;
+    until("the family arrives", || has(&west, "held")).await;
 
     let mark = Command::SetLink {
         table: "t".into(),
@@ -166,13 +275,13 @@ async fn a_pause_holds_changes_back_and_a_rolled_back_link_carries_none() {
     west.replicator.pause("t", "east").await.unwrap();
     west.add_family("t", "of_west").await;
     east.replicator.pause("t", "west").await.unwrap();
-    east.drop_family("t", "n").await;
+    east.add_family("t", "of_east").await;
     east.catalog.execute(mark).await.unwrap();
     east.replicator.resume("t", "west").await.unwrap();
     west.replicator.resume("t", "east").await.unwrap();
     let is_marked = || west.view().table("t").unwrap().links["east"].rolled_back.is_some();
     until("west has asked east", is_marked).await;
-    assert!(has(&west, "n") && !has(&east, "of_west"));
+    assert!(!has(&west, "of_east") && !has(&east, "of_west"));
     east.stop().await;
     west.stop().await;
 }
@@ -204,7 +313,7 @@ async fn conflicts_are_reported_until_a_drop_resolves_them() {
     );
     assert!(warning.contains("west cannot add family late of east"), "{warning}");
 
-    east.drop_family("t", "x").await;
+    east.alter_everywhere("t", Vec::new(), &["x"]).await.unwrap();
     until("the families converge", || {
         has(&west, "late") && families(&east) == families(&west)
     })

@@ -179,7 +179,9 @@ fn drain_timeout(ms: u64) -> Result<Duration> {
 
 /// Runs a change in a task. A load balancer closes the caller's connection when the table is fenced, and that must not
 /// cancel the work that lifts the fence.
-async fn run_to_end<T: Send + 'static>(change: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+pub(super) async fn run_to_end<T: Send + 'static>(
+    change: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
     let failed = |_| Error::internal("the change was interrupted; see the server log").action("tidemark dr status");
     tokio::spawn(change).await.map_err(failed)?
 }

@@ -4,6 +4,7 @@
 //! immediately. That wait has a timeout. A tablet without a leader does not fail the request: the catalog change is
 //! committed, and the first requests to the tablet wait for a leader as usual.
 
+use super::dr::run_to_end;
 use crate::access::{Authorization, authorize};
 use crate::context::ServiceContext;
 use crate::convert;
@@ -26,6 +27,15 @@ const SCHEMA_PUSH_TIMEOUT: Duration = Duration::from_secs(15);
 const SCHEMA_PUSH_RETRY: Duration = Duration::from_millis(50);
 /// Number of tablets that the schema is pushed to concurrently.
 const SCHEMA_PUSH_CONCURRENCY: usize = 64;
+
+fn table_of(output: CommandOutput) -> Result<TableId> {
+    match output {
+        CommandOutput::Table(table) => Ok(table),
+        other => Err(Error::internal(format!(
+            "the catalog returned {other:?} instead of a table"
+        ))),
+    }
+}
 
 /// Implements the `Tables` gRPC service.
 #[derive(Clone)]
@@ -79,18 +89,14 @@ impl TablesService {
         };
         // A tablet applies the change only with a trusted clock (R10, R11), so report a doubt instead of a success.
         self.context.check_clock()?;
-        let table = self.execute(command).await?;
+        let replicator = self.context.replicator.clone();
+        let table = table_of(run_to_end(async move { replicator.alter_table(command).await }).await?)?;
         self.push_schema(call, table).await;
         Ok(self.describe(table)?)
     }
 
     async fn execute(&self, command: Command) -> Result<TableId> {
-        match self.context.catalog.execute(command).await? {
-            CommandOutput::Table(table) => Ok(table),
-            other => Err(Error::internal(format!(
-                "the catalog returned {other:?} instead of a table"
-            ))),
-        }
+        table_of(self.context.catalog.execute(command).await?)
     }
 
     fn describe(&self, table: TableId) -> Result<v1::Table> {

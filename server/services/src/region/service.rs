@@ -222,8 +222,11 @@ impl Region for RegionService {
         handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
             let (from, method) = (convert::region(message.from)?, PeerMethod::from_code(message.method)?);
-            if matches!(method, PeerMethod::RoundStatus | PeerMethod::JoinRound) {
-                // A freeze needs the time. The status is the first call, so a round that would stall never starts.
+            if matches!(
+                method,
+                PeerMethod::RoundStatus | PeerMethod::JoinRound | PeerMethod::SyncRetention
+            ) {
+                // A freeze or a change of retention needs the time. Failing the first call keeps it from starting.
                 self.context.check_clock()?;
             }
             if method == PeerMethod::CheckTarget {

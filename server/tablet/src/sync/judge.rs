@@ -13,6 +13,7 @@
 //! otherwise: the delete cannot have been meant for it                     keep
 //! ```
 //! An earlier TTL or version limit counts as a delete only in the region that started a resync, whose settings win.
+//! A TTL counts only if that region is also the primary: any other may have been the last to raise it (INV-97).
 //! An older cell proves nothing about one that the tablet may have had: a copy may have brought it after the purge.
 //! A cell that a stored tombstone hides is not salvaged. The sender may have received a third region's cell during this
 //! round, so such a cell is judged by this tablet's history with its writer too.
@@ -26,7 +27,9 @@ use crate::sync::state::SyncState;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
+use tidemark_base::{
+    CellRef, CommitTs, FamilyId, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange, TombstoneRef, Writer,
+};
 use tidemark_engine::chunk::Chunk;
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::mutant;
@@ -119,7 +122,14 @@ impl Judge<'_> {
         let family = self.schema.family(cell.family)?;
         let cause = self.purged.cause(cell)?;
         let is_coordinator = self.schema.sync.is_some_and(|round| round.coordinator);
-        if family.expired(cell.timestamp, self.now_micros) || cause != Kind::Delete && !is_coordinator {
+        let is_primary =
+            |writer: &Writer| writer.mode == ReplicationMode::ActivePassive && writer.owner == self.schema.region;
+        let counts = match cause {
+            Kind::Delete => true,
+            Kind::Limit => is_coordinator,
+            Kind::Expiry => is_coordinator && self.schema.writer.as_ref().is_some_and(is_primary),
+        };
+        if !counts || family.expired(cell.timestamp, self.now_micros) {
             return None;
         }
         let CommitTs { epoch, hlc, region } = cell.commit_ts;

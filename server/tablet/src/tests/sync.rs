@@ -515,12 +515,17 @@ fn a_region_restored_from_before_its_first_link_revives_nothing() {
     pair.assert_visible(&[new]);
 }
 
-/// INV-51: the coordinator's earlier settings count as deletes, and the peer's do not.
+/// INV-51: the coordinator's earlier settings count as deletes, and the peer's do not. A TTL counts only in
+/// a primary (INV-97).
 #[test]
 fn a_resync_restores_evicted_and_expired_cells_only_in_the_peer() {
-    for (changed, survives) in [(EAST, false), (WEST, true)] {
+    for (changed, is_primary) in [(EAST, false), (EAST, true), (WEST, false)] {
         for (ttl_micros, max_versions) in [(Some(1_000), None), (None, Some(1))] {
+            let survives = changed == WEST || ttl_micros.is_some() && !is_primary;
             let mut pair = Pair::new();
+            for side in [EAST, WEST].into_iter().filter(|_| is_primary) {
+                pair.alter(side, |schema| super::late::promoted(schema, REGIONS[EAST]));
+            }
             let (old, new) = (pair.put(EAST, "a", 1), pair.put(EAST, "a", NOW));
             pair.sync(EAST);
             (0..4).for_each(|at| pair.ship(at % 2));

@@ -60,6 +60,8 @@ pub(super) async fn change(shared: Arc<Shared>, clients: [Client; 2], mut pacer:
             tokio::time::sleep(PAUSE).await;
         }
         alter_until(holding, drop_spares).await;
+        // An interrupted drop does not finish by itself (INV-97).
+        alter_until(&clients[writer.region], drop_spares).await;
     }
 }
 

@@ -21,7 +21,8 @@ Examples:
   tidemark table alter telemetry --max-rpo 30s --on-max-rpo throttle",
     after_help = "\
 Run it in one region: the change also reaches the regions that the table is replicated with. Dropping a family, and \
-setting or lowering ttl or max-versions, deletes cells permanently and needs confirmation."
+setting or lowering ttl or max-versions, deletes cells permanently and needs confirmation. Dropping a family, and any \
+change of ttl or max-versions, is refused unless all those regions respond."
 )]
 pub(crate) struct Alter {
     /// Table name

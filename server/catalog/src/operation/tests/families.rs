@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::record::RolledBack;
-use crate::{FamilyChange, MergeMode, TableFamilies};
+use crate::{FamilyChange, MergeMode, RetentionScope, TableFamilies};
 
 fn set(change: FamilyChange) -> Command {
     let mut command = Alter::default().command("t");
@@ -76,6 +76,10 @@ fn a_merge_over_a_link_needs_that_link_intact() {
     let over = |link| MergeMode::OverLink {
         peer: "west".into(),
         link,
+        scope: RetentionScope {
+            max_versions: vec!["m".into()],
+            ..RetentionScope::default()
+        },
     };
     there.run(set_limit(Some(2))).unwrap();
     here.run(merge(&there, over(id + 1))).unwrap();

@@ -1,8 +1,9 @@
 //! Decides how the families of two regions are combined when a round gives them a new link.
 //!
 //! `enable` only adds families: any other difference could delete cells, so it is left to the operator. In a resync the
-//! coordinator's settings and drops win.
+//! coordinator's settings and drops win, but they delete cells only in a member that cannot have newer ones (INV-97).
 
+use crate::link::retention::{alter_alone_action, rebuild_action};
 use tidemark_base::schema::format_duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{Merged, SchemaChange, Stamp, TableFamilies};
@@ -58,6 +59,31 @@ pub(crate) fn reconcile(
     Ok(Reconciled { coordinator, member })
 }
 
+/// True if the regions differ in a drop, a TTL or a version limit.
+pub(crate) fn retention_differs(one: &TableFamilies, other: &TableFamilies) -> bool {
+    !one.retention_lacking_in(other).is_empty() || !other.retention_lacking_in(one).is_empty()
+}
+
+/// Rejects a resync from region `here` that would delete cells of `member`, which may be newer than the change.
+pub(crate) fn check_keeps_cells(table: &str, merged: &Merged, member: &str, here: &str) -> Result<()> {
+    let Some(change) = merged.changes.iter().find(|change| change.deletes_cells()) else {
+        return Ok(());
+    };
+    let why = format!("a resync from {here} would delete cells that {member} may have written since: {change}");
+    let (reason, keep) = match change {
+        SchemaChange::Drop(_) => (Reason::FamilyMismatch, rebuild_action(table, member, here)),
+        _ => (
+            Reason::FamilySettingsMismatch,
+            format!("run in region {member}: tidemark replication resync {table} --peer {here} --yes"),
+        ),
+    };
+    let action = format!(
+        "to keep them, {keep}; to delete them, {}, and repeat this command",
+        alter_alone_action(table, change, member, here)
+    );
+    Err(rejection(reason, table, why, action))
+}
+
 /// Rejects a merge in region `at` that could delete cells.
 fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result<()> {
     let differs = |family: &str, what: &str, values: [Option<String>; 2]| {
@@ -80,7 +106,8 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
             let why = format!("region {other} has dropped family {family}, which region {at} still has");
             let action = format!(
                 "in region {at}: export the cells that you need (tidemark export {table}), run tidemark table alter \
-                 {table} --drop-family {family}, and repeat this command"
+                 {table} --drop-family {family}, and repeat this command; or, to keep the family, {}",
+                rebuild_action(table, at, other)
             );
             Err(rejection(Reason::FamilyMismatch, table, why, action))
         }

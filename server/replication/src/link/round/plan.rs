@@ -141,6 +141,12 @@ impl Survey {
         was_linked && other.history() == self.history() && !member.table.as_ref().is_some_and(knows)
     }
 
+    /// True if the coordinator's drops and limits may delete cells of `member` (INV-97): the coordinator is the latest
+    /// primary, or the member has lost its own history.
+    pub(crate) fn is_overruled(&self, member: &MemberState) -> bool {
+        self.is_primary(self.coordinator()) || self.is_rolled_back(member) || self.is_rebuilt(member)
+    }
+
     /// True if `member` is an intact primary, and no member knows of a successor.
     fn is_primary(&self, member: &MemberState) -> bool {
         let epoch = |member: &MemberState| Some(member.table.as_ref()?.ownership.as_ref()?.epoch);

@@ -1,13 +1,13 @@
 //! Starts a sync round in the coordinator's region: surveys the members, plans the round and joins it.
 
-use super::families::{added, reconcile};
+use super::families::{added, check_keeps_cells, reconcile, retention_differs};
 use super::plan::Survey;
 use super::{MemberState, StatusRequest};
 use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan, known_peer};
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
-use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies};
+use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies, TableRecord};
 
 /// A round that has been planned. Nothing has changed yet.
 pub(crate) struct Proposal {
@@ -46,8 +46,11 @@ impl Proposal {
         let (mut families, mut unlinking) = (TableFamilies::of(table), BTreeSet::new());
         let (mut enabled, mut resync) = (Enabled::default(), ResyncPlan::default());
         resync.members = survey.members.iter().map(|member| member.name.clone()).collect();
-        // A healthy link carries schema changes by itself.
-        let is_new = |member: &&MemberState| survey.healthy_token(here, member).is_none();
+        // A healthy link carries schema changes by itself, except for those of retention.
+        let differs = |theirs: &TableRecord| retention_differs(&TableFamilies::of(table), &TableFamilies::of(theirs));
+        let is_new = |member: &&MemberState| {
+            survey.healthy_token(here, member).is_none() || member.table.as_ref().is_some_and(differs)
+        };
         for member in survey.others().iter().filter(is_new) {
             if member.name == peer {
                 (enabled.created_at_peer, resync.creates_table) = (member.table.is_none(), member.table.is_none());
@@ -59,6 +62,9 @@ impl Proposal {
             let theirs = TableFamilies::decode(&TableFamilies::of(theirs).encode())?;
             let now = survey.resync.then_some(now);
             let both = reconcile(&survey.table, (&here.name, &families), (&member.name, &theirs), now)?;
+            if !survey.is_overruled(member) {
+                check_keeps_cells(&survey.table, &both.member, &member.name, &here.name)?;
+            }
             // INV-51: even with equal TTLs. It may have merged a raise late, before its rollback was noticed.
             if survey.resync {
                 unlinking.insert(member.name.clone());

@@ -502,8 +502,23 @@ impl Region {
         self.alter(table, Vec::new(), vec![change], &[]).await;
     }
 
+    /// Commits a change in this region only, like a command that is interrupted before it reaches the peers.
     pub async fn alter(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilyChange>, drop: &[&str]) {
-        let alter = Command::AlterTable {
+        self.catalog
+            .execute(self.alteration(table, add, set, drop))
+            .await
+            .unwrap();
+        self.table_ready(table).await;
+    }
+
+    /// Runs the whole command.
+    pub async fn alter_everywhere(&self, table: &str, set: Vec<FamilyChange>, drop: &[&str]) -> Result<()> {
+        let alter = self.alteration(table, Vec::new(), set, drop);
+        self.replicator.alter_table(alter).await.map(|_| ())
+    }
+
+    fn alteration(&self, table: &str, add: Vec<FamilySpec>, set: Vec<FamilyChange>, drop: &[&str]) -> Command {
+        Command::AlterTable {
             request_id: RequestId::random(&self.rng_source),
             name: table.to_owned(),
             add,
@@ -511,9 +526,7 @@ impl Region {
             drop: drop.iter().map(|family| (*family).to_owned()).collect(),
             max_future_micros: None,
             max_rpo: Default::default(),
-        };
-        self.catalog.execute(alter).await.unwrap();
-        self.table_ready(table).await;
+        }
     }
 
     /// Splits the tablet that holds `at`. The parent keeps running, as a retired tablet does.

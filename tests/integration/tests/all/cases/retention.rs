@@ -53,9 +53,8 @@ async fn replicated(family: &str) -> Result<TestCluster> {
     Ok(cluster)
 }
 
-/// Pauses or resumes the link in both directions.
+/// Pauses or resumes shipping from west. East can still change the retention.
 async fn link(cluster: &TestCluster, action: &str) -> Result<()> {
-    run(cluster, EAST, &format!("replication {action} {TABLE} --peer west")).await?;
     run(cluster, WEST, &format!("replication {action} {TABLE} --peer east")).await
 }
 
@@ -130,7 +129,7 @@ async fn a_put_after_a_delete_is_visible_under_a_version_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_converge_when_a_version_limit_changes_during_a_partition() {
+async fn regions_converge_when_a_version_limit_changes_during_a_backlog() {
     run_test(async {
         let cluster = replicated("m:max-versions=1").await?;
         link(&cluster, "pause").await?;
@@ -155,7 +154,7 @@ async fn regions_converge_when_a_version_limit_changes_during_a_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_converge_when_a_ttl_changes_during_a_partition() {
+async fn regions_converge_when_a_ttl_changes_during_a_backlog() {
     run_test(async {
         let cluster = replicated("m:ttl=30d").await?;
         let east = cluster.table(EAST);
@@ -163,8 +162,8 @@ async fn regions_converge_when_a_ttl_changes_during_a_partition() {
         east.put("new", FAMILY, "q", now_micros(), "v").await?;
         cluster.wait_equal().await?;
         link(&cluster, "pause").await?;
-        set_family(&cluster, WEST, "m:ttl=10d").await?;
-        set_family(&cluster, WEST, "m:ttl=30d").await?;
+        set_family(&cluster, EAST, "m:ttl=10d").await?;
+        set_family(&cluster, EAST, "m:ttl=30d").await?;
         ensure!(cells(&cluster.table(WEST), "old").await? == 0);
         link(&cluster, "resume").await?;
         cluster.wait_equal().await?;

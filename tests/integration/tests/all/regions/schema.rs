@@ -50,17 +50,19 @@ async fn a_schema_change_follows_and_is_reported_until_it_has_arrived() {
         west.ok(&["replication", "pause", TABLE]).await?;
         west.rejected(&alter("--drop-family", "n"), 2, &["all cells of family n"])
             .await?;
-        west.ok(&confirmed("--drop-family", "n")).await?;
+        west.rejected(&confirmed("--drop-family", "n"), 1, &["replication resume"])
+            .await?;
+        west.ok(&alter("--add-family", "held")).await?;
         expect_wait_fails(&cluster, EAST).await?;
         wait_for("the drop to be reported", TIMEOUT, || async {
             let link = cluster.link(EAST).await?;
-            ensure!(link.schema_pending == ["drop-family n in east"], "{link:?}");
+            ensure!(link.schema_pending == ["add-family held in east"], "{link:?}");
             Ok(Some(()))
         })
         .await?;
-        ensure!(family_in(EAST).await?.is_some(), "a paused link carried the drop");
         west.ok(&["replication", "resume", TABLE]).await?;
         west.ok(&wait).await?;
+        west.ok(&confirmed("--drop-family", "n")).await?;
         ensure!(family_in(EAST).await?.is_none());
         Ok(())
     })
