@@ -3,7 +3,7 @@
 use crate::commands::dr::tables::none_replicated;
 use crate::failure::{ExitStatus, Failure, Result};
 use std::collections::{BTreeMap, BTreeSet};
-use tidemark_client::{Failback, Ownership, TableInfo};
+use tidemark_client::{CopyUse, Failback, Ownership, TableInfo};
 
 /// Each region's tables, by the region's name.
 pub(super) type Survey = BTreeMap<String, Vec<TableInfo>>;
@@ -24,9 +24,8 @@ impl Task {
     /// The command that continues this task.
     pub(super) fn command(&self) -> String {
         match self.home() {
-            Some(home) if home == self.to => format!("tidemark dr failback {}", self.table),
-            Some(_) => format!("tidemark dr failback {} --stay", self.table),
-            None => format!("tidemark replication status {}", self.table),
+            Some(home) if home != self.to => format!("tidemark dr failback {} --stay", self.table),
+            _ => format!("tidemark dr failback {}", self.table),
         }
     }
 
@@ -70,7 +69,16 @@ pub(super) fn select(survey: &Survey, names: &[String], stay: bool) -> Result<Se
     for &(region, table, ownership) in &tables {
         let (name, owner, record) = (&table.name, &ownership.owner, ownership.failback.clone());
         // A region that has lost its disks has also lost its copies of the tables that it did not own.
-        let shares = is_all && region == owner && table.peers.iter().any(|peer| returning.contains(peer));
+        let lacks_copy = |peer: &String| {
+            survey.contains_key(peer)
+                && view(survey, peer, name).is_none_or(|(copy, _)| !copy.state.allows(CopyUse::Read))
+        };
+        // The records are gone once the moved tables are back, and an earlier run may have failed to rebuild this one.
+        let shares = region == owner
+            && table
+                .peers
+                .iter()
+                .any(|peer| (is_all && returning.contains(peer)) || lacks_copy(peer));
         if record.is_some() || shares {
             selection.tasks.push(Task {
                 table: name.clone(),
@@ -85,13 +93,8 @@ pub(super) fn select(survey: &Survey, names: &[String], stay: bool) -> Result<Se
             continue;
         }
         let silent = |peer: &&String| *peer != owner && !survey.contains_key(*peer);
-        let lacks_copy = |peer: &&String| survey.contains_key(*peer) && view(survey, peer, name).is_none();
         if let Some(peer) = table.peers.iter().find(silent) {
             (selection.doubts).push(format!("{peer} does not respond, and may have taken over {name}"));
-        } else if let Some(peer) = table.peers.iter().find(lacks_copy) {
-            selection.notes.push(format!(
-                "{peer} has no copy of {name}; run in region {region}: tidemark replication resync {name} --peer {peer}"
-            ));
         } else if !survey.contains_key(owner) {
             selection.notes.push(format!(
                 "{owner}, the owner of {name}, does not respond; if it is lost: tidemark dr failover {name}"
@@ -158,6 +161,12 @@ mod tests {
     fn nothing_to_do_is_reported_only_if_it_is_known() {
         assert_eq!(selected(Some(view("west", "east", 1, None)), None), [0, 1, 0]);
         assert_eq!(selected(None, Some(view("east", "east", 1, None))), [0, 0, 1]);
+        let unmoved = Some(view("east", "west", 1, None));
+        assert_eq!(
+            selected(Some(Vec::new()), unmoved),
+            [1, 0, 0],
+            "east still lacks its copy"
+        );
         let (east, west) = (view("west", "west", 3, Some("east")), view("east", "east", 4, None));
         assert_eq!(selected(Some(east), Some(west)), [0, 1, 0], "an unfinished switchover");
     }
