@@ -3,7 +3,7 @@
 use crate::error::{BackupError, Result};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
-use tidemark_client::{Admin, LinkStatus, Ownership, ReplicationMode, TableInfo};
+use tidemark_client::{Admin, CopyUse, LinkStatus, Ownership, ReplicationMode, TableInfo};
 
 /// The RPO above which a standby is reported, unless the table has a `max-rpo`.
 const RPO_LARGE: Duration = Duration::from_secs(60);
@@ -35,39 +35,39 @@ impl Coverage {
                 links => links?,
             },
         };
-        let coverage = Coverage::new(region, info.ownership.as_ref(), info.max_rpo, &links);
-        match &coverage.gap {
-            Some(gap) if !allow_gap => Err(incomplete(&info.name, region, gap)),
-            _ => Ok(coverage),
+        let gap = (!info.state.allows(CopyUse::Backup)).then(|| format!("it {}", info.state.describe()));
+        if gap.is_some() && !allow_gap {
+            return Err(incomplete(info, region));
         }
-    }
-
-    fn new(region: &str, ownership: Option<&Ownership>, max_rpo: Option<Duration>, links: &[LinkStatus]) -> Coverage {
-        let lacking = links.iter().find(|link| link.incomplete).map(|link| &link.peer);
-        let gap = lacking.map(|peer| {
-            format!("it lacks data of {peer}, because of an unfinished copy, an expired link or a rollback")
-        });
-        let is_standby = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive && ours.owner != region;
-        let Some(primary) = ownership.filter(is_standby).map(|ours| &ours.owner) else {
-            return Coverage { gap, lag: None };
-        };
-        let link = links.iter().find(|link| link.peer == *primary);
-        // A deposed primary that let the link expire is not marked as incomplete, although nothing reaches it.
-        let has_expired = link.is_some_and(|link| link.state == "EXPIRED");
-        let known = link.filter(|link| link.complete_micros > 0);
-        let is_current = known.is_some_and(|link| Duration::from_millis(link.rpo_ms) <= max_rpo.unwrap_or(RPO_LARGE));
-        Coverage {
-            gap: gap.or_else(|| has_expired.then(|| format!("its link with the primary {primary} has expired"))),
-            lag: (!is_current).then(|| StandbyLag {
-                primary: primary.clone(),
-                complete_through_micros: known.map(|link| link.complete_micros),
-            }),
-        }
+        let lag = StandbyLag::of(region, info.ownership.as_ref(), info.max_rpo, &links);
+        Ok(Coverage { gap, lag })
     }
 }
 
-fn incomplete(table: &str, region: &str, gap: &str) -> BackupError {
-    let message = format!("the copy of table {table} in {region} is incomplete: {gap}");
+impl StandbyLag {
+    /// `None` unless `region` is a standby whose RPO is large or unknown.
+    fn of(
+        region: &str,
+        ownership: Option<&Ownership>,
+        max_rpo: Option<Duration>,
+        links: &[LinkStatus],
+    ) -> Option<StandbyLag> {
+        let is_standby = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive && ours.owner != region;
+        let primary = &ownership.filter(is_standby)?.owner;
+        let known = links
+            .iter()
+            .find(|link| link.peer == *primary && link.complete_micros > 0);
+        let is_current = known.is_some_and(|link| Duration::from_millis(link.rpo_ms) <= max_rpo.unwrap_or(RPO_LARGE));
+        (!is_current).then(|| StandbyLag {
+            primary: primary.clone(),
+            complete_through_micros: known.map(|link| link.complete_micros),
+        })
+    }
+}
+
+fn incomplete(info: &TableInfo, region: &str) -> BackupError {
+    let table = &info.name;
+    let message = format!("the copy of table {table} in {region} {}", info.state.describe());
     let action = format!(
         "back up a region that has a complete copy, or finish the copy or resync that tidemark replication status \
          {table} shows; --allow-incomplete takes a partial backup"
@@ -80,8 +80,8 @@ fn incomplete(table: &str, region: &str, gap: &str) -> BackupError {
 mod tests {
     use super::*;
 
-    /// The coverage of west, which has a link with east.
-    fn west(owner: &str, max_rpo: Option<Duration>, change: impl Fn(&mut LinkStatus)) -> Coverage {
+    /// The lag of west, which has a link with east.
+    fn west(owner: &str, max_rpo: Option<Duration>, change: impl Fn(&mut LinkStatus)) -> Option<StandbyLag> {
         let ownership = Ownership {
             mode: ReplicationMode::ActivePassive,
             owner: owner.into(),
@@ -97,22 +97,13 @@ mod tests {
             ..LinkStatus::default()
         };
         change(&mut link);
-        Coverage::new("west", Some(&ownership), max_rpo, &[link])
-    }
-
-    #[test]
-    fn an_expired_link_is_a_gap_only_in_a_standby() {
-        for owner in ["east", "west"] {
-            assert_eq!(west(owner, None, |_| {}), Coverage::default());
-            assert!(west(owner, None, |link| link.incomplete = true).gap.is_some());
-            let expired = west(owner, None, |link| link.state = "EXPIRED".into());
-            assert_eq!(expired.gap.is_some(), owner == "east");
-        }
+        StandbyLag::of("west", Some(&ownership), max_rpo, &[link])
     }
 
     #[test]
     fn a_large_or_unknown_rpo_is_reported_for_a_standby() {
-        let through = |coverage: Coverage| coverage.lag.map(|lag| lag.complete_through_micros);
+        let through = |lag: Option<StandbyLag>| lag.map(|lag| lag.complete_through_micros);
+        assert_eq!(through(west("east", None, |_| {})), None);
         assert_eq!(through(west("east", None, |link| link.rpo_ms = 61_000)), Some(Some(7)));
         assert_eq!(
             through(west("east", Some(Duration::from_secs(1)), |_| {})),
