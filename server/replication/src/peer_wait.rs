@@ -2,6 +2,9 @@
 //!
 //! The wait is separate from the write and has no side effects. So it can be repeated at a new leader or at the
 //! children of a split, and none of its failures can make a completed write look failed.
+//!
+//! A tablet confirms whatever it has, so it cannot notice that a write is gone. A receipt therefore holds only while
+//! the link is the same, and a node that has run since the write takes part. Old or empty disks need a restart.
 
 use crate::call::{TabletMethod, from_body, to_body};
 use crate::protocol::TabletAccess;
@@ -35,8 +38,23 @@ pub struct Receipt {
     pub epoch: u32,
     /// See [`Tablet::wait_for_peers`].
     pub owner_epoch: u32,
+    /// [`Receipt::link_of`] the table before the writes.
+    pub link: u64,
+    /// When the first of the writes had completed.
+    pub issued_ms: u64,
     /// Row ranges that cover the writes.
     pub ranges: Vec<RowRange>,
+}
+
+impl Receipt {
+    /// The token of the table's latest link.
+    pub fn link_of(view: &CatalogView, table: TableId) -> u64 {
+        let links = view
+            .table_by_id(table)
+            .into_iter()
+            .flat_map(|table| table.links.values());
+        links.map(|link| link.token).max().unwrap_or(0)
+    }
 }
 
 /// Why writes are not known to be in every peer region.
@@ -46,6 +64,8 @@ pub struct PeerPending {
     pub cause: String,
     /// Waiting longer cannot help.
     pub permanent: bool,
+    /// The region itself may have lost the writes.
+    pub may_be_lost: bool,
 }
 
 /// The request of [`TabletMethod::WaitForPeers`].
@@ -57,6 +77,9 @@ struct WaitRequest {
     timeout_ms: u64,
     #[prost(uint32, tag = "3")]
     owner_epoch: u32,
+    /// The age of the writes if the caller has started since; otherwise 0.
+    #[prost(uint64, tag = "4")]
+    uptime_min_ms: u64,
 }
 
 /// Its response. The default is not a confirmation.
@@ -71,9 +94,20 @@ struct WaitResponse {
     peer: Option<u32>,
     #[prost(string, tag = "4")]
     cause: String,
+    #[prost(bool, tag = "5")]
+    may_be_lost: bool,
 }
 
 impl WaitResponse {
+    fn may_be_lost(cause: &str) -> WaitResponse {
+        WaitResponse {
+            permanent: true,
+            may_be_lost: true,
+            cause: cause.to_owned(),
+            ..WaitResponse::default()
+        }
+    }
+
     fn pending(&self, view: &CatalogView) -> PeerPending {
         let mut peers = view.peers.iter();
         let name = peers.find(|(_, peer)| Some(u32::from(peer.region.0)) == self.peer);
@@ -85,6 +119,7 @@ impl WaitResponse {
         PeerPending {
             cause,
             permanent: self.permanent,
+            may_be_lost: self.may_be_lost,
         }
     }
 }
@@ -92,6 +127,11 @@ impl WaitResponse {
 /// Serves [`TabletMethod::WaitForPeers`].
 pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     let request: WaitRequest = from_body(body)?;
+    if millis(tablet.node_uptime()) < request.uptime_min_ms {
+        return Ok(to_body(&WaitResponse::may_be_lost(
+            "its nodes have restarted since the write",
+        )));
+    }
     let timeout = Duration::from_millis(request.timeout_ms).min(PEER_WAIT_MAX);
     let unconfirmed = tablet
         .wait_for_peers(request.epoch, request.owner_epoch, timeout)
@@ -116,6 +156,7 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
         permanent: unconfirmed.is_some_and(Unconfirmed::is_permanent),
         peer: peer.map(|peer| peer.0.into()),
         cause: cause.to_owned(),
+        may_be_lost: false,
     }))
 }
 
@@ -150,10 +191,18 @@ impl PeerWaiter {
             let mut tablets: Vec<TabletId> = written.map(|tablet| tablet.id).collect();
             if tablets.is_empty() {
                 let cause = "the table no longer exists".to_owned();
-                return Some(PeerPending { cause, permanent: true });
+                return Some(PeerPending {
+                    cause,
+                    permanent: true,
+                    may_be_lost: false,
+                });
             }
             tablets.retain(|tablet| !confirmed.contains(tablet));
             let responses = join_all(tablets.iter().map(|tablet| self.ask(*tablet, receipt, deadline))).await;
+            // Checked last, because the wait may have outlasted a resync.
+            if Receipt::link_of(&self.catalog.view(), receipt.table) > receipt.link {
+                return Some(WaitResponse::may_be_lost("its link has been replaced since the write").pending(&view));
+            }
             let mut unconfirmed = Vec::new();
             for (tablet, response) in tablets.into_iter().zip(responses) {
                 if response.confirmed {
@@ -164,7 +213,7 @@ impl PeerWaiter {
             }
             let worst = unconfirmed
                 .into_iter()
-                .max_by_key(|response| (response.permanent, response.peer.is_some()))?;
+                .max_by_key(|response| (response.may_be_lost, response.permanent, response.peer.is_some()))?;
             if worst.permanent || self.clock.monotonic() + RETRY_INTERVAL >= deadline {
                 return Some(worst.pending(&view));
             }
@@ -174,12 +223,15 @@ impl PeerWaiter {
 
     async fn ask(&self, tablet: TabletId, receipt: &Receipt, deadline: Duration) -> WaitResponse {
         let remaining = || deadline.saturating_sub(self.clock.monotonic());
+        let age_ms = self.clock.now_ms().saturating_sub(receipt.issued_ms);
+        let has_restarted = millis(self.clock.monotonic()) < age_ms;
         let call = async {
             let _permit = self.calls.acquire().await;
             let body = to_body(&WaitRequest {
                 epoch: receipt.epoch,
                 timeout_ms: millis(remaining()),
                 owner_epoch: receipt.owner_epoch,
+                uptime_min_ms: if has_restarted { age_ms } else { 0 },
             });
             from_body::<WaitResponse>(self.tablets.call(tablet, TabletMethod::WaitForPeers, body).await?)
         };

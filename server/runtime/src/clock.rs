@@ -12,7 +12,7 @@ pub trait Clock: Send + Sync + 'static {
     /// Wall time in microseconds since the Unix epoch; negative before 1970. May jump backwards.
     fn now_micros(&self) -> i64;
 
-    /// Time since an arbitrary origin. Never decreases.
+    /// Time since the clock was created, which a node does when it starts. Never decreases.
     fn monotonic(&self) -> Duration;
 
     /// Wall time in whole milliseconds since the Unix epoch; 0 for any time before it.

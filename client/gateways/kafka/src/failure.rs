@@ -5,7 +5,7 @@ use tidemark_client::{ClientError, ErrorKind, Reason};
 /// What ended a run, with the cause for the log.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Another region or table takes the writes and may lack the uncommitted ones, or a topic has been replaced.
+    /// The region or table that takes the writes may lack the uncommitted ones, or a topic has been replaced.
     Changed(String),
     /// The table has no live link, so writes that ask for a receipt are rejected.
     NotReplicated,

@@ -11,7 +11,7 @@ use rdkafka::{Message, Offset, TopicPartitionList};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidemark_client::{Receipts, Table, Writer, WriterOptions};
+use tidemark_client::{ErrorKind, Receipts, Table, Writer, WriterOptions};
 use tidemark_mapping::Mapper;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
@@ -267,6 +267,9 @@ impl Pipeline {
             self.ledger.end_wait(result.is_ok());
             match result {
                 Ok(()) => self.receipts = Receipts::default(),
+                Err(error) if error.kind() == ErrorKind::UnknownOutcome => {
+                    return Err(Failure::Changed(error.message().to_owned()));
+                }
                 Err(error) => self.warn(&format!(
                     "{}; see: tidemark replication status {}",
                     error.message(),

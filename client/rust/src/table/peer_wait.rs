@@ -46,13 +46,22 @@ struct Origin {
     table_id: u64,
     epoch: u32,
     owner_epoch: u32,
+    link: u64,
+}
+
+/// What the receipts of one origin cover.
+#[derive(Clone, Debug)]
+struct Written {
+    ranges: BTreeSet<(Bytes, Option<Bytes>)>,
+    /// That of the earliest receipt.
+    issued_ms: u64,
 }
 
 /// The receipts of completed writes; see [`Table::collecting_receipts`]. Their size depends on the number of tablets,
 /// not of writes.
 #[derive(Clone, Debug, Default)]
 pub struct Receipts {
-    ranges: BTreeMap<Origin, BTreeSet<(Bytes, Option<Bytes>)>>,
+    written: BTreeMap<Origin, Written>,
     /// A server acknowledged a write without a receipt.
     is_incomplete: bool,
 }
@@ -61,9 +70,18 @@ impl Receipts {
     /// Adds the receipts of other writes to the same table.
     pub fn merge(&mut self, other: Receipts) {
         self.is_incomplete |= other.is_incomplete;
-        for (origin, ranges) in other.ranges {
-            self.ranges.entry(origin).or_default().extend(ranges);
+        for (origin, written) in other.written {
+            self.add(origin, written.issued_ms, written.ranges);
         }
+    }
+
+    fn add(&mut self, origin: Origin, issued_ms: u64, ranges: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
+        let written = self.written.entry(origin).or_insert(Written {
+            ranges: BTreeSet::new(),
+            issued_ms,
+        });
+        written.ranges.extend(ranges);
+        written.issued_ms = written.issued_ms.min(issued_ms);
     }
 }
 
@@ -138,48 +156,44 @@ impl Table {
             table_id: receipt.table_id,
             epoch: receipt.epoch,
             owner_epoch: receipt.owner_epoch,
+            link: receipt.link,
         };
         let ranges = receipt.ranges.into_iter().map(|range| (range.start, range.end));
-        receipts.ranges.entry(origin).or_default().extend(ranges);
+        receipts.add(origin, receipt.issued_ms, ranges);
     }
 
     /// Waits up to `timeout` (at most a day) until every peer region has the writes. The wait can be repeated.
     ///
     /// # Errors
     ///
-    /// Every error has the reason `PEER_PENDING`.
+    /// Every error has the reason `PEER_PENDING`. Its kind is `UNKNOWN_OUTCOME` if the region has restarted or was
+    /// resynced since the writes: it may have lost them, and these receipts are never confirmed.
     pub async fn confirm(&self, receipts: Receipts, timeout: Duration) -> Result<()> {
         if receipts.is_incomplete {
             return Err(self.pending("the server returned no receipt"));
         }
         let deadline = Instant::now() + timeout.min(WAIT_MAX);
-        for (origin, ranges) in receipts.ranges {
+        for (origin, Written { ranges, issued_ms }) in receipts.written {
             let receipt = v1::WriteReceipt {
                 region: origin.region,
                 table_id: origin.table_id,
                 epoch: origin.epoch,
                 owner_epoch: origin.owner_epoch,
+                link: origin.link,
+                issued_ms,
                 ranges: ranges
                     .into_iter()
                     .map(|(start, end)| v1::RowRange { start, end })
                     .collect(),
             };
             let confirmed = self.confirm_in(origin.region_index, &receipt, deadline).await;
-            confirmed.map_err(|cause| {
-                self.pending(&cause)
-                    .at(&self.shared.regions[origin.region_index].name(), "")
-            })?;
+            confirmed.map_err(|error| error.at(&self.shared.regions[origin.region_index].name(), ""))?;
         }
         Ok(())
     }
 
-    /// Asks the region that took the writes, until the deadline. Fails with the cause.
-    async fn confirm_in(
-        &self,
-        region: usize,
-        receipt: &v1::WriteReceipt,
-        deadline: Instant,
-    ) -> std::result::Result<(), String> {
+    /// Asks the region that took the writes, until the deadline.
+    async fn confirm_in(&self, region: usize, receipt: &v1::WriteReceipt, deadline: Instant) -> Result<()> {
         loop {
             let until = deadline.min(Instant::now() + REQUEST_WAIT_MAX);
             let attempt = |target: Target| async move {
@@ -199,13 +213,21 @@ impl Table {
             let (cause, is_permanent) = match self.shared.call(call, attempt).await {
                 Ok(status) if status.confirmed => return Ok(()),
                 Ok(status) => (status.cause, status.permanent),
+                Err(error) if error.reason() == Reason::OriginRolledBack => {
+                    let lost = ClientError::new(
+                        ErrorKind::UnknownOutcome,
+                        Reason::PeerPending,
+                        error.message().to_owned(),
+                    );
+                    return Err(lost.with_action("read the rows to check, or repeat the write if it is idempotent"));
+                }
                 Err(error) => {
                     let may_pass = error.kind().is_retryable() || error.kind() == ErrorKind::DeadlineExceeded;
                     (format!("the region cannot be asked: {}", error.message()), !may_pass)
                 }
             };
             if is_permanent || Instant::now() + PAUSE >= deadline {
-                return Err(cause);
+                return Err(self.pending(&cause));
             }
             tokio::time::sleep(PAUSE).await;
         }

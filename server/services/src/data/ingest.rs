@@ -116,8 +116,8 @@ pub struct Ingest {
     receipts: Option<Receipts>,
 }
 
-/// The ranges written, by region, table ID and epoch.
-type Receipts = BTreeMap<(u32, u64, u32), BTreeSet<(Bytes, Option<Bytes>)>>;
+/// The ranges written, by region, table ID, epoch and link.
+type Receipts = BTreeMap<(u32, u64, u32, u64), BTreeSet<(Bytes, Option<Bytes>)>>;
 
 impl Ingest {
     /// `epoch` is the latest ownership epoch that the client has seen, or 0.
@@ -184,7 +184,7 @@ impl Ingest {
         let response = writing.await.map_err(|_| deadline_exceeded(limit))?;
         let response = response.map_err(|failure| failure.error)?;
         if let Some((receipts, receipt)) = self.receipts.as_mut().zip(response.peer.and_then(|peer| peer.receipt)) {
-            let ranges = receipts.entry((receipt.region, receipt.table_id, receipt.epoch));
+            let ranges = receipts.entry((receipt.region, receipt.table_id, receipt.epoch, receipt.link));
             let written = receipt.ranges.into_iter().map(|range| (range.start, range.end));
             ranges.or_default().extend(written);
         }
@@ -195,12 +195,15 @@ impl Ingest {
     /// after `timeout`, or as soon as waiting cannot help.
     pub async fn wait_for_peers(&mut self, timeout: Duration) -> Result<()> {
         let overall = self.call(timeout);
-        for ((region, table_id, epoch), ranges) in self.receipts.take().unwrap_or_default() {
+        for ((region, table_id, epoch, link), ranges) in self.receipts.take().unwrap_or_default() {
             let receipt = v1::WriteReceipt {
                 region,
                 table_id,
                 epoch,
                 owner_epoch: 0,
+                link,
+                // This node has run since the writes.
+                issued_ms: self.context.clock.now_ms(),
                 ranges: ranges
                     .into_iter()
                     .map(|(start, end)| v1::RowRange { start, end })

@@ -10,7 +10,7 @@ use crate::rpc::errors::Failure;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, RowRange, TableId};
 use tidemark_proto::v1;
-use tidemark_replication::Receipt;
+use tidemark_replication::{PeerPending, Receipt};
 
 /// A wait ends this long before the call's deadline, so that the client gets the write's result instead of a timeout.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
@@ -45,6 +45,8 @@ impl PeerWait {
             table: table.id,
             epoch: table.schema.epoch,
             owner_epoch: 0,
+            link: Receipt::link_of(&table.view, table.id),
+            issued_ms: 0,
             ranges: ranges.collect(),
         };
         let timeout = Duration::from_millis(timeout_ms.into());
@@ -73,46 +75,56 @@ impl PeerWait {
 
 /// Waits as the request asked. Call it once the write has completed.
 pub async fn confirm(context: &ServiceContext, call: &Call, wait: Option<PeerWait>) -> Option<v1::PeerStatus> {
+    let mut wait = wait?;
+    wait.receipt.issued_ms = context.clock.now_ms();
     // Boxed to keep the future of every write small.
-    Some(Box::pin(status(context, call, wait?)).await)
+    Some(Box::pin(status(context, call, wait)).await.0)
 }
 
-async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> v1::PeerStatus {
+/// Also returns whether the region may have lost the writes.
+async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> (v1::PeerStatus, bool) {
     let PeerWait { receipt, timeout } = wait;
     let timeout = timeout.min(call.remaining().saturating_sub(DEADLINE_MARGIN));
     // No row reached a tablet.
     if receipt.ranges.is_empty() {
-        return v1::PeerStatus {
+        let nothing = v1::PeerStatus {
             cause: "nothing was written".to_owned(),
             permanent: true,
             ..Default::default()
         };
+        return (nothing, false);
     }
-    let (cause, permanent) = match timeout.is_zero() {
-        true => ("the request left no time to wait".to_owned(), false),
-        false => match context.replicator.wait_for_peers(&receipt, timeout).await {
-            None => {
-                return v1::PeerStatus {
-                    confirmed: true,
-                    ..Default::default()
-                };
-            }
-            Some(pending) => (pending.cause, pending.permanent),
-        },
+    let pending = match timeout.is_zero() {
+        true => Some(PeerPending {
+            cause: "the request left no time to wait".to_owned(),
+            permanent: false,
+            may_be_lost: false,
+        }),
+        false => context.replicator.wait_for_peers(&receipt, timeout).await,
+    };
+    let Some(pending) = pending else {
+        let confirmed = v1::PeerStatus {
+            confirmed: true,
+            ..Default::default()
+        };
+        return (confirmed, false);
     };
     let receipt = v1::WriteReceipt {
         region: context.catalog.view().region.0.into(),
         table_id: receipt.table.0,
         epoch: receipt.epoch,
         owner_epoch: receipt.owner_epoch,
+        link: receipt.link,
+        issued_ms: receipt.issued_ms,
         ranges: receipt.ranges.iter().map(wire_range).collect(),
     };
-    v1::PeerStatus {
+    let status = v1::PeerStatus {
         confirmed: false,
-        cause,
-        permanent,
+        cause: pending.cause,
+        permanent: pending.permanent,
         receipt: Some(receipt),
-    }
+    };
+    (status, pending.may_be_lost)
 }
 
 /// Handles `WaitForPeer`.
@@ -138,9 +150,19 @@ pub async fn wait_for_peer(
             table: table.id,
             epoch: receipt.epoch,
             owner_epoch: receipt.owner_epoch,
+            link: receipt.link,
+            issued_ms: receipt.issued_ms,
             ranges,
         },
         timeout: Duration::from_millis(request.timeout_ms.into()),
     };
-    Ok(status(context, call, wait).await)
+    let (status, may_be_lost) = status(context, call, wait).await;
+    if may_be_lost {
+        let message = format!("the region may have lost the write: {}", status.cause);
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::OriginRolledBack, message);
+        return Err(error
+            .action("read the rows to check, or repeat the write if it is idempotent")
+            .into());
+    }
+    Ok(status)
 }

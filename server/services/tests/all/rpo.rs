@@ -177,6 +177,25 @@ async fn a_write_is_confirmed_only_once_the_peer_has_it() {
     resume(node).await;
     assert!(wait_again(node, &status, LONG_MS).await.confirmed);
     assert_eq!(cells(west, "counter").await, counted);
+
+    // The region may have lost a write from before its nodes started, or from before a resync.
+    let receipt = status.receipt.unwrap();
+    for (issued_ms, link) in [
+        (receipt.issued_ms - 86_400_000, receipt.link),
+        (receipt.issued_ms, receipt.link - 1),
+    ] {
+        let request = v1::WaitForPeerRequest {
+            table: "t".into(),
+            receipt: Some(v1::WriteReceipt {
+                issued_ms,
+                link,
+                ..receipt.clone()
+            }),
+            timeout_ms: LONG_MS,
+        };
+        let refused = node.data().wait_for_peer(request).await.unwrap_err();
+        assert_eq!(from_status(&refused).error.reason(), Reason::OriginRolledBack);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -113,6 +113,11 @@ impl Tablet {
         })
     }
 
+    /// How long this replica's node has been running.
+    pub fn node_uptime(&self) -> Duration {
+        self.inner.shared.clock.monotonic()
+    }
+
     /// Waits up to `timeout` until every peer has applied all writes that this tablet, or its parent, acknowledged
     /// before the call. `epoch` is the commit epoch that the caller saw when it wrote. Returns `None` once they have.
     ///
