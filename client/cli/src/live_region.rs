@@ -146,6 +146,8 @@ pub(crate) mod tests {
     /// The table `t`, which west owns if it has peers.
     pub(crate) fn table(peers: &[&str]) -> TableInfo {
         TableInfo {
+            history: Default::default(),
+            state: Default::default(),
             name: "t".into(),
             id: 1,
             families: Vec::new(),
