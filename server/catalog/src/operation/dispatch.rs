@@ -10,11 +10,12 @@
 //!
 //! There is no clock, randomness or I/O here, so equal states and commands give equal states on every replica.
 
+use super::register_node::record as node_record;
 use super::{
     alter_table, bootstrap, create_table, drop_table, merge_families, put_peer, register_node, relocate, remove_peer,
-    set_link, sync_round,
+    rename_table, set_link, sync_round,
 };
-use crate::command::{Command, CommandOutput, Envelope, Response};
+use crate::command::{Command, CommandOutput, Envelope, RequestId, Response};
 use crate::families::Stamp;
 use crate::limits::REQUESTS_MAX;
 use crate::state::{CatalogState, Outcome};
@@ -65,6 +66,12 @@ impl CatalogState {
         Ok(())
     }
 
+    /// The history of the table that `request` would create.
+    fn next_history(&self, request: RequestId) -> String {
+        let cluster_id = self.view.cluster_id.as_deref().unwrap_or_default();
+        create_table::new_history(request, cluster_id, TableId(self.next_table))
+    }
+
     fn dispatch(&mut self, envelope: &Envelope) -> Result<Outcome> {
         let now = Stamp::new(envelope.now_ms, self.view.region);
         match &envelope.command {
@@ -76,20 +83,14 @@ impl CatalogState {
                 version,
                 now_ms,
                 incarnation,
-            } => register_node::apply(
-                self,
-                register_node::record(*id, address, zone, version, incarnation, *now_ms),
-            ),
+            } => register_node::apply(self, node_record(*id, address, zone, version, incarnation, *now_ms)),
             Command::JoinNode {
                 id,
                 address,
                 zone,
                 version,
                 incarnation,
-            } => register_node::join(
-                self,
-                register_node::record(*id, address, zone, version, incarnation, now.ms),
-            ),
+            } => register_node::join(self, node_record(*id, address, zone, version, incarnation, now.ms)),
             Command::CreateTable {
                 name,
                 families,
@@ -98,10 +99,9 @@ impl CatalogState {
                 if_not_exists,
                 ..
             } => {
-                let cluster_id = self.view.cluster_id.as_deref().unwrap_or_default();
                 let request = create_table::Request {
                     name,
-                    history: create_table::new_history(envelope.request, cluster_id, TableId(self.next_table)),
+                    history: self.next_history(envelope.request),
                     families,
                     split_at,
                     max_future_micros: *max_future_micros,
@@ -133,7 +133,9 @@ impl CatalogState {
                 merge_families::apply(self, *table, families, mode, now)
             }
             Command::DropTable { name } => drop_table::apply(self, name),
-            Command::RenameTable { table, name } => super::rename_table::apply(self, *table, name),
+            Command::RenameTable { table, name } => {
+                rename_table::apply(self, *table, name, self.next_history(envelope.request))
+            }
             Command::PutPeer(record) => put_peer::apply(self, record),
             Command::UpdatePeerAddresses { old, addresses } => put_peer::update_addresses(self, old, addresses),
             Command::ConfirmMove => Ok(relocate::confirm(self)),

@@ -3,10 +3,11 @@
 use crate::command::CommandOutput;
 use crate::state::{CatalogState, Outcome};
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
 
-/// Gives the table a name that is not in use. Regions pair tables by name, so it must have no links.
-pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str) -> Result<Outcome> {
+/// Gives the table a name that is not in use. Regions pair tables by name, so it must have no links, and it
+/// stands alone afterwards. `history` is an unused history ID.
+pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: String) -> Result<Outcome> {
     check_name("table", name)?;
     match state.view.table(name) {
         Some(table) if table.id == id => return Ok(Outcome::unchanged(CommandOutput::Table(id))),
@@ -26,9 +27,11 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str) -> Result
     if !table.links.is_empty() {
         let (old, peers): (_, Vec<&str>) = (&table.name, table.links.keys().map(String::as_str).collect());
         let message = format!("table {old} is replicated with {}", peers.join(", "));
+        let (mode, owner) =
+            (table.ownership.as_ref()).map_or_else(Default::default, |ours| (ours.mode, &ours.owner_name[..]));
         let action = format!(
             "for each peer, run tidemark replication disable {old} --peer {peer}; run tidemark table rename {old} \
-             {name} in each region; then tidemark replication enable {name} --peer {peer}",
+             {name} in each region; then, in region {owner}: tidemark replication enable {name} --peer NAME --mode {mode}",
             peer = peers[0]
         );
         return Err(
@@ -39,5 +42,14 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str) -> Result
     }
     name.clone_into(&mut table.name);
     table.renamed = true;
+    // No region is the primary of a table with the new name.
+    if let Some(ours) = &mut table.ownership {
+        (ours.mode, ours.failback) = (ReplicationMode::ActiveActive, Default::default());
+        table.revision += 1;
+    }
+    // INV-87: an incomplete copy that is set aside must not pass for the original under its old name.
+    if !std::mem::take(&mut table.gaps).is_empty() {
+        table.history = history;
+    }
     Ok(Outcome::changed(CommandOutput::Table(id)))
 }

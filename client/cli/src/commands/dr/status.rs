@@ -86,7 +86,7 @@ fn verdict(tables: &[TableDrStatus], here: &str) -> Option<Failure> {
         let (owner, name) = (&table.ownership.owner, &table.table);
         let candidate = table.candidates.iter().find(|candidate| candidate.region == here)?;
         Some(format!(
-            "{owner}, the owner of {name}, is down; after a failover to {here}, {}",
+            "{owner}, the owner of {name}, is down or cut off; after a failover to {here}, {}",
             loss(owner, candidate)
         ))
     });

@@ -164,3 +164,17 @@ fn every_table_has_its_own_history_and_a_round_adopts_only_the_table_that_it_fou
     fixture.run(join("t", 1, plan)).unwrap();
     assert_eq!(fixture.table("t").history, "h");
 }
+
+/// INV-87.
+#[test]
+fn a_renamed_copy_stands_alone_and_keeps_its_history_only_if_it_was_whole() {
+    for (state, keeps_history) in [(Unlinked, true), (Partial, false), (CopyState::RolledBack, false)] {
+        let mut fixture = fixture_in(state);
+        fixture.run(link(LinkChange::Remove)).unwrap();
+        let (table, name) = (fixture.table("t").id, "aside".into());
+        fixture.run(Command::RenameTable { table, name }).unwrap();
+        let aside = fixture.table("aside");
+        assert_eq!((aside.owner(), aside.state(RegionId(1))), (None, Complete));
+        assert_eq!(aside.history == "h", keeps_history);
+    }
+}
