@@ -423,7 +423,7 @@ async fn an_incomplete_copy_gets_no_requests_and_the_error_says_so() {
     let started_later = connect().await.unwrap().table("t");
     for (table, expected) in [
         (running, "table t is incomplete"),
-        (started_later, "copy of the table is incomplete"),
+        (started_later, "copy of it is incomplete"),
     ] {
         let error = async || table.put("b", "m", "q", 7, "v").await.unwrap_err().to_string();
         without_hanging(async { while !error().await.contains(expected) {} }).await;

@@ -412,7 +412,11 @@ pub(crate) fn rich_state() -> CatalogState {
     }));
     run(create());
     run(alter());
-    run(join());
+    let mut join = join();
+    if let Command::JoinRound { plan, .. } = &mut join {
+        plan.history = crate::operation::create_table::new_history(RequestId([5; 16]), "c1", TableId(1));
+    }
+    run(join);
     state.requests.drain(..5);
     state
 }

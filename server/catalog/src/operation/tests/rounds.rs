@@ -59,7 +59,11 @@ pub(super) fn copy(had_rows: bool) -> RoundStep {
 impl Fixture {
     /// Links table `t` with west, in a round that has ended.
     pub(super) fn link_west(&mut self) {
-        self.run(join("t", 1, with_west(Merging))).unwrap();
+        let mut plan = with_west(Merging);
+        if let Some(table) = self.state.view.table("t") {
+            plan.members[0].found.history.clone_from(&table.history);
+        }
+        self.run(join("t", 1, plan)).unwrap();
         self.advance(1, [copy(false), RoundStep::Copied, RoundStep::Done]);
     }
 

@@ -286,7 +286,7 @@ async fn a_rolled_back_region_is_resynced_without_reviving_deleted_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disabled_link_is_enabled_again_and_its_salvage_can_be_imported() {
+async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
     run_test(async {
         let cluster = purging_regions().await?;
         cluster.add_peers().await?;
@@ -308,8 +308,8 @@ async fn a_disabled_link_is_enabled_again_and_its_salvage_can_be_imported() {
         cluster.table(WEST).mutate_row(unseen).await?;
         put_rows(&cluster.table(WEST), "only-west-", 5).await?;
         delete_and_purge(&cluster, "deleted-").await?;
-        // Only the region that starts the round applies its purged deletes to writes that it never saw.
-        let salvaged = sync(&cluster, EAST, "replication enable T").await?;
+        // Only the region that starts a resync applies its purged deletes to writes that it never saw.
+        let salvaged = sync(&cluster, EAST, "replication resync T --peer west --yes").await?;
         expect_verified(&cluster).await?;
         for (prefix, rows) in [("unshipped-", 4), ("only-west-", 5), ("deleted-", 0)] {
             expect_rows(&cluster.table(WEST), prefix, rows).await?;
