@@ -151,6 +151,14 @@ impl Ledger {
         self.losses.insert(region, Instant::now());
     }
 
+    /// Gives up the unconfirmed readings of a rolled-back region that its earlier, short TTL may have expired.
+    pub(super) fn forget_expiring(&mut self, region: usize) {
+        let is_expiring = |reading: &&mut Reading| !reading.is_lasting && reading.copies == Copies::Unconfirmed;
+        for reading in self.readings.iter_mut().filter(is_expiring) {
+            reading.acknowledged_in.take_if(|at| *at == region);
+        }
+    }
+
     /// Gives up the counters and locks so far, because the operator has promoted a copy that lacked confirmed writes.
     pub(super) fn forget_conditional_writes(&mut self) {
         (self.first_counter, self.first_lock) = (self.counters.len(), self.locks.len());

@@ -77,6 +77,8 @@ struct Incident {
     /// The damaged region has had another table under the same name.
     is_replaced: bool,
     is_unlinked: bool,
+    /// A link was disabled after a rollback, or perhaps in one region only.
+    may_hide_rollback: bool,
     /// The region that the last failover promoted.
     promoted: Option<usize>,
     /// A failover has promoted a copy that may lack confirmed writes, in a case that the guarantees exclude.

@@ -90,7 +90,8 @@ impl Run<'_> {
                 Response::SetAside(damaged) => self.set_aside(damaged).await?,
                 Response::RunEverywhere => {
                     for peer in self.peers_of(advice.region) {
-                        self.command(peer, &advice.line).await?;
+                        let output = self.command(peer, &advice.line).await?;
+                        pending.extend(self.advice_in(peer, &output));
                     }
                     self.command(advice.region, &advice.line).await?
                 }
@@ -313,8 +314,11 @@ impl Run<'_> {
         let content = self.scan(owner, TABLE).await?;
         let mut ledger = shared.ledger.lock();
         ledger.report(&records(&read_files(&self.shell.dir.join(LATE_WRITES))?));
-        if self.incident.has_accepted_loss {
+        if self.incident.has_accepted_loss || (self.incident.is_rolled_back && self.incident.may_hide_rollback) {
             ledger.forget_conditional_writes();
+        }
+        if let Some(region) = self.incident.damaged.filter(|_| self.incident.is_rolled_back) {
+            ledger.forget_expiring(region);
         }
         let broken = ledger.audit(&content);
         let shown = broken[..broken.len().min(FINDINGS_SHOWN)].join("\n    ");

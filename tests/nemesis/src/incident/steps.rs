@@ -29,7 +29,11 @@ impl Run<'_> {
             Action::Switchover(here, to) => self.switch_over(regions[here], regions[to]).await?,
             Action::Failback(role) => self.fail_back(regions[role]).await?,
             Action::Enable(here, peer) => self.expect(regions[here], &with("enable", peer)).await?,
-            Action::Disable(here, peer) => self.disable(regions[here], regions[peer]).await?,
+            Action::Disable(here, peer) => {
+                // Without its link, a rollback may go unnoticed. A link that both regions had removed reveals one.
+                self.incident.may_hide_rollback |= self.incident.is_rolled_back || self.has_outage();
+                self.disable(regions[here], regions[peer]).await?
+            }
             Action::Resync(here, peer) => self.expect(regions[here], &(with("resync", peer) + " --yes")).await?,
             Action::Verify(here, peer) => self.verify(regions[here], &with("verify", peer)).await?,
             Action::Split(role, device) => {
