@@ -210,6 +210,8 @@ pub enum LinkChange {
         /// See [`crate::LinkRecord::link`].
         link: u64,
     },
+    /// Sets [`crate::TableRecord::unchecked_writes`].
+    SetUncheckedWrites(bool),
     /// Sets [`crate::LinkRecord::backlog_budget`].
     SetBacklogBudget(Option<u64>),
     /// Sets [`crate::LinkRecord::copy_rate`].

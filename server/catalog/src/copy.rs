@@ -171,6 +171,7 @@ impl TableRecord {
     /// Accepts the gaps for a failover. Those that no link can close any more are forgotten.
     pub(crate) fn accept_gaps(&mut self) {
         let links = &self.links;
+        self.unchecked_writes = false;
         self.gaps
             .retain(|peer, gap| *gap == Gap::Departed || links.contains_key(peer));
         for gap in self.gaps.values_mut().filter(|gap| **gap != Gap::Departed) {

@@ -292,6 +292,10 @@ pub struct TableRecord {
     /// What this copy may lack, by the name of the region that has it. Ask [`TableRecord::state`] instead.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gaps: BTreeMap<String, Gap>,
+    /// It has taken conditional writes that no peer has acknowledged, at a time when it could not have noticed a
+    /// rollback. If there was one, they rest on old values (INV-99).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unchecked_writes: bool,
     /// The latest sync round; `None` if the table was never linked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncRecord>,

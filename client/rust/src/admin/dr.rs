@@ -165,10 +165,16 @@ impl Admin {
             let request = request.clone();
             async move { Ok::<_, Failure>(t.dr().switchover(t.request(request)).await?.into_inner()) }
         };
-        let response = self.shared.call(call, switch).await.map_err(|error| match error.reason() {
-            Reason::UnknownOutcome => error.with_action(format!("see which region owns the table: tidemark dr status {table}")),
-            _ => error,
-        })?;
+        let response = self
+            .shared
+            .call(call, switch)
+            .await
+            .map_err(|error| match error.reason() {
+                Reason::UnknownOutcome => {
+                    error.with_action(format!("see which region owns the table: tidemark dr status {table}"))
+                }
+                _ => error,
+            })?;
         Ok(SwitchoverOutcome {
             from: response.from,
             ownership: required(response.ownership)?.into(),

@@ -48,6 +48,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
         name: request.name.to_owned(),
         history: request.history.clone(),
         renamed: false,
+        unchecked_writes: false,
         revision: 1,
         families: families.live,
         next_generations: families.next_generations,

@@ -46,6 +46,7 @@ pub(crate) fn apply(
         },
         LinkChange::Expire { link } => expire(record, peer, link, false),
         LinkChange::MarkIncomplete { link } => expire(record, peer, link, true),
+        LinkChange::SetUncheckedWrites(value) => replace(&mut record.unchecked_writes, value) != value,
         LinkChange::SetBacklogBudget(bytes) => replace(&mut link?.backlog_budget, bytes) != bytes,
         LinkChange::SetCopyRate(rate) => replace(&mut link?.copy_rate, rate) != rate,
         LinkChange::Remove | LinkChange::Abandon => remove(record, here, peer, change == LinkChange::Remove),

@@ -143,6 +143,7 @@ fn outdated(join: &Join<'_>, why: &str) -> Error {
 
 fn begin(table: &mut TableRecord, here: &RoundMember, join: &Join<'_>) {
     table.revision += 1;
+    table.unchecked_writes = false;
     let completed = table.sync.as_ref().map_or(0, |round| round.completed);
     let is_new = |member: &&RoundMember| member.name != here.name && !here.kept.contains_key(&member.name);
     for member in join.plan.members.iter().filter(is_new) {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, Reason, Result, WriteKind};
-use tidemark_catalog::TableRecord;
+use tidemark_catalog::{LinkChange, TableRecord};
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::clock::next_tick;
 use tidemark_tablet::Tablet;
@@ -164,9 +164,31 @@ impl Owners {
         loop {
             self.check_tablet_writer(tablet, WriteKind::Conditional)?;
             if !self.awaits_first_contact(tablet) {
-                return Ok(());
+                return self.record_if_unchecked(tablet).await;
             }
             tokio::time::sleep(FIRST_CONTACT_INTERVAL).await;
+        }
+    }
+
+    /// INV-99: the write proceeds without a peer, but a resync must not merge it if the disks turn out to be old.
+    async fn record_if_unchecked(&self, tablet: &Tablet) -> Result<()> {
+        let view = self.admin.catalog.view();
+        let table = view.table_by_id(tablet.descriptor().table);
+        let table = table.filter(|table| table.owner().is_some_and(|ours| ours.owner == view.region));
+        let Some(table) = table.filter(|table| !table.unchecked_writes && !tablet.has_heard_from_a_peer()) else {
+            return Ok(());
+        };
+        let Some(peer) = table.links.keys().next() else {
+            return Ok(());
+        };
+        // Boxed to keep the future of every conditional write small.
+        let recording = Box::pin(
+            self.admin
+                .set_link(&table.name, peer, LinkChange::SetUncheckedWrites(true)),
+        );
+        match tokio::time::timeout(REFRESH_TIMEOUT, recording).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(held(table)),
         }
     }
 

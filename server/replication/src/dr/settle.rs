@@ -1,12 +1,13 @@
-//! Ends the time after a failover in which a former owner may still take or ship restricted writes (INV-89).
+//! Ends the time after a failover in which a former owner may still take or ship restricted writes (INV-89), and
+//! that in which the owner's conditional writes may rest on old disks (INV-99).
 
 use super::Owners;
 use super::peer::OwnerRequest;
 use crate::call::PeerMethod;
-use futures::future::{join_all, try_join_all};
+use futures::future::{join, join_all, try_join_all};
 use std::time::Duration;
 use tidemark_base::Result;
-use tidemark_catalog::{Ownership, OwnershipChange, TableRecord};
+use tidemark_catalog::{LinkChange, Ownership, OwnershipChange, TableRecord};
 
 /// Delay between two attempts, which go on for as long as a peer is away.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,26 +18,48 @@ fn is_contested(table: &TableRecord) -> bool {
     table.ownership.as_ref().and_then(Ownership::contested).is_some()
 }
 
+fn is_unsettled(table: &TableRecord) -> bool {
+    is_contested(table) || (table.unchecked_writes && table.live_links().next().is_some())
+}
+
 impl Owners {
-    /// Has the catalog's leader settle every failover. Returns when the catalog stops.
+    /// Has the catalog's leader settle every failover, and all unchecked writes. Returns when the catalog stops.
     pub(super) async fn settle_failovers(&self) {
         let (catalog, mut changes) = (&self.admin.catalog, self.admin.catalog.watch());
         loop {
             let view = catalog.view();
-            if !view.tables.values().any(is_contested) {
+            if !view.tables.values().any(is_unsettled) {
                 match changes.changed().await {
                     Ok(()) => continue,
                     Err(_) => return,
                 }
             }
             if catalog.group().leadership().is_leader() {
-                let tables = view.tables.values().filter(|table| is_contested(table));
-                let attempts = join_all(tables.map(|table| self.settle(table, &view.region_name)));
+                let contested = view.tables.values().filter(|table| is_contested(table));
+                let unchecked = view.tables.values().filter(|table| table.unchecked_writes);
+                let attempts = join(
+                    join_all(contested.map(|table| self.settle(table, &view.region_name))),
+                    join_all(unchecked.map(|table| self.check_writes(table))),
+                );
                 // A failed attempt means that a peer is still away or behind, which the status reports.
                 let _ = tokio::time::timeout(DRAIN_TIMEOUT * 2, attempts).await;
             }
             tokio::time::sleep(SETTLE_INTERVAL).await;
         }
+    }
+
+    /// A peer acknowledges no row of a tablet that was rolled back.
+    async fn check_writes(&self, table: &TableRecord) -> Result<()> {
+        let mut links = table.links.iter().filter(|(_, link)| link.is_intact() && !link.paused);
+        let Some((peer, link)) = links.find(|(peer, _)| self.monitor.is_responding(peer)) else {
+            return Ok(());
+        };
+        if self.drain(table.id, link.peer, table.revision, DRAIN_TIMEOUT).await? {
+            self.admin
+                .set_link(&table.name, peer, LinkChange::SetUncheckedWrites(false))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Each peer adopts the epoch, which fences it, and ships what it has taken. Any of them may have been an owner.

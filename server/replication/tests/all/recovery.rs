@@ -43,6 +43,42 @@ async fn a_rolled_back_owner_decides_nothing_until_it_is_repaired() {
     assert_eq!(east.state("t"), CopyState::Complete);
 }
 
+/// INV-99.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditional_writes_on_old_disks_are_never_merged() {
+    let (wires, east, west) = linked(7, ActivePassive).await;
+    let table = || east.view().table("t").unwrap().clone();
+    let execute = async |change| {
+        let (table, peer) = ("t".into(), "west".into());
+        east.catalog
+            .execute(Command::SetLink { table, peer, change })
+            .await
+            .unwrap();
+    };
+    east.put("t", "a", "m", "1").await;
+    execute(LinkChange::SetUncheckedWrites(true)).await;
+    until("west has acknowledged the writes", || !table().unchecked_writes).await;
+
+    partition(&wires, "east", "west", true);
+    east.put("t", "a", "m", "2").await;
+    execute(LinkChange::SetUncheckedWrites(true)).await;
+    let (link, side) = (table().links["west"].link, RolledBack::Here);
+    execute(LinkChange::MarkRolledBack { link, side }).await;
+    partition(&wires, "east", "west", false);
+    let refusal = west.replicator.resync("t", "east", false).await.unwrap_err();
+    assert!(refusal.next_action().contains("table rename t t-east"), "{refusal}");
+
+    east.replicator.disable("t", "west", true).await.unwrap();
+    let (table, name) = (table().id, "t-east".into());
+    east.catalog
+        .execute(Command::RenameTable { table, name })
+        .await
+        .unwrap();
+    west.replicator.resync("t", "east", false).await.unwrap();
+    settle(&[&east, &west]).await;
+    until_equal("t", &[&east, &west]).await;
+}
+
 /// INV-87.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_that_was_created_again_joins_only_while_it_is_empty() {
@@ -128,7 +164,7 @@ async fn a_standby_that_lacks_a_lost_regions_writes_is_neither_safe_nor_promoted
     enable(&east, &north, None, &[&east, &west, &north]).await;
     partition(&wires, "east", "north", true);
     east.put("t", "a", "m", "v").await;
-    until_equal("t", &[&east, &west]).await;
+    until("west has the row", || west.cells("t").len() == 1).await;
     partition(&wires, "east", "west", true);
     west.replicator.failover("t", false, false).await.unwrap();
     until_owner(&west, &[&west, &north]).await;

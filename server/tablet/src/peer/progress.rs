@@ -134,11 +134,16 @@ impl Progress {
         peer: RegionId,
         now: Duration,
     ) -> Option<Duration> {
+        if self.has_responded(schema, peer) {
+            return None;
+        }
         let link = self.entry(schema, peer, schema.link(peer)?)?;
-        let has_responded = link
-            .report
-            .is_some_and(|(progress, _)| progress.confirmed_seq.is_some() || progress.quarantined || progress.copying);
-        (!has_responded).then(|| now.saturating_sub(*link.awaited_at.get_or_insert(now)))
+        Some(now.saturating_sub(*link.awaited_at.get_or_insert(now)))
+    }
+
+    pub(crate) fn has_responded(&self, schema: &TableSchema, peer: RegionId) -> bool {
+        let report = self.get(schema, peer).and_then(|link| link.report);
+        report.is_some_and(|(progress, _)| progress.confirmed_seq.is_some() || progress.quarantined || progress.copying)
     }
 
     /// A peer that files the writes of this commit epoch as late writes.

@@ -36,6 +36,14 @@ impl Tablet {
             .send_if_modified(|all| all.report_promotion(&schema, (peer, link), late_below, promoted));
     }
 
+    /// True if some stream of this replica has had a response, so that a rollback of this region would be known.
+    pub fn has_heard_from_a_peer(&self) -> bool {
+        let shared = &self.inner.shared;
+        let Some(schema) = shared.schema() else { return false };
+        let progress = shared.progress.borrow();
+        schema.peers.iter().any(|peer| progress.has_responded(&schema, *peer))
+    }
+
     /// True until the stream to `peer` has had a response, which would reveal a rollback of this region. It makes the
     /// stream send something, and gives up two seconds after the first call.
     pub fn awaits_first_contact(&self, peer: RegionId) -> bool {

@@ -4,7 +4,7 @@ use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
 use tidemark_catalog::{
-    FoundCopy, Gap, LinkRecord, MemberRole, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord,
+    FoundCopy, Gap, LinkRecord, MemberRole, Membership, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord,
 };
 
 /// The states of all regions of a table.
@@ -43,6 +43,8 @@ impl Survey {
         self.pairs()
             .try_for_each(|(one, other)| self.check_history(one, other))?;
         self.check_source()?;
+        self.pairs()
+            .try_for_each(|(one, other)| self.check_mergeable(one, other))?;
         if !self.resync {
             return self.pairs().try_for_each(|(one, other)| self.check_intact(one, other));
         }
@@ -83,8 +85,37 @@ impl Survey {
         Err(self.rejection(reason, message).action(action))
     }
 
+    /// INV-99: last writer wins, so an increment of an old value would replace the confirmed ones in `other`.
+    fn check_mergeable(&self, member: &MemberState, other: &MemberState) -> Result<()> {
+        // Both regions have removed this link, so only old disks have it.
+        let membership = other.table.as_ref().and_then(|table| table.regions.get(&member.name));
+        let has_ended_link = member.link(&other.name).is_some() && membership == Some(&Membership::Left);
+        let is_unchecked = member.table.as_ref().is_some_and(|table| table.unchecked_writes);
+        if !(is_unchecked && other.may_have_rows() && (has_ended_link || self.is_rolled_back(member))) {
+            return Ok(());
+        }
+        let (table, stale, good) = (&self.table, &member.name, &other.name);
+        let message = format!(
+            "region {stale} was rolled back, and took conditional writes before it could know; a merge could undo \
+             confirmed increments and locks of {good}"
+        );
+        let action = format!(
+            "set its copy aside, with the writes that only it has: run in region {stale}: tidemark replication disable \
+             {table} --peer {good} --local-only (and for its other peers), then tidemark table rename {table} \
+             {table}-{stale}; to rebuild it, {}",
+            resync_action(table, good, stale)
+        );
+        Err(self.rejection(Reason::TableMismatch, message).action(action))
+    }
+
     /// `enable` treats all members alike, so it must not merge a region that is known to be behind.
     fn check_intact(&self, one: &MemberState, other: &MemberState) -> Result<()> {
+        let gap = one.table.as_ref().and_then(|table| table.gaps.get(&other.name));
+        if gap == Some(&Gap::RolledBack) {
+            let action = resync_action(&self.table, &other.name, &one.name);
+            let message = format!("region {} was rolled back", one.name);
+            return Err(self.rejection(Reason::LinkStale, message).action(action));
+        }
         // A link that the peer has removed expires, but the two copies merge as after any `disable`.
         let is_removed = |link: &LinkRecord| link.rolled_back.is_none() && other.link(&one.name).is_none();
         let Some(link) = one
@@ -159,10 +190,12 @@ impl Survey {
     /// A rollback affects all links of a region, although one of them may not have noticed yet.
     fn is_rolled_back(&self, member: &MemberState) -> bool {
         let is_marked = |link: Option<&LinkRecord>, side| link.is_some_and(|link| link.rolled_back == Some(side));
-        self.members.iter().any(|other| {
-            is_marked(member.link(&other.name), RolledBack::Here)
-                || is_marked(other.link(&member.name), RolledBack::Peer)
-        })
+        let mut gaps = member.table.iter().flat_map(|table| table.gaps.values());
+        gaps.any(|gap| *gap == Gap::RolledBack)
+            || self.members.iter().any(|other| {
+                is_marked(member.link(&other.name), RolledBack::Here)
+                    || is_marked(other.link(&member.name), RolledBack::Peer)
+            })
     }
 
     /// The token of the link between two members, if it is healthy on both sides.

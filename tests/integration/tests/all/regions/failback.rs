@@ -1,11 +1,11 @@
 //! Two commands recover from the loss of a region: `dr failover`, and later `dr failback`.
 
-use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows};
+use super::{EAST, WEST, active_passive, eventually, expect_rows, put_rows, wait_blocked};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tidemark_client::TableInfo;
 use tidemark_harness::WorldOptions;
-use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
+use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::CommandOutput;
 
 /// Runs a command line with both regions configured, east first.
@@ -83,7 +83,7 @@ async fn an_intact_region_gets_back_only_its_own_tables_once_the_late_writes_are
 
         start(&mut cluster, EAST).await?;
         run(&cluster, "dr failback --all", 2).await?;
-        run(&cluster, "dr failback --all --late-writes /dev/null/late --yes", 1).await?;
+        run(&cluster, "dr failback --all --late-writes /dev/null/late --yes", 5).await?;
         let (owner, info) = describe(&cluster, WEST, TABLE).await?;
         ensure!(owner == "west" && !info.rpo_throttle, "{info:?}");
 
@@ -122,6 +122,42 @@ async fn a_wiped_region_is_registered_and_rebuilt_and_a_later_max_rpo_is_kept() 
         put_rows(&cluster.table(EAST), "after-", 1).await?;
         ensure!(cluster.wait_equal().await?.rows == 10);
         Ok(())
+    })
+    .await;
+}
+
+/// INV-99.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_increment_on_old_disks_does_not_undo_confirmed_ones() {
+    run_test(async {
+        let mut cluster = active_passive(WorldOptions::two(1)).await?;
+        let snapshot = cluster.world.root().join("snapshot");
+        let add = async |cluster: &TestCluster, by| cluster.table(EAST).increment("counter", FAMILY, "n", by).await;
+        cluster.world.regions[EAST].stop_all(TIMEOUT)?;
+        cluster.world.regions[EAST].node(1)?.back_up_to(&snapshot)?;
+        start(&mut cluster, EAST).await?;
+        add(&cluster, 100).await?;
+        cluster.wait_equal().await?;
+
+        for region in [WEST, EAST] {
+            cluster.world.regions[region].kill_all()?;
+        }
+        cluster.world.regions[EAST].node(1)?.restore_from(&snapshot)?;
+        start(&mut cluster, EAST).await?;
+        ensure!(add(&cluster, 1).await? == 1, "a dead standby does not stop the primary");
+        start(&mut cluster, WEST).await?;
+        wait_blocked(&cluster, EAST, "rolled back").await?;
+
+        let (west, resync) = (
+            cluster.cli(WEST)?,
+            ["replication", "resync", TABLE, "--peer", "east", "--yes"],
+        );
+        west.rejected(&resync, 1, &["TABLE_MISMATCH", "table rename"]).await?;
+        run(&cluster, &format!("replication disable {TABLE} --local-only --yes"), 0).await?;
+        run(&cluster, &format!("table rename {TABLE} aside"), 0).await?;
+        west.ok(&resync).await?;
+        ensure!(add(&cluster, 0).await? == 100);
+        eventually(&cluster.cli(EAST)?, &["dr", "status"]).await.map(drop)
     })
     .await;
 }
