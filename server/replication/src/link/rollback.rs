@@ -56,7 +56,11 @@ pub(crate) async fn mark(catalog: &Catalog, table: &str, peer: &str, link: u64, 
         change: LinkChange::MarkRolledBack { link, side },
     };
     let marked = catalog.execute(command).await;
+    let view = catalog.view();
+    let current = view.table(table).and_then(|table| table.links.get(peer));
     match &marked {
+        // The evidence was about a link that a sync round has replaced meanwhile.
+        Ok(_) if current.is_none_or(|current| current.link != link) => {}
         Ok(_) => tracing::error!(table, peer, ?side, "a region was rolled back; the link is blocked"),
         Err(error) => tracing::warn!(table, peer, ?side, %error, "cannot record a rollback yet"),
     }
