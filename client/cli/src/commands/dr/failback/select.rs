@@ -52,7 +52,8 @@ pub(super) fn select(survey: &Survey, names: &[String], stay: bool) -> Result<Se
         names.extend(owned.map(|table| &table.name));
     }
     if names.is_empty() {
-        return Err(none_replicated());
+        let hint = "if this region was redeployed, give the addresses of another in --region-addresses";
+        return Err(none_replicated().replace_hint(hint));
     }
     let tables = names
         .into_iter()
@@ -71,7 +72,8 @@ pub(super) fn select(survey: &Survey, names: &[String], stay: bool) -> Result<Se
         // A region that has lost its disks has also lost its copies of the tables that it did not own.
         let lacks_copy = |peer: &String| {
             survey.contains_key(peer)
-                && view(survey, peer, name).is_none_or(|(copy, _)| !copy.state.allows(CopyUse::Read))
+                && view(survey, peer, name)
+                    .is_none_or(|(copy, _)| copy.history != table.history || !copy.state.allows(CopyUse::Read))
         };
         // The records are gone once the moved tables are back, and an earlier run may have failed to rebuild this one.
         let shares = region == owner
