@@ -30,8 +30,9 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: 
         let (mode, owner) =
             (table.ownership.as_ref()).map_or_else(Default::default, |ours| (ours.mode, &ours.owner_name[..]));
         let action = format!(
-            "for each peer, run tidemark replication disable {old} --peer {peer}; run tidemark table rename {old} \
-             {name} in each region; then, in region {owner}: tidemark replication enable {name} --peer NAME --mode {mode}",
+            "for each peer, run tidemark replication disable {old} --peer {peer}, and repeat this command; to rename \
+             the table everywhere, repeat it in each region, and then run in region {owner}: tidemark replication \
+             enable {name} --peer NAME --mode {mode}",
             peer = peers[0]
         );
         return Err(

@@ -56,10 +56,12 @@ impl Survey {
             "table {table} in {second} {why}, and both have rows; a merge could overwrite newer cells and revive \
              deleted ones"
         );
+        let unlink = |peer: &String| format!("tidemark replication disable {table} --peer {peer} --local-only, then ");
         let action = format!(
-            "to keep the data of {first}, run in region {second}: tidemark table rename {table} {table}-{second}; to \
+            "to keep the data of {first}, run in region {second}: {}tidemark table rename {table} {table}-{second}; to \
              keep that of {second}, disable its replication in {first} and rename it there; then run this command in \
-             the region that has the table"
+             the region that has the table",
+            String::from_iter(newcomer.links.keys().map(unlink))
         );
         Err(self.rejection(Reason::TableMismatch, message).action(action))
     }
