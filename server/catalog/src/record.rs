@@ -293,7 +293,7 @@ pub struct TableRecord {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gaps: BTreeMap<String, Gap>,
     /// It has taken conditional writes that no peer has acknowledged, at a time when it could not have noticed a
-    /// rollback. If there was one, they rest on old values (INV-99).
+    /// rollback or a successor. If there was one, they rest on old values (INV-99).
     #[serde(default, skip_serializing_if = "is_default")]
     pub unchecked_writes: bool,
     /// The latest sync round; `None` if the table was never linked.
@@ -335,10 +335,14 @@ impl TableRecord {
     }
 
     /// The ownership in force. A complete active-active table without links has none: this region takes all its writes.
-    /// A standby remains one without links, because its primary may still be taking writes.
+    /// A standby remains one without links, because its primary may still be taking writes. A promoted region remains
+    /// the owner until the failback.
     pub fn owner(&self) -> Option<&Ownership> {
         let is_alone = self.links.is_empty() && self.gaps.is_empty();
-        let applies = |ours: &&Ownership| ours.mode == ReplicationMode::ActivePassive || !is_alone;
+        let applies = |ours: &&Ownership| {
+            let is_promoted = ours.failback.is_pending() && ours.promotion.is_some_and(|own| own.epoch == ours.epoch);
+            ours.mode == ReplicationMode::ActivePassive || is_promoted || !is_alone
+        };
         self.ownership.as_ref().filter(applies)
     }
 

@@ -170,15 +170,17 @@ impl Owners {
         }
     }
 
-    /// INV-99: the write proceeds without a peer, but a resync must not merge it if the disks turn out to be old.
+    /// INV-99: the write proceeds without a peer, but must not be merged if the region turns out to be rolled back or
+    /// replaced.
     async fn record_if_unchecked(&self, tablet: &Tablet) -> Result<()> {
         let view = self.admin.catalog.view();
         let table = view.table_by_id(tablet.descriptor().table);
-        let table = table.filter(|table| table.owner().is_some_and(|ours| ours.owner == view.region));
-        let Some(table) = table.filter(|table| !table.unchecked_writes && !tablet.has_heard_from_a_peer()) else {
-            return Ok(());
+        let is_checked = |table: &TableRecord| {
+            tablet.has_heard_from_a_peer() && table.live_links().any(|(peer, _)| self.monitor.is_in_contact(peer))
         };
-        let Some(peer) = table.links.keys().next() else {
+        let is_ours = |table: &TableRecord| table.owner().is_none_or(|ours| ours.owner == view.region);
+        let table = table.filter(|table| !table.unchecked_writes && is_ours(table) && !is_checked(table));
+        let Some((table, peer)) = table.and_then(|table| Some((table, table.known_regions().next()?))) else {
             return Ok(());
         };
         // Boxed to keep the future of every conditional write small.

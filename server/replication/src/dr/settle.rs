@@ -51,7 +51,7 @@ impl Owners {
     /// A peer acknowledges no row of a tablet that was rolled back.
     async fn check_writes(&self, table: &TableRecord) -> Result<()> {
         let mut links = table.links.iter().filter(|(_, link)| link.is_intact() && !link.paused);
-        let Some((peer, link)) = links.find(|(peer, _)| self.monitor.is_responding(peer)) else {
+        let Some((peer, link)) = links.find(|(peer, _)| self.monitor.is_in_contact(peer)) else {
             return Ok(());
         };
         if self.drain(table.id, link.peer, table.revision, DRAIN_TIMEOUT).await? {

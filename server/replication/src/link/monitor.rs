@@ -24,6 +24,7 @@ use tidemark_catalog::{
     Catalog, CatalogView, Command, Gap, LinkChange, LinkRecord, Membership, Ownership, PeerRecord, RolledBack,
     TableFamilies, TableRecord,
 };
+use tokio::time::Instant;
 
 /// Delay between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,8 +54,8 @@ pub(crate) struct Monitor {
     requests: AtomicU64,
     /// Each linked peer's response to the latest request that it has answered.
     responses: Mutex<BTreeMap<String, Response>>,
-    /// The peers whose latest request has succeeded.
-    responding: Mutex<BTreeSet<String>>,
+    /// The peers whose latest request has succeeded, and when it ended.
+    responding: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Monitor {
@@ -184,7 +185,13 @@ impl Monitor {
 
     /// True if the latest request to the peer has succeeded.
     pub(crate) fn is_responding(&self, peer: &str) -> bool {
-        self.responding.lock().contains(peer)
+        self.responding.lock().contains_key(peer)
+    }
+
+    /// True if, in addition, no later request hangs.
+    pub(crate) fn is_in_contact(&self, peer: &str) -> bool {
+        let responded = self.responding.lock().get(peer).copied();
+        responded.is_some_and(|at| at.elapsed() < POLL_INTERVAL + REFRESH_TIMEOUT)
     }
 
     /// Returns the peers that responded in time.
@@ -202,7 +209,7 @@ impl Monitor {
         let requests = peers.map(|peer| async move {
             let responded = tokio::time::timeout(timeout, self.ask(view, peer, linearizable)).await;
             match responded == Ok(true) {
-                true => self.responding.lock().insert(peer.name.clone()),
+                true => self.responding.lock().insert(peer.name.clone(), Instant::now()),
                 false => self.responding.lock().remove(&peer.name),
             };
             (responded == Ok(true)).then(|| peer.name.clone())

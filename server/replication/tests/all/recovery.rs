@@ -79,6 +79,52 @@ async fn conditional_writes_on_old_disks_are_never_merged() {
     until_equal("t", &[&east, &west]).await;
 }
 
+/// INV-99.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditional_writes_of_a_removed_home_are_never_merged() {
+    let (wires, east, west) = linked(8, ActiveActive).await;
+    let north = Region::start("north", 3, &wires, tablet_settings()).await;
+    for other in [&east, &west] {
+        other.add_peer(&north).await;
+        north.add_peer(other).await;
+    }
+    enable(&east, &north, None, &[&east, &west, &north]).await;
+    west.put("t", "a", "m", "v").await;
+    until_equal("t", &[&east, &west, &north]).await;
+    for survivor in [&west, &north] {
+        partition(&wires, "east", &survivor.name, true);
+    }
+    west.replicator.failover("t", false, false).await.unwrap();
+    for survivor in [&west, &north] {
+        survivor.replicator.disable("t", "east", true).await.unwrap();
+    }
+    let admitting = async {
+        while !east.view().table("t").unwrap().unchecked_writes {
+            let _ = east.replicator.admit_conditional(&east.tablets("t")[0]).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(LONG, admitting).await.unwrap();
+    for survivor in [&west, &north] {
+        partition(&wires, "east", &survivor.name, false);
+    }
+    let refusal = west.replicator.resync("t", "east", false).await.unwrap_err();
+    assert!(refusal.message().contains("continued without it"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_new_primary_resyncs_an_old_one_that_has_given_up_the_link() {
+    let (wires, east, west) = linked(9, ActivePassive).await;
+    partition(&wires, "east", "west", true);
+    west.replicator.failover("t", false, false).await.unwrap();
+    east.replicator.disable("t", "west", true).await.unwrap();
+    partition(&wires, "east", "west", false);
+    until("west knows", || west.state("t") == CopyState::Degraded).await;
+    west.replicator.resync("t", "east", false).await.unwrap();
+    settle(&[&east, &west]).await;
+    assert_eq!(ownership(&east).owner, west.id);
+}
+
 /// INV-87.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_that_was_created_again_joins_only_while_it_is_empty() {

@@ -32,6 +32,8 @@ pub(super) struct Advice {
     pub(super) line: String,
     /// It applies only if a region is lost for good.
     pub(super) assumes_loss: bool,
+    /// It sets aside a copy that has taken conditional writes without the others.
+    pub(super) follows_conditional_writes: bool,
 }
 
 /// The commands in `text`, which was printed in the region `here`. `intact` is a region that has lost no data.
@@ -65,6 +67,7 @@ pub(super) fn commands(text: &str, here: usize, intact: usize) -> Vec<Advice> {
             region,
             line,
             assumes_loss,
+            follows_conditional_writes: text.contains("set its copy aside"),
         });
         lead = rest;
     }

@@ -87,7 +87,10 @@ impl Run<'_> {
                 self.record_unlink();
             }
             let output = match response {
-                Response::SetAside(damaged) => self.set_aside(damaged).await?,
+                Response::SetAside(region) => {
+                    self.incident.damaged = Some(region);
+                    self.set_aside(region).await?
+                }
                 Response::RunEverywhere => {
                     for peer in self.peers_of(advice.region) {
                         let output = self.command(peer, &advice.line).await?;
@@ -137,10 +140,13 @@ impl Run<'_> {
             ["replication", "resync", ..] if !self.is_intact() || is_overdue => Some(Response::Run),
             ["replication", "disable", ..] if is_overdue => Some(Response::Run),
             ["replication", "enable" | "resume", ..] | ["dr", "switchover" | "failback", ..] => Some(Response::Run),
+            ["table", "rename", TABLE, ..] if is_overdue && advice.follows_conditional_writes => {
+                Some(Response::SetAside(advice.region))
+            }
             ["table", "drop" | "rename", TABLE, ..] => self
                 .incident
                 .damaged
-                .filter(|at| self.is_up(*at))
+                .filter(|at| self.is_up(*at) && (*at == advice.region || !advice.follows_conditional_writes))
                 .map(Response::SetAside),
             ["table", "alter", TABLE, "--add-family", ..] => Some(Response::Run),
             ["table", "alter", TABLE, "--set-family", setting, ..] if setting.ends_with(LONG_TTL) => {

@@ -2,9 +2,10 @@
 
 use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result};
+use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result};
 use tidemark_catalog::{
-    FoundCopy, Gap, LinkRecord, MemberRole, Membership, RolledBack, RoundMember, RoundPlan, SyncRecord, TableRecord,
+    FoundCopy, Gap, LinkRecord, MemberRole, Membership, Ownership, RolledBack, RoundMember, RoundPlan, SyncRecord,
+    TableRecord,
 };
 
 /// The states of all regions of a table.
@@ -87,17 +88,28 @@ impl Survey {
 
     /// INV-99: last writer wins, so an increment of an old value would replace the confirmed ones in `other`.
     fn check_mergeable(&self, member: &MemberState, other: &MemberState) -> Result<()> {
-        // Both regions have removed this link, so only old disks have it.
-        let membership = other.table.as_ref().and_then(|table| table.regions.get(&member.name));
-        let has_ended_link = member.link(&other.name).is_some() && membership == Some(&Membership::Left);
         let is_unchecked = member.table.as_ref().is_some_and(|table| table.unchecked_writes);
-        if !(is_unchecked && other.may_have_rows() && (has_ended_link || self.is_rolled_back(member))) {
+        let Some(theirs) = other.table.as_ref().filter(|_| is_unchecked && other.may_have_rows()) else {
             return Ok(());
-        }
+        };
         let (table, stale, good) = (&self.table, &member.name, &other.name);
+        // Both regions have removed this link, so only old disks have it.
+        let has_ended_link = member.link(good).is_some() && theirs.regions.get(stale) == Some(&Membership::Left);
+        // Only then could the others confirm writes without it. An active-passive table orders them by its epochs.
+        let has_other_home = |ours: &Ownership| ours.mode == ReplicationMode::ActiveActive && ours.owner_name != *stale;
+        let is_replaced = theirs.ownership.as_ref().is_some_and(has_other_home)
+            && other.history() == member.history()
+            && other.link(stale).is_none()
+            && theirs.live_links().next().is_some();
+        let why = if has_ended_link || self.is_rolled_back(member) {
+            "after it was rolled back"
+        } else if is_replaced {
+            "while the other regions continued without it"
+        } else {
+            return Ok(());
+        };
         let message = format!(
-            "region {stale} was rolled back, and took conditional writes before it could know; a merge could undo \
-             confirmed increments and locks of {good}"
+            "region {stale} took conditional writes {why}; a merge could undo confirmed increments and locks of {good}"
         );
         let action = format!(
             "set its copy aside, with the writes that only it has: run in region {stale}: tidemark replication disable \
@@ -157,7 +169,7 @@ impl Survey {
             (ours, theirs) => {
                 table.gaps.get(&other.name).is_some_and(|gap| *gap != Gap::Departed)
                     || theirs.is_some_and(|link| link.has_given_up() || link.rolled_back == Some(RolledBack::Peer))
-                    || (ours.is_some_and(|link| link.expired) && self.is_primary(other))
+                    || (ours.map_or(theirs.is_some(), |link| link.expired) && self.is_primary(other))
             }
         }
     }
