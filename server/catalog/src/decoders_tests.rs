@@ -115,7 +115,7 @@ fn the_state_and_its_file() {
     let families = state.view.tables.values().map(crate::TableFamilies::of).next().unwrap();
     corpus::holds(&[
         ("catalog-command", "families", families.encode().to_vec()),
-        ("catalog-state", "series-as-encoded", Stored::encode(&applied, &state)),
-        ("catalog-file", "series", file),
+        ("catalog-state", "with-history", Stored::encode(&applied, &state)),
+        ("catalog-file", "with-history", file),
     ]);
 }
