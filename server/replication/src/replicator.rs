@@ -124,6 +124,7 @@ impl Replicator {
             options.peers.clone(),
             grants.clone(),
             location.clone(),
+            options.clock.clone(),
         ));
         let (monitoring, stopped) = (monitor.clone(), stop.clone());
         options.tasks.spawn("link-monitor", async move {

@@ -47,6 +47,11 @@ pub(crate) fn join(state: &mut CatalogState, join: &Join<'_>, new: Option<&NewTa
     }
     let table = table_mut(&mut next, join.table)?;
     check_links(table, here, join)?;
+    // INV-99: they may have come after the coordinator looked.
+    let has_source = (join.plan.members.iter()).any(|member| member.name != here.name && member.found.has_rows);
+    if table.unchecked_writes && here.found.lost_data && has_source {
+        return Err(outdated(join, "this region has taken conditional writes meanwhile"));
+    }
     adopt_history(table, here, join)?;
     record_gaps(table, here, join.plan);
     adopt_ownership(table, join.plan)?;

@@ -24,7 +24,7 @@ use tidemark_catalog::{
     Catalog, CatalogView, Command, Gap, LinkChange, LinkRecord, Membership, Ownership, PeerRecord, RolledBack,
     TableFamilies, TableRecord,
 };
-use tokio::time::Instant;
+use tidemark_runtime::SharedClock;
 
 /// Delay between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -55,11 +55,18 @@ pub(crate) struct Monitor {
     /// Each linked peer's response to the latest request that it has answered.
     responses: Mutex<BTreeMap<String, Response>>,
     /// The peers whose latest request has succeeded, and when it ended.
-    responding: Mutex<BTreeMap<String, Instant>>,
+    responding: Mutex<BTreeMap<String, Duration>>,
+    clock: SharedClock,
 }
 
 impl Monitor {
-    pub(crate) fn new(catalog: Catalog, peers: Arc<dyn PeerConnector>, grants: Grants, location: Location) -> Monitor {
+    pub(crate) fn new(
+        catalog: Catalog,
+        peers: Arc<dyn PeerConnector>,
+        grants: Grants,
+        location: Location,
+        clock: SharedClock,
+    ) -> Monitor {
         Monitor {
             catalog,
             peers,
@@ -70,6 +77,7 @@ impl Monitor {
             requests: AtomicU64::new(0),
             responses: Mutex::default(),
             responding: Mutex::default(),
+            clock,
         }
     }
 
@@ -191,7 +199,7 @@ impl Monitor {
     /// True if, in addition, no later request hangs.
     pub(crate) fn is_in_contact(&self, peer: &str) -> bool {
         let responded = self.responding.lock().get(peer).copied();
-        responded.is_some_and(|at| at.elapsed() < POLL_INTERVAL + REFRESH_TIMEOUT)
+        responded.is_some_and(|at| self.clock.monotonic() < at + POLL_INTERVAL + REFRESH_TIMEOUT)
     }
 
     /// Returns the peers that responded in time.
@@ -209,7 +217,7 @@ impl Monitor {
         let requests = peers.map(|peer| async move {
             let responded = tokio::time::timeout(timeout, self.ask(view, peer, linearizable)).await;
             match responded == Ok(true) {
-                true => self.responding.lock().insert(peer.name.clone(), Instant::now()),
+                true => self.responding.lock().insert(peer.name.clone(), self.clock.monotonic()),
                 false => self.responding.lock().remove(&peer.name),
             };
             (responded == Ok(true)).then(|| peer.name.clone())

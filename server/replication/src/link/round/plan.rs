@@ -93,15 +93,13 @@ impl Survey {
             return Ok(());
         };
         let (table, stale, good) = (&self.table, &member.name, &other.name);
-        // Both regions have removed this link, so only old disks have it.
-        let has_ended_link = member.link(good).is_some() && theirs.regions.get(stale) == Some(&Membership::Left);
         // Only then could the others confirm writes without it. An active-passive table orders them by its epochs.
         let has_other_home = |ours: &Ownership| ours.mode == ReplicationMode::ActiveActive && ours.owner_name != *stale;
         let is_replaced = theirs.ownership.as_ref().is_some_and(has_other_home)
             && other.history() == member.history()
             && other.link(stale).is_none()
             && theirs.live_links().next().is_some();
-        let why = if has_ended_link || self.is_rolled_back(member) {
+        let why = if self.has_lost_data(member) {
             "after it was rolled back"
         } else if is_replaced {
             "while the other regions continued without it"
@@ -199,6 +197,17 @@ impl Survey {
             && !self.is_rebuilt(member)
     }
 
+    /// True if `member` runs on old disks, whether or not a link has noticed it.
+    fn has_lost_data(&self, member: &MemberState) -> bool {
+        // Both regions have removed this link. Apart from old disks, only an interrupted `disable` leaves it behind.
+        let has_ended_link = |other: &MemberState| {
+            let membership = other.table.as_ref().and_then(|table| table.regions.get(&member.name));
+            member.link(&other.name).is_some() && membership == Some(&Membership::Left)
+        };
+        let mut others = self.members.iter();
+        self.is_rolled_back(member) || others.any(|other| self.has_forgotten(member, other) || has_ended_link(other))
+    }
+
     /// A rollback affects all links of a region, although one of them may not have noticed yet.
     fn is_rolled_back(&self, member: &MemberState) -> bool {
         let is_marked = |link: Option<&LinkRecord>, side| link.is_some_and(|link| link.rolled_back == Some(side));
@@ -246,8 +255,7 @@ impl Survey {
                 found: FoundCopy {
                     history: member.history().to_owned(),
                     has_rows: member.may_have_rows(),
-                    lost_data: self.is_rolled_back(member)
-                        || self.members.iter().any(|other| self.has_forgotten(member, other)),
+                    lost_data: self.has_lost_data(member),
                 },
                 unlinks_first: unlinking.contains(&member.name),
                 kept: self.members.iter().filter_map(kept).collect(),
@@ -308,6 +316,19 @@ mod tests {
 
     fn reversed(members: &[MemberState]) -> Vec<MemberState> {
         members.iter().rev().cloned().collect()
+    }
+
+    /// INV-99.
+    #[test]
+    fn a_link_that_both_regions_had_removed_reveals_old_disks() {
+        let mut members = mesh(2);
+        let intact = table_mut(&mut members, 0);
+        intact.links.clear();
+        intact.regions.insert("r1".into(), Membership::Left);
+        let plan = survey(&members, false).plan(&BTreeSet::new());
+        assert!(!plan.members[0].found.lost_data && plan.members[1].found.lost_data);
+        table_mut(&mut members, 1).unchecked_writes = true;
+        assert_eq!(rejected(&members, false).0, Reason::TableMismatch);
     }
 
     #[test]
