@@ -84,8 +84,11 @@ impl Story {
         })
     }
 
+    /// A link that the owner has removed alone expires in the other region.
     pub(crate) fn expires_a_link(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, Step::Expire(..)))
+        self.steps
+            .iter()
+            .any(|step| matches!(step, Step::Expire(..) | Step::DisableHere(..)))
     }
 }
 
