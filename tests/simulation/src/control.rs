@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{Phase, PhaseName, Record};
 use tidemark_checkers::{FinalState, Recorder};
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 /// The stage of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +36,9 @@ pub struct Control {
     puts: Arc<Mutex<BTreeMap<String, Put>>>,
     /// The rows of the failover client's table after convergence.
     final_rows: Arc<Mutex<BTreeSet<String>>>,
+    /// Shared by changes of the shared table's retention, and exclusive for its resync. A resync replaces a link whose
+    /// regions differ in retention, and the checks that count each link's mutations need it to stay.
+    pub(crate) retention: Arc<RwLock<()>>,
     /// The history.
     pub recorder: Recorder,
     /// The trace.
@@ -90,6 +93,7 @@ impl Control {
             awaited: Arc::default(),
             puts: Arc::default(),
             final_rows: Arc::default(),
+            retention: Arc::default(),
             recorder,
             trace,
         }

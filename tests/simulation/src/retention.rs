@@ -196,20 +196,20 @@ pub async fn run(seed: u64, regions: usize, control: Control) -> turmoil::Result
     let operate = async |(region, client): (usize, &Client)| {
         for (at, family) in &schedule.changes[region] {
             tokio::time::sleep((began + *at).saturating_sub(time::elapsed())).await;
-            set(client, &clients, family).await;
+            set(client, &clients, family, &control).await;
         }
     };
     futures::future::join_all(clients.iter().enumerate().map(operate)).await;
     control.reached(Stage::Healed).await;
     let last = &clients[seed as usize % regions];
     for family in &schedule.last {
-        set(last, &clients, family).await;
+        set(last, &clients, family, &control).await;
     }
     control.reached(Stage::Quiet).await;
     // A change that was still under way, or whose abandoned request arrived late, may have replaced them.
     while !schedule.is_everywhere(&clients).await {
         for family in &schedule.last {
-            set(last, &clients, family).await;
+            set(last, &clients, family, &control).await;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -234,7 +234,8 @@ async fn has(client: &Client, wanted: &Family) -> bool {
 }
 
 /// Gives a family these settings in all regions.
-async fn set(client: &Client, all: &[Client], wanted: &Family) {
+async fn set(client: &Client, all: &[Client], wanted: &Family, control: &Control) {
+    let _changing = control.retention.read().await;
     while let Err(error) = alter(client, wanted).await {
         tracing::debug!(%error, "retrying");
         // An interrupted command has left one region stricter. As the error advises, the others follow it first.

@@ -72,7 +72,9 @@ pub(crate) async fn run(ledger: Ledger, control: Control) -> turmoil::Result {
     let resync_shared = async {
         if let Some((delay, step)) = story.shared_resync {
             tokio::time::sleep(delay).await;
+            let unchanging = control.retention.write().await;
             operator.play(SHARED, &[step]).await?;
+            drop(unchanging);
             operator.await_healthy(SHARED).await;
         }
         turmoil::Result::Ok(())
