@@ -34,7 +34,8 @@ class Fake(flight.FlightServerBase):
     def __init__(self, region="east", **status):
         super().__init__("grpc://127.0.0.1:0")
         self.address = f"127.0.0.1:{self.port}"
-        self.status = dict(cluster="c", region=region, complete=True, writable=True, epoch=0, owner=None) | status
+        self.status = dict(cluster="c", region=region, complete=True, writable=True, epoch=0, owner=None)
+        self.status |= dict(history="h", members=[], known=[]) | status
         self.on_status = self.on_plan = self.on_batch = self.on_put = lambda *_: None
         self.commands, self.sent, self.written = [], [], []
         self.blocked, self.released = threading.Event(), threading.Event()

@@ -64,6 +64,12 @@ def test_a_scan_continues_in_the_peer_when_a_region_responds_but_cannot_serve(fa
     assert "using region west" in caplog.text
 
 
+def test_a_table_that_was_created_again_is_not_read_in_place_of_the_original(fake):
+    east, west = fake(history="new"), fake("west", members=["east"], known=["east"])
+    assert numbers(table(east, west)) == ALL
+    assert east.sent == []
+
+
 def test_a_silent_stream_continues_in_the_peer(fake):
     east, west = fake(), fake("west")
     east.on_batch = lambda n: n == 4 and east.block()
