@@ -5,9 +5,9 @@ use tidemark_simulation::site::regions;
 
 /// The number of fixed seeds. It is large enough that the batch must cover every kind of fault.
 const PINNED: u64 = 40;
-/// These run first, and are known to cover everything; 6 and 15 have three regions. If a change of the code makes them
+/// These run first, and should cover everything; some have three regions. If a change of the code makes them
 /// miss something, the other fixed seeds follow. Add the one that ends the run here.
-const COVER: &str = "6,15,3,10,18,19,20,21,23,26,27,29";
+const COVER: &str = "6,15,3,10,18,19,20,21,23,26,27,29,12,13";
 
 fn simulate(arguments: &[&str]) -> Output {
     // Simulated time does not mind a busy machine, and the tests that run beside these do.
