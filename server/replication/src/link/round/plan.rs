@@ -4,8 +4,8 @@ use super::{MemberState, resync_action};
 use std::collections::BTreeSet;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, ReplicationMode, Result};
 use tidemark_catalog::{
-    FoundCopy, Gap, LinkRecord, MemberRole, Membership, Ownership, RolledBack, RoundMember, RoundPlan, SyncRecord,
-    TableRecord,
+    FoundCopy, Gap, LinkRecord, LinkState, MemberRole, Membership, Ownership, RolledBack, RoundMember, RoundPlan,
+    SyncRecord, TableRecord,
 };
 
 /// The states of all regions of a table.
@@ -88,7 +88,11 @@ impl Survey {
 
     /// INV-99: last writer wins, so an increment of an old value would replace the confirmed ones in `other`.
     fn check_mergeable(&self, member: &MemberState, other: &MemberState) -> Result<()> {
-        let is_unchecked = member.table.as_ref().is_some_and(|table| table.unchecked_writes);
+        // A table from before its first link has kept no record.
+        let is_unchecked = member.table.as_ref().is_some_and(|table| {
+            table.unchecked_writes
+                || (table.regions.is_empty() && member.may_have_rows() && predates_link(member, other))
+        });
         let Some(theirs) = other.table.as_ref().filter(|_| is_unchecked && other.may_have_rows()) else {
             return Ok(());
         };
@@ -107,7 +111,8 @@ impl Survey {
             return Ok(());
         };
         let message = format!(
-            "region {stale} took conditional writes {why}; a merge could undo confirmed increments and locks of {good}"
+            "region {stale} may have taken conditional writes {why}; a merge could undo confirmed increments and locks \
+             of {good}"
         );
         let action = format!(
             "set its copy aside, with the writes that only it has: run in region {stale}: tidemark replication disable \
@@ -202,10 +207,15 @@ impl Survey {
         // Both regions have removed this link. Apart from old disks, only an interrupted `disable` leaves it behind.
         let has_ended_link = |other: &MemberState| {
             let membership = other.table.as_ref().and_then(|table| table.regions.get(&member.name));
-            member.link(&other.name).is_some() && membership == Some(&Membership::Left)
+            member
+                .link(&other.name)
+                .is_some_and(|link| link.token <= other.round_id())
+                && membership == Some(&Membership::Left)
         };
         let mut others = self.members.iter();
-        self.is_rolled_back(member) || others.any(|other| self.has_forgotten(member, other) || has_ended_link(other))
+        self.is_rolled_back(member)
+            || others
+                .any(|other| self.has_forgotten(member, other) || has_ended_link(other) || predates_link(member, other))
     }
 
     /// A rollback affects all links of a region, although one of them may not have noticed yet.
@@ -285,6 +295,16 @@ impl Survey {
     }
 }
 
+/// True if `other` has an established link with this copy, from a sync round that `member` has never seen.
+fn predates_link(member: &MemberState, other: &MemberState) -> bool {
+    let membership = member.table.as_ref().and_then(|table| table.regions.get(&other.name));
+    member.history() == other.history()
+        && member.link(&other.name).is_none()
+        && matches!(membership, None | Some(Membership::Left))
+        && (other.link(&member.name))
+            .is_some_and(|link| link.state == LinkState::Enabled && link.token > member.round_id())
+}
+
 fn knows_as_another_cluster(at: &MemberState, other: &MemberState) -> bool {
     let bound = at.peer(&other.name).and_then(|peer| peer.cluster_id.as_ref());
     bound.is_some_and(|bound| *bound != other.cluster_id)
@@ -322,6 +342,8 @@ mod tests {
     #[test]
     fn a_link_that_both_regions_had_removed_reveals_old_disks() {
         let mut members = mesh(2);
+        // The fixture's regions have seen no later round.
+        link_mut(&mut members, 1, 0).token = 0;
         let intact = table_mut(&mut members, 0);
         intact.links.clear();
         intact.regions.insert("r1".into(), Membership::Left);
@@ -329,6 +351,20 @@ mod tests {
         assert!(!plan.members[0].found.lost_data && plan.members[1].found.lost_data);
         table_mut(&mut members, 1).unchecked_writes = true;
         assert_eq!(rejected(&members, false).0, Reason::TableMismatch);
+    }
+
+    /// INV-99.
+    #[test]
+    fn disks_from_a_time_without_the_link_are_not_merged() {
+        let mut members = mesh(2);
+        let restored = table_mut(&mut members, 1);
+        restored.links.clear();
+        restored.regions.clear();
+        assert_eq!(rejected(&members, true).0, Reason::TableMismatch);
+        table_mut(&mut members, 1).regions.insert("r0".into(), Membership::Left);
+        survey(&members, true).check().unwrap();
+        table_mut(&mut members, 1).unchecked_writes = true;
+        assert_eq!(rejected(&members, true).0, Reason::TableMismatch);
     }
 
     #[test]
