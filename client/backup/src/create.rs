@@ -84,6 +84,7 @@ pub async fn create(
         base,
     };
     job.write_lease(false).await?;
+    store.make_private(&job.id).await;
     let copied = tokio::select! {
         manifest = job.copy(options, gap) => manifest,
         error = job.renew_lease() => Err(error),

@@ -13,6 +13,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, ObjectStoreScheme};
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use url::Url;
@@ -44,10 +45,31 @@ fn invalid_url(url: &str, cause: impl Display) -> BackupError {
     )
 }
 
+/// True for `s3://KEY:SECRET@bucket` and for a query or a fragment such as `?sig=`. It reads the text, because a secret
+/// with a slash is no valid URL.
+fn may_hold_secret(url: &str) -> bool {
+    let rest = url
+        .split_once(":/")
+        .map_or("", |(_, rest)| rest.trim_start_matches('/'));
+    let user = rest.split_once('@').map_or("", |(user, _)| user);
+    rest.contains(['?', '#']) || user.split('/').next().is_some_and(|name| name.contains(':'))
+}
+
 impl Store {
-    /// Opens a URL or a directory path, with the credentials in the environment. Sends no request.
+    /// Opens a URL or a directory path, with the credentials in the environment. Sends no request. A URL with a
+    /// password or a query is rejected, so that no message can repeat a secret.
     pub fn open(url: &str) -> Result<Store> {
+        if may_hold_secret(url) {
+            return Err(BackupError::rejected(
+                "the URL has a password or a query, which Tidemark does not use",
+                "remove it, and set credentials in the environment, such as AWS_SECRET_ACCESS_KEY or \
+                 AZURE_STORAGE_SAS_KEY",
+            ));
+        }
         if !url.contains("://") {
+            if ["s3:/", "az:/", "gs:/"].iter().any(|typo| url.starts_with(typo)) {
+                return Err(invalid_url(url, "the scheme needs two slashes"));
+            }
             return Store::local(url, PathBuf::from(url));
         }
         let parsed = Url::parse(url).map_err(|error| invalid_url(url, error))?;
@@ -144,7 +166,22 @@ impl Store {
             checksum: checksum(&bytes),
         };
         let written = self.objects.put(&self.prefix(id).join(name), bytes.into()).await;
-        written.map(|_| file).map_err(|error| self.failed(id, name, error))
+        written.map_err(|error| self.failed(id, name, error))?;
+        self.set_mode(id, name, 0o600).await;
+        Ok(file)
+    }
+
+    /// Closes the directory of a local backup to other users, as a data directory is. Call it before writing cells.
+    pub(crate) async fn make_private(&self, id: &BackupId) {
+        self.set_mode(id, "", 0o700).await;
+    }
+
+    /// Some network file systems have no modes, so a failure is ignored.
+    async fn set_mode(&self, id: &BackupId, name: &str, mode: u32) {
+        if let Some(directory) = &self.directory {
+            let path = directory.join(id.to_string()).join(name);
+            let _ = tokio::fs::set_permissions(path, PermissionsExt::from_mode(mode)).await;
+        }
     }
 
     /// A file and the time of its last change in milliseconds, or `None` if it does not exist.

@@ -516,3 +516,19 @@ async fn a_restore_can_thin_out_the_splits_and_lift_the_ttl() {
     assert_eq!(spec(None, false), (vec![1, 2, 3, 4, 5], true));
     assert_eq!(spec(Some(3), true), (vec![2, 4], false));
 }
+
+#[test]
+fn no_error_repeats_a_secret_in_a_url() {
+    for url in [
+        "s3://KEY:SECRET@bucket/prefix",
+        "s3://KEY:SECRET/with/slashes@bucket",
+        "s3:/KEY:SECRET@bucket",
+        "s3://bucket/prefix#key=SECRET",
+        "ftp://user:SECRET@host",
+        "az://container/prefix?sig=SECRET",
+    ] {
+        let error = Store::open(url).unwrap_err();
+        assert!(!format!("{error} {error:?}").contains("SECRET@") && !error.to_string().contains("=SECRET"));
+        assert!(error.to_string().contains("password or a query"), "{error}");
+    }
+}
