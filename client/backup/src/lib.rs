@@ -19,6 +19,8 @@
 
 mod coverage;
 mod create;
+#[cfg(any(test, feature = "testing"))]
+pub mod decoders;
 mod error;
 mod id;
 mod inventory;

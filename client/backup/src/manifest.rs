@@ -181,7 +181,9 @@ impl StoredFamily {
 impl Manifest {
     /// How many cells the table had.
     pub fn table_cells(&self) -> u64 {
-        self.parts.iter().map(|part| part.table_cells).sum()
+        self.parts
+            .iter()
+            .fold(0, |sum, part| sum.saturating_add(part.table_cells))
     }
 
     /// Equal for backups of which the later one supersedes the earlier: the history, the region and the line.
@@ -247,9 +249,15 @@ impl Manifest {
 pub(crate) fn seal(value: &impl Serialize) -> Result<Vec<u8>> {
     let json = serde_json::to_vec(value);
     let json = json.map_err(|error| BackupError::rejected(error.to_string(), "report this as a bug"))?;
-    let mut out = format!("tidemark-backup {FORMAT} {}\n", checksum(&json)).into_bytes();
-    out.extend(json);
-    Ok(out)
+    Ok(seal_json(&json))
+}
+
+pub(crate) fn seal_json(json: &[u8]) -> Vec<u8> {
+    [
+        format!("tidemark-backup {FORMAT} {}\n", checksum(json)).as_bytes(),
+        json,
+    ]
+    .concat()
 }
 
 /// The inverse of [`seal`]. The error completes a sentence about the file.

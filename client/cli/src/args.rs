@@ -2,7 +2,7 @@
 
 use crate::commands::{
     access, aggregate, backup, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get,
-    import, increment, node, peer, profile, put, replication, scan, table, token,
+    import, increment, node, peer, profile, put, replication, request, scan, table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -111,6 +111,12 @@ Examples:
   tidemark node decommission 2 --yes"
     )]
     Node(node::Command),
+    /// List and cancel running requests
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  tidemark request list\n  tidemark request cancel 2-65f1c2a7b3e10"
+    )]
+    Request(request::Command),
     /// Create and inspect TLS certificates
     #[command(
         subcommand,

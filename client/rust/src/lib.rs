@@ -95,14 +95,15 @@ mod table;
 mod writer;
 
 pub use admin::{
-    AccessList, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege, RevokedCertificate, TokenInfo,
-    WhoAmI,
+    AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
+    RevokedCertificate, TokenInfo, WhoAmI,
 };
 pub use admin::{
     Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
     Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
-    QuarantineEntry, RecoveredTablet, Recovery, ResyncPlan, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport,
-    StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification, VerifyPage, VerifyTotals,
+    QuarantineEntry, RecoveredTablet, Recovery, RequestList, ResyncPlan, RunningRequest, SalvagePage, SalvagedCell,
+    ScrubFinding, ScrubReport, StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification,
+    VerifyPage, VerifyTotals,
 };
 pub use admin::{
     Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,

@@ -10,11 +10,11 @@ pub const VALUE_BYTES_MAX: usize = 8 << 20;
 pub const ROW_MUTATION_BYTES_MAX: usize = 16 << 20;
 /// A packed batch, in bytes: one maximum-size row mutation, plus the header, dictionary and checksum.
 pub const BATCH_BYTES_MAX: usize = ROW_MUTATION_BYTES_MAX + (64 << 10);
-/// The cells of a packed batch, each expanded with its row key and qualifier, in bytes. This bounds the memory of one
-/// apply. A row mutation with the longest key and the maximum number of puts fits.
-pub const BATCH_EXPANDED_BYTES_MAX: usize = 512 << 20;
-/// The expanded size up to which several batches share a log entry or a ship batch, which is applied at once (INV-66).
-pub const COALESCED_EXPANDED_BYTES_MAX: usize = 64 << 20;
+/// The *expanded size* of a packed batch, and of the batches that share a log entry, in bytes: each mutation with its
+/// row key, its qualifier and [`MUTATION_OVERHEAD_BYTES`]. It bounds the memory and the work of one apply (INV-100).
+pub const BATCH_EXPANDED_BYTES_MAX: usize = 32 << 20;
+/// What storage adds to each cell or tombstone, in bytes: family, timestamps and its entry in a memtable.
+pub const MUTATION_OVERHEAD_BYTES: usize = 48;
 /// Row mutations in one packed batch. Each consumes one commit timestamp, and the hybrid logical clock has 65,536 per
 /// millisecond.
 pub const BATCH_ROWS_MAX: usize = 65_536;
@@ -48,8 +48,10 @@ pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 pub const RESPONSE_ENVELOPE_BYTES: usize = 16 << 10;
 /// A regular expression in a filter, in bytes of source.
 pub const REGEX_BYTES_MAX: usize = 4 << 10;
-/// The compiled size of a regular expression, in bytes.
-pub const REGEX_COMPILED_BYTES_MAX: usize = 1 << 20;
+/// The compiled size of a regular expression, in bytes: about 8,000 characters once repetitions are written out.
+pub const REGEX_COMPILED_BYTES_MAX: usize = 256 << 10;
+/// The filter of a read, in bytes. A copy is sent for each tablet.
+pub const READ_FILTER_BYTES_MAX: usize = 2 << 20;
 /// An idempotency token, in bytes.
 pub const TOKEN_BYTES: usize = 16;
 /// Tablets of one table at creation (pre-split).

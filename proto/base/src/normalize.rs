@@ -88,68 +88,67 @@ fn is_normal(row: &RowRef<'_>) -> bool {
 /// The puts of a row for which [`is_normal`] reserves capacity.
 const TYPICAL_PUTS: usize = 28;
 
-/// The position of a put within its row: family, qualifier, timestamp.
-type Coordinate<'a> = (FamilyId, &'a [u8], i64);
-
+/// Goes backwards, so that each put is compared with what follows it in logarithmic time. A row may have 50,000 puts
+/// and as many deletes.
 fn normal_form<'a>(mutations: impl Iterator<Item = MutationRef<'a>>, now_micros: i64) -> Vec<MutationRef<'a>> {
-    let mut out: Vec<Option<MutationRef<'a>>> = Vec::new();
-    // An ordered map, so that a delete visits only the puts of its column or family. A row whose columns are replaced
-    // one by one has a delete for each put, and may have 50,000 of each.
-    let mut puts: BTreeMap<Coordinate<'a>, usize> = BTreeMap::new();
-    for mutation in mutations {
-        match mutation {
-            MutationRef::Put {
-                family,
-                qualifier,
-                timestamp,
-                value,
-            } => {
-                let timestamp = if timestamp == SERVER_TIMESTAMP {
-                    now_micros
-                } else {
-                    timestamp
-                };
-                if let Some(earlier) = puts.insert((family, qualifier, timestamp), out.len()) {
-                    out[earlier] = None;
-                }
-                out.push(Some(MutationRef::Put {
-                    family,
-                    qualifier,
-                    timestamp,
-                    value,
-                }));
+    let mut out: Vec<MutationRef<'a>> = mutations.collect();
+    let mut later_puts = hashbrown::HashSet::with_capacity(TYPICAL_PUTS);
+    let mut later_deletes = RowDeletes::default();
+    out.reverse();
+    out.retain_mut(|mutation| match mutation {
+        MutationRef::Put {
+            family,
+            qualifier,
+            timestamp,
+            ..
+        } => {
+            if *timestamp == SERVER_TIMESTAMP {
+                *timestamp = now_micros;
             }
-            MutationRef::Delete { scope, timestamps } => {
-                for at in covered(&puts, scope, timestamps) {
-                    if let Some(index) = puts.remove(&at) {
-                        out[index] = None;
-                    }
-                }
-                out.push(Some(mutation));
-            }
+            later_puts.insert((*family, *qualifier, *timestamp))
+                && later_deletes.start_of_cover(*family, qualifier, *timestamp).is_none()
         }
-    }
-    out.into_iter().flatten().collect()
+        MutationRef::Delete { scope, timestamps } => {
+            later_deletes.add(*scope, *timestamps);
+            true
+        }
+    });
+    out.reverse();
+    out
 }
 
-/// The puts that a delete covers. Within a row mutation, no scope extends beyond the row.
-fn covered<'a>(
-    puts: &BTreeMap<Coordinate<'a>, usize>,
-    scope: Scope<'a>,
-    timestamps: TimestampRange,
-) -> Vec<Coordinate<'a>> {
-    let first: Coordinate<'a> = match scope {
-        Scope::Column { family, qualifier } => (family, qualifier, timestamps.from),
-        Scope::Family { family } => (family, &b""[..], i64::MIN),
-        Scope::Row | Scope::RowRange { .. } => (FamilyId(0), &b""[..], i64::MIN),
-    };
-    let in_scope = |at: &Coordinate<'a>| match scope {
-        Scope::Column { family, qualifier } => (at.0, at.1) == (family, qualifier) && at.2 <= timestamps.to,
-        Scope::Family { family } => at.0 == family,
-        Scope::Row | Scope::RowRange { .. } => true,
-    };
-    let all = puts.range(first..).map(|(at, _)| *at).take_while(in_scope);
-    all.filter(|at| timestamps.contains(at.2)).collect()
+/// The family and qualifier that a delete is restricted to.
+type ScopeKey<'a> = (Option<FamilyId>, Option<&'a [u8]>);
+
+/// The deletes of one row mutation: for each scope, disjoint timestamp ranges as a map from first to last.
+#[derive(Debug, Default)]
+pub struct RowDeletes<'a>(BTreeMap<ScopeKey<'a>, BTreeMap<i64, i64>>);
+
+impl<'a> RowDeletes<'a> {
+    /// Adds a delete, and merges it with those of its scope that it overlaps.
+    pub fn add(&mut self, scope: Scope<'a>, TimestampRange { mut from, mut to }: TimestampRange) {
+        let key = match scope {
+            Scope::Column { family, qualifier } => (Some(family), Some(qualifier)),
+            Scope::Family { family } => (Some(family), None),
+            Scope::Row | Scope::RowRange { .. } => (None, None),
+        };
+        let ranges = self.0.entry(key).or_default();
+        while let Some((&first, &last)) = ranges.range(..=to).next_back().filter(|(_, last)| **last >= from) {
+            ranges.remove(&first);
+            (from, to) = (from.min(first), to.max(last));
+        }
+        ranges.insert(from, to);
+    }
+
+    /// The least start of a deleted range that covers the cell, if there is one.
+    pub fn start_of_cover(&self, family: FamilyId, qualifier: &[u8], timestamp: i64) -> Option<i64> {
+        let scopes = [(None, None), (Some(family), None), (Some(family), Some(qualifier))];
+        let covering = scopes.iter().filter_map(|scope| {
+            let (first, last) = self.0.get(scope)?.range(..=timestamp).next_back()?;
+            (*last >= timestamp).then_some(*first)
+        });
+        covering.min()
+    }
 }
 
 #[cfg(test)]
@@ -257,7 +256,7 @@ mod tests {
             } => Some((family, qualifier, timestamp)),
             MutationRef::Delete { .. } => None,
         };
-        let replaces = |later: &MutationRef<'a>, put: Coordinate<'a>| match *later {
+        let replaces = |later: &MutationRef<'a>, put: (FamilyId, &'a [u8], i64)| match *later {
             MutationRef::Put { .. } => coordinate(later) == Some(put),
             MutationRef::Delete { scope, timestamps } => {
                 let tombstone = TombstoneRef {

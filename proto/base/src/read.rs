@@ -3,19 +3,9 @@
 //! Rows are selected by ranges, row regex and row sample. Their cells are then filtered in a fixed order: families,
 //! qualifiers, visibility (R4, R10, R11), timestamp range, latest N per column, value, cells per row, strip values. The
 //! row limit counts rows that have at least one cell left.
-//!
-//! A filter is encoded as follows (check-and-mutate stores one in the Raft log):
-//! ```text
-//! filter    := 'F' 0x01 | families: flag u8, [varint n, n x u32] | qualifier | from i64 | to i64
-//!              | latest: flag u8, [u32] | value | row_regex: flag u8, [slice] | sample: flag u8, [u32]
-//!              | cells_per_row: flag u8, [u32] | strip u8
-//! qualifier := 0 | 1 varint n, n x slice | 2 slice | 3 start slice, flag u8, [end slice] | 4 slice
-//!              | 5 varint n, n x (family u32, slice)
-//! value     := 0 | 1 op u8, slice | 2 slice | 3 op u8, i64 | 4 op u8, f64 | 5 op u8, bool u8
-//! ```
 
 use crate::Reason;
-use crate::codec::{Malformed, Reader, put_slice, put_varint};
+use crate::codec::{put_slice, put_varint};
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
@@ -205,7 +195,7 @@ impl ReadSpec {
 }
 
 impl ReadFilter {
-    /// Appends the filter in the format given in the module documentation.
+    /// Appends bytes that no other filter has. Their hash identifies a conditional write among its retries.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[b'F', 1]);
         out.push(u8::from(self.families.is_some()));
@@ -245,55 +235,6 @@ impl ReadFilter {
         put_option(out, self.cells_per_row);
         out.push(u8::from(self.strip_values));
     }
-
-    /// Decodes one filter, leaving any following bytes unread.
-    pub fn decode(r: &mut Reader<'_>) -> std::result::Result<ReadFilter, Malformed> {
-        if r.take(2)? != [b'F', 1] {
-            return Err(Malformed("not a filter of format 1"));
-        }
-        let families = if r.u8()? == 0 {
-            None
-        } else {
-            let mut families = Vec::new();
-            for _ in 0..r.length(limits::READ_RANGES_MAX, "too many families")? {
-                families.push(FamilyId(r.u32()?));
-            }
-            Some(families)
-        };
-        let qualifier = decode_qualifier(r)?;
-        let timestamps = TimestampRange {
-            from: r.i64()?,
-            to: r.i64()?,
-        };
-        let latest = get_option(r)?;
-        let value = match r.u8()? {
-            0 => ValueFilter::Any,
-            1 => {
-                let op = decode_op(r.u8()?)?;
-                ValueFilter::Compare(
-                    op,
-                    Bytes::copy_from_slice(r.slice(limits::VALUE_BYTES_MAX, "operand too long")?),
-                )
-            }
-            2 => ValueFilter::Regex(get_regex(r)?),
-            3 => ValueFilter::Number(decode_op(r.u8()?)?, Number::Int64(r.i64()?)),
-            4 => ValueFilter::Number(decode_op(r.u8()?)?, Number::Float64(f64::from_bits(r.u64()?))),
-            5 => ValueFilter::Bool(decode_op(r.u8()?)?, r.u8()? != 0),
-            _ => return Err(Malformed("unknown value filter")),
-        };
-        let row_regex = if r.u8()? == 0 { None } else { Some(get_regex(r)?) };
-        Ok(ReadFilter {
-            families,
-            qualifier,
-            timestamps,
-            latest,
-            value,
-            row_regex,
-            row_sample_per_million: get_option(r)?,
-            cells_per_row: get_option(r)?,
-            strip_values: r.u8()? != 0,
-        })
-    }
 }
 
 fn encode_qualifier(out: &mut Vec<u8>, filter: &QualifierFilter) {
@@ -331,61 +272,6 @@ fn encode_qualifier(out: &mut Vec<u8>, filter: &QualifierFilter) {
     }
 }
 
-fn decode_qualifier(r: &mut Reader<'_>) -> std::result::Result<QualifierFilter, Malformed> {
-    let long = "qualifier too long";
-    Ok(match r.u8()? {
-        0 => QualifierFilter::Any,
-        1 => {
-            let mut list = Vec::new();
-            for _ in 0..r.length(limits::READ_RANGES_MAX, "too many qualifiers")? {
-                list.push(Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, long)?));
-            }
-            QualifierFilter::Exact(list)
-        }
-        2 => QualifierFilter::Prefix(Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, long)?)),
-        3 => {
-            let start = Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, long)?);
-            let end = match r.u8()? {
-                0 => None,
-                _ => Some(Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, long)?)),
-            };
-            QualifierFilter::Range { start, end }
-        }
-        4 => QualifierFilter::Regex(get_regex(r)?),
-        5 => {
-            let mut list = Vec::new();
-            for _ in 0..r.length(limits::READ_RANGES_MAX, "too many columns")? {
-                let family = FamilyId(r.u32()?);
-                list.push((
-                    family,
-                    Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, long)?),
-                ));
-            }
-            QualifierFilter::Columns(list)
-        }
-        _ => return Err(Malformed("unknown qualifier filter")),
-    })
-}
-
-fn decode_op(code: u8) -> std::result::Result<CompareOp, Malformed> {
-    Ok(match code {
-        0 => CompareOp::Equal,
-        1 => CompareOp::NotEqual,
-        2 => CompareOp::Less,
-        3 => CompareOp::LessOrEqual,
-        4 => CompareOp::Greater,
-        5 => CompareOp::GreaterOrEqual,
-        _ => return Err(Malformed("unknown comparison")),
-    })
-}
-
-fn get_regex(r: &mut Reader<'_>) -> std::result::Result<String, Malformed> {
-    let source = r.slice(limits::REGEX_BYTES_MAX, "regular expression too long")?;
-    std::str::from_utf8(source)
-        .map(str::to_owned)
-        .map_err(|_| Malformed("regular expression is not UTF-8"))
-}
-
 fn put_option(out: &mut Vec<u8>, value: Option<u32>) {
     out.push(u8::from(value.is_some()));
     if let Some(value) = value {
@@ -393,63 +279,9 @@ fn put_option(out: &mut Vec<u8>, value: Option<u32>) {
     }
 }
 
-fn get_option(r: &mut Reader<'_>) -> std::result::Result<Option<u32>, Malformed> {
-    Ok(if r.u8()? == 0 { None } else { Some(r.u32()?) })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn typed_operands_survive_the_log() {
-        for value in [
-            ValueFilter::Number(CompareOp::Less, Number::Int64(i64::MIN)),
-            ValueFilter::Number(CompareOp::NotEqual, Number::Float64(f64::NAN)),
-            ValueFilter::Bool(CompareOp::Equal, true),
-        ] {
-            let filter = ReadFilter {
-                value,
-                ..ReadFilter::default()
-            };
-            let mut bytes = Vec::new();
-            filter.encode(&mut bytes);
-            assert_eq!(ReadFilter::decode(&mut Reader::new(&bytes)).unwrap(), filter);
-        }
-    }
-    use proptest::prelude::*;
-
-    #[test]
-    fn filters_round_trip() {
-        let filter = ReadFilter {
-            families: Some(vec![FamilyId(7)]),
-            qualifier: QualifierFilter::Range {
-                start: "a".into(),
-                end: Some("b".into()),
-            },
-            timestamps: TimestampRange { from: 1, to: 2 },
-            latest: Some(3),
-            value: ValueFilter::Compare(CompareOp::GreaterOrEqual, "x".into()),
-            row_regex: Some("d.*".into()),
-            row_sample_per_million: Some(4),
-            cells_per_row: Some(5),
-            strip_values: true,
-        };
-        let mut out = Vec::new();
-        filter.encode(&mut out);
-        assert_eq!(ReadFilter::decode(&mut Reader::new(&out)), Ok(filter));
-    }
-
-    #[test]
-    fn columns_round_trip() {
-        let filter = ReadFilter {
-            qualifier: QualifierFilter::Columns(vec![(FamilyId(7), "a".into()), (FamilyId(3), "".into())]),
-            ..ReadFilter::default()
-        };
-        let mut out = Vec::new();
-        filter.encode(&mut out);
-        assert_eq!(ReadFilter::decode(&mut Reader::new(&out)), Ok(filter));
-    }
 
     #[test]
     fn ranges_are_sorted_and_joined() {
@@ -469,15 +301,5 @@ mod tests {
         };
         none.normalize().unwrap();
         assert!(none.ranges.len() == 1 && none.ranges[0].is_empty());
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..120)) {
-            let _ = ReadFilter::decode(&mut Reader::new(&bytes));
-            let mut framed = vec![b'F', 1];
-            framed.extend_from_slice(&bytes);
-            let _ = ReadFilter::decode(&mut Reader::new(&framed));
-        }
     }
 }

@@ -167,7 +167,7 @@ pub enum Reason {
     ScanInterrupted,
     /// The client of a scan stopped reading, or disconnected. Resume with the last token.
     ScanStalled,
-    /// The node is running its maximum number of scans. Retry after the delay.
+    /// The caller has its share of the node's scans. Retry after the delay.
     ScansBusy,
     /// The server stopped before the end of a streaming response. Reconnect and resume; unacknowledged writes may have
     /// taken effect.
@@ -558,6 +558,10 @@ pub enum Reason {
     TokenRejected,
     /// The node is receiving too many requests, or too many bytes of them. The request had no effect. Retry.
     RequestsBusy,
+    /// An operator has cancelled the request. Ask before you repeat it; writes in flight may have taken effect.
+    RequestCancelled,
+    /// No running request has this ID. It may have ended: `tidemark request list`.
+    RequestNotFound,
 
     // Client library
     /// A digest in a response has the wrong length. Check that client and server are compatible.

@@ -69,6 +69,11 @@ impl AccessControl {
         self.0.is_some()
     }
 
+    /// Why `auth.jwt_keys` cannot be reloaded, if it cannot.
+    pub fn jwt_keys_error(&self) -> Option<String> {
+        self.0.as_ref()?.options.jwt.as_ref()?.keys_error()
+    }
+
     /// [`AccessControl::authenticate_for`] a request to the admin listener.
     pub async fn authenticate(&self, connection: &ConnectionInfo, authorization: Option<&str>) -> Result<Caller> {
         self.authenticate_for(connection, authorization, "HTTP").await

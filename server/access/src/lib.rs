@@ -23,5 +23,7 @@ pub mod token;
 pub use audit::{Action, AuditLog};
 pub use caller::{Caller, Need};
 pub use control::{AccessControl, AccessOptions};
+#[cfg(any(test, feature = "testing"))]
+pub use jwt::decoders;
 pub use jwt::{JwtOptions, JwtVerifier};
 pub use tidemark_catalog::access::Permission;

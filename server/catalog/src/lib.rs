@@ -31,6 +31,7 @@
 pub mod access;
 mod bootstrap;
 mod catalog;
+mod check;
 mod codec;
 mod command;
 mod copy;

@@ -166,6 +166,12 @@ impl StateMachine for Machine {
             self.applied.position = Some(entry.position);
             responses.push(response);
         }
+        if self.state.view.revision != before
+            && let Some(what) = crate::check::violation(&self.state)
+        {
+            self.poison = Some(format!("INV-86: {what}"));
+            self.check_poison()?;
+        }
         // Only changes are flushed: every request for a dropped table can add a barrier command.
         if self.state.view.revision != self.durable_revision {
             self.flush();

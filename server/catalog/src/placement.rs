@@ -3,7 +3,7 @@
 //! ```text
 //! for each tablet:
 //!     three times: among the nodes not yet chosen, pick the one with the lowest
-//!         (replicas of this tablet in its zone, replicas of this table, replicas of all tables, node id)
+//!         (replicas of this tablet in its zone, is full, replicas of this table, replicas of all tables, node id)
 //!     its leader: among the chosen, the one with the lowest (leaders of this table, leaders of all tables, node id)
 //! then: while a chain of leader moves (each to another replica of the same tablet) evens out this table's
 //!     leader counts, apply it
@@ -28,6 +28,8 @@ pub struct Candidate {
     pub replicas: usize,
     /// Tablets whose preferred leader it is, all tables.
     pub leaders: usize,
+    /// Replicas that it can run; `None` if that is unknown.
+    pub replicas_max: Option<usize>,
 }
 
 /// Replicas per tablet in a region of `nodes` nodes: 3, or 1 with fewer than 3.
@@ -87,7 +89,9 @@ fn choose(loads: &mut [Load<'_>], count: usize) -> Vec<usize> {
         let best = free.min_by_key(|at| {
             let load = &loads[*at];
             let in_zone = zones.get(load.candidate.zone.as_str()).copied().unwrap_or(0);
-            (in_zone, load.replicas, load.candidate.replicas + load.replicas, *at)
+            let total = load.candidate.replicas + load.replicas;
+            let is_full = load.candidate.replicas_max.is_some_and(|max| total >= max);
+            (in_zone, is_full, load.replicas, total, *at)
         });
         let Some(best) = best else { break };
         *zones.entry(loads[best].candidate.zone.as_str()).or_default() += 1;
@@ -160,6 +164,7 @@ mod tests {
 
     fn nodes(zones: &[u8]) -> Vec<Candidate> {
         let candidate = |(at, zone): (usize, &u8)| Candidate {
+            replicas_max: None,
             node: NodeId(at as u64 + 1),
             zone: format!("z{zone}"),
             replicas: 0,

@@ -66,6 +66,9 @@ pub struct NodeRecord {
     /// Whether it responds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub liveness: NodeLiveness,
+    /// The replicas that its memory and its file descriptors allow; `None` until it has reported that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas_max: Option<usize>,
 }
 
 impl NodeRecord {
@@ -77,6 +80,11 @@ impl NodeRecord {
     /// True if it may receive new replicas and leaderships.
     pub fn is_available(&self) -> bool {
         self.is_active() && self.liveness == NodeLiveness::Live
+    }
+
+    /// True if it can run this many replicas.
+    pub fn can_host(&self, replicas: usize) -> bool {
+        self.replicas_max.is_none_or(|max| replicas <= max)
     }
 
     /// True if `address` is the node's confirmed address.

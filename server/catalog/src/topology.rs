@@ -42,6 +42,8 @@ pub enum NodeChange {
     SetState(NodeState),
     /// Records an observation.
     SetLiveness(NodeLiveness),
+    /// Records how many replicas the node can run.
+    SetReplicasMax(usize),
     /// Removes a decommissioning node permanently. Rejected while it hosts a replica.
     Remove,
 }

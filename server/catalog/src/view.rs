@@ -171,6 +171,30 @@ impl CatalogView {
         })
     }
 
+    /// Fails with `TABLETS_TOO_MANY` unless each node can run one more replica for each time that it is named
+    /// (INV-103).
+    pub(crate) fn check_room(&self, nodes: impl Iterator<Item = NodeId>) -> Result<()> {
+        let mut added: BTreeMap<NodeId, usize> = BTreeMap::new();
+        nodes.for_each(|node| *added.entry(node).or_default() += 1);
+        for (id, added) in added {
+            let count = |tablet: &TabletRecord| {
+                1 + usize::from(matches!(tablet.operation, Some(crate::Operation::Split { .. })))
+            };
+            let replicas = added + self.tablets_on(id).map(count).sum::<usize>();
+            let limit = self.nodes.get(&id).and_then(|node| node.replicas_max);
+            if let Some(limit) = limit.filter(|limit| replicas > *limit) {
+                let message = format!(
+                    "{id} would have {replicas} replicas, but its memory and its limit on open files allow {limit}"
+                );
+                let action = "use fewer tablets, add nodes, or restart the nodes with 2 MiB more of node.memory and 21 \
+                    more open files (LimitNOFILE) for each further replica";
+                let error = Error::new(ErrorKind::FailedPrecondition, Reason::TabletsTooMany, message);
+                return Err(error.object(id.to_string()).action(action));
+            }
+        }
+        Ok(())
+    }
+
     /// Fails with `NODE_REMOVED` if the node was removed permanently.
     pub fn check_not_removed(&self, node: NodeId) -> Result<()> {
         if !self.removed.contains(&node) {

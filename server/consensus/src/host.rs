@@ -35,7 +35,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::{Metrics, RngSource, SharedClock, next_tick};
+use tidemark_runtime::{ByteBudget, Metrics, RngSource, SharedClock, next_tick};
 use tokio::sync::{Semaphore, oneshot};
 
 /// Number of groups whose housekeeping runs concurrently.
@@ -75,6 +75,7 @@ struct HostInner {
     raft_config: Arc<openraft::Config>,
     /// The node's proposal budget: one permit per KiB in flight.
     proposal_kib: Arc<Semaphore>,
+    apply_budget: ByteBudget,
     batch_slots: Arc<BatchSlots>,
     snapshots: Arc<NodeSnapshots>,
     retention: Arc<RetentionBudget>,
@@ -119,6 +120,7 @@ impl Host {
                 transport: options.transport,
                 raft_config,
                 proposal_kib: Arc::new(Semaphore::new(proposal_kib)),
+                apply_budget: ByteBudget::new(settings.apply_bytes_max),
                 batch_slots: Arc::default(),
                 snapshots: NodeSnapshots::new(
                     options.snapshot_dir,
@@ -211,6 +213,7 @@ impl Host {
         let machine = Machine {
             shared: shared.clone(),
             log: log.clone(),
+            budget: inner.apply_budget.clone(),
         };
         let raft = openraft::Raft::new(inner.node.0, inner.raft_config.clone(), network, log, machine)
             .await
@@ -301,6 +304,13 @@ impl Host {
     /// Reports the free disk space beyond the node's reserve. Retained log gives way as it shrinks.
     pub fn set_spare_disk_bytes(&self, bytes: u64) {
         self.inner.retention.set_spare_disk_bytes(bytes);
+    }
+
+    /// The groups whose last snapshot this node has rejected, and would reject again with this much free space.
+    pub fn lacks_space_for(&self, free_bytes: u64) -> Vec<GroupId> {
+        let mut too_large = self.inner.snapshots.too_large.lock();
+        too_large.retain(|_, bytes| *bytes > free_bytes);
+        too_large.keys().copied().collect()
     }
 
     /// The group with this ID, if it is running.

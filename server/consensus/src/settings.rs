@@ -53,6 +53,8 @@ pub struct ConsensusSettings {
     /// Maximum bytes of proposals in flight on this node. One group holds at most half, and less if others hold some
     /// too.
     pub proposal_bytes_in_flight_max: usize,
+    /// The expanded size of the entries that all groups apply at a time. A larger entry is applied alone.
+    pub apply_bytes_max: usize,
     /// Maximum reads waiting for leader confirmation per group.
     pub read_waiters_max: usize,
     /// Timeout in milliseconds for one snapshot chunk.
@@ -86,6 +88,7 @@ impl Default for ConsensusSettings {
             read_timeout_ms: 2_000,
             proposals_in_flight_max: 4096,
             proposal_bytes_in_flight_max: 256 << 20,
+            apply_bytes_max: 256 << 20,
             read_waiters_max: 65_536,
             snapshot_chunk_timeout_ms: 5_000,
             snapshot_install_timeout_ms: 120_000,

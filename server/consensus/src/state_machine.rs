@@ -78,6 +78,12 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Estimates the memory that applying a command takes, in bytes. The function must be cheap. Commands that take
+    /// much are applied on a blocking thread, and only as many at a time as the node's budget allows (INV-100).
+    fn expanded_bytes(&self) -> fn(&[u8]) -> usize {
+        <[u8]>::len
+    }
+
     /// The index up to which entries survive a power loss without the log; 0 means none. The log is never purged beyond
     /// it. Must be cheap.
     fn durable_index(&self) -> u64;

@@ -2,7 +2,8 @@
 //!
 //! The catalog spreads leaders by naming a preferred replica for each tablet. After a failover, leadership returns to
 //! that replica once its node has been healthy for a while and the replica has caught up. A node whose clock is not
-//! trusted cannot accept writes (R8), so it transfers all its leaderships away. So does a node whose disk is low.
+//! trusted cannot accept writes (R8), so it transfers all its leaderships away. So does a node whose disk is low or
+//! hangs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::NodeId;
@@ -36,10 +37,10 @@ impl LeaderBalancer {
         trusted.contains(&node) && since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
     }
 
-    /// The replica to take over from a leader whose disk is low: the most up-to-date healthy one. There is none unless
-    /// a majority of the voters is healthy, because further writes would use up the reserve of a disk that the quorum
-    /// needs.
-    pub(crate) fn low_disk_target(&self, voters: &[NodeId], matched: &BTreeMap<NodeId, u64>) -> Option<NodeId> {
+    /// The replica to take over from a leader that is stuck or whose disk is low: the most up-to-date healthy one.
+    /// There is none unless a majority of the voters is healthy. An election could not finish, or further writes would
+    /// use up the reserve of a disk that the quorum needs.
+    pub(crate) fn healthy_target(&self, voters: &[NodeId], matched: &BTreeMap<NodeId, u64>) -> Option<NodeId> {
         let healthy = voters.iter().filter(|node| self.healthy_since_ms.contains_key(node));
         let healthy: BTreeSet<NodeId> = healthy.copied().collect();
         evacuation_target(matched, &healthy).filter(|_| healthy.len() > voters.len() / 2)
@@ -80,9 +81,9 @@ mod tests {
         let mut balancer = LeaderBalancer::default();
         balancer.observe(NodeId(2), true, 0);
         balancer.observe(NodeId(4), true, 0);
-        assert_eq!(balancer.low_disk_target(&voters, &matched), None);
+        assert_eq!(balancer.healthy_target(&voters, &matched), None);
         balancer.observe(NodeId(3), true, 0);
-        assert_eq!(balancer.low_disk_target(&voters, &matched), Some(NodeId(3)));
+        assert_eq!(balancer.healthy_target(&voters, &matched), Some(NodeId(3)));
     }
 
     #[test]

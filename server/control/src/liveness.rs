@@ -4,7 +4,7 @@
 //! each round:
 //!     ping all nodes concurrently
 //!     update the leader cache, the nodes' health (leader_balance) and this node's clock verdict (clock_trust)
-//!     own disk low           -> transfer leaderships away where a majority is healthy
+//!     own disk low or hung   -> transfer leaderships away where a majority is healthy; likewise for a stuck apply
 //!     own clock trusted      -> return a few leaderships to their preferred replicas
 //!     own clock not trusted  -> transfer all leaderships away
 //! ```
@@ -13,6 +13,7 @@ use crate::clock_trust::{ClockMonitor, NodeClock, Region};
 use crate::leader_balance::{LeaderBalancer, evacuation_target};
 use crate::region::{Pong, RegionState};
 use crate::registry::TabletRegistry;
+use crate::watchdog::CONFIRMATION;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,8 +52,6 @@ pub struct Liveness {
     pub clock: SharedClock,
     /// The verdict on that clock to update.
     pub clock_verdict: Arc<ClockVerdict>,
-    /// Whether this node rejects writes for lack of disk space.
-    pub is_disk_low: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Liveness {
@@ -63,7 +62,7 @@ impl Liveness {
     {
         let mut monitor = ClockMonitor::new(self.node, self.clock_verdict.clone());
         let mut balancer = LeaderBalancer::default();
-        let mut observed_at = self.clock.monotonic();
+        let (mut observed_at, mut stalled_at) = (self.clock.monotonic(), None);
         loop {
             self.cache_local_leaders();
             let mut others: Vec<NodeId> = self.catalog.view().nodes.keys().copied().collect();
@@ -77,17 +76,27 @@ impl Liveness {
             let round = probes.into_iter().map(|probe| (probe.node, probe.report));
             let before = std::mem::replace(&mut observed_at, self.clock.monotonic());
             let elapsed = observed_at.saturating_sub(before).min(ROUND_MAX);
-            let round = round.chain([(self.node, Some((self.local)()))]);
+            let own = (self.local)();
+            let round = round.chain([(self.node, Some(own.clone()))]);
             let offset_ms = offset_from_median_ms(ClockAnchor::now(self.clock_verdict.wall()), &clocks);
             self.region
                 .set(self.region.get().next(round, elapsed), observed_at, offset_ms);
             let trusted = self.check_clock(&mut monitor, &others, &clocks);
+            let is_stalled = !own.health.disk_error.is_empty() || !own.health.failed.is_empty();
+            stalled_at = stalled_at.or(Some(observed_at)).filter(|_| is_stalled);
+            let is_confirmed = stalled_at.is_some_and(|since| observed_at >= since + CONFIRMATION);
+            let is_unfit = |group: GroupId| {
+                let is_stuck = !own.health.disk_error.is_empty() || own.health.failed.contains_key(&group);
+                (is_stuck && is_confirmed) || (own.disk_low && group != GroupId::CATALOG)
+            };
             if !trusted.contains(&self.node) {
-                self.evacuate(|_, matched| evacuation_target(matched, &trusted)).await;
-            } else if (self.is_disk_low)() {
-                self.evacuate(|voters, matched| balancer.low_disk_target(voters, matched))
+                let target = |_: &[NodeId], matched: &_| evacuation_target(matched, &trusted);
+                self.evacuate(|group| group != GroupId::CATALOG, target).await;
+            } else if own.disk_low || is_confirmed {
+                self.evacuate(is_unfit, |voters, matched| balancer.healthy_target(voters, matched))
                     .await;
-            } else {
+            }
+            if trusted.contains(&self.node) && !own.disk_low && own.health.disk_error.is_empty() {
                 self.return_leaderships(&balancer, &trusted).await;
             }
             tokio::select! {
@@ -142,14 +151,24 @@ impl Liveness {
         }
     }
 
-    /// Transfers every leadership for which `target` names a voter, given the voters and their match indexes. The
-    /// transfers run concurrently, because clients leave the region if a tablet rejects writes for a few seconds.
-    async fn evacuate(&self, target: impl Fn(&[NodeId], &BTreeMap<NodeId, u64>) -> Option<NodeId>) {
-        let tablets = self.tablets.all();
-        let transfers = tablets.iter().filter(|tablet| tablet.is_leader()).filter_map(|tablet| {
-            let (group, mut status) = (tablet.group(), tablet.group().status());
+    /// Transfers the leadership of each chosen group for which `target` names a voter, given the voters and their match
+    /// indexes. The transfers run concurrently, because clients leave the region if a tablet rejects writes for a few
+    /// seconds.
+    async fn evacuate(
+        &self,
+        is_chosen: impl Fn(GroupId) -> bool,
+        target: impl Fn(&[NodeId], &BTreeMap<NodeId, u64>) -> Option<NodeId>,
+    ) {
+        let (tablets, observed) = (self.tablets.all(), self.region.get());
+        let groups = tablets
+            .iter()
+            .map(|tablet| tablet.group())
+            .chain([self.catalog.group()]);
+        // A replica with a hung disk cannot store its successor's vote, and still has the role of a leader.
+        let leads = |group: &&Group| group.leader() == Some(self.node) && is_chosen(group.id());
+        let transfers = groups.filter(leads).filter_map(|group| {
             // A damaged replica would pass the leadership back.
-            let (observed, id) = (self.region.get(), tablet.descriptor().tablet);
+            let (mut status, id) = (group.status(), TabletId(group.id().0));
             status
                 .matched
                 .retain(|node, _| status.voters.contains(node) && !observed.is_damaged(*node, id));

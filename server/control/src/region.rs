@@ -57,8 +57,8 @@ pub struct Pong {
 pub struct NodeHealth {
     /// It is shutting down.
     pub stopping: bool,
-    /// Why it cannot write its Raft log until it restarts; empty if it can.
-    pub log_error: String,
+    /// Why it cannot use its disk: the Raft log is poisoned, or the disk makes no progress. Empty if it can.
+    pub disk_error: String,
     /// Why its clock is not trusted; empty if it is.
     pub clock_error: String,
     /// See [`RegionState::clock_offset_ms`].
@@ -67,7 +67,7 @@ pub struct NodeHealth {
     pub disk_backlog: String,
     /// The nodes that did not respond to its latest ping.
     pub unreachable: Vec<NodeId>,
-    /// Its replicas that have stopped or cannot start, with their errors.
+    /// Its replicas that have stopped, cannot start or make no progress, with their errors.
     pub failed: BTreeMap<GroupId, String>,
     /// Its replicas that know no leader, have not started, or are sealed.
     pub leaderless: BTreeSet<GroupId>,
@@ -81,6 +81,12 @@ pub struct NodeHealth {
     pub certificate_warning: String,
     /// The nodes whose latest ping failed because of a certificate, with the error.
     pub tls_errors: BTreeMap<NodeId, String>,
+    /// Its free disk space beyond the reserve.
+    pub disk_spare_bytes: u64,
+    /// The groups whose snapshots it has rejected for lack of space.
+    pub lacks_space_for: Vec<GroupId>,
+    /// Why it cannot reload its JWT keys; empty if it can.
+    pub jwt_keys_error: String,
 }
 
 /// One node as this node sees it.
@@ -124,10 +130,24 @@ impl Observations {
         self.pong(node).is_some_and(|pong| pong.damaged.contains(&tablet))
     }
 
-    /// True if the node responds and reports its replica neither as damaged nor as catching up after a reset.
+    /// True if the node responds, can use its disk, and reports its replica neither as damaged nor as catching up after
+    /// a reset.
     pub fn is_intact(&self, node: NodeId, tablet: TabletId) -> bool {
         let is_intact = |pong: &Pong| !pong.damaged.contains(&tablet) && !pong.catching_up.contains(&tablet);
-        self.pong(node).is_some_and(is_intact)
+        self.is_working(node) && self.pong(node).is_some_and(is_intact)
+    }
+
+    /// True if the node responds and can use its disk.
+    pub fn is_working(&self, node: NodeId) -> bool {
+        self.pong(node).is_some_and(|pong| pong.health.disk_error.is_empty())
+    }
+
+    /// True if `node` did not respond to the latest ping, but `other` did and reaches it.
+    pub fn is_reachable_only_through(&self, node: NodeId, other: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|seen| seen.pong.is_none())
+            && self
+                .pong(other)
+                .is_some_and(|pong| !pong.health.unreachable.contains(&node))
     }
 
     /// The observations after a round that ended `elapsed` after the previous one.

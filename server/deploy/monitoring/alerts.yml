@@ -46,7 +46,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A Raft log or a replica in {{ $labels.region }} has failed."
-          runbook_url: docs/operations/lost-disk.md#io-errors-and-corruption
+          runbook_url: docs/operations/lost-disk.md#a-disk-hangs-or-fails
 
       # The minimum, because an isolated node sees no leaders although the others have them.
       - alert: TidemarkTabletsLeaderless
@@ -85,7 +85,7 @@ groups:
       - alert: TidemarkHealthProblem
         expr: |
           max by (cluster, region, kind) (tidemark_cluster_problems{
-            kind=~"VIEW_STALE|NODE_(PARTITIONED|TLS_FAILED)|CATALOG_UNDER_REPLICATED|ZONE_SHARED|.*_STUCK"
+            kind=~"VIEW_STALE|NODE_(FULL|PARTITIONED|TLS_FAILED)|CATALOG_UNDER_REPLICATED|ZONE_SHARED|.*_STUCK"
           }) > 0
         for: 15m
         labels: {severity: warning}

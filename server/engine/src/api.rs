@@ -28,9 +28,12 @@ use tidemark_base::{
 /// Why an engine call failed.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EngineError {
-    /// The request can never succeed, for example because a regex does not compile or a limit is exceeded.
+    /// The request can never succeed, for example because a limit is exceeded.
     #[error("{0}")]
     Invalid(String),
+    /// A regular expression does not compile, or is too complex for the cells.
+    #[error("{0}")]
+    Pattern(String),
     /// A numeric filter met a value of an untyped column that is not decimal text. Not a fault: every replica fails at
     /// the same cell.
     #[error("{0}")]
@@ -244,6 +247,11 @@ pub trait Engine: Send + Sync {
     /// True if a commit may block now: on a write stall, or behind background work that reads from disk.
     fn commit_may_wait(&self) -> bool {
         self.is_write_stalled()
+    }
+
+    /// True if the memtables of all tablets are far beyond their budget. Never blocks.
+    fn is_memory_short(&self) -> bool {
+        false
     }
 
     /// Sets the schema that reads and garbage collection use. The caller persists it as a state record and sets it

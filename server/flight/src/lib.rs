@@ -22,6 +22,8 @@ mod action;
 mod aggregate;
 mod columns;
 pub mod command;
+#[cfg(any(test, feature = "testing"))]
+pub mod decoders;
 mod info;
 mod list;
 mod put;

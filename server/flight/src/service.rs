@@ -1,6 +1,6 @@
-//! The gRPC service: parses and authorizes each request, and dispatches it.
+//! The gRPC service: authorizes and parses each request, and dispatches it.
 
-use crate::command::Command;
+use crate::command::{Command, table_of};
 use crate::stream::DO_GET;
 use crate::{action, aggregate, columns, info, list, put, scan};
 use arrow_flight::flight_service_server::{FlightService, FlightServiceServer};
@@ -52,7 +52,7 @@ impl FlightService for Service {
     async fn get_flight_info(&self, request: Request<FlightDescriptor>) -> RpcResult<FlightInfo> {
         let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
         let work = |call| async move {
-            let command = authorized(&authorization, Command::of(&descriptor)?).await?;
+            let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
             info::get_flight_info(context, &call, descriptor, command).await
         };
         let response = handle(context, "FlightService.GetFlightInfo", &metadata, QUERY_TIMEOUT, work).await;
@@ -62,7 +62,7 @@ impl FlightService for Service {
     async fn get_schema(&self, request: Request<FlightDescriptor>) -> RpcResult<SchemaResult> {
         let (context, (metadata, authorization, descriptor)) = (&self.context, authorize_later(request));
         let work = |call| async move {
-            let command = authorized(&authorization, Command::of(&descriptor)?).await?;
+            let command = authorized(&authorization, &descriptor.cmd, || Command::of(&descriptor)).await?;
             info::get_schema(context, &call, command).await
         };
         let response = handle(context, "FlightService.GetSchema", &metadata, QUERY_TIMEOUT, work).await;
@@ -72,7 +72,7 @@ impl FlightService for Service {
     async fn do_get(&self, request: Request<Ticket>) -> RpcResult<Messages<FlightData>> {
         let (context, (metadata, authorization, ticket)) = (&self.context, authorize_later(request));
         let work = |call| async move {
-            let command = authorized(&authorization, Command::parse(&ticket.ticket)?).await?;
+            let command = authorized(&authorization, &ticket.ticket, || Command::parse(&ticket.ticket)).await?;
             if let Some(spec) = &command.aggregate {
                 return aggregate::do_get(context, &call, &command, spec).await;
             }
@@ -123,8 +123,16 @@ impl FlightService for Service {
     }
 }
 
-/// Returns the command if the caller may use its table.
-async fn authorized(authorization: &Authorization, command: Command) -> Result<Command, Error> {
+/// Parses a command if the caller may use its table. Finding the table in `json` allocates nothing else.
+async fn authorized(
+    authorization: &Authorization,
+    json: &[u8],
+    parse: impl FnOnce() -> Result<Command, Error>,
+) -> Result<Command, Error> {
+    if let Some(table) = table_of(json) {
+        authorization.check_table(&table).await?;
+    }
+    let command = parse()?;
     authorization.check_table(&command.table).await?;
     Ok(command)
 }

@@ -6,7 +6,7 @@ use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use std::io::Read;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_listener::Request;
 
@@ -23,19 +23,25 @@ pub(crate) struct Memory {
     reserved: usize,
     /// The most that the listener gives to one request, even if it has no others.
     limit: usize,
+    /// Alive while the caller waits.
+    caller: Weak<()>,
 }
 
 impl Memory {
-    pub(crate) fn new(request: Arc<Request>, limit: usize) -> Memory {
+    pub(crate) fn new(request: Arc<Request>, limit: usize, caller: &Arc<()>) -> Memory {
         Memory {
             request,
             reserved: 0,
             limit,
+            caller: Arc::downgrade(caller),
         }
     }
 
-    /// Reserves memory until the request ends.
+    /// Reserves memory until the request ends. Also fails once the caller has left, which stops the mapping thread.
     pub(crate) fn reserve(&mut self, bytes: usize) -> Result<(), HttpError> {
+        if self.caller.strong_count() == 0 {
+            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the caller has left"));
+        }
         // After a 429, such a request would be retried forever.
         if self.reserved + bytes > self.limit {
             let message = "the lines need more memory than a request may use; nothing was written, so send fewer";

@@ -93,7 +93,8 @@ pub(crate) async fn write(
         let message = "the request has no Content-Length; nothing was written, so send it again with that header";
         return Err(HttpError::new(StatusCode::LENGTH_REQUIRED, message));
     }
-    let mut memory = Memory::new(open.clone(), memory_max);
+    let waiting = Arc::new(());
+    let mut memory = Memory::new(open.clone(), memory_max, &waiting);
     let payload = body::read(incoming, &mut memory, bytes_max).await?;
     // A body may arrive long after its headers.
     access.authorize(&caller, Permission::Write, table, ACTION).await?;

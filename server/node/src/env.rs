@@ -87,6 +87,7 @@ impl LayerSettings {
                 retention_memory_bytes_max: memory.log_index,
                 snapshot_lag_entries: memory.log_tail_entries,
                 log_bytes_before_flush: memory.flush,
+                apply_bytes_max: memory.apply as usize,
                 snapshot_rate_bytes: raw.cluster.snapshot_rate.as_u64(),
                 ..ConsensusSettings::default()
             },
@@ -185,6 +186,11 @@ pub trait Storage: Send + Sync + 'static {
 
     /// The space of the file system that holds `path`; `None` if it cannot be measured now.
     fn space(&self, path: &Path) -> Option<Space>;
+
+    /// True if the data directory's disk should be probed from a thread.
+    fn is_probed(&self) -> bool {
+        false
+    }
 }
 
 /// The operating system's files, with RocksDB as the engine.
@@ -225,6 +231,10 @@ impl Storage for SystemStorage {
         let factory =
             RocksFactory::new(root, shared, clock.clone()).map_err(|e| anyhow!("cannot open tablets: {e}"))?;
         Ok(Arc::new(factory))
+    }
+
+    fn is_probed(&self) -> bool {
+        true
     }
 
     fn space(&self, path: &Path) -> Option<Space> {

@@ -1,6 +1,6 @@
 //! The entry point of `tidemarkd`: runs the server or a subcommand.
 
-mod allocator;
+mod system;
 
 use clap::Parser;
 use std::process::ExitCode;
@@ -8,13 +8,14 @@ use tidemark_node::config::args::{Cli, Command, ConfigAction};
 use tidemark_node::{config::check, serve};
 
 fn main() -> ExitCode {
-    tidemark_node::memory::set_page_releaser(allocator::release_free_pages);
+    system::unmap_large_buffers();
+    tidemark_node::memory::set_page_releaser(system::release_free_pages);
     let cli = Cli::parse();
     let outcome = match cli.command {
         Some(Command::Config {
             action: ConfigAction::Check,
         }) => check::check(&cli.options),
-        None => serve::run(&cli.options),
+        None => serve::run(&cli.options, system::exit_now),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

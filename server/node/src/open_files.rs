@@ -1,14 +1,20 @@
 //! Raises the process's open file limit (`RLIMIT_NOFILE`) to the hard limit.
 //!
-//! Each tablet may keep several hundred files open, and each connection needs one. If the Raft log cannot open its next
-//! segment it is poisoned, and the node accepts no writes until it restarts. The usual soft limit of 1,024 exists only
-//! for programs that cannot handle higher descriptors.
+//! Each tablet may keep several hundred files open, and each connection needs one. Without descriptors, the Raft log
+//! and flushes must wait. The usual soft limit of 1,024 exists only for programs
+//! that cannot handle higher descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
 /// Enough for about two hundred tablets at their maximum of open files.
 const RECOMMENDED_LIMIT: u64 = 100_000;
+
+/// The replicas that the limit allows. Storage has two thirds of it, and an empty replica takes 14 descriptors.
+pub(crate) fn replicas_max() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit / 21).unwrap_or(usize::MAX)
+}
 
 /// Raises the soft limit to the hard limit, and warns if that is low. It affects the whole process, so the simulation,
 /// which runs many nodes in one, does not call it.
@@ -30,7 +36,7 @@ pub(crate) fn raise_limit() {
     if let Some(allowed) = allowed.filter(|allowed| *allowed < RECOMMENDED_LIMIT) {
         warn!(
             allowed,
-            "the open file limit is low: with many tablets this node will stop accepting writes until it restarts. \
+            "the open file limit is low: this node can hold few tablets, and writes stall while it has no descriptor. \
              Set LimitNOFILE=1048576 in its systemd unit, or raise the hard limit (ulimit -Hn)"
         );
     }

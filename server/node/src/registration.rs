@@ -44,7 +44,21 @@ pub(crate) async fn register(
             now_ms: status.now_ms(),
             incarnation: identity.incarnation.clone(),
         };
-        catalog.execute(command).await
+        catalog.execute(command).await?;
+        let (node, replicas) = (
+            settings.node,
+            settings.memory.replicas.min(crate::open_files::replicas_max()),
+        );
+        if catalog
+            .view()
+            .nodes
+            .get(&node)
+            .is_none_or(|own| own.replicas_max != Some(replicas))
+        {
+            let change = tidemark_catalog::NodeChange::SetReplicasMax(replicas);
+            catalog.execute(Command::ChangeNode { node, change }).await?;
+        }
+        Ok::<(), tidemark_base::Error>(())
     };
     let directly = async {
         while let Err(error) = step().await {

@@ -10,6 +10,7 @@ use crate::env::Env;
 use crate::health::disk::DiskGauge;
 use crate::health::metrics::NodeMetrics;
 use crate::health::status::NodeStatus;
+use crate::health::watchdog::Probe;
 use crate::identity::DataDir;
 use crate::join;
 use crate::listeners::{Listeners, Sockets};
@@ -21,6 +22,7 @@ use crate::wiring::{Layers, SharedDeps, spawn_tasks};
 use anyhow::{Context, Result, anyhow};
 use sd_notify::NotifyState;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 use tidemark_base::Reason;
 use tidemark_catalog::Catalog;
@@ -35,6 +37,13 @@ use tracing::{error, info, warn};
 
 /// The time limit of a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// When a process that has not ended after a stop request, or after its watchdog's verdict, is ended by force.
+const FORCED_EXIT: Duration = Duration::from_secs(25);
+const FORCED_EXIT_UNFIT: Duration = Duration::from_secs(3);
+/// How long the disk probe and the async threads may both hang. Such a node cannot learn whether the other nodes have
+/// the same problem, so it waits far longer than its watchdog would.
+const FROZEN_SECONDS_MAX: u32 = 300;
 
 /// The error of a node that can never run with its data directory again: it was removed, or its ID belongs to another
 /// directory.
@@ -54,8 +63,8 @@ impl std::fmt::Display for Excluded {
 
 impl std::error::Error for Excluded {}
 
-/// Runs the server until it receives a signal or fails.
-pub fn run(options: &Options) -> Result<()> {
+/// Runs the server until it receives a signal or fails. `exit_now` ends the process without waiting for any thread.
+pub fn run(options: &Options, exit_now: fn() -> !) -> Result<()> {
     // Set before anything is created, so that files are 0600 and directories 0700.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let settings = options.settings()?;
@@ -69,9 +78,20 @@ pub fn run(options: &Options) -> Result<()> {
         .build()
         .context("cannot start the async runtime")?;
     let until_stdin_closes = options.until_stdin_closes;
+    // Dropping the senders tells the two threads that the node has stopped by itself.
+    let ((_watching, watched), (_stopping, stopped)) = (sync_channel::<()>(0), sync_channel::<()>(0));
     let outcome = runtime.block_on(async {
         let node = Node::start(settings).await?;
+        exit_if_frozen(node.probe.clone(), watched, exit_now);
         let why = wait_for_shutdown(until_stdin_closes, &node).await;
+        // Closing the log and the engines waits for the disk.
+        let is_unfit = tidemark_ops::Readiness::fatal_error(&*node.status).is_some();
+        std::thread::spawn(move || {
+            let limit = if is_unfit { FORCED_EXIT_UNFIT } else { FORCED_EXIT };
+            if stopped.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
+                exit_now();
+            }
+        });
         notify(NotifyState::Stopping);
         let rejection = node.peers.rejection();
         match (node.stop(&why).await, rejection.map(|error| error.reason())) {
@@ -81,6 +101,20 @@ pub fn run(options: &Options) -> Result<()> {
     });
     runtime.shutdown_timeout(Duration::from_secs(2));
     outcome
+}
+
+fn exit_if_frozen(probe: Arc<Probe>, stopped: Receiver<()>, exit_now: fn() -> !) {
+    std::thread::spawn(move || {
+        let (mut before, mut seconds) = (None, 0);
+        while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+            let now = probe.progress();
+            seconds = if now.is_some() && now == before { seconds + 1 } else { 0 };
+            before = now;
+            if seconds >= FROZEN_SECONDS_MAX {
+                exit_now();
+            }
+        }
+    });
 }
 
 /// Reports to systemd, if it has started this process. *Ready* means that the node listens. Waiting for a quorum too
@@ -128,6 +162,7 @@ pub struct Node {
     replicator: Replicator,
     peers: Arc<NodeClients>,
     status: Arc<NodeStatus>,
+    probe: Arc<Probe>,
     metrics: Metrics,
     _collector: Arc<NodeMetrics>,
     data: Arc<DataDir>,
@@ -165,6 +200,10 @@ impl Node {
             clock: clock_verdict.clock(TimeKind::Current),
             clock_verdict,
             rng_source,
+            probe: match storage.is_probed() {
+                true => Probe::start(&settings.raw.node.data_dir)?,
+                false => Arc::default(),
+            },
             storage,
             layer_settings,
             dialer: secured(network.dialer(), &settings),
@@ -179,57 +218,43 @@ impl Node {
         join::establish(&mut settings, &data, &shared.dialer).await?;
         log_start(&settings);
         let layers = Layers::build(&settings, &data, &shared).await?;
-        let status = Arc::new(NodeStatus::new(
-            settings.clone(),
-            layers.catalog.clone(),
-            layers.registry.clone(),
-            Arc::new(DiskGauge::new(
-                settings.raw.node.data_dir.clone(),
-                settings.raw.storage.disk_reserve.as_u64(),
-                shared.storage.clone(),
-            )),
-            layers.log.clone(),
-            (shared.clock.clone(), shared.clock_verdict.clone()),
-        ));
+        let (dir, reserve) = (
+            settings.raw.node.data_dir.clone(),
+            settings.raw.storage.disk_reserve.as_u64(),
+        );
+        let disk = Arc::new(DiskGauge::new(dir, reserve, shared.storage.clone()));
+        let clocks = (shared.clock.clone(), shared.clock_verdict.clone());
+        let status = Arc::new(NodeStatus::new(settings.clone(), &layers, disk, clocks));
         let collector = NodeMetrics::register(&shared.metrics, status.clone(), &layers);
         spawn_tasks(&settings, &shared, &layers, &status, sockets, listeners);
-        let SharedDeps {
-            tasks,
-            shutdown,
-            metrics,
-            ..
-        } = shared;
-        let Layers {
-            host,
-            catalog,
-            log,
-            registry,
-            replicator,
-            peers,
-            ..
-        } = layers;
         Ok(Node {
-            catalog,
-            shutdown,
+            catalog: layers.catalog,
+            shutdown: shared.shutdown,
             fatal,
-            tasks,
-            host,
-            log,
-            registry,
-            replicator,
-            peers,
+            tasks: shared.tasks,
+            host: layers.host,
+            log: layers.log,
+            registry: layers.registry,
+            replicator: layers.replicator,
+            peers: layers.peers,
             status,
-            metrics,
+            probe: shared.probe,
+            metrics: shared.metrics,
             _collector: collector,
             data,
         })
     }
 
-    /// Returns the reason when the node cannot continue: a task panicked, or the cluster rejected this node
-    /// permanently.
+    /// Returns the reason when the node cannot continue: a task panicked, its disk has failed, or the cluster rejected
+    /// this node permanently.
     pub async fn ended(&self) -> String {
         tokio::select! {
             () = self.fatal.cancelled() => "an essential task failed".into(),
+            why = self.status.given_up() => {
+                error!("this node exits, so that it is restarted or replaced: {why}");
+                self.fatal.cancel();
+                why
+            }
             rejected = self.peers.fatal_rejection() => {
                 self.remember_removal();
                 let why = format!("{}; {}", rejected.message(), rejected.next_action());

@@ -2,6 +2,7 @@
 
 use crate::env::{LayerSettings, Listener, Storage};
 use crate::health::status::NodeStatus;
+use crate::health::watchdog::{Monitor, Probe};
 use crate::identity::DataDir;
 use crate::listeners::{Listeners, Sockets, influx_memory_bytes};
 use crate::memory::control::{Gauges, MemoryControl};
@@ -29,10 +30,11 @@ use tidemark_ops::Readiness;
 use tidemark_proto::Dialer;
 use tidemark_replication::{Replicator, ReplicatorOptions};
 use tidemark_runtime::{
-    BUCKETS_SECONDS, CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
+    BUCKETS_SECONDS, ByteBudget, CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, Tasks, TimeKind,
 };
 use tidemark_services::console::Console;
 use tidemark_services::data::inline_reads::InlineReads;
+use tidemark_services::rpc::admission::Limits;
 use tidemark_services::{Admission, NodeClients, NodeIdentity, RegionClients, ServiceContext};
 use tidemark_services::{CallMetrics, ReadIndexWaiters};
 use tidemark_tablet::EngineFactory;
@@ -49,6 +51,7 @@ pub(crate) struct SharedDeps {
     pub(crate) clock_verdict: Arc<ClockVerdict>,
     pub(crate) rng_source: RngSource,
     pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) probe: Arc<Probe>,
     pub(crate) layer_settings: LayerSettings,
     pub(crate) dialer: Dialer,
     /// The certificates of a secure node.
@@ -70,7 +73,7 @@ pub(crate) struct Layers {
     pub(crate) registry: Arc<TabletRegistry>,
     router: Arc<TabletRouter>,
     pub(crate) replicator: Replicator,
-    access: AccessControl,
+    pub(crate) access: AccessControl,
 }
 
 impl Layers {
@@ -114,6 +117,7 @@ impl Layers {
             clock_verdict: shared.clock_verdict.clone(),
             tasks: shared.tasks.clone(),
             settings: shared.layer_settings.tablet.clone(),
+            evaluation_memory: ByteBudget::new(settings.memory.apply as usize),
             metrics: shared.metrics.clone(),
         };
         let registry = TabletRegistry::new(deps, catalog.clone());
@@ -173,11 +177,7 @@ pub(crate) fn spawn_tasks(
         clock: shared.clock.clone(),
         clock_verdict: shared.clock_verdict.clone(),
         rng_source: shared.rng_source.fork(),
-        admission: Arc::new(Admission::new(
-            settings.memory.writes as usize,
-            settings.memory.scans,
-            status.clone(),
-        )),
+        admission: Arc::new(Admission::new(admission_limits(settings), status.clone())),
         read_index_waiters: ReadIndexWaiters::default(),
         inline_reads: InlineReads::default(),
         calls: CallMetrics::new(&shared.metrics),
@@ -223,6 +223,20 @@ pub(crate) fn spawn_tasks(
     spawn_maintenance(shared, layers, status);
 }
 
+fn admission_limits(settings: &Settings) -> Limits {
+    let memory = &settings.memory;
+    Limits {
+        write_bytes: memory.writes as usize,
+        result_bytes: memory.apply as usize,
+        group_bytes: memory.groups as usize,
+        scans: memory.scans,
+        // Each holds about six copies of a cell of up to 8 MiB.
+        large_scans: (memory.total >> 28) as usize,
+        reads: memory.reads,
+        threads: crate::env::cores(),
+    }
+}
+
 /// Spawns the loops that maintain the local tablets and the node's registration.
 fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStatus>) {
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
@@ -241,6 +255,15 @@ fn spawn_maintenance(shared: &SharedDeps, layers: &Layers, status: &Arc<NodeStat
         "maintenance",
         maintenance::maintain_tablets(status.clone(), registry.clone(), stop()),
     );
+    let watchdog = Monitor {
+        status: status.clone(),
+        probe: shared.probe.clone(),
+        log: layers.log.clone(),
+        host: layers.host.clone(),
+        catalog: layers.catalog.clone(),
+        clock: shared.clock.clone(),
+    };
+    tasks.spawn("watchdog", watchdog.run(stop()));
     tasks.spawn("seals", maintenance::seal_heads(registry.clone(), stop()));
     tasks.spawn("feeds", maintenance::compact_feeds(registry.clone(), stop()));
     tasks.spawn("expiry", maintenance::drop_expired(registry.clone(), stop()));
@@ -273,9 +296,8 @@ fn spawn_memory_control(settings: &Settings, shared: &SharedDeps, layers: &Layer
 /// Spawns the loops of `tidemark-control`.
 fn spawn_controllers(shared: &SharedDeps, layers: &Layers, context: &ServiceContext, console: Console) {
     let (tasks, stop) = (&shared.tasks, || shared.shutdown.child_token());
-    let (admission, node_info) = (context.admission.clone(), context.node_info.clone());
+    let node_info = context.node_info.clone();
     let liveness = Liveness {
-        is_disk_low: Box::new(move || admission.check_disk().is_err()),
         node: layers.identity.node,
         catalog: layers.catalog.clone(),
         tablets: layers.registry.clone(),

@@ -32,6 +32,15 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     }
 }
 
+/// Runs `work` on this thread, after handing the executor's other tasks to another one. Unlike [`spawn_blocking`], the
+/// work may borrow.
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match tokio::runtime::Handle::current().runtime_flavor() {
+        tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
 /// Creates a channel from blocking work to an async receiver that buffers up to `capacity` messages.
 pub fn blocking_channel<T: Send>(capacity: usize) -> (BlockingSender<T>, mpsc::Receiver<T>) {
     let capacity = if is_single_thread() {

@@ -25,10 +25,21 @@ pub enum ReplaceError {
 pub fn replace_file(path: &Path, content: &[u8]) -> Result<(), ReplaceError> {
     let temporary = temporary_path(path);
     write_synced(&temporary, content).map_err(ReplaceError::NotReplaced)?;
-    fs::rename(&temporary, path).map_err(ReplaceError::Uncertain)?;
+    // Before the rename, so that a lack of file descriptors leaves no doubt.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let synced = File::open(dir.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
-    synced.map_err(ReplaceError::Uncertain)
+    let dir = File::open(dir.unwrap_or(Path::new("."))).map_err(ReplaceError::NotReplaced)?;
+    fs::rename(&temporary, path).map_err(ReplaceError::Uncertain)?;
+    dir.sync_all().map_err(ReplaceError::Uncertain)
+}
+
+/// True if the disk, or the user's quota, is full.
+pub fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// True if the system or the process has no file descriptor left: `ENFILE` or `EMFILE`.
+pub fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(23 | 24))
 }
 
 /// The temporary file of [`replace_file`]: `path` with `.tmp` appended. A crash may leave it behind.

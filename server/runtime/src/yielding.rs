@@ -5,9 +5,13 @@
 //!
 //! Yielding alone leaves the cores saturated: a scan feeds threads that encode, send and decode its results, and those
 //! do not yield. While the node applies writes, a scan whose core is wanted therefore also pauses.
+//!
+//! Dozens of scans would still leave each request thread a small share of a core. While more of them wait than the
+//! cores can serve, each pauses for so long that together they need no more than the cores.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
 
 /// Work that ends within this time never yields.
@@ -31,6 +35,12 @@ const WRITES_EXPECTED: Duration = Duration::from_millis(30);
 /// Counts applied writes. It is process-wide because the cores are.
 static WRITES: AtomicU64 = AtomicU64::new(0);
 
+/// The scans that are yielding or pausing. One that waits for its client or its disk does not count.
+static WAITING: AtomicU32 = AtomicU32::new(0);
+static CORES: LazyLock<u32> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(2, |cores| cores.get() as u32));
+const CROWDED_PAUSE_MAX: Duration = Duration::from_millis(500);
+
 /// Tells the scans that the node is applying writes.
 pub fn note_write() {
     WRITES.fetch_add(1, Relaxed);
@@ -46,6 +56,8 @@ pub struct Yielder {
     read_nanos: AtomicU64,
     skipped: AtomicU64,
     skips_left: AtomicU64,
+    /// When the last yield ended, in nanoseconds since `started`.
+    resumed_nanos: AtomicU64,
     may_pause: bool,
     /// The last value of [`WRITES`] seen, and until when more are expected, in nanoseconds since `started`.
     writes: AtomicU64,
@@ -60,6 +72,7 @@ impl Default for Yielder {
             read_nanos: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
             skips_left: AtomicU64::new(0),
+            resumed_nanos: AtomicU64::new(0),
             may_pause: false,
             writes: AtomicU64::new(WRITES.load(Relaxed)),
             writes_until_nanos: AtomicU64::new(0),
@@ -99,14 +112,22 @@ impl Yielder {
         if nanos < self.due_nanos.load(Relaxed) {
             return;
         }
+        let waiting = WAITING.fetch_add(self.may_pause.into(), Relaxed);
         std::thread::yield_now();
         let after = self.started.elapsed();
-        let due = if self.must_pause(before, after, WRITES.load(Relaxed)) {
+        let ran = Duration::from_nanos(nanos.saturating_sub(self.resumed_nanos.load(Relaxed)));
+        let due = if let Some(pause) = crowded_pause(ran, waiting, *CORES).filter(|_| self.may_pause) {
+            std::thread::sleep(pause);
+            self.started.elapsed() + GRACE
+        } else if self.must_pause(before, after, WRITES.load(Relaxed)) {
             std::thread::sleep(PAUSE);
             next_yield(before, self.started.elapsed(), RUN_PER_PAUSE_DIVISOR)
         } else {
             next_yield(before, after, RUN_PER_WAIT_DIVISOR)
         };
+        WAITING.fetch_sub(self.may_pause.into(), Relaxed);
+        self.resumed_nanos
+            .store(self.started.elapsed().as_nanos() as u64, Relaxed);
         self.due_nanos.store(due.as_nanos() as u64, Relaxed);
     }
 
@@ -119,6 +140,11 @@ impl Yielder {
         let expects_writes = (after.as_nanos() as u64) < self.writes_until_nanos.load(Relaxed);
         self.may_pause && expects_writes && after.saturating_sub(before) > CONTENDED
     }
+}
+
+/// The pause after a scan has run for `ran`, if too many others are waiting.
+fn crowded_pause(ran: Duration, waiting: u32, cores: u32) -> Option<Duration> {
+    (waiting > 2 * cores).then(|| (ran * waiting / cores).min(CROWDED_PAUSE_MAX))
 }
 
 /// When to yield again, after a yield that lasted from `before` to `after`.
@@ -146,5 +172,12 @@ mod tests {
         assert!(scan.must_pause(ms(13), ms(14), writes + 1));
         assert!(!scan.must_pause(ms(99), ms(100), writes + 1), "the writes have ended");
         assert!(!Yielder::default().must_pause(ms(13), ms(14), writes + 1));
+    }
+
+    #[test]
+    fn many_scans_together_need_no_more_than_the_cores() {
+        let ran = Duration::from_millis(2);
+        assert_eq!(crowded_pause(ran, 4, 2), None);
+        assert_eq!(crowded_pause(ran, 80, 2), Some(40 * ran));
     }
 }

@@ -73,6 +73,7 @@ pub async fn serve_connections<S: Socket>(
 /// Wraps the routes in the layers that every request passes, from the innermost to the outermost.
 fn stack(context: &ServiceContext, routes: Routes) -> HttpService {
     let service = HttpService::new(routes.prepare());
+    let service = crate::rpc::running::layer(context, service);
     let service = crate::access::layer(context, service);
     let service = crate::rpc::expectation::layer(context, service);
     let service = crate::rpc::memory::layer(context, service);

@@ -6,8 +6,8 @@ use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, clear_late, clear_salvage, closed_timestamp, compare, discard, drain, hold,
-    import, read_modify_write, record_copy, record_export, remote, seal, set_schema, write,
+    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, drain, hold, import,
+    record_copy, record_export, remote, seal, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
@@ -28,12 +28,7 @@ pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 /// Every decoder. Decoders of the same target receive the same inputs.
 pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "write", |b| command(b, write::KIND)),
-    ("tablet-command", "check and mutate", |b| {
-        command(b, check_and_mutate::KIND)
-    }),
-    ("tablet-command", "read, modify, write", |b| {
-        command(b, read_modify_write::KIND)
-    }),
+    ("tablet-command", "conditional", |b| command(b, conditional::KIND)),
     ("tablet-command", "remote", |b| command(b, remote::KIND)),
     ("tablet-command", "set schema", |b| command(b, set_schema::KIND)),
     ("tablet-command", "closed timestamp", |b| {

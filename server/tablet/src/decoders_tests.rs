@@ -6,7 +6,6 @@ use crate::apply::batch_tokens::{KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
 use crate::apply::idempotency::TokenParams;
 use crate::apply::state::Ack;
-use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{ReceivedRange, StreamId};
@@ -14,8 +13,7 @@ use crate::peer::quarantine::EntryContent;
 use crate::peer::retention::tests::example as retention;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
-    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, Scope, TableSchema,
-    TimestampRange,
+    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, PackedBatch, Reason, Scope, TableSchema, TimestampRange,
 };
 
 #[path = "../../../tests/decoders/src/corpus.rs"]
@@ -93,29 +91,19 @@ fn commands() {
         expiry_ms: 9,
         tokens_max: 3,
     };
-    let check = check_and_mutate::CheckAndMutateCommand {
-        now_micros: 0,
+    let decided = |matched, row| conditional::Decided {
         commit_ts: FIRST,
-        token_params,
-        row: Bytes::from_static(b"device/7"),
-        predicate: ReadFilter::default(),
-        on_match: Some(row()),
-        on_mismatch: Some(row()),
+        token: crate::ConditionalToken {
+            params: token_params,
+            request: 7,
+            matched,
+        },
+        row,
     };
-    let rule = |change| RmwRule {
-        family: FAMILY,
-        qualifier: Bytes::from_static(b"t"),
-        change,
-    };
-    let rmw = read_modify_write::ReadModifyWriteCommand {
-        commit_ts: FIRST,
-        token_params,
-        now_micros: 5,
-        row: Bytes::from_static(b"device/7"),
-        rules: vec![
-            rule(RmwChange::Append(Bytes::from_static(b"xy"))),
-            rule(RmwChange::Increment(-1)),
-        ],
+    let conditional = conditional::Conditional {
+        read_index: 5,
+        closed: FIRST,
+        writes: vec![decided(Some(false), None), decided(None, Some(row()))],
     };
     let acknowledged = acknowledge_feed::AcknowledgeFeed {
         peer: RegionId(2),
@@ -153,8 +141,7 @@ fn commands() {
             "write-two-batches",
             write::encode(&[(FIRST, batch()), (FIRST, batch())]),
         ),
-        command("check-with-both", check_and_mutate::encode(&check)),
-        command("rmw-of-both-kinds", read_modify_write::encode(&rmw)),
+        command("conditional", conditional::encode(&conditional)),
         command("remote-with-unreadable", remote::encode(1_024, &remote().encode())),
         command("schema-of-one-family", set_schema::encode(&schema, Some(time))),
         command("closed-timestamp", closed_timestamp::encode(FIRST)),

@@ -15,6 +15,9 @@ pub(crate) fn engine(descriptor: &TabletDescriptor, error: EngineError) -> Error
 pub fn engine_error(error: EngineError) -> Error {
     match error {
         EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
+        EngineError::Pattern(text) => Error::invalid(Reason::RegexInvalid, text).action(
+            "use a simpler expression, in the syntax of the Rust regex crate on raw bytes: \\xFF matches one byte",
+        ),
         EngineError::NotANumber(text) => Error::invalid(Reason::NotANumber, text)
             .action("select only columns that hold numbers, or compare with a text operand (--value-text)"),
         EngineError::Corruption(text) => Error::unavailable(Reason::ReplicaDamaged, text, Duration::from_millis(200))

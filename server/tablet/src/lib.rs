@@ -15,6 +15,7 @@
 //! |---|---|
 //! | [`tablet`] | the public handle: lifecycle, writes, reads, schema and replication |
 //! | `propose` | the leader's side: validation, timestamp assignment, group commit |
+//! | `conditional` | the leader's evaluation of check-and-mutate and read-modify-write |
 //! | `fence` | whether this region and epoch may take a client write (R20) |
 //! | `command` | the Raft log payloads, one file per operation (docs/internals/formats/commands.md) |
 //! | `apply` | the state machine: apply context, replicated state, idempotency, full disks, the log clock |
@@ -45,6 +46,8 @@
 //! - INV-77: the GC safe point enters an epoch only after all entries of earlier ones (`peer/status.rs`).
 //! - INV-78: a peer stores the token of a conditional write atomically with its row (`peer/write_token.rs`).
 //! - INV-81: every late write that the feed delivers is listed or counted exactly once (`peer/late.rs`).
+//! - INV-100: applying an entry takes bounded memory and work (`command/expansion.rs`).
+//! - INV-101: a conditional write is applied only to the state that it was evaluated on (`conditional`).
 //!
 //! When you change a format:
 //! - A command: update its grammar, its golden test and docs/internals/formats/commands.md. The nodes of a group may
@@ -56,6 +59,7 @@
 mod apply;
 mod clock_lead;
 mod command;
+mod conditional;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod descriptor;
@@ -79,10 +83,10 @@ mod write_sampler;
 
 pub use apply::idempotency::Token;
 pub use apply::log_clock::LogClock;
-pub use command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use command::operation::record_export::ExportRecord;
 pub use command::operation::seal::Split;
 pub use command::response::OwnedCell;
+pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
 pub use error::engine_error;
 pub use peer::batch::{RemoteBatch, RemoteOutcome, RemotePart, UnreadableRecord};
@@ -109,4 +113,5 @@ pub use tablet::{
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::chunk::Chunk;
 pub use tidemark_engine::read::digest::cell_hashes;
+pub use tidemark_engine::read::pattern::Pattern;
 pub use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, RangeDigest};

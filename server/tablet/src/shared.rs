@@ -37,6 +37,8 @@ pub(crate) struct Shared {
     /// What this node's streams have reported about the peers.
     pub(crate) progress: watch::Sender<Progress>,
     sealed: AtomicBool,
+    /// Published last, so the other fields are at least as recent.
+    pub(crate) applied_index: AtomicU64,
     pub(crate) sampler: Mutex<WriteSampler>,
     /// Wakes the flusher task.
     pub(crate) flush_requested: Notify,
@@ -149,6 +151,7 @@ impl Shared {
             replication: watch::Sender::new(Arc::default()),
             progress: watch::Sender::new(Progress::default()),
             sealed: AtomicBool::new(false),
+            applied_index: AtomicU64::new(0),
             sampler: Mutex::default(),
             flush_requested: Notify::new(),
             sweep_requested: Notify::new(),
@@ -257,6 +260,8 @@ impl Shared {
         if crate::maintenance::is_large_backlog(before.feed_bytes.saturating_sub(feed_bytes), engine) {
             *self.backlog_end.lock() = Some(before.last_commit_ts);
         }
+        let applied = state.applied.position.map_or(0, |position| position.index);
+        self.applied_index.store(applied, Ordering::SeqCst);
     }
 
     /// Flushes the engine and advances the log clock. Blocks.

@@ -15,11 +15,11 @@ mod requests;
 
 use bytes::Bytes;
 use tidemark_base::aggregate::{self, Decoding};
-use tidemark_base::codec::Reader;
 use tidemark_base::resume::ResumeToken;
-use tidemark_base::{PackedBatch, ReadFilter, TableSchema, cells};
+use tidemark_base::{ColumnTypes, PackedBatch, TableSchema, ValueType, cells};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointRef, for_each_segment};
 use tidemark_engine::{Chunk, key, range_entry};
+use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid. The decoders of a target share
@@ -33,7 +33,7 @@ const PUBLIC_DECODERS: &[Decoder] = &[
         aggregate::unpack_groups(b, |_, _| {}).is_ok()
     }),
     ("schema", "schema", schema),
-    ("filter", "filter", filter),
+    ("line-protocol", "lines", line_protocol),
     ("resume-token", "token", resume_token),
     ("engine-key", "cell", cell_key),
     ("engine-key", "range", |b| {
@@ -62,6 +62,9 @@ pub fn decoders() -> Vec<Decoder> {
         tidemark_consensus::decoders::DECODERS,
         tidemark_tablet::decoders::DECODERS,
         tidemark_catalog::decoders::DECODERS,
+        tidemark_access::decoders::DECODERS,
+        tidemark_backup::decoders::DECODERS,
+        tidemark_flight::decoders::DECODERS,
     ];
     lists.concat()
 }
@@ -119,14 +122,24 @@ fn schema(bytes: &[u8]) -> bool {
     true
 }
 
-fn filter(bytes: &[u8]) -> bool {
-    let Ok(filter) = ReadFilter::decode(&mut Reader::new(bytes)) else {
-        return false;
-    };
-    let mut again = Vec::new();
-    filter.encode(&mut again);
-    assert_eq!(ReadFilter::decode(&mut Reader::new(&again)), Ok(filter));
-    true
+/// Valid if a family of numbers or one of texts can hold a point of the body.
+fn line_protocol(body: &[u8]) -> bool {
+    let mut points = 0;
+    for kind in [ValueType::Float64, ValueType::String] {
+        let families = vec![("m".to_owned(), ColumnTypes::all(kind))];
+        let mapper = Mapper::new(MessageFormat::LineProtocol, &Options::default(), families);
+        let defaults = Defaults {
+            time_micros: Some(1_700_000_000_000_000),
+            key: None,
+        };
+        let _ = mapper.expect("the table has one family").map_within(
+            body,
+            defaults,
+            |_| true,
+            |mapped| points += usize::from(mapped.is_ok()),
+        );
+    }
+    points > 0
 }
 
 fn resume_token(bytes: &[u8]) -> bool {

@@ -7,9 +7,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
 use tidemark_base::batch::SERVER_TIMESTAMP;
-use tidemark_base::codec::Reader;
 use tidemark_base::normalize::normalize;
-use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ValueFilter};
+use tidemark_base::read::CompareOp;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Compression;
 use tidemark_base::{
@@ -192,46 +191,6 @@ fn any_family_settings() -> impl Strategy<Value = FamilySettings> {
     })
 }
 
-fn any_filter() -> impl Strategy<Value = ReadFilter> {
-    let qualifier = prop_oneof![
-        Just(QualifierFilter::Any),
-        proptest::collection::vec(any_key(), 0..3).prop_map(QualifierFilter::Exact),
-        any_key().prop_map(QualifierFilter::Prefix),
-        (any_key(), proptest::option::of(any_key())).prop_map(|(start, end)| QualifierFilter::Range { start, end }),
-        Just(QualifierFilter::Regex("a.*".to_owned())),
-    ];
-    let value = prop_oneof![
-        Just(ValueFilter::Any),
-        any_key().prop_map(|operand| ValueFilter::Compare(CompareOp::LessOrEqual, operand)),
-        Just(ValueFilter::Regex("[ab]".to_owned())),
-    ];
-    let some = || proptest::option::of(any::<u32>());
-    let families = proptest::option::of(proptest::collection::vec((1u32..4).prop_map(family), 0..3));
-    let parts = (
-        families,
-        qualifier,
-        any_timestamps(),
-        value,
-        some(),
-        some(),
-        some(),
-        any::<bool>(),
-    );
-    parts.prop_map(
-        |(families, qualifier, timestamps, value, latest, sample, cells_per_row, strip_values)| ReadFilter {
-            families,
-            qualifier,
-            timestamps,
-            latest,
-            value,
-            row_regex: latest.map(|n| format!("r{n}")),
-            row_sample_per_million: sample,
-            cells_per_row,
-            strip_values,
-        },
-    )
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -366,14 +325,8 @@ proptest! {
         }
     }
 
-    /// Filters round-trip, and each comparison operator matches Rust's.
     #[test]
-    fn filters_round_trip(filter in any_filter(), value in any_key(), operand in any_key()) {
-        let mut bytes = Vec::new();
-        filter.encode(&mut bytes);
-        let mut reader = Reader::new(&bytes);
-        prop_assert_eq!(ReadFilter::decode(&mut reader), Ok(filter));
-        prop_assert!(reader.is_empty());
+    fn each_comparison_matches_that_of_rust(value in any_key(), operand in any_key()) {
         let signs = [
             (CompareOp::Equal, value == operand),
             (CompareOp::NotEqual, value != operand),

@@ -326,6 +326,10 @@ impl Site {
             log: node.host().log().clone(),
         });
         let why = node.ended().await;
+        // The fault that has poisoned the log ends with a restart.
+        if node.host().log().poisoned().is_some() {
+            return std::future::pending().await;
+        }
         if !self.is_removal(&why) {
             return Err(format!("{} ended by itself: {why}", self.name).into());
         }

@@ -117,6 +117,7 @@ fn errors_allowed(seed: u64, faults: &[Planned]) -> Vec<AllowedError> {
                 &[
                     "log store poisoned",
                     "log store is poisoned",
+                    "this node cannot use its disk: the Raft log is poisoned",
                     "replica poisoned",
                     "state machine fault: poisoned: the disk failed",
                     "a tablet of this node cannot start",

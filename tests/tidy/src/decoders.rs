@@ -12,7 +12,6 @@ const VERBS: &[&str] = &["decode", "parse", "unpack", "decompress", "checked"];
 
 /// Decoders that are not registered, each with the reason.
 pub const UNLISTED: &[(&str, &str)] = &[
-    ("Command::parse", "has its own property test with arbitrary bytes"),
     ("command::parse_json", "checks a length and calls serde_json"),
     ("Ack::decode", "called by the tablet's registered state decoder"),
     ("store::checked", "called by the catalog's registered `store::load`"),

@@ -42,7 +42,8 @@ const CONFINEMENTS: &[Confinement] = &[
     },
     Confinement {
         library: "arrow",
-        crates: &["arrow", "flight", "parquet"],
+        // `integration` builds the most expensive Flight requests.
+        crates: &["arrow", "flight", "parquet", "integration"],
     },
     Confinement {
         library: "parquet",

@@ -19,6 +19,7 @@ Examples:
   tidemark digest telemetry --now 2026-01-01T00:00:00Z --address 127.0.0.1:8311",
     after_help = "\
 To compare two regions, stop all writers, run tidemark replication wait in both, and pass the same --now to both. \
+If cells expire meanwhile, that time must be after the end of both digests, such as an hour ahead. \
 A large table is read in chunks, and --timeout applies to each chunk."
 )]
 pub(crate) struct Digest {

@@ -23,6 +23,7 @@ pub(crate) mod profile;
 pub(crate) mod put;
 pub(crate) mod recover;
 pub(crate) mod replication;
+pub(crate) mod request;
 pub(crate) mod scan;
 pub(crate) mod table;
 pub(crate) mod token;
@@ -52,6 +53,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Peer(command) => peer::run(command, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
         Command::Node(command) => node::run(command, &context).await,
+        Command::Request(command) => request::run(command, &context).await,
         Command::Cert(command) => cert::run(command, &context).await,
         Command::Access(command) => access::run(command, &context).await,
         Command::Token(command) => token::run(command, &context).await,

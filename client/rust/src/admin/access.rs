@@ -198,6 +198,15 @@ pub struct WhoAmI {
     pub region: String,
 }
 
+/// What became of the grants on a table that was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DroppedGrants {
+    /// Revoked with the table.
+    pub revoked: u32,
+    /// Kept, because a peer region may still have the table, or because it was an unfinished restore.
+    pub kept: u32,
+}
+
 impl Admin {
     /// Grants permissions on a table, or with `None` on the cluster.
     pub async fn grant(&self, principal: &str, permissions: &[Permission], table: Option<&str>) -> Result<Vec<String>> {

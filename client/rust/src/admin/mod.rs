@@ -20,14 +20,15 @@ mod late;
 mod nodes;
 mod quarantine;
 mod recover;
+mod requests;
 mod salvage;
 mod scrub;
 mod sync;
 mod verify;
 
 pub use access::{
-    AccessList, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege, RevokedCertificate, TokenInfo,
-    WhoAmI,
+    AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
+    RevokedCertificate, TokenInfo, WhoAmI,
 };
 pub use dr::{
     Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,
@@ -37,6 +38,7 @@ pub use late::{LateChange, LatePage, LateTotals, LateWrite};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use recover::{RecoveredTablet, Recovery};
+pub use requests::{RequestList, RunningRequest};
 pub use salvage::{SalvagePage, SalvagedCell};
 pub use scrub::{ScrubFinding, ScrubReport};
 pub use sync::{LinkOptions, ResyncPlan, SyncStatus};
@@ -479,10 +481,14 @@ impl Admin {
     }
 
     /// Drops a table and all its cells.
-    pub async fn drop_table(&self, name: &str) -> Result<()> {
+    pub async fn drop_table(&self, name: &str) -> Result<DroppedGrants> {
         let request = v1::DropTableRequest { name: name.to_owned() };
         let drop = |t: Target, r| async move { Ok(t.tables().drop_table(t.request(r)).await?.into_inner()) };
-        self.execute(Idempotency::None, request, drop).await.map(|_| ())
+        let response = self.execute(Idempotency::None, request, drop).await?;
+        Ok(DroppedGrants {
+            revoked: response.grants_revoked,
+            kept: response.grants_kept,
+        })
     }
 
     /// Renames the table with this [ID](TableInfo::id), which must have no replication links. Grants stay with the

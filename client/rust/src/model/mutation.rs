@@ -195,6 +195,11 @@ impl RowMutation {
         self.row.len() + self.data.len() + self.ops.len() * 24 + 16
     }
 
+    /// An upper bound on the expanded size, of which a batch has a limited amount.
+    pub(crate) fn expanded_bytes(&self) -> usize {
+        self.data.len() + self.ops.len() * (tidemark_base::batch::key_bytes(&self.row) + 8)
+    }
+
     fn delete(mut self, op: Op) -> Self {
         self.is_idempotent = false;
         self.ops.push(op);

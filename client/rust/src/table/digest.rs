@@ -56,7 +56,8 @@ impl Table {
     /// Computes the digest of the given ranges, or of the whole table if `ranges` is empty.
     ///
     /// `now_micros` is the time at which TTLs are evaluated, and defaults to the local clock. To compare two regions,
-    /// pass the same value to both and stop all writers: concurrent writes may or may not be included.
+    /// pass the same value to both and stop all writers: concurrent writes may or may not be included. If that time is
+    /// over 10 s ago and a cell has expired since, the call fails with `TIMESTAMP_INVALID`: pass a later one.
     ///
     /// A large table is read in chunks. The retry deadline applies to each chunk, not to the whole call.
     pub async fn digest(&self, ranges: Vec<RowRange>, now_micros: Option<i64>) -> Result<Digest> {

@@ -125,17 +125,19 @@ impl Rows {
     pub(super) fn take(&mut self, tablet: usize, options: &WriterOptions) -> Vec<PendingWrite> {
         let queue = &mut self.tablets[tablet];
         let mut batch = Vec::with_capacity(queue.writes.min(options.batch_rows));
-        let mut batch_bytes = 0;
+        let (mut batch_bytes, mut expanded) = (0, 0);
         while let Some(&slot) = queue.rows.front() {
             let row = &mut self.slots[slot];
             let (writes, bytes) = (row.waiting.len(), row.bytes);
             while let Some(mut write) = row.pop_if(|next| {
-                let fits = batch_bytes + next.mutation.bytes_len() <= options.batch_bytes;
+                let fits = batch_bytes + next.mutation.bytes_len() <= options.batch_bytes
+                    && expanded + next.mutation.expanded_bytes() <= tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
                 batch.is_empty() || (fits && batch.len() < options.batch_rows)
             }) {
                 write.deadline = queue.deadline_min.map_or(write.deadline, |min| write.deadline.max(min));
                 row.in_flight += 1;
                 batch_bytes += write.mutation.bytes_len();
+                expanded += write.mutation.expanded_bytes();
                 batch.push(write);
             }
             if row.in_flight == 0 {

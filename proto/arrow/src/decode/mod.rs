@@ -13,6 +13,7 @@ use arrow_array::RecordBatch;
 use arrow_schema::{DataType, Field, Schema, TimeUnit};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
 use tidemark_base::value::{column_name, excerpt};
 use tidemark_base::{Error, Reason, Result, Value, ValueType};
 use values::{Scalar, Values};
@@ -25,6 +26,8 @@ pub struct Decoder {
     row: usize,
     timestamp: usize,
     unit: TimeUnit,
+    /// The fields of text or bytes.
+    texts: Vec<usize>,
     fields: CellFields,
 }
 
@@ -79,6 +82,9 @@ impl Decoder {
             row,
             timestamp,
             unit: *unit,
+            texts: (0..schema.fields().len())
+                .filter(|index| is_text(schema.field(*index)))
+                .collect(),
             fields,
         })
     }
@@ -174,10 +180,17 @@ fn required(schema: &Schema, name: &str) -> Result<usize> {
     })
 }
 
+fn is_text(field: &Field) -> bool {
+    matches!(
+        value_type(field.data_type()),
+        Some(ValueType::String | ValueType::Bytes)
+    )
+}
+
 fn check_text(field: &Field) -> Result<()> {
-    match value_type(field.data_type()) {
-        Some(ValueType::String | ValueType::Bytes) => Ok(()),
-        _ => Err(unusable(field, "a string or binary")),
+    match is_text(field) {
+        true => Ok(()),
+        false => Err(unusable(field, "a string or binary")),
     }
 }
 
@@ -234,13 +247,33 @@ impl Records<'_> {
         self.len == 0
     }
 
+    /// The number of fields.
+    pub fn fields_len(&self) -> usize {
+        self.arrays.len()
+    }
+
+    /// The text and bytes that [`Records::get`] would copy. Fields that share a dictionary or a buffer each count, so
+    /// it can be thousands of times the size of the batch.
+    pub fn text_bytes(&self, index: usize) -> usize {
+        let length = |field: &usize| match self.arrays[*field].get(index) {
+            Some(Scalar::Text(text)) => text.len(),
+            Some(Scalar::Binary(bytes)) => bytes.len(),
+            _ => 0,
+        };
+        self.decoder.texts.iter().map(length).sum()
+    }
+
     /// Decodes the record at `index`, which must be below [`Records::len`], and replaces the contents of `cells` with
     /// its cells. There are none if all its values are null.
     ///
     /// Fails with `INVALID_ARGUMENT`. The error does not name the record, and does not affect other records.
     pub fn get<'a>(&'a self, index: usize, cells: &mut Vec<Cell<'a>>) -> Result<Record<'a>> {
         cells.clear();
-        let decoder = self.decoder;
+        let (decoder, bytes) = (self.decoder, self.text_bytes(index));
+        if bytes > ROW_MUTATION_BYTES_MAX {
+            let message = format!("a record of {bytes} bytes is over the limit of {ROW_MUTATION_BYTES_MAX}");
+            return Err(Error::invalid(Reason::RowTooLarge, message).action("write its columns in several records"));
+        }
         let row = self.text(decoder.row, ROW, index)?;
         let Some(Scalar::Int(time)) = self.arrays[decoder.timestamp].get(index) else {
             return Err(null(TIMESTAMP));

@@ -1,6 +1,6 @@
 //! Encodes a packed batch row by row, building its column dictionary and enforcing the size limits.
 
-use super::check::{check_expanded, check_len, expanded_bytes, too_large};
+use super::check::{check_expanded, check_len, key_bytes, too_large};
 use super::{
     COLUMNS_MAX, CRC_BYTES, DICTIONARY_QUALIFIER_BYTES_MAX, MutationRef, OP_DELETE_COLUMN, OP_DELETE_FAMILY,
     OP_DELETE_ROW, OP_PUT, OP_PUT_INDEXED, OP_PUT_SAME_TIMESTAMP, PackedBatch, ROW_MUTATION, ROW_RANGE_DELETE,
@@ -37,7 +37,8 @@ struct OpenRow {
     server_timestamps: bool,
     /// The timestamp of the previous put in the row.
     timestamp: Option<i64>,
-    expanded_bytes: usize,
+    /// The bytes of its qualifiers and values.
+    payload_bytes: usize,
 }
 
 /// The column dictionary of a batch under construction.
@@ -135,7 +136,7 @@ impl BatchBuilder {
         open.mutations = 0;
         open.server_timestamps = false;
         open.timestamp = None;
-        open.expanded_bytes = 0;
+        open.payload_bytes = 0;
         self.is_open = true;
         Ok(())
     }
@@ -186,7 +187,7 @@ impl BatchBuilder {
             }
         }
         row.timestamp = Some(timestamp);
-        row.expanded_bytes += expanded_bytes(&row.key, qualifier, value);
+        row.payload_bytes += qualifier.len() + value.len();
         put_slice(&mut row.body, value);
         row.server_timestamps |= timestamp == SERVER_TIMESTAMP;
         row.mutations += 1;
@@ -228,6 +229,7 @@ impl BatchBuilder {
         }
         if let Some(qualifier) = qualifier {
             put_slice(&mut row.body, qualifier);
+            row.payload_bytes += qualifier.len();
         }
         row.body.extend_from_slice(&timestamps.from.to_le_bytes());
         row.body.extend_from_slice(&timestamps.to.to_le_bytes());
@@ -261,14 +263,11 @@ impl BatchBuilder {
             size,
             limits::ROW_MUTATION_BYTES_MAX,
         )?;
-        check_len(
-            Reason::BatchTooLarge,
-            "packed batch",
-            self.bytes_len() + size,
-            limits::BATCH_BYTES_MAX,
-        )?;
-        check_expanded(self.expanded_bytes + row.expanded_bytes)?;
-        self.expanded_bytes += row.expanded_bytes;
+        let expanded = row.mutations * key_bytes(&row.key) + row.payload_bytes;
+        let what = "row mutation (with its key repeated for each mutation)";
+        check_len(Reason::RowTooLarge, what, expanded, limits::BATCH_EXPANDED_BYTES_MAX)?;
+        self.check_fits(size, expanded)?;
+        self.expanded_bytes += expanded;
         self.body.push(ROW_MUTATION);
         put_slice(&mut self.body, &row.key);
         put_varint(&mut self.body, row.mutations as u64);
@@ -304,12 +303,9 @@ impl BatchBuilder {
         )?;
         let slice = |bytes: &[u8]| varint_len(bytes.len() as u64) + bytes.len();
         let size = 2 + slice(&range.start) + range.end.as_deref().map_or(0, slice) + 16;
-        check_len(
-            Reason::BatchTooLarge,
-            "packed batch",
-            self.bytes_len() + size,
-            limits::BATCH_BYTES_MAX,
-        )?;
+        let expanded = key_bytes(&range.start) + range.end.as_ref().map_or(0, |end| end.len());
+        self.check_fits(size, expanded)?;
+        self.expanded_bytes += expanded;
         self.body.push(ROW_RANGE_DELETE);
         put_slice(&mut self.body, &range.start);
         self.body.push(u8::from(range.end.is_some()));
@@ -320,6 +316,13 @@ impl BatchBuilder {
         self.body.extend_from_slice(&timestamps.to.to_le_bytes());
         self.rows += 1;
         Ok(())
+    }
+
+    /// Fails with `BATCH_TOO_LARGE` unless the batch has room for a row of these sizes.
+    fn check_fits(&self, encoded: usize, expanded: usize) -> Result<()> {
+        let bytes = self.bytes_len() + encoded;
+        check_len(Reason::BatchTooLarge, "packed batch", bytes, limits::BATCH_BYTES_MAX)?;
+        check_expanded(self.expanded_bytes + expanded)
     }
 
     /// The finished batch; `None` if no row was finished. The builder is empty afterwards.

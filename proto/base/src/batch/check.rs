@@ -7,6 +7,7 @@ use crate::codec::Malformed;
 use crate::error::{Error, Result};
 use crate::ids::FamilyId;
 use crate::limits;
+use crate::row_entry::Scope;
 
 /// Checks the rules that the grammar does not express and updates `summary`. Returns whether a put in the row uses
 /// [`SERVER_TIMESTAMP`].
@@ -21,7 +22,8 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
     }
     let RowRef::Mutation { row, mutations } = row else {
         summary.ascending_puts = false;
-        return Ok(false);
+        summary.expanded_bytes += row_expanded_bytes(row);
+        return check_expanded(summary.expanded_bytes).map(|()| false);
     };
     if row.is_empty() {
         return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
@@ -37,13 +39,16 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
         timestamp: mut last_timestamp,
     } = mutations.clone();
     let mut last: Option<(FamilyId, &[u8], i64)> = None;
+    summary.expanded_bytes += remaining * key_bytes(row);
     for _ in 0..remaining {
+        let mutation = read_mutation(&mut reader, dictionary, &mut last_timestamp).map_err(malformed)?;
+        summary.expanded_bytes += payload_bytes(mutation);
         if let MutationRef::Put {
             family,
             qualifier,
             timestamp,
             value,
-        } = read_mutation(&mut reader, dictionary, &mut last_timestamp).map_err(malformed)?
+        } = mutation
         {
             if timestamp < SERVER_TIMESTAMP {
                 return Err(
@@ -59,7 +64,6 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
                 summary.timestamp_min = summary.timestamp_min.min(timestamp);
             }
             summary.timestamp_max = summary.timestamp_max.max(timestamp);
-            summary.expanded_bytes += expanded_bytes(row, qualifier, value);
             last = Some(at);
         } else {
             summary.ascending_puts = false;
@@ -81,19 +85,37 @@ fn precedes(a: (FamilyId, &[u8], i64), b: (FamilyId, &[u8], i64)) -> bool {
     }
 }
 
-/// The size of a put once expanded. Its encoding may be two bytes even with a long row key and qualifier.
-pub(super) fn expanded_bytes(row: &[u8], qualifier: &[u8], value: &[u8]) -> usize {
-    row.len() + qualifier.len() + value.len() + 16
+/// What each mutation of a row expands to, besides its qualifier and value. Storage escapes zero bytes as two.
+#[inline]
+pub fn key_bytes(row: &[u8]) -> usize {
+    row.len() + row.iter().filter(|byte| **byte == 0).count() + limits::MUTATION_OVERHEAD_BYTES
+}
+
+#[inline]
+fn payload_bytes(mutation: MutationRef<'_>) -> usize {
+    match mutation {
+        MutationRef::Put { qualifier, value, .. } => qualifier.len() + value.len(),
+        MutationRef::Delete {
+            scope: Scope::Column { qualifier, .. },
+            ..
+        } => qualifier.len(),
+        MutationRef::Delete { .. } => 0,
+    }
+}
+
+/// The expanded size of a row. A put may be encoded in two bytes even with a long row key and qualifier.
+pub(super) fn row_expanded_bytes(row: &RowRef<'_>) -> usize {
+    match row {
+        RowRef::Mutation { row, mutations } => {
+            mutations.remaining * key_bytes(row) + mutations.clone().map(payload_bytes).sum::<usize>()
+        }
+        RowRef::RangeDelete { start, end, .. } => key_bytes(start) + end.map_or(0, <[u8]>::len),
+    }
 }
 
 pub(super) fn check_expanded(bytes: usize) -> Result<()> {
-    let max = limits::BATCH_EXPANDED_BYTES_MAX;
-    check_len(
-        Reason::BatchTooLarge,
-        "batch (cells with their rows and columns)",
-        bytes,
-        max,
-    )
+    let what = "batch (with the row key repeated for each mutation)";
+    check_len(Reason::BatchTooLarge, what, bytes, limits::BATCH_EXPANDED_BYTES_MAX)
 }
 
 pub(super) fn malformed(error: Malformed) -> Error {

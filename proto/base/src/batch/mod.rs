@@ -31,8 +31,9 @@ mod check;
 mod decode;
 
 pub use builder::BatchBuilder;
+pub use check::key_bytes;
 
-use self::check::{check_row, malformed, too_large};
+use self::check::{check_row, malformed, row_expanded_bytes, too_large};
 use self::decode::{read_dictionary, read_header, read_mutation, read_row};
 use crate::Reason;
 use crate::codec::{Malformed, Reader, put_varint};
@@ -186,7 +187,7 @@ struct Summary {
     eight_byte_values: bool,
     /// The greatest timestamp of any put; [`SERVER_TIMESTAMP`] if there is none.
     timestamp_max: i64,
-    /// Total size of the cells once each is expanded with its row key and qualifier.
+    /// See [`limits::BATCH_EXPANDED_BYTES_MAX`].
     expanded_bytes: usize,
 }
 
@@ -268,8 +269,8 @@ impl PackedBatch {
         self.rows
     }
 
-    /// An upper bound on the size of the cells, each with its row key and qualifier. It can be thousands of times the
-    /// encoded size.
+    /// The size of the mutations in storage, each with its row key and qualifier. It can be thousands of times the
+    /// encoded size; see [`limits::BATCH_EXPANDED_BYTES_MAX`].
     pub fn expanded_bytes(&self) -> usize {
         self.summary.expanded_bytes
     }
@@ -317,22 +318,42 @@ impl PackedBatch {
 
     /// A batch of the rows for which `keep(index)` is true, copied without re-encoding. `None` if no row is kept.
     pub fn subset(&self, mut keep: impl FnMut(usize) -> bool) -> Option<PackedBatch> {
+        let kept = self.encoded_rows().enumerate().filter(|(index, _)| keep(*index));
+        self.with_rows(kept.map(|(_, encoded)| encoded))
+    }
+
+    /// Like [`PackedBatch::subset`] for each list of row indexes, in one pass over the batch.
+    pub fn subsets<'a>(&self, lists: impl Iterator<Item = &'a [u32]>) -> Vec<Option<PackedBatch>> {
+        let rows: Vec<&[u8]> = self.encoded_rows().collect();
+        let subset = |list: &[u32]| self.with_rows(list.iter().filter_map(|at| rows.get(*at as usize).copied()));
+        lists.map(subset).collect()
+    }
+
+    fn encoded_rows(&self) -> impl Iterator<Item = &[u8]> {
         let mut rows = self.rows();
-        let mut body = Vec::new();
-        let mut kept = 0;
-        let mut server_timestamps = false;
-        for index in 0..self.rows {
-            let from = rows.reader.position();
-            let row = rows.next()?;
-            if keep(index) {
-                let start = self.body + from;
-                body.extend_from_slice(&self.bytes[start..self.body + rows.reader.position()]);
-                server_timestamps |= has_server_timestamp(&row);
-                kept += 1;
-            }
+        std::iter::from_fn(move || {
+            let from = self.body + rows.reader.position();
+            rows.next()?;
+            Some(&self.bytes[from..self.body + rows.reader.position()])
+        })
+    }
+
+    /// A batch of some of this one's encoded rows.
+    fn with_rows<'a>(&self, rows: impl Iterator<Item = &'a [u8]>) -> Option<PackedBatch> {
+        let (mut body, mut kept, mut server_timestamps) = (Vec::new(), 0, false);
+        let mut summary = Summary {
+            expanded_bytes: 0,
+            ..self.summary
+        };
+        for encoded in rows {
+            let row = read_row(&mut Reader::new(encoded), &self.dictionary).ok()?;
+            body.extend_from_slice(encoded);
+            server_timestamps |= self.server_timestamps && has_server_timestamp(&row);
+            summary.expanded_bytes += row_expanded_bytes(&row);
+            kept += 1;
         }
         let dictionary = &self.bytes[self.dictionary_at..self.body];
-        (kept > 0).then(|| assemble(dictionary, kept, server_timestamps, self.summary, &body))
+        (kept > 0).then(|| assemble(dictionary, kept, server_timestamps, summary, &body))
     }
 }
 

@@ -176,7 +176,7 @@ fn invalid_dictionary_indexes_are_rejected() {
 fn the_expanded_size_is_limited() {
     let row = vec![b'r'; limits::ROW_BYTES_MAX];
     let puts = 1_024;
-    let cell = limits::ROW_BYTES_MAX + 2 + 16;
+    let cell = limits::ROW_BYTES_MAX + 2 + limits::MUTATION_OVERHEAD_BYTES;
     let fit = limits::BATCH_EXPANDED_BYTES_MAX / (cell * puts);
     let mut b = BatchBuilder::new();
     let add = |b: &mut BatchBuilder| {
@@ -193,8 +193,8 @@ fn the_expanded_size_is_limited() {
     assert_eq!(add(&mut b).unwrap_err().reason(), Reason::BatchTooLarge);
     let batch = b.finish().unwrap();
     assert!(
-        batch.bytes().len() < 2 << 20,
-        "{} bytes for half a GiB",
+        batch.bytes().len() < 128 << 10,
+        "{} bytes for 28 MiB",
         batch.bytes().len()
     );
     assert!(PackedBatch::parse(batch.bytes().clone()).is_ok());
@@ -396,4 +396,23 @@ proptest! {
         content[at] = byte;
         let _ = PackedBatch::parse(with_checksum(content));
     }
+}
+
+/// INV-100: storage repeats the escaped key for a delete too.
+#[test]
+fn deletes_and_zero_bytes_count_towards_the_expanded_size() {
+    let build = |deletes: usize| {
+        let mut b = BatchBuilder::new();
+        b.begin_row(&[0; limits::ROW_BYTES_MAX]).unwrap();
+        (0..deletes).for_each(|_| b.delete(Scope::Row, TimestampRange::ALL).unwrap());
+        b.end_row().map(|()| b.finish().unwrap())
+    };
+    let each = 2 * limits::ROW_BYTES_MAX + limits::MUTATION_OVERHEAD_BYTES;
+    let fit = limits::BATCH_EXPANDED_BYTES_MAX / each;
+    let built = build(fit).unwrap();
+    let parsed = PackedBatch::parse(built.bytes().clone()).unwrap();
+    for batch in [&built, &parsed, &parsed.subset(|_| true).unwrap()] {
+        assert_eq!(batch.expanded_bytes(), fit * each);
+    }
+    assert_eq!(build(fit + 1).unwrap_err().reason(), Reason::RowTooLarge);
 }

@@ -31,7 +31,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Key>, String> {
     parse(&text).map_err(|problem| format!("{} {problem}", path.display()))
 }
 
-fn parse(text: &str) -> Result<Vec<Key>, &'static str> {
+pub(super) fn parse(text: &str) -> Result<Vec<Key>, &'static str> {
     let keys = match text.trim_start().starts_with('{') {
         true => parse_set(text)?,
         false => parse_pem(text)?,

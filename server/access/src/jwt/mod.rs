@@ -3,6 +3,8 @@
 //! The key decides the algorithm, never the token. A signature is checked once and the claims are cached; the validity
 //! period and the key's presence in the file are checked on every use.
 
+#[cfg(any(test, feature = "testing"))]
+pub mod decoders;
 mod keys;
 #[cfg(test)]
 mod tests;
@@ -64,6 +66,8 @@ struct Shared {
     options: JwtOptions,
     keys: ArcSwap<Vec<Key>>,
     cache: RwLock<Cache>,
+    /// Why the last reload failed.
+    keys_error: RwLock<Option<String>>,
 }
 
 /// Claims by the hash of their token.
@@ -91,20 +95,32 @@ impl Cache {
 impl JwtVerifier {
     /// Reads the key file. The error says what is wrong with it.
     pub fn load(options: JwtOptions) -> Result<JwtVerifier, String> {
-        Ok(JwtVerifier(Arc::new(Shared {
-            keys: ArcSwap::from_pointee(keys::read(&options.keys)?),
+        Ok(JwtVerifier::with_keys(keys::read(&options.keys)?, options))
+    }
+
+    fn with_keys(keys: Vec<Key>, options: JwtOptions) -> JwtVerifier {
+        JwtVerifier(Arc::new(Shared {
+            keys: ArcSwap::from_pointee(keys),
             options,
             cache: RwLock::default(),
-        })))
+            keys_error: RwLock::default(),
+        }))
     }
 
     /// Reads the key file again, and returns true if the keys have changed. An unusable file changes nothing.
     pub fn reload(&self) -> Result<bool, String> {
-        let keys = keys::read(&self.0.options.keys)?;
+        let keys = keys::read(&self.0.options.keys);
+        *self.0.keys_error.write() = keys.as_ref().err().cloned();
+        let keys = keys?;
         let digests = |keys: &[Key]| keys.iter().map(|key| key.digest).collect::<Vec<_>>();
         let is_changed = digests(&keys) != digests(&self.0.keys.load());
         self.0.keys.store(Arc::new(keys));
         Ok(is_changed)
+    }
+
+    /// Why the key file was unusable at the last reload.
+    pub(crate) fn keys_error(&self) -> Option<String> {
+        self.0.keys_error.read().clone()
     }
 
     /// Reloads the key file periodically, until `shutdown`. `failures` counts the attempts that fail.

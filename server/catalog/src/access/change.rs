@@ -116,6 +116,27 @@ impl AccessPolicy {
         Ok(AccessPolicy::new(records))
     }
 
+    /// The number of this region's own grants that name the table and are in effect.
+    pub fn grants_on(&self, table: &str) -> usize {
+        let own = self
+            .records
+            .live_grants()
+            .filter(|(_, provenance)| provenance.is_local());
+        own.filter(|(grant, _)| grant.privilege.table.as_deref() == Some(table))
+            .count()
+    }
+
+    /// The policy with those grants revoked.
+    pub(crate) fn without_table(&self, table: &str) -> AccessPolicy {
+        let mut records = self.records.clone();
+        for (grant, provenance) in &mut records.grants {
+            if provenance.is_local() && grant.privilege.table.as_deref() == Some(table) {
+                provenance.revoke();
+            }
+        }
+        AccessPolicy::new(records)
+    }
+
     fn revoked(
         &self,
         mut records: Records,

@@ -27,6 +27,7 @@ pub(crate) fn apply(state: &mut CatalogState, id: NodeId, change: NodeChange) ->
     let mut record = old.clone();
     match change {
         NodeChange::SetLiveness(liveness) => record.liveness = liveness,
+        NodeChange::SetReplicasMax(replicas) => record.replicas_max = Some(replicas),
         NodeChange::SetState(wanted) => {
             if old.is_active() && wanted != NodeState::Active {
                 check_may_leave(view, id)?;

@@ -91,6 +91,7 @@ fn begin_split(view: &mut CatalogView, record: &TabletRecord, at: &Bytes, limit:
             message,
         ));
     }
+    view.check_room(record.replicas.iter().copied())?;
     let (left, right) = (TabletId(view.next_tablet), TabletId(view.next_tablet + 1));
     view.next_tablet += 2;
     let at = at.clone();

@@ -65,6 +65,7 @@ pub(crate) fn apply(state: &mut CatalogState, request: &Request<'_>) -> Result<O
     };
     // INV-30: ids only increase. INV-32: `ranges` partitions all rows at the split keys, which were checked to ascend.
     let plan = place(&candidates(state), request.split_at.len() + 1);
+    state.view.check_room(plan.iter().flatten().copied())?;
     let id = table.id;
     for (range, mut replicas) in ranges(request.split_at).zip(plan) {
         let tablet = TabletId(state.view.next_tablet);
@@ -191,6 +192,7 @@ fn candidates(state: &CatalogState) -> Vec<Candidate> {
             zone: node.zone.clone(),
             replicas,
             leaders,
+            replicas_max: node.replicas_max,
         }
     };
     nodes.map(candidate).collect()

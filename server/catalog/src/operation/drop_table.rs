@@ -20,6 +20,11 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
         );
     }
     let id = table.id;
+    // INV-104. The grants of a replicated table also apply to the peers' copies, and a restore that failed is repeated.
+    let lives_on = !table.gaps.is_empty() || !table.regions.is_empty();
+    if !lives_on && state.view.access.grants_on(name) > 0 {
+        state.view.access = std::sync::Arc::new(state.view.access.without_table(name));
+    }
     state.view.tables.remove(&id);
     state.view.tablets.retain(|_, tablet| tablet.table != id);
     state.view.retired.retain(|_, tablet| tablet.table != id);

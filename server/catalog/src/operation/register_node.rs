@@ -21,6 +21,7 @@ pub(crate) fn record(id: NodeId, address: &str, zone: &str, version: &str, incar
         incarnation: incarnation.to_owned(),
         state: Default::default(),
         liveness: Default::default(),
+        replicas_max: None,
     }
 }
 
@@ -74,7 +75,7 @@ pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {
         old.check_incarnation(&record.incarnation)?;
-        record.state = old.state;
+        (record.state, record.replicas_max) = (old.state, old.replicas_max);
         let unchanged = NodeRecord {
             registered_ms: old.registered_ms,
             ..record.clone()

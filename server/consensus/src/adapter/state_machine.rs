@@ -24,12 +24,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tidemark_base::GroupId;
-use tidemark_runtime::{CoverageMark, mark};
+use tidemark_runtime::{ByteBudget, CoverageMark, mark};
 
 /// Maximum number of entries in one apply batch.
 const APPLY_ENTRIES_MAX: usize = 512;
-/// Size at which an apply batch is closed.
-const APPLY_BYTES_MAX: usize = 4 << 20;
+/// The expanded size at which an apply batch is closed, and beyond which it is not applied on an async thread.
+const APPLY_BYTES_MAX: usize = 16 << 20;
+/// A smaller batch does not wait for the node's budget, so that heartbeats and small writes never queue behind a burst.
+const UNBUDGETED_BYTES_MAX: usize = 256 << 10;
 /// Delay before retrying after a disk-full error. The state machine is unlocked meanwhile, so it can be read or closed.
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -48,11 +50,14 @@ pub(crate) struct MachineShared {
     /// The last result of [`StateMachine::size_bytes`].
     size_bytes: AtomicU64,
     verifier: CheckpointVerifier,
+    expanded_bytes: fn(&[u8]) -> usize,
     /// Held while a checkpoint is written, which keeps the state machine's files open. Taken before `slot`.
     checkpointing: Mutex<()>,
     pub(crate) interrupted: Interrupted,
     /// The last of this replica's checkpoints to be verified was corrupt.
     sent_corrupt_files: AtomicBool,
+    /// A batch is being applied, or waits for the node's budget. Not set during the pauses for a full disk.
+    applying: AtomicBool,
     /// False while openraft reads the initial state and replays the log.
     running: AtomicBool,
     /// The start failed because the disk is full.
@@ -73,6 +78,7 @@ impl MachineShared {
             group,
             size_bytes: AtomicU64::new(machine.size_bytes()),
             verifier: machine.verifier(),
+            expanded_bytes: machine.expanded_bytes(),
             slot: Mutex::new(MachineSlot { machine: Some(machine) }),
             applied: Mutex::new(applied),
             fault: Mutex::new(None),
@@ -80,6 +86,7 @@ impl MachineShared {
             checkpointing: Mutex::default(),
             interrupted: Interrupted::default(),
             sent_corrupt_files: AtomicBool::new(false),
+            applying: AtomicBool::new(false),
             running: AtomicBool::new(false),
             start_lacked_space: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -116,6 +123,10 @@ impl MachineShared {
             (None, true) => ConsensusError::NoSpace(error),
             (None, false) => ConsensusError::Stopped(error),
         }
+    }
+
+    pub(crate) fn is_applying(&self) -> bool {
+        self.applying.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_running(&self) {
@@ -238,6 +249,13 @@ impl MachineShared {
         })
     }
 
+    fn expanded_bytes(&self, entry: &Entry) -> usize {
+        match &entry.payload {
+            Payload::Command(command) => (self.expanded_bytes)(command),
+            other => other.len(),
+        }
+    }
+
     /// True if [`MachineShared::apply`] may block, on its storage or on the state machine's lock.
     fn may_block(&self, entries: &[Entry]) -> bool {
         match self.slot.try_lock() {
@@ -333,6 +351,8 @@ pub(crate) struct Machine {
     pub(crate) shared: Arc<MachineShared>,
     /// Provides the last purged index: a follower cannot catch up from a checkpoint below it.
     pub(crate) log: crate::adapter::log_storage::RaftLog,
+    /// The expanded size of what all groups of the node are applying.
+    pub(crate) budget: ByteBudget,
 }
 
 /// Runs a state machine call on a blocking thread. A failure of that thread counts as a fault.
@@ -353,7 +373,9 @@ impl Machine {
     ) -> io::Result<()> {
         let mut paused = false;
         loop {
+            self.shared.applying.store(true, Ordering::Relaxed);
             let applied = self.apply_inline_or_blocking(entries).await;
+            self.shared.applying.store(false, Ordering::Relaxed);
             // Otherwise openraft would log an apply failure at ERROR level whenever a group stops on a full disk.
             if applied.is_err() && self.shared.closing.load(Ordering::Acquire) {
                 entries.clear();
@@ -390,9 +412,14 @@ impl Machine {
     }
 
     /// Applies inline, which is cheapest, unless the call may block. A few groups blocked on storage would otherwise
-    /// stall the heartbeats of all others.
+    /// stall the heartbeats of all others. INV-100: a large batch first waits for its share of the node's budget.
     async fn apply_inline_or_blocking(&self, entries: &[Entry]) -> io::Result<(Vec<Bytes>, Option<String>)> {
-        if entries.is_empty() || !self.shared.may_block(entries) {
+        let bytes: usize = entries.iter().map(|entry| self.shared.expanded_bytes(entry)).sum();
+        let _reserved = match bytes > UNBUDGETED_BYTES_MAX {
+            true => self.budget.acquire(bytes.min(self.budget.capacity())).await.ok(),
+            false => None,
+        };
+        if entries.is_empty() || (!self.shared.may_block(entries) && bytes <= APPLY_BYTES_MAX) {
             return self.shared.apply(entries).map_err(io::Error::other);
         }
         let (shared, entries) = (self.shared.clone(), entries.to_vec());
@@ -420,13 +447,16 @@ impl RaftStateMachine<Types> for Machine {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let entry = types::entry(entry);
-            bytes += entry.payload.len();
-            batch.push(entry);
-            responders.push(responder);
-            if batch.len() >= APPLY_ENTRIES_MAX || bytes >= APPLY_BYTES_MAX {
+            let expanded = self.shared.expanded_bytes(&entry);
+            if batch.len() >= APPLY_ENTRIES_MAX || bytes + expanded > APPLY_BYTES_MAX {
                 self.apply_batch(&mut batch, &mut responders).await?;
                 bytes = 0;
+                // A long replay would otherwise keep this thread.
+                tokio::task::yield_now().await;
             }
+            bytes += expanded;
+            batch.push(entry);
+            responders.push(responder);
         }
         self.apply_batch(&mut batch, &mut responders).await
     }

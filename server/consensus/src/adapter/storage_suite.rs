@@ -75,6 +75,7 @@ fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Sender) 
     shared.set_running();
     let sender = Sender {
         machine: Machine {
+            budget: tidemark_runtime::ByteBudget::new(1 << 20),
             shared,
             log: log.clone(),
         },

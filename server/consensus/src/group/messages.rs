@@ -129,6 +129,14 @@ impl Group {
         response.await
     }
 
+    /// The applied index, while committed entries are being applied or wait for memory. If it stays the same, apply is
+    /// stuck.
+    pub fn apply_progress(&self) -> Option<u64> {
+        let machine = &self.inner.machine;
+        let is_waiting = machine.is_applying() && machine.fault().is_none();
+        is_waiting.then(|| machine.applied_position().map_or(0, |position| position.index))
+    }
+
     /// The number of committed entries that are not applied yet.
     fn apply_lag(&self) -> u64 {
         let metrics = self.inner.raft.metrics();

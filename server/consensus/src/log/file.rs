@@ -144,7 +144,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn poison(&self, reason: String) -> LogError {
-        tracing::error!(dir = %self.dir.display(), %reason, "log store poisoned: writes are rejected until a restart");
+        tracing::error!(dir = %self.dir.display(), %reason, "the log store is poisoned: this node must restart");
         LogError::Poisoned(self.poisoned.lock().get_or_insert(reason).clone())
     }
 
@@ -220,6 +220,13 @@ impl FileLog {
     /// True while writes are stalled on a full disk. Reads continue.
     pub fn stalled_no_space(&self) -> bool {
         self.shared.stalled.load(Ordering::Acquire)
+    }
+
+    /// The number of syncs begun, while the writer has work and is not waiting for space. If it stays the same, the
+    /// disk hangs or no file can be opened.
+    pub fn progress(&self) -> Option<u64> {
+        let is_busy = !self.shared.queue.lock().idle && !self.stalled_no_space();
+        is_busy.then(|| self.syncs())
     }
 
     /// The reason why the store is poisoned, if it is.

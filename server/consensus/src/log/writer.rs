@@ -5,7 +5,8 @@
 //!
 //! A failed sync, or a failed write other than "no space", poisons the store (INV-04). "No space" has a known outcome:
 //! the writer truncates the file to the end of the last frame and retries the same frame until it fits, while
-//! completions wait. If the store is closed meanwhile, that frame and everything queued behind it fail.
+//! completions wait. If the store is closed meanwhile, that frame and everything queued behind it fail. A lack of file
+//! descriptors is waited out in the same way.
 
 use super::file::{GroupLog, Operation, Queue, Queued, Shared, payload_bytes};
 use super::index::{EntryLocation, GroupIndex, Released};
@@ -16,11 +17,11 @@ use super::{LogError, LogState};
 use crate::codec;
 use crate::types::LogPosition;
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::GroupId;
+use tidemark_runtime::fs::{is_no_space, lacks_descriptors};
 use tidemark_runtime::mutant;
 
 /// Payload bytes at which a frame is closed. Remaining operations go into the next frame.
@@ -124,7 +125,8 @@ struct Frame {
 /// The result of an attempt to write a frame.
 enum Put {
     Written(Arc<Segment>),
-    NoSpace,
+    /// The disk is full, or the process is out of file descriptors.
+    Later,
 }
 
 fn reject(batch: Vec<Queued>, error: &LogError) {
@@ -191,7 +193,7 @@ impl Writer {
         let segment = loop {
             match self.put(&mut frame)? {
                 Put::Written(segment) => break segment,
-                Put::NoSpace => self.wait_for_space()?,
+                Put::Later => self.wait_to_retry()?,
             }
         };
         self.commit_frame(&frame, &segment)
@@ -201,7 +203,7 @@ impl Writer {
         let segment = loop {
             match self.put(&mut frame)? {
                 Put::Written(segment) => break segment,
-                Put::NoSpace => self.sleep_for_space().await?,
+                Put::Later => self.sleep_to_retry().await?,
             }
         };
         tokio::time::sleep(self.shared.options.disk.sync_latency()).await;
@@ -353,7 +355,8 @@ impl Writer {
                 let path = segment_path(&self.shared.dir, frame.number);
                 let file = match self.shared.options.disk.create(&path) {
                     Ok(file) => file,
-                    Err(error) if is_no_space(&error) => return Ok(Put::NoSpace),
+                    Err(error) if is_no_space(&error) => return Ok(self.mark_stalled()),
+                    Err(error) if lacks_descriptors(&error) => return Ok(Put::Later),
                     Err(error) => return Err(self.shared.poison(format!("creating {}: {error}", path.display()))),
                 };
                 frame
@@ -371,7 +374,7 @@ impl Writer {
                     let text = format!("truncating {} to {offset}: {error}", segment.path.display());
                     return Err(self.shared.poison(text));
                 }
-                return Ok(Put::NoSpace);
+                return Ok(self.mark_stalled());
             }
             Err(error) => {
                 let text = format!("writing {} at {offset}: {error}", segment.path.display());
@@ -384,18 +387,18 @@ impl Writer {
         Ok(Put::Written(segment))
     }
 
-    fn mark_stalled(&self) -> Duration {
+    fn mark_stalled(&self) -> Put {
         if !self.shared.stalled.swap(true, Ordering::AcqRel) {
             tracing::error!(
                 dir = %self.shared.dir.display(),
                 "no space for the log: writes are stalled until disk space is available"
             );
         }
-        Duration::from_millis(self.shared.options.no_space_retry_ms)
+        Put::Later
     }
 
-    fn wait_for_space(&self) -> Result<(), LogError> {
-        let pause = self.mark_stalled();
+    fn wait_to_retry(&self) -> Result<(), LogError> {
+        let pause = Duration::from_millis(self.shared.options.no_space_retry_ms);
         let mut queue = self.shared.queue.lock();
         if queue.closed {
             return Err(LogError::Closed);
@@ -404,8 +407,8 @@ impl Writer {
         Ok(())
     }
 
-    async fn sleep_for_space(&self) -> Result<(), LogError> {
-        let pause = self.mark_stalled();
+    async fn sleep_to_retry(&self) -> Result<(), LogError> {
+        let pause = Duration::from_millis(self.shared.options.no_space_retry_ms);
         if self.shared.queue.lock().closed {
             return Err(LogError::Closed);
         }
@@ -425,13 +428,23 @@ impl Writer {
             self.shared
                 .poison(format!("syncing {}: {error}", segment.path.display()))
         })?;
-        if new {
-            self.shared.options.disk.sync_dir(&self.shared.dir).map_err(|error| {
-                self.shared
-                    .poison(format!("syncing directory {}: {error}", self.shared.dir.display()))
-            })?;
+        if new { self.sync_dir() } else { Ok(()) }
+    }
+
+    fn sync_dir(&self) -> Result<(), LogError> {
+        let (disk, dir) = (&self.shared.options.disk, &self.shared.dir);
+        loop {
+            match disk.sync_dir(dir) {
+                Ok(()) => return Ok(()),
+                // The directory could not be opened, so no sync has failed.
+                Err(error) if lacks_descriptors(&error) => self.wait_to_retry()?,
+                Err(error) => {
+                    return Err(self
+                        .shared
+                        .poison(format!("syncing directory {}: {error}", dir.display())));
+                }
+            }
         }
-        Ok(())
     }
 
     // Bookkeeping after the sync.
@@ -530,8 +543,4 @@ fn is_written(index: &GroupIndex, position: &LogPosition, sequence: u64) -> bool
         && index
             .slot(position.index)
             .is_some_and(|slot| slot.location.is_some() || slot.sequence <= sequence)
-}
-
-fn is_no_space(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -70,6 +70,8 @@ pub(crate) struct NodeSnapshots {
     throttle: Throttle,
     clock: SharedClock,
     pub(crate) reservations: Arc<Reservations>,
+    /// The size of each group's last snapshot, if it did not fit on the disk.
+    pub(crate) too_large: parking_lot::Mutex<std::collections::BTreeMap<tidemark_base::GroupId, u64>>,
     pub(crate) metrics: Arc<ConsensusMetrics>,
 }
 
@@ -86,6 +88,7 @@ impl NodeSnapshots {
             root,
             next_id: AtomicU64::new(first_id),
             throttle: Throttle::new(rate_bytes),
+            too_large: parking_lot::Mutex::default(),
             clock,
             reservations: Arc::default(),
             metrics,

@@ -128,12 +128,13 @@ impl Receiver {
 
     /// A snapshot that does not fit would fill the disk, fail, and be sent again.
     fn check_space(&self, bytes: u64) -> Result<(), SnapshotError> {
-        match free_bytes(&self.node.root).filter(|free| bytes > *free) {
-            Some(free) => Err(rejected(&format!(
-                "a snapshot of {bytes} bytes does not fit: {free} are free"
-            ))),
-            None => Ok(()),
-        }
+        let Some(free) = free_bytes(&self.node.root).filter(|free| bytes > *free) else {
+            self.node.too_large.lock().remove(&self.group);
+            return Ok(());
+        };
+        self.node.too_large.lock().insert(self.group, bytes);
+        let message = format!("a snapshot of {bytes} bytes does not fit: {free} are free");
+        Err(rejected(&message))
     }
 
     fn incoming(&mut self, id: TransferId) -> Result<&mut Incoming, SnapshotError> {

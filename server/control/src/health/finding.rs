@@ -45,13 +45,13 @@ kinds! {
     NodeDead = "NODE_DEAD",
     /// A node does not respond, or is stopping.
     NodeDown = "NODE_DOWN",
-    /// A node cannot write its Raft log.
+    /// A node's disk has failed, or makes no progress.
     NodeFailed = "NODE_FAILED",
     /// A node cannot reach others that are running.
     NodePartitioned = "NODE_PARTITIONED",
     /// A replica's files are damaged.
     ReplicaDamaged = "REPLICA_DAMAGED",
-    /// A replica has stopped or cannot start.
+    /// A replica has stopped, cannot start or applies nothing.
     ReplicaFailed = "REPLICA_FAILED",
     /// A node rejects writes for lack of disk space.
     DiskLow = "DISK_LOW",
@@ -79,6 +79,10 @@ kinds! {
     ClockOffset = "CLOCK_OFFSET",
     /// A node's certificate or CA expires soon or has expired, or its TLS files cannot be reloaded.
     CertificateAtRisk = "CERTIFICATE_AT_RISK",
+    /// A node cannot reload its JWT keys. It keeps the old ones, and could not restart.
+    JwtKeysUnusable = "JWT_KEYS_UNUSABLE",
+    /// A node has as many replicas as its memory and its file descriptors allow, so its tablets cannot split.
+    NodeFull = "NODE_FULL",
     /// Replicas share a zone although the region has another.
     ZoneShared = "ZONE_SHARED",
     /// A leaving node's replicas have no place to go.

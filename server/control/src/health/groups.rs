@@ -194,7 +194,7 @@ fn own_fault(observed: &Observations, group: GroupId, node: NodeId) -> Option<Fa
     };
     let faults = [
         (pong.health.stopping, Fault::Stopping),
-        (!pong.health.log_error.is_empty(), Fault::Failed),
+        (!pong.health.disk_error.is_empty(), Fault::Failed),
         (pong.health.failed.contains_key(&group), Fault::Failed),
         (pong.catching_up.contains(&tablet), Fault::Reseeding),
         (pong.damaged.contains(&tablet), Fault::Damaged),

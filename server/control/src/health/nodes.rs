@@ -2,6 +2,7 @@
 
 use super::finding::{Finding, Kind, list, name_tablets};
 use super::{Groups, Inputs};
+use crate::planner::Space;
 use crate::region::Pong;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{NodeId, TabletId};
@@ -32,9 +33,12 @@ fn check_running(inputs: &Inputs<'_>, node: &NodeRecord, pong: &Pong) -> Vec<Fin
         let action = "start it again; then: tidemark cluster health --wait 5m";
         report(Kind::NodeDown, format!("{id} is stopping"), action);
     }
-    if !health.log_error.is_empty() {
-        let action = format!("check its disk and restart it, or replace it: {}", decommission(id));
-        report(Kind::NodeFailed, format!("{id}: {}", health.log_error), &action);
+    if !health.disk_error.is_empty() {
+        let action = format!(
+            "check its disk; it exits by itself unless most disks of the region stall. To replace it now: {}",
+            decommission(id)
+        );
+        report(Kind::NodeFailed, format!("{id}: {}", health.disk_error), &action);
     }
     let is_running =
         |other: &&NodeId| inputs.observed.pong(**other).is_some() && !health.tls_errors.contains_key(*other);
@@ -49,6 +53,24 @@ fn check_running(inputs: &Inputs<'_>, node: &NodeRecord, pong: &Pong) -> Vec<Fin
         let message = format!("{id} rejects writes: only {free} bytes of its disk are free{backlog}");
         let action = format!("free or add disk space, or add a node: {}", join(inputs, node));
         report(Kind::DiskLow, message, &action);
+    }
+    if !health.jwt_keys_error.is_empty() {
+        let message = format!(
+            "{id} keeps its old JWT keys, and could not restart: {}",
+            health.jwt_keys_error
+        );
+        report(
+            Kind::JwtKeysUnusable,
+            message,
+            "correct the file auth.jwt_keys, which needs no restart",
+        );
+    }
+    let replicas = inputs.view.tablets_on(id).count();
+    if !node.can_host(replicas + 1) {
+        let limit = node.replicas_max.unwrap_or_default();
+        let message = format!("{id} has {replicas} replicas, and its memory and its limit on open files allow {limit}");
+        let action = format!("restart it with more of both, or add a node: {}", join(inputs, node));
+        report(Kind::NodeFull, message, &action);
     }
     let synchronize = "synchronize its clock; on its host: chronyc tracking";
     if !health.clock_error.is_empty() {
@@ -104,7 +126,7 @@ fn leaving(inputs: &Inputs<'_>, node: &NodeRecord) -> Option<Finding> {
     let (id, stuck) = (node.id, without_place(inputs, node.id));
     if !stuck.is_empty() {
         let message = format!(
-            "no node can take the replicas of {} from {id}: it must respond, have disk space, and be in a zone that \
+            "no node can take the replicas of {} from {id}: it must respond, have room for them, and be in a zone that \
              the other replicas do not use",
             name_tablets(&stuck)
         );
@@ -127,12 +149,13 @@ fn leaving(inputs: &Inputs<'_>, node: &NodeRecord) -> Option<Finding> {
 /// The tablets whose replica on `from` no node can take without lowering the number of their zones.
 fn without_place(inputs: &Inputs<'_>, from: NodeId) -> Vec<TabletId> {
     let (view, places) = (inputs.view, places(inputs));
+    let space = Space::of(view, inputs.observed);
     let is_stuck = |tablet: &&TabletRecord| {
         let replicas = tablet.target();
         let fits = |to: &&NodeId| {
             let replace = |node: &NodeId| if *node == from { **to } else { *node };
             let after: Vec<NodeId> = replicas.iter().map(replace).collect();
-            !replicas.contains(to) && view.zones(&after) >= view.zones(replicas)
+            !replicas.contains(to) && space.fits(tablet, **to) && view.zones(&after) >= view.zones(replicas)
         };
         replicas.contains(&from) && !places.iter().any(|to| fits(&to))
     };
@@ -141,7 +164,9 @@ fn without_place(inputs: &Inputs<'_>, from: NodeId) -> Vec<TabletId> {
 
 /// The nodes that can receive replicas.
 pub(super) fn places(inputs: &Inputs<'_>) -> Vec<NodeId> {
-    let has_space = |node: NodeId| inputs.observed.pong(node).is_some_and(|pong| !pong.disk_low);
+    let has_space = |node: NodeId| {
+        inputs.observed.is_working(node) && inputs.observed.pong(node).is_some_and(|pong| !pong.disk_low)
+    };
     let nodes = inputs.view.nodes.values();
     let places = nodes.filter(|node| node.is_active() && has_space(node.id));
     places.map(|node| node.id).collect()

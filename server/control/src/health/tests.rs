@@ -355,10 +355,10 @@ fn failed_replicas_and_logs_do_not_vote() {
     region.pong(2).health.failed.insert(FIRST.group(), "no engine".into());
     assert_eq!(region.kinds(), [Kind::ReplicaFailed, Kind::TabletUnderReplicated]);
     region.assert_says(Kind::ReplicaFailed, &["on n2 has failed: no engine"]);
-    region.pong(3).health.log_error = "I/O error".into();
+    region.pong(3).health.disk_error = "I/O error".into();
     region.assert_says(Kind::NodeFailed, &["n3: I/O error"]);
     region.assert_says(Kind::TabletQuorumLost, &["tidemark cluster recover --dry-run"]);
-    region.pong(2).health.log_error = "I/O error".into();
+    region.pong(2).health.disk_error = "I/O error".into();
     assert!(region.serving().is_err());
 }
 

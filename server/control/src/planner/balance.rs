@@ -1,4 +1,5 @@
-//! Balancing: spreads each tablet over zones, then evens out the nodes' replicas, then their preferred leaders.
+//! Balancing: spreads each tablet over zones, then evens out the nodes' disks and replicas, then their preferred
+//! leaders.
 
 use super::Round;
 use super::repair::replaced;
@@ -37,7 +38,9 @@ impl Round<'_> {
                 continue;
             }
             let load = |node| (self.loads.replicas.rank(tablet.table, node), node);
-            let target = spread_zones(view, &tablet.replicas, &self.places, load).or_else(|| self.even_out(tablet));
+            let fitting = self.places_for(tablet);
+            let target =
+                spread_zones(view, &tablet.replicas, &fitting, load).or_else(|| self.even_out(tablet, &fitting));
             is_moving |= target.is_some();
             let is_free = |node: &NodeId| tablet.replicas.contains(node) || places.contains(node);
             if let Some(target) = target.filter(|target| target.iter().all(is_free)) {
@@ -60,10 +63,16 @@ impl Round<'_> {
         !self.loads.is_busy(tablet) && tablet.replicas.iter().all(|node| self.is_healthy(tablet.id, *node))
     }
 
-    fn even_out(&self, tablet: &TabletRecord) -> Option<Vec<NodeId>> {
+    /// A move that relieves a disk comes first. One that only evens out the counts must not call for such a move.
+    fn even_out(&self, tablet: &TabletRecord, places: &[NodeId]) -> Option<Vec<NodeId>> {
         let replicas = &tablet.replicas;
-        let gain = |(from, to)| Some((self.loads.replicas.gain(tablet.table, from, to)?, from, to));
-        let gains = swaps(replicas, &self.places).filter_map(gain);
+        let gain = |(from, to)| {
+            let by_count = self.loads.replicas.gain(tablet.table, from, to);
+            let by_count = by_count.filter(|_| self.space.stays_even(tablet, from, to));
+            let gain = (self.space.relief(tablet, from, to), by_count);
+            (gain != (None, None)).then_some((gain, from, to))
+        };
+        let gains = swaps(replicas, places).filter_map(gain);
         let targets = gains.map(|(gain, from, to)| (gain, replaced(replicas, from, to)));
         let allowed = targets.filter(|(_, target)| self.view.zones(target) >= self.view.zones(replicas));
         allowed.max().map(|(_, target)| target)

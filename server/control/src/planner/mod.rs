@@ -6,15 +6,18 @@
 //! 3. repair      replace dead and draining replicas, grow to three, reseed damaged ones        (`repair`)
 //! 4. balance     only while every node responds and no repair is running                       (`balance`)
 //! ```
-//! A move never lowers the number of distinct zones of a tablet, and a node receives few replicas at a time.
+//! A move never lowers the number of distinct zones of a tablet, and a node receives few replicas at a time, and only
+//! those that fit (`space`).
 
 mod balance;
 mod loads;
 mod repair;
+mod space;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use repair::may_reseed;
+pub(crate) use space::Space;
 
 use crate::region::{LeadingGroup, Observations};
 use loads::Loads;
@@ -105,6 +108,7 @@ pub fn catalog_voters(view: &CatalogView, observed: &Observations, voters: &[Nod
 /// True if the node can receive a replica now.
 fn is_place(view: &CatalogView, observed: &Observations, node: NodeId) -> bool {
     view.nodes.get(&node).is_some_and(NodeRecord::is_available)
+        && observed.is_working(node)
         && observed.pong(node).is_some_and(|pong| !pong.disk_low)
 }
 
@@ -144,6 +148,8 @@ struct Round<'a> {
     places: Vec<NodeId>,
     /// As they will be once the running and the planned moves have finished.
     loads: Loads,
+    /// Likewise.
+    space: Space<'a>,
     commands: Vec<Command>,
 }
 
@@ -157,12 +163,16 @@ impl<'a> Round<'a> {
             leaders: observed.leaders(),
             places: nodes.filter(|node| is_place(view, observed, *node)).collect(),
             loads: Loads::of(view),
+            space: Space::of(view, observed),
             commands: Vec::new(),
         }
     }
 
     fn push(&mut self, tablet: &TabletRecord, change: TabletChange) {
         self.loads.apply(tablet, &change);
+        if let TabletChange::Move(target) = &change {
+            self.space.begin_move(tablet, target);
+        }
         self.commands.push(Command::ChangeTablet {
             tablet: tablet.id,
             generation: tablet.generation,
@@ -181,6 +191,12 @@ impl<'a> Round<'a> {
     fn is_healthy(&self, tablet: TabletId, node: NodeId) -> bool {
         let is_caught_up = |(_, led): &(NodeId, &LeadingGroup)| led.caught_up.contains(&node);
         self.leaders.get(&tablet).is_some_and(is_caught_up) && self.observed.is_intact(node, tablet)
+    }
+
+    /// The places on which the tablet fits.
+    fn places_for(&self, tablet: &TabletRecord) -> Vec<NodeId> {
+        let fits = |node: &NodeId| self.space.fits(tablet, *node);
+        self.places.iter().copied().filter(fits).collect()
     }
 
     /// The places that can take another replica in this round.
@@ -238,7 +254,9 @@ impl<'a> Round<'a> {
         let (_, led) = self.leaders.get(&tablet.id)?;
         let is_unable = |node: &NodeId| {
             let is_full = self.observed.pong(*node).is_some_and(|pong| pong.disk_low);
-            is_full || !self.view.nodes.get(node).is_some_and(NodeRecord::is_available)
+            is_full
+                || self.space.has_rejected(tablet, *node)
+                || !self.view.nodes.get(node).is_some_and(NodeRecord::is_available)
         };
         let is_stuck = target.iter().any(|node| !led.voters.contains(node) && is_unable(node));
         // More voters mean a joint configuration, which the leader finishes first.

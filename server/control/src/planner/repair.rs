@@ -90,7 +90,7 @@ impl Round<'_> {
                 continue;
             }
             let load = |node| (self.loads.replicas.rank(tablet.table, node), node);
-            let target = repaired(view, &tablet.replicas, &self.places, load);
+            let target = repaired(view, &tablet.replicas, &self.places_for(tablet), load);
             is_repairing |= target.is_some();
             if self.loads.is_busy(tablet) {
                 continue;

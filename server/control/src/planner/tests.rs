@@ -1,5 +1,7 @@
 //! Runs the planner against the real catalog and a model of the nodes, in which a move takes one round.
 
+mod space;
+
 use super::*;
 use crate::region::{NodeObservation, Pong};
 use proptest::prelude::*;
@@ -10,6 +12,7 @@ use tidemark_catalog::RequestId;
 use tidemark_catalog::testing::CatalogModel;
 
 const MINUTE: Duration = Duration::from_secs(60);
+const GB: u64 = 1 << 30;
 
 #[derive(Default)]
 struct Region {
@@ -19,6 +22,11 @@ struct Region {
     damaged: BTreeSet<(NodeId, TabletId)>,
     voters: Vec<NodeId>,
     moves: usize,
+    /// The sizes of tablets and of disks. A disk that is not listed is large.
+    sizes: BTreeMap<TabletId, u64>,
+    disks: BTreeMap<NodeId, u64>,
+    /// The snapshots that did not fit.
+    rejected: BTreeSet<(NodeId, TabletId)>,
 }
 
 impl Region {
@@ -87,6 +95,20 @@ impl Region {
         self.view().tablets.values().next().unwrap().clone()
     }
 
+    fn set_sizes(&mut self, gigabytes: &[u64]) {
+        let tablets = self.view().tablets.keys().copied();
+        self.sizes = tablets.zip(gigabytes.iter().map(|size| size * GB)).collect();
+    }
+
+    fn bytes_on(&self, node: NodeId) -> u64 {
+        let hosted = self
+            .view()
+            .tablets
+            .values()
+            .filter(|tablet| tablet.replicas.contains(&node));
+        hosted.filter_map(|tablet| self.sizes.get(&tablet.id)).sum()
+    }
+
     fn observe(&self) -> Observations {
         let view = self.view();
         let mut pongs: BTreeMap<NodeId, Pong> = view.nodes.keys().map(|node| (*node, Pong::default())).collect();
@@ -104,12 +126,21 @@ impl Region {
                     group: tablet.id.group(),
                     voters: tablet.replicas.clone(),
                     caught_up: running.clone(),
+                    disk_bytes: self.sizes.get(&tablet.id).copied().unwrap_or(0),
                     ..LeadingGroup::default()
                 });
             }
         }
         for (node, tablet) in &self.damaged {
             pongs.get_mut(node).unwrap().damaged.push(*tablet);
+        }
+        for (node, pong) in &mut pongs {
+            let disk = self.disks.get(node).unwrap_or(&(1_000 * GB));
+            pong.health.disk_spare_bytes = disk
+                .checked_sub(self.bytes_on(*node))
+                .expect("INV-103: the replicas fit");
+            let rejected = self.rejected.iter().filter(|(by, _)| by == node);
+            pong.health.lacks_space_for = rejected.map(|(_, tablet)| tablet.group()).collect();
         }
         let observe = |node: &NodeId| {
             let observation = NodeObservation {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tidemark_base::{ErrorKind, GroupId, NodeId, Reason, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, TabletRecord};
 use tidemark_consensus::{ConsensusError, Host};
-use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks, next_tick};
+use tidemark_runtime::{ByteBudget, CancellationToken, ClockVerdict, Metrics, SharedClock, Tasks, next_tick};
 use tidemark_tablet::{EngineFactory, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
 use tracing::{error, info, warn};
 
@@ -51,6 +51,8 @@ pub struct TabletDeps {
     pub tasks: Tasks,
     /// Limits and intervals of a tablet.
     pub settings: TabletSettings,
+    /// The memory for evaluating conditional writes.
+    pub evaluation_memory: ByteBudget,
     /// The node's metrics registry.
     pub metrics: Metrics,
 }
@@ -255,6 +257,7 @@ impl TabletRegistry {
             clock_verdict: self.deps.clock_verdict.clone(),
             tasks: self.deps.tasks.clone(),
             settings: self.deps.settings.clone(),
+            evaluation_memory: self.deps.evaluation_memory.clone(),
             initial_schema: view.schema(record.table),
             metrics: self.deps.metrics.clone(),
         };

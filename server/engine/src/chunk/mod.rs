@@ -29,9 +29,12 @@ use builder::ChunkBuilder;
 use bytes::Bytes;
 use record::{CHECKSUM_BYTES, FORMAT, HEADER_BYTES, Kind};
 use std::collections::{BTreeMap, BTreeSet};
+use tidemark_base::batch::key_bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CellRef, CommitTs, FamilyId, RegionId, RowRange, TableSchema, TombstoneRef, VersionLimit, limits};
+use tidemark_base::{
+    CellRef, CommitTs, FamilyId, FamilySettings, RegionId, RowRange, TableSchema, TombstoneRef, VersionLimit, limits,
+};
 
 /// An encoded set of row entries. Everything but the contents of its series blocks is known to be well formed.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -91,6 +94,24 @@ impl Chunk {
             return Err(Malformed("a cell in the chunk exceeds the size limits"));
         }
         self.check_hlc(greatest)
+    }
+
+    /// The expanded size of the cells, except those of blocks that an import under `schema` leaves encoded. Counting
+    /// stops soon after `bytes_max`.
+    pub fn expanded_bytes(&self, schema: &TableSchema, bytes_max: usize) -> Result<usize, Malformed> {
+        let (mut bytes, mut reader) = (self.bytes.len(), BlockReader::default());
+        self.try_records(|record| {
+            let is_series = |family: &FamilySettings| family.layout.block_micros().is_some();
+            let stays_encoded = record.kind == Kind::Block && schema.family(record.family).is_some_and(is_series);
+            if bytes > bytes_max || stays_encoded || !matches!(record.kind, Kind::Block | Kind::Cells) {
+                return Ok(());
+            }
+            let key = key_bytes(record.row);
+            record.cells(&mut reader, |cell| {
+                bytes += key + cell.qualifier.len() + cell.value.len()
+            })
+        })?;
+        Ok(bytes)
     }
 
     fn check_hlc(&self, hlc: u64) -> Result<(), Malformed> {

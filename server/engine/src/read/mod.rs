@@ -17,6 +17,7 @@ pub mod digest;
 pub(crate) mod inspect;
 pub(crate) mod iterator;
 mod occupancy;
+pub mod pattern;
 pub mod plan;
 pub(crate) mod replay;
 pub(crate) mod scanner;

@@ -1,13 +1,14 @@
 //! Compiles a read filter into a plan: sorted families, compiled regular expressions and seek hints.
 
 use crate::api::EngineError;
+use crate::read::pattern::Pattern;
 use crate::read::values::Values;
 use bytes::Bytes;
-use regex::bytes::{Regex, RegexBuilder};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use tidemark_base::range::prefix_end;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
-use tidemark_base::{FamilyId, FamilySettings, TableSchema, TimestampRange, limits};
+use tidemark_base::{FamilyId, FamilySettings, TableSchema, TimestampRange};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A compiled [`ReadFilter`], with the schema's families that it selects.
@@ -20,7 +21,7 @@ pub(crate) struct Plan {
     pub(crate) timestamps: TimestampRange,
     pub(crate) latest: Option<u32>,
     pub(crate) values: Values,
-    row_regex: Option<Regex>,
+    row_regex: Option<Pattern>,
     row_sample_per_million: Option<u32>,
     pub(crate) cells_per_row: Option<u32>,
     pub(crate) strip_values: bool,
@@ -37,7 +38,7 @@ pub(crate) enum Qualifiers {
         start: Bytes,
         end: Option<Bytes>,
     },
-    Regex(Box<Regex>),
+    Regex(Arc<Pattern>),
     /// Like `Exact`, per family. Other families are read whole.
     Columns(BTreeMap<FamilyId, Vec<Bytes>>),
 }
@@ -56,7 +57,7 @@ pub(crate) enum Column<'a> {
 }
 
 impl Plan {
-    /// Compiles a filter. Fails with [`EngineError::Invalid`] if a regular expression is malformed or too large.
+    /// Compiles a filter. Fails with [`EngineError::Pattern`] if a regular expression is malformed or too large.
     pub(crate) fn new(filter: &ReadFilter, schema: Option<&TableSchema>) -> Result<Plan, EngineError> {
         let selected = |id: FamilyId| filter.families.as_ref().is_none_or(|list| list.contains(&id));
         let mut families: Vec<FamilySettings> = schema
@@ -72,7 +73,7 @@ impl Plan {
             timestamps: filter.timestamps,
             latest: filter.latest,
             values: Values::new(&filter.value)?,
-            row_regex: filter.row_regex.as_deref().map(whole_regex).transpose()?,
+            row_regex: filter.row_regex.as_deref().map(Pattern::new).transpose()?,
             row_sample_per_million: filter.row_sample_per_million,
             cells_per_row: filter.cells_per_row,
             strip_values: filter.strip_values,
@@ -80,9 +81,12 @@ impl Plan {
     }
 
     /// True if the row passes the row filters.
-    pub(crate) fn matches_row(&self, row: &[u8]) -> bool {
-        self.row_sample_per_million.is_none_or(|n| in_sample(row, n))
-            && self.row_regex.as_ref().is_none_or(|regex| regex.is_match(row))
+    pub(crate) fn matches_row(&self, row: &[u8]) -> Result<bool, EngineError> {
+        let is_sampled = self.row_sample_per_million.is_none_or(|n| in_sample(row, n));
+        match &self.row_regex {
+            Some(pattern) if is_sampled => pattern.is_match(row),
+            _ => Ok(is_sampled),
+        }
     }
 
     /// True if no cell can match.
@@ -109,7 +113,7 @@ impl Qualifiers {
                 start: start.clone(),
                 end: end.clone(),
             },
-            QualifierFilter::Regex(source) => Qualifiers::Regex(Box::new(whole_regex(source)?)),
+            QualifierFilter::Regex(source) => Qualifiers::Regex(Arc::new(Pattern::new(source)?)),
             QualifierFilter::Columns(list) => {
                 let mut families: BTreeMap<FamilyId, Vec<Bytes>> = BTreeMap::new();
                 for (family, qualifier) in list.iter().collect::<BTreeSet<_>>() {
@@ -130,8 +134,8 @@ impl Qualifiers {
     }
 
     /// Decides what to do with a column.
-    pub(crate) fn check(&self, family: FamilyId, qualifier: &[u8]) -> Column<'_> {
-        match self {
+    pub(crate) fn check(&self, family: FamilyId, qualifier: &[u8]) -> Result<Column<'_>, EngineError> {
+        Ok(match self {
             Qualifiers::Any => Column::Selected,
             Qualifiers::Exact(list) => check_list(list, qualifier),
             Qualifiers::Columns(families) => {
@@ -147,9 +151,16 @@ impl Qualifiers {
                     Column::Selected
                 }
             }
-            Qualifiers::Regex(regex) if regex.is_match(qualifier) => Column::Selected,
+            Qualifiers::Regex(regex) if regex.is_match(qualifier)? => Column::Selected,
             Qualifiers::Regex(_) => Column::Next,
-        }
+        })
+    }
+
+    /// False if a column need not be loaded. If the check fails, so will the one that decides on the column's cells.
+    pub(crate) fn may_select(&self, family: FamilyId, qualifier: &[u8]) -> bool {
+        !self
+            .check(family, qualifier)
+            .is_ok_and(|column| column != Column::Selected)
     }
 }
 
@@ -165,69 +176,20 @@ pub fn in_sample(row: &[u8], per_million: u32) -> bool {
     xxh3_64(row) % 1_000_000 < u64::from(per_million)
 }
 
-/// Compiles a regular expression over raw bytes that must match a whole string: `.` matches every byte.
-///
-/// Fails with [`EngineError::Invalid`] if it is malformed, longer than [`limits::REGEX_BYTES_MAX`] or compiles to more
-/// than [`limits::REGEX_COMPILED_BYTES_MAX`].
-pub fn whole_regex(source: &str) -> Result<Regex, EngineError> {
-    if source.len() > limits::REGEX_BYTES_MAX {
-        return Err(EngineError::Invalid(format!(
-            "the regular expression has {} bytes; at most {} are allowed",
-            source.len(),
-            limits::REGEX_BYTES_MAX
-        )));
-    }
-    let compile = |source: &str| {
-        RegexBuilder::new(source)
-            .unicode(false)
-            .dot_matches_new_line(true)
-            .size_limit(limits::REGEX_COMPILED_BYTES_MAX)
-            .dfa_size_limit(limits::REGEX_COMPILED_BYTES_MAX)
-            .build()
-    };
-    // Compile it alone first: the added parentheses must not make `a)|(b` valid.
-    compile(source)
-        .and_then(|_| compile(&format!(r"\A(?:{source})\z")))
-        // In verbose mode a comment at the end would swallow the closing parenthesis.
-        .or_else(|e| compile(source).and_then(|_| compile(&format!("\\A(?:{source}\n)\\z")).map_err(|_| e)))
-        .map_err(|e| EngineError::Invalid(format!("the regular expression {source:?} does not compile: {e}")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn regexes_match_whole_strings_of_raw_bytes() {
-        let regex = |source: &str| whole_regex(source).unwrap();
-        assert!(regex("a|ab").is_match(b"ab") && !regex("a").is_match(b"ab"));
-        assert!(regex("a.c").is_match(b"a\nc") && regex(r"\xff.").is_match(b"\xff\x00"));
-        assert!(regex("é").is_match("é".as_bytes()));
-        assert!(regex("(?x) a b # and nothing else").is_match(b"ab"));
-        assert!(!regex("(?m)^a$").is_match(b"a\nb"));
-        for bad in ["a)|(b", "(", "a{1000}{1000}{1000}"] {
-            assert!(matches!(whole_regex(bad), Err(EngineError::Invalid(_))), "{bad}");
-        }
-    }
-
-    #[test]
-    fn regex_length_at_its_bound() {
-        for (length, good) in [(-1, true), (0, true), (1, false)] {
-            let length = limits::REGEX_BYTES_MAX.saturating_add_signed(length);
-            assert_eq!(whole_regex(&"a".repeat(length)).is_ok(), good, "{length}");
-        }
-    }
-
-    #[test]
     fn exact_and_range_qualifiers_give_seek_hints() {
         let exact = Qualifiers::new(&QualifierFilter::Exact(vec!["m".into(), "b".into()])).unwrap();
-        assert_eq!(exact.check(FamilyId(1), b"a"), Column::SkipTo(b"b"));
-        assert_eq!(exact.check(FamilyId(1), b"b"), Column::Selected);
-        assert_eq!(exact.check(FamilyId(1), b"c"), Column::SkipTo(b"m"));
-        assert_eq!(exact.check(FamilyId(1), b"n"), Column::Done);
+        assert_eq!(exact.check(FamilyId(1), b"a").unwrap(), Column::SkipTo(b"b"));
+        assert_eq!(exact.check(FamilyId(1), b"b").unwrap(), Column::Selected);
+        assert_eq!(exact.check(FamilyId(1), b"c").unwrap(), Column::SkipTo(b"m"));
+        assert_eq!(exact.check(FamilyId(1), b"n").unwrap(), Column::Done);
         let prefix = Qualifiers::new(&QualifierFilter::Prefix("ab".into())).unwrap();
-        assert_eq!(prefix.check(FamilyId(1), b"aa"), Column::SkipTo(b"ab"));
-        assert_eq!(prefix.check(FamilyId(1), b"abz"), Column::Selected);
-        assert_eq!(prefix.check(FamilyId(1), b"ac"), Column::Done);
+        assert_eq!(prefix.check(FamilyId(1), b"aa").unwrap(), Column::SkipTo(b"ab"));
+        assert_eq!(prefix.check(FamilyId(1), b"abz").unwrap(), Column::Selected);
+        assert_eq!(prefix.check(FamilyId(1), b"ac").unwrap(), Column::Done);
     }
 }

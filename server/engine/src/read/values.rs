@@ -1,8 +1,7 @@
 //! Evaluates the value filter of a read by the type of each column (ADR 24).
 
 use crate::api::EngineError;
-use crate::read::plan::whole_regex;
-use regex::bytes::Regex;
+use crate::read::pattern::Pattern;
 use tidemark_base::aggregate::{self, Decoding};
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::value::{Number, column_name, excerpt};
@@ -36,7 +35,7 @@ impl Comparison {
 pub(crate) struct Values {
     filter: ValueFilter,
     /// Set for [`ValueFilter::Regex`].
-    regex: Option<Regex>,
+    regex: Option<Pattern>,
 }
 
 impl Values {
@@ -44,7 +43,7 @@ impl Values {
         Ok(Values {
             filter: filter.clone(),
             regex: match filter {
-                ValueFilter::Regex(source) => Some(whole_regex(source)?),
+                ValueFilter::Regex(source) => Some(Pattern::new(source)?),
                 _ => None,
             },
         })
@@ -83,7 +82,7 @@ impl Values {
         Ok(match &self.filter {
             ValueFilter::Any => true,
             ValueFilter::Compare(op, operand) => op.holds(Some(value.cmp(operand))),
-            ValueFilter::Regex(_) => self.regex.as_ref().is_some_and(|regex| regex.is_match(value)),
+            ValueFilter::Regex(_) => self.regex.as_ref().map_or(Ok(false), |regex| regex.is_match(value))?,
             ValueFilter::Number(op, operand) => {
                 let number = Number::read(column, value).ok_or_else(|| not_a_number(family, qualifier, value))?;
                 op.holds(number.compare(*operand))

@@ -185,7 +185,7 @@ impl Aggregation<'_> {
         while self.enter_row(end.as_deref())? {
             let Some(needed) = self.out.needs(&self.row) else { break };
             let timestamps = self.plan.timestamps.intersect(needed);
-            if timestamps.from <= timestamps.to && self.plan.matches_row(&self.row) {
+            if timestamps.from <= timestamps.to && self.plan.matches_row(&self.row)? {
                 self.row(timestamps)?;
             }
             if is_one_row(range) {

@@ -87,7 +87,7 @@ pub struct RocksEngine {
     /// Set by `cancel_background_work`.
     pub(super) cancelled: AtomicBool,
     pub(super) row_cache: RowCache,
-    pub(super) _shared: Arc<RocksShared>,
+    pub(super) shared: Arc<RocksShared>,
 }
 
 /// The state guarded by the writer lock. `engine` explains the undo values.

@@ -62,6 +62,10 @@ impl Engine for RocksEngine {
         self.writer.is_locked() || self.is_write_stalled()
     }
 
+    fn is_memory_short(&self) -> bool {
+        self.shared.memtables_bytes() > self.shared.memtables_bytes_max() / 2 * 3
+    }
+
     fn set_schema(&self, schema: Arc<TableSchema>) {
         {
             // A finishing flush also updates the compaction filter's schema. The lock orders the two updates.

@@ -73,7 +73,7 @@ impl RocksEngine {
             corrupt: Mutex::default(),
             cancelled: AtomicBool::new(false),
             row_cache: RowCache::new(shared.row_cache().clone()),
-            _shared: shared.clone(),
+            shared: shared.clone(),
         };
         engine.check_format()?;
         engine.load()?;

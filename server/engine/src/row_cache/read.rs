@@ -4,6 +4,10 @@ use crate::api::{CellVisitor, Engine, EngineError, RowRequest};
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
 use tidemark_base::{CellRef, FamilyId};
 
+/// The named columns times the rows of a cacheable read. Each cached cell is compared with every name, and each miss
+/// compiles the filter again.
+const NAMED_CELLS_MAX: usize = 16_384;
+
 /// Implements [`Engine::read_latest`].
 pub(crate) fn read_latest<E: Engine + ?Sized>(
     engine: &E,
@@ -35,7 +39,8 @@ pub(crate) fn read_latest<E: Engine + ?Sized>(
             // Do not fill the cache for a partial read: the family may be very wide.
             let one_row = ReadSpec {
                 ranges: vec![range.clone()],
-                ..spec.clone()
+                filter: spec.filter.clone(),
+                ..ReadSpec::default()
             };
             let mut cursor = match in_memory {
                 true => engine.read_in_memory(&one_row, now_micros)?,
@@ -78,11 +83,13 @@ pub(crate) fn read_latest_cached<E: Engine + ?Sized>(
 /// at most by family, exact qualifiers and a minimum timestamp.
 pub fn is_cacheable_read(spec: &ReadSpec) -> bool {
     let filter = &spec.filter;
-    let chosen = match &filter.qualifier {
-        QualifierFilter::Any | QualifierFilter::Exact(_) | QualifierFilter::Columns(_) => true,
-        QualifierFilter::Prefix(_) | QualifierFilter::Range { .. } | QualifierFilter::Regex(_) => false,
+    let named = match &filter.qualifier {
+        QualifierFilter::Any => 0,
+        QualifierFilter::Exact(list) => list.len(),
+        QualifierFilter::Columns(list) => list.len(),
+        QualifierFilter::Prefix(_) | QualifierFilter::Range { .. } | QualifierFilter::Regex(_) => return false,
     };
-    chosen
+    named * spec.ranges.len() <= NAMED_CELLS_MAX
         && filter.latest == Some(1)
         && filter.timestamps.to == i64::MAX
         && filter.value == ValueFilter::Any

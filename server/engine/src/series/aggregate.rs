@@ -60,22 +60,23 @@ enum Method {
 
 impl Target<'_> {
     fn selects(&self, qualifier: &[u8]) -> bool {
-        self.plan.qualifiers.check(self.family.id, qualifier) == Column::Selected
+        self.plan.qualifiers.may_select(self.family.id, qualifier)
     }
 
     /// Starts a column, unless the read excludes it.
-    fn enter(&mut self, qualifier: &[u8]) -> Option<Method> {
-        if !self.selects(qualifier) {
-            return None;
+    fn enter(&mut self, qualifier: &[u8]) -> Result<Option<Method>, BlockError> {
+        let column = self.plan.qualifiers.check(self.family.id, qualifier);
+        if column.map_err(BlockError::Filter)? != Column::Selected {
+            return Ok(None);
         }
         let decoding = self.out.select(self.row, self.family.id, qualifier);
         if self.plan.values.is_any() {
-            return Some(Method::Column(decoding, None));
+            return Ok(Some(Method::Column(decoding, None)));
         }
         let comparison = self.plan.values.comparison(self.family, qualifier);
-        Some(comparison.map_or(Method::Cells, |comparison| {
+        Ok(Some(comparison.map_or(Method::Cells, |comparison| {
             Method::Column(comparison.decoding, Some(comparison))
-        }))
+        })))
     }
 
     fn add_stored(&mut self, qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<(), BlockError> {
@@ -226,7 +227,7 @@ impl BlockAggregator {
         set.normalize();
         self.columns.decoded_cells += set.len();
         for column in set.columns() {
-            if target.enter(&column.qualifier).is_none() {
+            if target.enter(&column.qualifier)?.is_none() {
                 continue;
             }
             let point = |at: usize| Some(set.points()[*column.points.get(at)? as usize]);
@@ -272,7 +273,7 @@ struct ColumnReader {
 
 impl ColumnReader {
     fn add(&mut self, column: &ColumnRef<'_>, timestamps: &[i64], target: &mut Target<'_>) -> Result<(), BlockError> {
-        let Some(method) = target.enter(column.qualifier()) else {
+        let Some(method) = target.enter(column.qualifier())? else {
             return Ok(());
         };
         if let Method::Column(decoding, comparison) = method {
@@ -322,7 +323,7 @@ impl ColumnReader {
         target: &mut Target<'_>,
     ) -> Result<(), BlockError> {
         for (qualifier, offsets) in &regular.columns {
-            match target.enter(qualifier) {
+            match target.enter(qualifier)? {
                 None => {}
                 Some(Method::Column(decoding, comparison))
                     if self

@@ -464,7 +464,7 @@ fn restriction(selection: Option<&Selection>) -> Option<&plan::Qualifiers> {
 /// Returns a test for the selected qualifiers of a family.
 fn column_filter(selection: Option<&Selection>, family: FamilyId) -> impl Fn(&[u8]) -> bool {
     let qualifiers = restriction(selection);
-    move |qualifier| qualifiers.is_none_or(|q| q.check(family, qualifier) == plan::Column::Selected)
+    move |qualifier| qualifiers.is_none_or(|q| q.may_select(family, qualifier))
 }
 
 /// Calls `each` with the parts of a time block that did not fit into the buffer.

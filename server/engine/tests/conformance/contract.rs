@@ -649,7 +649,7 @@ fn bad_filters_are_rejected_when_the_read_begins() {
                 filter,
                 ..ReadSpec::default()
             };
-            assert!(matches!(world.engine().read(&spec, NOW), Err(EngineError::Invalid(_))));
+            assert!(matches!(world.engine().read(&spec, NOW), Err(EngineError::Pattern(_))));
         }
     }
 }

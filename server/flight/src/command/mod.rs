@@ -28,6 +28,10 @@ use tidemark_services::{Failure, ServiceContext};
 
 /// The size limit of a command. Parsed JSON takes many times the memory of its text.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
+/// The size limit of the parsed command, as [`parsed_bytes`] estimates it. 10,000 binary row keys fit.
+const PARSED_BYTES_MAX: usize = 12 << 20;
+/// The same for `after`, which stays in memory for as long as the stream runs.
+const AFTER_BYTES_MAX: usize = 8 << 10;
 /// The most entries of `where`, each of which is evaluated for every record.
 const CONDITIONS_MAX: usize = 256;
 
@@ -185,6 +189,14 @@ impl Command {
     /// Parses a command or a ticket. Fails with `REQUEST_INVALID` or `MESSAGE_TOO_LARGE`.
     pub fn parse(json: &[u8]) -> Result<Command> {
         let command: Command = parse_json("command", json)?;
+        if command
+            .after
+            .as_ref()
+            .is_some_and(|after| parsed_bytes(after.to_string().as_bytes()) > AFTER_BYTES_MAX)
+        {
+            let error = Error::invalid(Reason::ResumeTokenInvalid, "\"after\" is not a position");
+            return Err(error.action("pass the app_metadata of the last batch unchanged"));
+        }
         if command.conditions.len() > CONDITIONS_MAX {
             let message = format!("\"where\" has more than {CONDITIONS_MAX} conditions");
             return Err(Error::invalid(Reason::FilterInvalid, message).action("apply the others in the client"));
@@ -285,10 +297,37 @@ impl Command {
     }
 }
 
+/// The table that a command names, if it is valid so far.
+pub(crate) fn table_of(json: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Named {
+        table: String,
+    }
+    let named = (json.len() <= COMMAND_BYTES_MAX).then(|| serde_json::from_slice::<Named>(json));
+    Some(named?.ok()?.table)
+}
+
+/// An upper bound on the memory of parsed JSON, without the text of its strings. An object of five bytes can take 640.
+fn parsed_bytes(json: &[u8]) -> usize {
+    let (mut bytes, mut in_string, mut is_escaped) = (0, false, false);
+    for byte in json {
+        match (in_string, byte) {
+            (true, _) if is_escaped => is_escaped = false,
+            (true, b'\\') => is_escaped = true,
+            (_, b'"') => in_string = !in_string,
+            (false, b'{') => bytes += 640,
+            (false, b'[' | b',') => bytes += 128,
+            _ => {}
+        }
+    }
+    bytes
+}
+
 /// Parses at most [`COMMAND_BYTES_MAX`] of JSON. `what` is the noun for the error.
 pub(crate) fn parse_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T> {
-    if json.len() > COMMAND_BYTES_MAX {
-        let message = format!("the {what} is larger than {} MiB", COMMAND_BYTES_MAX >> 20);
+    if json.len() > COMMAND_BYTES_MAX || parsed_bytes(json) > PARSED_BYTES_MAX {
+        let (text, parsed) = (COMMAND_BYTES_MAX >> 20, PARSED_BYTES_MAX >> 20);
+        let message = format!("the {what} is larger than {text} MiB, or would take more than {parsed} MiB once parsed");
         return Err(Error::invalid(Reason::MessageTooLarge, message).action("name fewer rows or columns at a time"));
     }
     serde_json::from_slice(json).map_err(|e| {

@@ -3,30 +3,34 @@
 //! Records are written in stream order, one packed batch at a time, so a later record overwrites an earlier one. The
 //! stream is not read during a write, so HTTP/2 flow control pushes back on the client.
 
-mod incoming;
+pub(crate) mod incoming;
 
-use arrow_flight::decode::DecodedPayload;
 use arrow_flight::flight_descriptor::DescriptorType;
 use arrow_flight::{FlightData, FlightDescriptor, PutResult};
 use arrow_schema::Schema;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt};
-use incoming::{Incoming, receive_error};
+use futures::{FutureExt, Stream, StreamExt};
+use incoming::{Incoming, Payload, receive_error};
 use serde::Deserialize;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_arrow::decode::{Decoder, Records};
 use tidemark_arrow::layout::{Families, WRONG_UNIT_MICROS};
-use tidemark_base::{Error, FamilyId, Reason, Result, TableSchema};
+use tidemark_base::{Error, FamilyId, Reason, Result, TableSchema, limits};
 use tidemark_services::access::{Authorization, authorize_later};
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
 use tidemark_services::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, handle};
 use tidemark_services::rpc::errors::deadline_exceeded;
+use tidemark_services::rpc::memory::StreamMemory;
 use tidemark_services::{Failure, ServiceContext};
 use tonic::{Request, Status, Streaming};
 
-/// Records are decoded on an async thread, which other tasks get after this many records and cells.
+/// Other tasks get the thread after this many records and fields.
 const YIELD_INTERVAL: usize = 16_384;
+/// The texts of a record exist as cells, in the open row and in its batch.
+const RECORD_COPIES: usize = 3;
+/// Every stream has reserved the memory for a record up to this size.
+const SMALL_RECORD_BYTES: usize = 256 << 10;
 
 /// Where and how the records are written.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
@@ -66,8 +70,13 @@ pub(crate) async fn do_put(
     context: &ServiceContext,
     request: Request<Streaming<FlightData>>,
 ) -> RpcResult<BoxStream<'static, std::result::Result<PutResult, Status>>> {
+    let memory = request.extensions().get().cloned().unwrap_or_default();
     let (metadata, authorization, messages) = authorize_later(request);
-    let work = |_| async move { put(context, &authorization, messages).await.map_err(Failure::from) };
+    let work = |_| async move {
+        put(context, &authorization, memory, messages)
+            .await
+            .map_err(Failure::from)
+    };
     let response = handle(context, "FlightService.DoPut", &metadata, QUERY_TIMEOUT, work).await?;
     Ok(response.map(|result| futures::stream::iter([Ok(result)]).boxed()))
 }
@@ -75,6 +84,7 @@ pub(crate) async fn do_put(
 async fn put(
     context: &ServiceContext,
     authorization: &Authorization,
+    memory: StreamMemory,
     mut messages: Streaming<FlightData>,
 ) -> Result<PutResult> {
     let first = tokio::time::timeout(STALL_TIMEOUT, messages.message()).await;
@@ -93,6 +103,8 @@ async fn put(
         family: target.family,
         allow_1970: target.allow_1970,
         batcher: Batcher::default(),
+        incoming: Incoming::default(),
+        memory,
         received: 0,
         written: 0,
         cells: 0,
@@ -100,7 +112,7 @@ async fn put(
     if target.wait_for_peer_ms.is_some() {
         put.ingest.keep_receipts();
     }
-    let outcome = put.run(Incoming::new(first, messages)).await;
+    let outcome = put.run(futures::stream::iter([Ok(first)]).chain(messages)).await;
     outcome.map_err(|error| with_progress(&error, put.written))?;
     if let Some(timeout_ms) = target.wait_for_peer_ms {
         put.ingest
@@ -120,6 +132,8 @@ struct Put {
     family: Option<String>,
     allow_1970: bool,
     batcher: Batcher,
+    incoming: Incoming,
+    memory: StreamMemory,
     /// The number of the next record.
     received: u64,
     /// Every record before this one is written.
@@ -128,7 +142,10 @@ struct Put {
 }
 
 impl Put {
-    async fn run(&mut self, mut incoming: Incoming) -> Result<()> {
+    async fn run(
+        &mut self,
+        mut incoming: impl Stream<Item = std::result::Result<FlightData, Status>> + Unpin,
+    ) -> Result<()> {
         let mut decoder = None;
         loop {
             // Small batches share a write, but none waits for the client to send more.
@@ -140,14 +157,18 @@ impl Put {
                     incoming.next().await
                 }
             };
-            match (next?, &decoder) {
-                (None, _) => return self.flush().await,
-                (Some(DecodedPayload::Schema(schema)), _) => decoder = Some(self.decoder(&schema)?),
-                (Some(DecodedPayload::RecordBatch(batch)), Some(decoder)) => {
-                    self.add(&decoder.records(&batch)?).await?
-                }
-                (Some(DecodedPayload::RecordBatch(_)), None) => return Err(Error::internal("a batch has no schema")),
-                (Some(DecodedPayload::None), _) => {}
+            let Some(message) = next.transpose().map_err(|status| receive_error(&status))? else {
+                return self.flush().await;
+            };
+            match (self.incoming.decode(&message)?, &decoder) {
+                (Payload::Schema(schema), _) => decoder = Some(self.decoder(&schema)?),
+                (Payload::Batch(batch), Some(decoder)) => self.add(&decoder.records(&batch)?).await?,
+                (Payload::Batch(_), None) => return Err(Error::internal("a batch has no schema")),
+                // A delta copies its dictionary.
+                (Payload::Other, _) => self.memory.reserve(2 * self.incoming.held_bytes())?,
+            }
+            if !message.data_header.is_empty() {
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -168,6 +189,11 @@ impl Put {
     async fn add(&mut self, records: &Records<'_>) -> Result<()> {
         let (mut cells, mut work) = (Vec::new(), 0);
         for index in 0..records.len() {
+            let bytes = records.text_bytes(index);
+            if (SMALL_RECORD_BYTES..=limits::ROW_MUTATION_BYTES_MAX).contains(&bytes) {
+                self.memory
+                    .reserve(self.incoming.held_bytes() + RECORD_COPIES * bytes)?;
+            }
             let pushed = records.get(index, &mut cells).and_then(|record| {
                 self.check_unit(record.timestamp)?;
                 let schema = &self.schema;
@@ -187,7 +213,7 @@ impl Put {
                 }
             }
             self.received += 1;
-            work += 1 + cells.len();
+            work += records.fields_len();
             if work >= YIELD_INTERVAL {
                 work = 0;
                 tokio::task::yield_now().await;

@@ -11,14 +11,13 @@ use super::position::PositionJson;
 use super::{EncodedPage, Scan};
 use arrow_flight::flight_service_client::FlightServiceClient;
 use arrow_flight::{FlightData, Ticket};
-use std::time::Duration;
 use tidemark_arrow::page::Position;
 use tidemark_base::Error;
 use tidemark_catalog::TabletRecord;
 use tidemark_services::Failure;
 use tidemark_services::data::query::{Sink, truncated};
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
-use tidemark_services::rpc::forward::forwarded_request;
+use tidemark_services::rpc::forward::{Hop, forwarded_request};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -38,10 +37,10 @@ pub(super) async fn request(
     tablet: &TabletRecord,
     start: &Position,
     channel: Channel,
-    timeout: Duration,
+    hop: Hop,
 ) -> Result<EncodedPage, Status> {
     let ticket = ticket(scan, tablet, start).map_err(Failure::from)?;
-    let request = forwarded_request(&scan.query.context, ticket, timeout);
+    let request = forwarded_request(&scan.query.context, ticket, hop);
     let mut client = FlightServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let mut messages = client.do_get(request).await?.into_inner();
     let mut batches = Vec::new();

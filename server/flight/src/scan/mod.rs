@@ -179,7 +179,7 @@ impl Scan {
         let view = query.context.catalog.view();
         let tablet = view.route(query.table.id, &start.row).ok_or_else(|| self.dropped())?;
         let local = |replica: Tablet| self.read(replica, tablet, start);
-        let remote = |channel: Channel, timeout: Duration| forward::request(self, tablet, start, channel, timeout);
+        let remote = |channel: Channel, hop| forward::request(self, tablet, start, channel, hop);
         let policy = Forwarding::read(query.replicas);
         let served = at_leader_on_channel(&query.context, &query.call, tablet, policy, local, remote).await;
         self.check_families()?;

@@ -4,3 +4,4 @@ pub mod disk;
 pub(crate) mod metrics;
 pub(crate) mod process;
 pub mod status;
+pub(crate) mod watchdog;

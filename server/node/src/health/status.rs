@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tidemark_access::AccessControl;
 use tidemark_base::limits::MAX_SKEW_MS;
 use tidemark_base::{GroupId, NodeId, TabletId};
 use tidemark_catalog::Catalog;
-use tidemark_consensus::{FileLog, GroupStatus};
+use tidemark_consensus::{FileLog, GroupStatus, Host};
 use tidemark_control::health::check_serving;
+use tidemark_control::watchdog::Verdict;
 use tidemark_control::{NodeHealth, RegionState, TabletRegistry};
 use tidemark_ops::Readiness;
 use tidemark_runtime::coverage::CoverageMark;
@@ -33,6 +35,9 @@ pub struct NodeStatus {
     registry: Arc<TabletRegistry>,
     disk: Arc<DiskGauge>,
     log: Arc<FileLog>,
+    host: Host,
+    access: AccessControl,
+    verdict: tokio::sync::watch::Sender<Verdict>,
     clock: SharedClock,
     clock_verdict: Arc<ClockVerdict>,
     region: RegionState,
@@ -51,20 +56,21 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// Creates the status of a node that has not registered yet.
-    pub fn new(
+    pub(crate) fn new(
         settings: Settings,
-        catalog: Catalog,
-        registry: Arc<TabletRegistry>,
+        layers: &crate::wiring::Layers,
         disk: Arc<DiskGauge>,
-        log: Arc<FileLog>,
         (clock, clock_verdict): (SharedClock, Arc<ClockVerdict>),
     ) -> NodeStatus {
         NodeStatus {
             settings,
-            catalog,
-            registry,
+            catalog: layers.catalog.clone(),
+            registry: layers.registry.clone(),
             disk,
-            log,
+            log: layers.log.clone(),
+            host: layers.host.clone(),
+            access: layers.access.clone(),
+            verdict: Default::default(),
             region: RegionState::default(),
             started_at: clock.monotonic(),
             started: AtomicBool::new(false),
@@ -101,6 +107,21 @@ impl NodeStatus {
     /// Records that this node is shutting down, which makes it not ready.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Records the watchdog's verdict.
+    pub(crate) fn set_verdict(&self, verdict: Verdict) {
+        self.verdict.send_replace(verdict);
+    }
+
+    /// Returns the reason once the watchdog wants this node to exit.
+    pub(crate) async fn given_up(&self) -> String {
+        let mut verdicts = self.verdict.subscribe();
+        let verdict = verdicts.wait_for(|verdict| verdict.must_exit).await;
+        verdict
+            .ok()
+            .and_then(|verdict| verdict.unfit.clone())
+            .unwrap_or_default()
     }
 
     /// Records the state of the certificates.
@@ -219,17 +240,20 @@ impl NodeStatus {
         let status = catalog.status();
         let failed = self.registry.errors().into_iter().map(|(id, why)| (id.group(), why));
         let silent = observed.nodes.iter().filter(|(_, seen)| seen.pong.is_none());
-        let tls = self.tls.lock().clone();
+        let (tls, verdict) = (self.tls.lock().clone(), self.verdict.borrow().clone());
         NodeHealth {
             certificate_warning: tls.warning,
             tls_errors: tls.errors,
             stopping: self.stopping.load(Ordering::Relaxed),
-            log_error: self.fatal_error().unwrap_or_default(),
+            disk_error: self.log_error().or(verdict.disk_error).unwrap_or_default(),
+            disk_spare_bytes: self.disk.free_bytes().saturating_sub(self.disk.resume_bytes()),
+            lacks_space_for: self.host.lacks_space_for(self.disk.free_bytes()),
+            jwt_keys_error: self.access.jwt_keys_error().unwrap_or_default(),
             clock_error: self.clock_verdict.distrust_reason(MAX_SKEW_MS).unwrap_or_default(),
             clock_offset_ms: self.region.clock_offset_ms(),
             disk_backlog: self.backlog.lock().clone(),
             unreachable: silent.map(|(node, _)| *node).collect(),
-            failed: failed
+            failed: (verdict.stalled.into_iter().chain(failed))
                 .chain(status.fault.clone().map(|why| (GroupId::CATALOG, why)))
                 .collect(),
             leaderless,
@@ -239,6 +263,12 @@ impl NodeStatus {
         }
     }
 
+    /// Does not wait for the watchdog's next round.
+    fn log_error(&self) -> Option<String> {
+        let why = self.log.poisoned()?;
+        Some(format!("the Raft log is poisoned: {why}"))
+    }
+
     /// This node's current errors as one message; empty if it is healthy.
     pub fn error(&self) -> String {
         let mut parts: Vec<String> = Vec::new();
@@ -246,9 +276,12 @@ impl NodeStatus {
         if self.stopping.load(Ordering::Relaxed) {
             parts.push("stopping".into());
         }
-        if let Some(why) = self.log.poisoned() {
-            parts.push(format!("the Raft log is poisoned: {why}; restart this node"));
-        }
+        let verdict = self.verdict.borrow().clone();
+        let probation = verdict
+            .is_on_probation
+            .then(|| "its disk has stalled recently".to_owned());
+        parts.extend(self.log_error().or(verdict.disk_error).or(probation));
+        parts.extend(verdict.stalled.iter().map(|(group, why)| format!("{group}: {why}")));
         if self.log.stalled_no_space() {
             parts.push("the Raft log is waiting for disk space".into());
         }
@@ -341,8 +374,7 @@ fn marks() -> serde_json::Value {
 
 impl Readiness for NodeStatus {
     fn fatal_error(&self) -> Option<String> {
-        let why = self.log.poisoned()?;
-        Some(format!("the Raft log is poisoned: {why}"))
+        self.log_error().or_else(|| self.verdict.borrow().unfit.clone())
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -362,10 +394,7 @@ impl Readiness for NodeStatus {
         let (view, voters) = (self.catalog.view(), self.catalog.group().status().voters);
         let age = self.region.age(self.clock.monotonic());
         check_serving(&view, &voters, &self.region.get(), age)?;
-        match self.log.poisoned() {
-            Some(why) => Err(format!("the Raft log is poisoned: {why}")),
-            None => Ok(()),
-        }
+        self.fatal_error().map_or(Ok(()), Err)
     }
 }
 

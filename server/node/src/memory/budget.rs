@@ -39,8 +39,17 @@ pub struct MemoryBudget {
     pub replication: u64,
     /// Unflushed bytes at which one tablet flushes although memtable memory is left. It bounds replay after a crash.
     pub flush: u64,
+    /// The expanded size of the log entries that are being applied. Conditional writes get as much for their
+    /// evaluation, and so do the results of large reads.
+    pub apply: u64,
+    /// The groups of aggregates.
+    pub groups: u64,
     /// The number of concurrent scans.
     pub scans: usize,
+    /// The number of concurrent point reads. Each may be copying a value of 8 MiB.
+    pub reads: usize,
+    /// The number of replicas. An idle one takes 1 MiB that no share counts.
+    pub replicas: usize,
 }
 
 impl MemoryBudget {
@@ -77,6 +86,10 @@ impl MemoryBudget {
             connections: (total / 4).min(percent(38)),
             replication: (total / 8).min(512 * MIB),
             flush: (memtables / 4).clamp(64 * MIB, 256 * MIB),
+            apply: total / 16,
+            groups: total / 8,
+            reads: (total / (32 * MIB)).clamp(8, 128) as usize,
+            replicas: ((total - PROCESS_BYTES / 2) / (2 * MIB)) as usize,
             scans: raw.limits.scans.min((total / (4 * MIB)) as usize),
         })
     }

@@ -102,7 +102,7 @@ impl DecodedBatch {
             if let Decoded::Write { batch, .. } = record {
                 expanded += batch.expanded_bytes();
             }
-            *index == 0 || expanded <= tidemark_base::limits::COALESCED_EXPANDED_BYTES_MAX
+            *index == 0 || expanded <= tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX
         };
         self.records.iter().enumerate().take_while(fits).count()
     }

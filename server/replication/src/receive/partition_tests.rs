@@ -379,5 +379,5 @@ fn records_that_expand_are_shipped_alone() {
         };
         ship_batch(RowRange::all(), vec![record; 3]).decoded.coalescible_len()
     };
-    assert_eq!([10, 7_000, 20_000].map(coalescible), [3, 2, 1]);
+    assert_eq!([10, 3_500, 7_000].map(coalescible), [3, 2, 1]);
 }

@@ -3,6 +3,7 @@
 use super::requests::{Inspect, NamedTable};
 use super::rules::Rule;
 use crate::rpc::errors::to_status;
+use crate::rpc::running::Running;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const TABLES_MAX: usize = 1_024;
 
 /// The access rights of one call. The default, for a node without access control, allows everything.
 #[derive(Clone, Default)]
-pub struct Authorization(Option<Arc<Checked>>);
+pub struct Authorization(Option<Arc<Checked>>, Option<Arc<Running>>);
 
 struct Checked {
     access: AccessControl,
@@ -77,14 +78,20 @@ impl Authorization {
         caller: Caller,
         (method, rule): (&'static str, Rule),
     ) -> Authorization {
-        Authorization(Some(Arc::new(Checked {
+        let checked = Checked {
             access,
             clock,
             caller,
             method,
             rule,
             state: Mutex::default(),
-        })))
+        };
+        Authorization(Some(Arc::new(checked)), None)
+    }
+
+    /// Reports the call's table to the list of running requests.
+    pub(crate) fn of_running(self, running: Arc<Running>) -> Authorization {
+        Authorization(self.0, Some(running))
     }
 
     pub(crate) fn of<M>(request: &Request<M>) -> Authorization {
@@ -116,6 +123,9 @@ impl Authorization {
 
     /// Checks what a message names, whether or not that exists.
     pub(crate) async fn check(&self, message: &impl Inspect) -> Result<()> {
+        if let Some(running) = self.1.as_ref().filter(|running| running.table.get().is_none()) {
+            running.note_table(&message.subject()?.table.unwrap_or_default());
+        }
         let Some(call) = &self.0 else { return Ok(()) };
         let subject = message.subject()?;
         let table = subject.table.as_deref();

@@ -1,8 +1,7 @@
 //! The layer of the gRPC server that applies the [rules](super::rules).
 
 use super::authorization::{Authorization, UNCHECKED};
-use super::revocable::{self, Revocable};
-use super::rules;
+use super::{rules, serve_until};
 use crate::context::ServiceContext;
 use crate::rpc::HttpService;
 use crate::rpc::call::FORWARDED;
@@ -10,15 +9,18 @@ use crate::rpc::errors::{from_status, to_status};
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use std::convert::Infallible;
-use tidemark_access::AccessControl;
+use tidemark_access::{AccessControl, Need};
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_runtime::SharedClock;
 use tidemark_tls::ConnectionInfo;
 use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
+
+/// The request of a caller without any grant is read this far, so that the denial can name the missing one.
+const UNGRANTED_BYTES_MAX: usize = 64 << 10;
 
 /// Adds nothing on a node without access control.
 pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
@@ -38,8 +40,8 @@ async fn serve(
     inner: HttpService,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (mut head, body) = request.into_parts();
-    let (authorization, is_watched) = match admit(access, clock, &mut head).await {
+    let (mut head, mut body) = request.into_parts();
+    let (authorization, is_watched) = match admit(access, clock, &mut head, &mut body).await {
         Ok(admitted) => admitted,
         Err(error) => return to_status(&error, None).into_http(),
     };
@@ -62,7 +64,12 @@ async fn serve(
 }
 
 /// Decides on the headers alone. Returns the call's authorization, and whether a revocation must end the call.
-async fn admit(access: AccessControl, clock: SharedClock, head: &mut Parts) -> Result<(Authorization, bool)> {
+async fn admit(
+    access: AccessControl,
+    clock: SharedClock,
+    head: &mut Parts,
+    body: &mut Body,
+) -> Result<(Authorization, bool)> {
     // No handler needs the secret, so none can log or forward it.
     let header = head.headers.remove(AUTHORIZATION);
     let header = header.as_ref().map(|header| header.to_str().unwrap_or_default());
@@ -87,6 +94,15 @@ async fn admit(access: AccessControl, clock: SharedClock, head: &mut Parts) -> R
     if let Some(need) = rule.entry {
         access.require(&caller, need, None, name).await?;
     }
+    let lacks_grants = || !access.meets(&caller, Need::AnyGrant, None);
+    if matches!(rule.entry, Some(Need::Credentials)) && !rule.table.is_empty() && lacks_grants() {
+        let _ = access.refresh().await;
+        if let Err(denial) = access.check(&caller, Need::AnyGrant, None) {
+            let (access, caller) = (access.clone(), caller.clone());
+            let deny = move |_| to_status(&access.deny(&caller, None, name, denial.clone()), None);
+            *body = Body::new(Limited::new(std::mem::take(body), UNGRANTED_BYTES_MAX).map_err(deny));
+        }
+    }
     if !caller.is_node() {
         head.headers.remove(FORWARDED);
     }
@@ -101,31 +117,17 @@ async fn serve_until_revoked(
     inner: HttpService,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (head, body) = request.into_parts();
-    let incoming = Revocable::new(body);
-    let end_incoming = incoming.ender();
-    let Ok(response) = tokio::select! {
-        biased;
-        response = inner.oneshot(Request::from_parts(head, Body::new(incoming))) => response,
-        error = authorization.revoked() => return to_status(&error, None).into_http(),
-    };
+    let watched = authorization.clone();
+    let response = serve_until(async move { watched.revoked().await }, false, inner, request).await;
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return response;
     }
-    let redactor = authorization.clone();
     response.map(|body| {
-        let outgoing = Revocable::new(Body::new(body.map_frame(move |mut frame| {
+        Body::new(body.map_frame(move |mut frame| {
             if let Some(trailers) = frame.trailers_mut() {
-                redact(&redactor, trailers);
+                redact(&authorization, trailers);
             }
             frame
-        })));
-        let end_outgoing = outgoing.ender();
-        // A task, because nothing polls the response of a client that has stopped reading.
-        Body::new(outgoing.watched_by(async move {
-            let status = to_status(&authorization.revoked().await, None);
-            end_outgoing.end(revocable::trailers(&status));
-            end_incoming.end(Err(status));
         }))
     })
 }

@@ -21,3 +21,4 @@ pub(crate) mod who_am_i;
 pub use authorization::{Authorization, authorize_later};
 pub(crate) use authorization::{authorize, check_authorized};
 pub(crate) use layer::layer;
+pub(crate) use revocable::serve_until;

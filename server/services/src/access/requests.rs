@@ -135,6 +135,7 @@ inspect! { m;
     v1::DrStatusRequest => cluster(),
 
     v1::SetNodeStateRequest => cluster().action(json!({"node": m.node, "state": m.state().as_str_name()})),
+    v1::CancelRequestRequest => cluster().action(json!({"id": format!("{:.40}", m.id)})),
     v1::ConfirmMoveRequest | v1::DetachRequest => cluster().action(json!({})),
     v1::RecoverRequest => cluster().action(json!({"lost": m.lost, "accept_loss": m.confirmed.is_some()})),
 

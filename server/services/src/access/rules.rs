@@ -107,8 +107,8 @@ rules! {
     }
     "tidemark.v1" Cluster {
         Probe => only(Need::Credentials),
-        ListNodes | ClusterStatus | ClusterHealth => only(MONITOR),
-        SetNodeState | ConfirmMove | Detach | Recover => CLUSTER_ACTION,
+        ListNodes | ClusterStatus | ClusterHealth | ListRequests => only(MONITOR),
+        SetNodeState | ConfirmMove | Detach | Recover | CancelRequest => CLUSTER_ACTION,
     }
     "tidemark.v1" Access {
         WhoAmI => only(Need::Credentials),

@@ -62,6 +62,18 @@ impl Cluster for ClusterService {
         handle(&self.context, "Cluster.ListNodes", &metadata, ADMIN_TIMEOUT, work).await
     }
 
+    async fn list_requests(&self, request: Request<v1::ListRequestsRequest>) -> RpcResult<v1::ListRequestsResponse> {
+        let (metadata, _, _) = request.into_parts();
+        let work = |call: Call| async move { Ok(super::requests::list(&self.context, &call).await) };
+        handle(&self.context, "Cluster.ListRequests", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
+    async fn cancel_request(&self, request: Request<v1::CancelRequestRequest>) -> RpcResult<v1::CancelRequestResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |call: Call| async move { Ok(super::requests::cancel(&self.context, &call, message).await?) };
+        handle(&self.context, "Cluster.CancelRequest", &metadata, ADMIN_TIMEOUT, work).await
+    }
+
     async fn set_node_state(&self, request: Request<v1::SetNodeStateRequest>) -> RpcResult<v1::SetNodeStateResponse> {
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move { Ok(super::nodes::set_state(&self.context, message).await?) };
@@ -195,6 +207,7 @@ mod tests {
         for id in all {
             let record = NodeRecord {
                 home: None,
+                replicas_max: None,
                 id,
                 address: format!("h:{}", id.0),
                 zone: "z".into(),

@@ -10,6 +10,7 @@ mod probe;
 pub mod quarantine;
 mod recover;
 pub mod replication;
+mod requests;
 mod salvage;
 mod scrub;
 mod split;

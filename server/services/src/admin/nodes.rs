@@ -130,6 +130,7 @@ mod tests {
 
     fn node(id: u64) -> NodeRecord {
         NodeRecord {
+            replicas_max: None,
             id: NodeId(id),
             address: format!("h:{id}"),
             home: None,

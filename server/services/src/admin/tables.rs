@@ -261,11 +261,14 @@ impl Tables for TablesService {
     async fn drop_table(&self, request: Request<v1::DropTableRequest>) -> RpcResult<v1::DropTableResponse> {
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
-            self.context
-                .catalog
-                .execute(Command::DropTable { name: message.name })
-                .await?;
-            Ok(v1::DropTableResponse {})
+            let (catalog, name) = (&self.context.catalog, message.name);
+            let grants = || catalog.view().access.grants_on(&name) as u32;
+            let before = grants();
+            catalog.execute(Command::DropTable { name: name.clone() }).await?;
+            Ok(v1::DropTableResponse {
+                grants_revoked: before.saturating_sub(grants()),
+                grants_kept: grants(),
+            })
         };
         handle(&self.context, "Tables.DropTable", &metadata, ADMIN_TIMEOUT, work).await
     }

@@ -4,12 +4,20 @@
 use super::value::check_value_filter;
 use super::{at_most, family_not_found};
 use bytes::Bytes;
-use regex::bytes::RegexBuilder;
+use prost::Message;
 use tidemark_base::range::checked_end;
 use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::value::Number;
 use tidemark_base::{Error, FamilyId, ReadFilter, Reason, Result, TableSchema, TimestampRange, limits};
 use tidemark_proto::v1;
+use tidemark_tablet::{Pattern, engine_error};
+
+/// Like [`filter`], for a request that may be forwarded to many tablets at once.
+pub fn read_filter(wire: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
+    let converted = filter(wire, schema, table)?;
+    let bytes = wire.map_or(0, Message::encoded_len);
+    at_most(Reason::FilterInvalid, "filter", bytes, limits::READ_FILTER_BYTES_MAX).map(|()| converted)
+}
 
 /// Converts a filter for the given table. An absent filter matches every cell.
 pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) -> Result<ReadFilter> {
@@ -167,8 +175,7 @@ fn compare_op(code: i32) -> Result<CompareOp> {
     })
 }
 
-/// Checks that the expression compiles with the engine's options: raw bytes, anchored at both ends, and `.` matching
-/// every byte.
+/// Checks that the expression compiles, which takes about a millisecond at most.
 fn regex(what: &str, source: &str) -> Result<String> {
     at_most(
         Reason::RegexTooLarge,
@@ -176,22 +183,7 @@ fn regex(what: &str, source: &str) -> Result<String> {
         source.len(),
         limits::REGEX_BYTES_MAX,
     )?;
-    // Also compile it unanchored: `a)|(b` would compile inside the anchoring group and change its meaning.
-    for pattern in [source.to_owned(), format!("^(?s-u:{source})$")] {
-        RegexBuilder::new(&pattern)
-            .unicode(false)
-            .dot_matches_new_line(true)
-            .size_limit(limits::REGEX_COMPILED_BYTES_MAX)
-            .build()
-            .map_err(|error| {
-                Error::invalid(
-                    Reason::RegexInvalid,
-                    format!("the {what} regular expression does not compile: {error}"),
-                )
-                .object(format!("regular expression {source:?}"))
-                .action("use the syntax of the Rust regex crate on raw bytes: \\xFF matches one byte")
-            })?;
-    }
+    Pattern::new(source).map_err(|error| engine_error(error).object(format!("{what} filter")))?;
     Ok(source.to_owned())
 }
 

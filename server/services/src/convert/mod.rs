@@ -16,7 +16,7 @@ pub(crate) mod scrub;
 pub mod table;
 mod value;
 
-pub use filter::filter;
+pub use filter::{filter, read_filter};
 pub use mutation::{RowShape, check_range_deletes, encode_row, mutations, rmw_rule};
 pub use table::{
     family_changes, family_spec, family_specs, max_future_micros, node, peer, peer_record, region_id, table,

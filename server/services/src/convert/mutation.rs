@@ -19,8 +19,6 @@ pub enum RowShape<'a> {
         row: &'a [u8],
         /// The mutations, not yet validated.
         mutations: &'a [v1::Mutation],
-        /// An upper bound of the packed size in bytes.
-        bytes_max: usize,
     },
     /// A range delete.
     Range {
@@ -62,7 +60,6 @@ impl<'a> RowShape<'a> {
         Ok(RowShape::Row {
             row: &row.row,
             mutations: &row.mutations,
-            bytes_max: packed_bytes_max(row),
         })
     }
 }
@@ -200,18 +197,6 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
     }
 }
 
-/// An upper bound of the packed size: the payload, plus 40 bytes per mutation for its opcode, family, lengths and
-/// timestamps.
-fn packed_bytes_max(row: &v1::RowMutation) -> usize {
-    use v1::mutation::Mutation;
-    let each = row.mutations.iter().map(|mutation| match &mutation.mutation {
-        Some(Mutation::Put(put)) => put.qualifier.len() + with_put_value(put, |_, stored| stored.len()),
-        Some(Mutation::DeleteFromColumn(delete)) => delete.qualifier.len(),
-        _ => 0,
-    });
-    each.map(|bytes| bytes + 40).sum::<usize>() + row.row.len() + 32
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -329,17 +314,5 @@ mod tests {
 
         let whole = delete(None, true);
         assert!(matches!(RowShape::of(&whole).unwrap(), RowShape::Range { range, .. } if range == RowRange::all()));
-    }
-
-    #[test]
-    fn the_size_bound_holds() {
-        let list = vec![put("m", Some(i64::MAX)), delete_row(), put("m", None)];
-        let row = v1::RowMutation {
-            row: "key".into(),
-            mutations: list.clone(),
-            delete_range: None,
-        };
-        let batch = mutations(b"key", &list, &schema(), "t").unwrap().unwrap();
-        assert!(packed_bytes_max(&row) >= batch.bytes().len() - 16);
     }
 }

@@ -30,7 +30,7 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
     let tls_errors = health.tls_errors.into_iter();
     wire::NodeHealth {
         stopping: health.stopping,
-        log_error: health.log_error,
+        disk_error: health.disk_error,
         clock_error: health.clock_error,
         clock_offset_ms: health.clock_offset_ms,
         disk_backlog: health.disk_backlog,
@@ -41,6 +41,9 @@ pub(crate) fn wire_health(health: NodeHealth) -> wire::NodeHealth {
         catalog_voters: wire_nodes(&health.catalog_voters),
         catalog_leading: health.catalog_leading.map(wire_leading),
         certificate_warning: health.certificate_warning,
+        disk_spare_bytes: health.disk_spare_bytes,
+        lacks_space_for: health.lacks_space_for.iter().map(|group| group.0).collect(),
+        jwt_keys_error: health.jwt_keys_error,
         tls_errors: tls_errors
             .map(|(node, error)| wire::TlsError { node: node.0, error })
             .collect(),
@@ -52,7 +55,7 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
     let tls_errors = health.tls_errors.into_iter();
     NodeHealth {
         stopping: health.stopping,
-        log_error: health.log_error,
+        disk_error: health.disk_error,
         clock_error: health.clock_error,
         clock_offset_ms: health.clock_offset_ms,
         disk_backlog: health.disk_backlog,
@@ -63,6 +66,9 @@ pub(crate) fn health(health: wire::NodeHealth) -> NodeHealth {
         catalog_voters: nodes(health.catalog_voters),
         catalog_leading: health.catalog_leading.map(leading),
         certificate_warning: health.certificate_warning,
+        disk_spare_bytes: health.disk_spare_bytes,
+        lacks_space_for: health.lacks_space_for.into_iter().map(GroupId).collect(),
+        jwt_keys_error: health.jwt_keys_error,
         tls_errors: tls_errors.map(|one| (NodeId(one.node), one.error)).collect(),
     }
 }

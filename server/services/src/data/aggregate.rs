@@ -27,6 +27,10 @@ use tonic::{Status, Streaming};
 pub const METHOD: &str = "Data.Aggregate";
 /// Maximum size of the groups in a message, unless it has only one.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// The groups of one tablet's pass while the node's memory for groups is used up.
+const PASS_BYTES_MIN: usize = 256 << 10;
+/// The running tablets hold one pass each, and the merged result as much again.
+const PASSES_HELD: usize = 2 * AGGREGATE_TABLET_CONCURRENCY;
 
 /// Handles `Aggregate`.
 pub async fn aggregate(
@@ -65,28 +69,47 @@ struct Aggregation {
 
 impl Aggregation {
     async fn run(&self, window: Window) -> Result<(), Failure> {
-        if self.request.single_pass.is_some() {
-            return self.send(self.pass(window).await?, true).await;
+        if let Some(single) = &self.request.single_pass {
+            let (bytes_max, _reserved) = match self.query.call.forwarded {
+                true => (
+                    (single.bytes_max as usize).clamp(PASS_BYTES_MIN, AGGREGATE_PASS_BYTES_MAX),
+                    None,
+                ),
+                false => self.reserve(),
+            };
+            return self.send(self.pass(window, bytes_max).await?, true).await;
         }
         let starts = self.query.parts.iter().map(|part| part.tablet.range.start.clone());
         let mut passes = Passes::new(&self.spec, window.start, starts.collect());
         while let Some(window) = passes.window().cloned() {
-            let result = self.pass(window).await?;
+            let (bytes_max, _reserved) = self.reserve();
+            let result = self.pass(window, bytes_max).await?;
             passes.advance(&result);
             self.send(result, passes.window().is_none()).await?;
         }
         Ok(())
     }
 
+    /// The size of each tablet's groups in the next pass, and the memory for all of them (INV-66).
+    fn reserve(&self) -> (usize, Option<tidemark_runtime::Permit>) {
+        let reserved = self
+            .query
+            .context
+            .admission
+            .groups(PASSES_HELD * AGGREGATE_PASS_BYTES_MAX);
+        let bytes = reserved.as_ref().map_or(0, |permit| permit.bytes() / PASSES_HELD);
+        (bytes.max(PASS_BYTES_MIN), reserved)
+    }
+
     /// Merges the tablets' results for a window. Later tablets get the window as far as it has shrunk by then.
-    async fn pass(&self, window: Window) -> Result<PassResult, Failure> {
+    async fn pass(&self, window: Window, bytes_max: usize) -> Result<PassResult, Failure> {
         // By row, the tablets' groups are disjoint. Dropping some would only make the next pass compute them again.
         let tablets = match self.spec.by_row {
             true => AGGREGATE_TABLET_CONCURRENCY,
             false => 1,
         };
         let all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
-        let mut all = all.with_budget(tablets * AGGREGATE_PASS_BYTES_MAX);
+        let mut all = all.with_budget(tablets * bytes_max);
         let mut parts = VecDeque::from(self.query.parts.clone());
         let mut running = FuturesUnordered::new();
         loop {
@@ -95,7 +118,7 @@ impl Aggregation {
             {
                 if let Some(part) = Part::of(&part.tablet, &part.ranges, &all.rows()) {
                     let window = all.window().clone();
-                    running.push(async move { (self.tablet(&part, window).await, part) });
+                    running.push(async move { (self.tablet(&part, window, bytes_max).await, part) });
                 }
             }
             match running.next().await {
@@ -109,12 +132,12 @@ impl Aggregation {
         }
     }
 
-    async fn tablet(&self, part: &Part, window: Window) -> Result<PassResult, Failure> {
+    async fn tablet(&self, part: &Part, window: Window, bytes_max: usize) -> Result<PassResult, Failure> {
         let query = &self.query;
         let local = |replica: Tablet| {
             let schema = replica.schema().unwrap_or_else(|| query.table.schema.clone());
             let window = &window;
-            let new = move || Aggregates::new(self.spec.clone(), &schema, window.clone());
+            let new = move || Aggregates::new(self.spec.clone(), &schema, window.clone()).with_budget(bytes_max);
             let mut spec = ReadSpec {
                 ranges: part.ranges.clone(),
                 filter: query.filter.clone(),
@@ -123,19 +146,20 @@ impl Aggregation {
             new().narrow(&mut spec.filter);
             async move { Ok(query.reduce(replica, spec, new).await?.finish()) }
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+        let remote = |mut client: v1::data_client::DataClient<_>, hop| {
             let request = v1::AggregateRequest {
                 ranges: part.ranges.iter().map(wire_range).collect(),
                 now_micros: query.now_micros,
                 start_at: Some(wire_position(&window.start)),
                 single_pass: Some(v1::SinglePass {
                     end_before: window.end.as_ref().map(wire_position),
+                    bytes_max: bytes_max as u32,
                 }),
                 packed: true,
                 ..self.request.clone()
             };
             async move {
-                let request = forwarded_request(&query.context, request, timeout);
+                let request = forwarded_request(&query.context, request, hop);
                 receive(client.aggregate(request).await?.into_inner()).await
             }
         };

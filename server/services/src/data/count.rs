@@ -98,7 +98,7 @@ async fn count_part(
             Ok((counter.rows, counter.cells))
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+    let remote = |mut client: v1::data_client::DataClient<_>, hop| {
         let request = v1::CountRequest {
             ranges: part.ranges.iter().map(wire_range).collect(),
             rows_limit: rows_limit.unwrap_or(0),
@@ -106,7 +106,7 @@ async fn count_part(
             ..request.clone()
         };
         async move {
-            let request = forwarded_request(&query.context, request, timeout);
+            let request = forwarded_request(&query.context, request, hop);
             let mut messages = client.count(request).await?.into_inner();
             loop {
                 let message = messages.message().await?.ok_or_else(truncated)?;

@@ -4,6 +4,7 @@
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{row_ranges, wire_range};
+use crate::data::query::clip;
 use crate::data::read::replica_choice;
 use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
@@ -81,8 +82,7 @@ pub async fn digest(
     };
     let prepare = |table: &TableView| -> Result<_, Failure> {
         let parts = |tablet: &TabletRecord| {
-            let clipped = spec.ranges.iter().map(|range| range.intersect(&tablet.range));
-            let clipped = clipped.filter(|range| !range.is_empty());
+            let clipped = clip(&spec.ranges, &tablet.range).into_iter();
             clipped.map(|range| (tablet.clone(), range)).collect::<Vec<_>>()
         };
         let parts: Vec<_> = table.view.tablets_of(table.id).flat_map(parts).collect();
@@ -146,7 +146,7 @@ async fn part(
             if replicas == ReplicaChoice::Leader {
                 context.read_index_waiters.confirm(&replica).await?;
             }
-            let permit = permit.take(&context.admission).await?;
+            let permit = permit.take(&context.admission, &call.principal).await?;
             let digest = replica.digest(range, now_micros, permit).await?;
             let sum = Sum {
                 rows: digest.rows,
@@ -157,14 +157,14 @@ async fn part(
             Ok(sum.wire())
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+    let remote = |mut client: v1::data_client::DataClient<_>, hop| {
         let request = v1::DigestRequest {
             ranges: vec![wire_range(range)],
             ..whole.clone()
         };
         async move {
             Ok(client
-                .digest(forwarded_request(context, request, timeout))
+                .digest(forwarded_request(context, request, hop))
                 .await?
                 .into_inner())
         }

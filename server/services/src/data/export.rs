@@ -53,7 +53,7 @@ async fn page(
     let permit = &ScanPermit::default();
     let local = |replica: Tablet| async move {
         context.read_index_waiters.confirm(&replica).await?;
-        let permit = permit.take(&context.admission).await?;
+        let permit = permit.take(&context.admission, &call.principal).await?;
         let read = ExportRequest {
             rows: rows.clone(),
             revision: request.revision,
@@ -66,8 +66,8 @@ async fn page(
         let page = replica.export_page(read, permit).await?;
         Ok(wire_page(page, &replica.descriptor().range))
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, timeout| async move {
-        let request = forwarded_request(context, request.clone(), timeout);
+    let remote = |mut client: v1::data_client::DataClient<_>, hop| async move {
+        let request = forwarded_request(context, request.clone(), hop);
         Ok(client.export(request).await?.into_inner())
     };
     let policy = Forwarding::read(ReplicaChoice::Leader);

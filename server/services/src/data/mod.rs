@@ -13,6 +13,7 @@ pub mod read;
 pub mod scan;
 pub mod scan_message;
 mod scan_position;
+mod scan_sink;
 pub mod single_row;
 pub mod write;
 pub mod write_order;
@@ -55,8 +56,10 @@ impl Data for DataService {
         &self,
         request: Request<Streaming<v1::WriteStreamRequest>>,
     ) -> RpcResult<Self::WriteStreamStream> {
+        let off_thread = request.extensions().get().cloned().unwrap_or_default();
         let (metadata, authorization, incoming) = authorize_later(request);
-        let responses = write_stream::serve(self.context.clone(), metadata, authorization, incoming, STALL_TIMEOUT);
+        let (context, incoming) = (self.context.clone(), (incoming, off_thread));
+        let responses = write_stream::serve_on(context, metadata, authorization, incoming, STALL_TIMEOUT);
         Ok(Response::new(responses))
     }
 

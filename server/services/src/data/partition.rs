@@ -12,7 +12,7 @@ use crate::context::TableView;
 use crate::convert::{RowShape, encode_row};
 use std::collections::BTreeMap;
 use tidemark_base::{
-    BatchBuilder, Error, PackedBatch, Result, RowRange, RowRef, TableSchema, TabletId, TimestampRange, limits,
+    BatchBuilder, Error, PackedBatch, Reason, Result, RowRange, RowRef, TableSchema, TabletId, limits,
 };
 use tidemark_proto::v1;
 
@@ -79,7 +79,7 @@ pub fn partition_packed(batch: PackedBatch, map: &impl RowMap) -> Result<Partiti
         out.tablets.insert(tablet, vec![SubBatch { batch, indexes: None }]);
         return Ok(out);
     }
-    let mut by_tablet: BTreeMap<TabletId, TabletRows> = BTreeMap::new();
+    let (mut by_tablet, mut pieces) = (BTreeMap::<TabletId, TabletRows>::new(), RangePieces::default());
     for (index, row) in batch.rows().enumerate() {
         let deleted_range = match &row {
             RowRef::Mutation { .. } => None,
@@ -90,7 +90,7 @@ pub fn partition_packed(batch: PackedBatch, map: &impl RowMap) -> Result<Partiti
             by_tablet.entry(tablet).or_default().rows.push(index as u32);
             continue;
         };
-        let overlapping = map.overlapping(&range);
+        let overlapping = pieces.overlapping(&range, map)?;
         for (tablet, tablet_range) in &overlapping {
             let tablet_rows = by_tablet.entry(*tablet).or_default();
             tablet_rows.rows.push(index as u32);
@@ -98,17 +98,42 @@ pub fn partition_packed(batch: PackedBatch, map: &impl RowMap) -> Result<Partiti
             tablet_rows.range = (*tablet_range).clone();
         }
     }
-    for (tablet, tablet_rows) in by_tablet {
-        let subset = if tablet_rows.needs_clipping {
-            tablet_rows.rebuild(&batch)?
-        } else {
-            tablet_rows.take(&batch)
+    let subsets = batch.subsets(by_tablet.values().map(|tablet_rows| &tablet_rows.rows[..]));
+    for ((tablet, tablet_rows), subset) in by_tablet.into_iter().zip(subsets) {
+        let subset = match subset {
+            Some(subset) if tablet_rows.needs_clipping => tablet_rows.clip(&subset)?,
+            subset => subset,
         };
         let batch = subset.ok_or_else(|| Error::internal("a tablet's sub-batch is empty"))?;
         let indexes = Some(tablet_rows.rows);
         out.tablets.insert(tablet, vec![SubBatch { batch, indexes }]);
     }
     Ok(out)
+}
+
+/// Counts what the range deletes of a request expand to, since each is copied for every tablet that it overlaps.
+#[derive(Default)]
+struct RangePieces {
+    bytes: usize,
+}
+
+impl RangePieces {
+    fn overlapping<'a>(&mut self, range: &RowRange, map: &'a impl RowMap) -> Result<Vec<(TabletId, &'a RowRange)>> {
+        let size = |range: &RowRange| range.start.len() + range.end.as_ref().map_or(0, |end| end.len());
+        if self.bytes <= limits::BATCH_BYTES_MAX {
+            let tablets = map.overlapping(range);
+            let each = tablets
+                .iter()
+                .map(|(_, own)| size(range) + size(own) + limits::MUTATION_OVERHEAD_BYTES);
+            self.bytes += each.sum::<usize>();
+            if self.bytes <= limits::BATCH_BYTES_MAX {
+                return Ok(tablets);
+            }
+        }
+        let limit = limits::BATCH_BYTES_MAX;
+        let message = format!("the range deletes, with a copy for each tablet, exceed the limit of {limit} bytes");
+        Err(Error::invalid(Reason::BatchTooLarge, message).action("send fewer or shorter ranges at a time"))
+    }
 }
 
 /// The rows of a packed batch that go to one tablet.
@@ -121,18 +146,10 @@ struct TabletRows {
 }
 
 impl TabletRows {
-    fn take(&self, batch: &PackedBatch) -> Option<PackedBatch> {
-        let mut selected = self.rows.iter().peekable();
-        batch.subset(|index| selected.next_if(|row| **row as usize == index).is_some())
-    }
-
-    fn rebuild(&self, batch: &PackedBatch) -> Result<Option<PackedBatch>> {
+    /// Encodes the tablet's rows again, with their ranges clipped.
+    fn clip(&self, batch: &PackedBatch) -> Result<Option<PackedBatch>> {
         let mut builder = BatchBuilder::new();
-        let mut selected = self.rows.iter().peekable();
-        for (index, row) in batch.rows().enumerate() {
-            if selected.next_if(|selected| **selected as usize == index).is_none() {
-                continue;
-            }
+        for row in batch.rows() {
             match &row {
                 RowRef::Mutation { row, mutations } => {
                     builder.begin_row(row)?;
@@ -154,23 +171,24 @@ pub fn partition_rows(rows: &[v1::RowMutation], schema: &TableSchema, table: &st
         rows: rows.len() as u32,
         ..Partitioned::default()
     };
-    let mut open: BTreeMap<TabletId, SubBatchBuilder> = BTreeMap::new();
+    let (mut open, mut pieces) = (BTreeMap::<TabletId, SubBatchBuilder>::new(), RangePieces::default());
     for (index, row) in rows.iter().enumerate() {
         let index = index as u32;
         let result = RowShape::of(row).and_then(|row| match row {
-            RowShape::Row {
-                row,
-                mutations,
-                bytes_max,
-            } => {
+            RowShape::Row { row, mutations } => {
                 let (tablet, _) = map.route(row).ok_or_else(no_tablet)?;
                 let pending = open.entry(tablet).or_default();
-                pending.reserve(bytes_max);
-                encode_row(&mut pending.builder, row, mutations, schema, table)?;
-                pending.indexes.push(index);
+                pending.push(index, |builder| encode_row(builder, row, mutations, schema, table))
+            }
+            RowShape::Range { range, timestamps } => {
+                for (tablet, rows) in pieces.overlapping(&range, map)? {
+                    let pending = open.entry(tablet).or_default();
+                    pending.push(index, |builder| {
+                        builder.push_range_delete(&range.intersect(rows), timestamps)
+                    })?;
+                }
                 Ok(())
             }
-            RowShape::Range { range, timestamps } => push_range_delete(&mut open, index, &range, timestamps, map),
         });
         if let Err(error) = result {
             out.failures.insert(index, error);
@@ -185,24 +203,6 @@ pub fn partition_rows(rows: &[v1::RowMutation], schema: &TableSchema, table: &st
     out
 }
 
-fn push_range_delete(
-    open: &mut BTreeMap<TabletId, SubBatchBuilder>,
-    index: u32,
-    range: &RowRange,
-    timestamps: TimestampRange,
-    map: &impl RowMap,
-) -> Result<()> {
-    for (tablet, tablet_range) in map.overlapping(range) {
-        let pending = open.entry(tablet).or_default();
-        pending.reserve(2 * limits::ROW_BYTES_MAX + 64);
-        pending
-            .builder
-            .push_range_delete(&range.intersect(tablet_range), timestamps)?;
-        pending.indexes.push(index);
-    }
-    Ok(())
-}
-
 /// Builds the sub-batches of one tablet.
 #[derive(Default)]
 struct SubBatchBuilder {
@@ -212,13 +212,17 @@ struct SubBatchBuilder {
 }
 
 impl SubBatchBuilder {
-    /// Closes the open batch if a row of up to `bytes_max` bytes might not fit.
-    fn reserve(&mut self, bytes_max: usize) {
-        let full = self.builder.rows_len() >= limits::BATCH_ROWS_MAX
-            || self.builder.bytes_len() + bytes_max > limits::BATCH_BYTES_MAX;
-        if full && self.builder.rows_len() > 0 {
-            self.close();
+    /// Adds a row, to a new batch if the open one is full.
+    fn push(&mut self, index: u32, encode: impl Fn(&mut BatchBuilder) -> Result<()>) -> Result<()> {
+        match encode(&mut self.builder) {
+            Err(error) if error.reason() == Reason::BatchTooLarge && self.builder.rows_len() > 0 => {
+                self.close();
+                encode(&mut self.builder)?;
+            }
+            encoded => encoded?,
         }
+        self.indexes.push(index);
+        Ok(())
     }
 
     fn close(&mut self) {

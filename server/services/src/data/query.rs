@@ -5,7 +5,7 @@
 //! scans and resets the streams from other nodes, so that those stop too.
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::{filter, row_ranges};
+use crate::convert::{read_filter, row_ranges};
 use crate::data::read::replica_choice;
 use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::{Call, STALL_TIMEOUT, start_stream};
@@ -39,7 +39,7 @@ pub struct Selection<'a> {
     pub filter: Option<&'a v1::Filter>,
     /// A [`v1::Consistency`].
     pub consistency: i32,
-    /// The time at which TTLs are evaluated; 0 is the current time.
+    /// Cells that will have expired at this time are omitted too.
     pub now_micros: i64,
 }
 
@@ -63,13 +63,24 @@ impl Part {
 
     /// The part of `ranges` that lies in `rows`, if any.
     pub fn of(tablet: &TabletRecord, ranges: &[RowRange], rows: &RowRange) -> Option<Part> {
-        let ranges = ranges.iter().map(|range| range.intersect(rows));
-        let ranges: Vec<RowRange> = ranges.filter(|range| !range.is_empty()).collect();
+        let ranges = clip(ranges, rows);
         (!ranges.is_empty()).then(|| Part {
             tablet: tablet.clone(),
             ranges,
         })
     }
+}
+
+/// The parts of normalised ranges that lie in `rows`. It searches, because thousands of ranges meet thousands of
+/// tablets.
+pub(crate) fn clip(ranges: &[RowRange], rows: &RowRange) -> Vec<RowRange> {
+    let before = ranges.partition_point(|range| range.end.as_ref().is_some_and(|end| *end <= rows.start));
+    let starts_inside = |range: &&RowRange| rows.end.as_ref().is_none_or(|end| range.start < *end);
+    let parts = ranges[before..]
+        .iter()
+        .take_while(starts_inside)
+        .map(|range| range.intersect(rows));
+    parts.filter(|range| !range.is_empty()).collect()
 }
 
 /// A validated request.
@@ -86,7 +97,7 @@ pub struct Query {
     pub parts: Vec<Part>,
     /// Which replicas may be read.
     pub replicas: ReplicaChoice,
-    /// The one time at which all tablets and passes evaluate TTLs.
+    /// The earliest time at which a tablet evaluates TTLs.
     pub now_micros: i64,
     permit: ScanPermit,
 }
@@ -113,13 +124,10 @@ impl Query {
                 context: context.clone(),
                 call: call.clone(),
                 table: table.clone(),
-                filter: filter(selection.filter, &table.schema, &table.name)?,
+                filter: read_filter(selection.filter, &table.schema, &table.name)?,
                 parts: table.view.tablets_of(table.id).filter_map(part).collect(),
                 replicas,
-                now_micros: match selection.now_micros {
-                    0 => context.clock.now_micros(),
-                    given => given,
-                },
+                now_micros: selection.now_micros.max(context.clock.now_micros()),
                 permit: ScanPermit::default(),
             })
         };
@@ -142,8 +150,10 @@ impl Query {
         if self.replicas == ReplicaChoice::Leader {
             self.context.read_index_waiters.confirm(&replica).await?;
         }
-        let permit = self.permit.take(&self.context.admission).await?;
-        replica.aggregate(spec, self.now_micros, new, permit).await
+        let permit = self.permit.take(&self.context.admission, &self.call.principal).await?;
+        // INV-105: a request can run for a day.
+        let now_micros = self.now_micros.max(replica.now_micros());
+        replica.aggregate(spec, now_micros, new, permit).await
     }
 
     /// Starts `work` and returns its messages, with one from `keepalive` twice a second.

@@ -6,9 +6,12 @@
 //! 2. An inline, memory-only read, for the latest cells of a few rows. It costs less than switching to a blocking
 //!    thread and back, and is left out while most such reads need the disk.
 //! 3. A blocking thread. An inline read that would need the disk, or that visits too much data, restarts here.
+//!
+//! The size of a result is not known beforehand. A read first runs with a small limit, and restarts with reserved
+//! memory if it exceeds that (INV-66).
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::{RowsBuilder, at_most, filter, row_key};
+use crate::convert::{RowsBuilder, at_most, read_filter, row_key};
 use crate::data::partition::RowMap;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
@@ -26,6 +29,12 @@ use tidemark_tablet::{CancelCheck, ReadEnd, Tablet, spawn_scan};
 
 /// Number of tablets that one request reads concurrently.
 const TABLET_CONCURRENCY: usize = 16;
+/// The same for a large result, each part of which may reach the limit.
+const LARGE_TABLET_CONCURRENCY: usize = 2;
+/// The largest result that needs no reservation.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+/// The memory of a result and of its encoding, for each of its bytes.
+const RESULT_FACTOR: usize = 4;
 /// Reads of more rows, or of more versions per column, go straight to a blocking thread.
 const INLINE_ROWS_MAX: usize = 8;
 const INLINE_VERSIONS_MAX: u32 = 4;
@@ -62,43 +71,37 @@ pub async fn read(
     rows.sort();
     rows.dedup();
     let prepare = |table: &TableView| -> std::result::Result<_, Failure> {
-        let filter = filter(request.filter.as_ref(), &table.schema, &table.name)?;
+        let filter = read_filter(request.filter.as_ref(), &table.schema, &table.name)?;
         Ok((table.clone(), filter, group(&rows, table)))
     };
     let (table, filter, groups) = context.with_table(&request.table, prepare).await?;
-    let read_part = |(tablet, rows)| {
-        let part = Part {
-            context,
-            call,
-            table: &table,
-            request: &request,
-            filter: &filter,
-            replicas,
-        };
-        part.read(tablet, rows)
+    let bytes_max = cell_bytes_max(&request);
+    let part = Part {
+        context,
+        call,
+        table: &table,
+        request: &request,
+        filter: &filter,
+        replicas,
+        // The sender of a forwarded request has reserved its memory.
+        bytes_max: if call.forwarded {
+            bytes_max
+        } else {
+            bytes_max.min(SMALL_BYTES_MAX)
+        },
     };
-    let (mut response, mut bytes) = (v1::ReadResponse::default(), 0);
-    let mut add = |(part, redirect): (PartResult, Option<v1::Redirect>)| {
-        bytes += part.bytes;
-        response.rows.extend(part.rows);
-        response.packed.extend(part.packed);
-        response.redirect = redirect.or(response.redirect.take());
-        match bytes > cell_bytes_max(&request) {
-            true => Err(too_large()),
-            false => Ok(()),
+    match part.read_all(&groups, TABLET_CONCURRENCY).await {
+        Err(failure) if failure.error.reason() == Reason::ResponseTooLarge && part.bytes_max < bytes_max => {
+            let concurrency = groups.len().min(LARGE_TABLET_CONCURRENCY);
+            let _reserved = context
+                .admission
+                .result(bytes_max * concurrency * RESULT_FACTOR)
+                .await?;
+            // Boxed to keep the future of every other read small.
+            Box::pin(Part { bytes_max, ..part }.read_all(&groups, concurrency)).await
         }
-    };
-    // Fast path for a single tablet: a one-element stream would move the multi-kilobyte future several times.
-    match <[_; 1]>::try_from(groups) {
-        Ok([one]) => add(read_part(one).await?)?,
-        Err(groups) => {
-            let mut parts = stream::iter(groups.into_iter().map(read_part)).buffered(TABLET_CONCURRENCY);
-            while let Some(part) = parts.try_next().await? {
-                add(part)?;
-            }
-        }
+        response => response,
     }
-    Ok(response)
 }
 
 /// The most bytes of cells that the response may hold.
@@ -143,16 +146,47 @@ struct Part<'a> {
     request: &'a v1::ReadRequest,
     filter: &'a ReadFilter,
     replicas: ReplicaChoice,
+    /// The most bytes of cells in this attempt.
+    bytes_max: usize,
 }
 
 type PartOutcome = std::result::Result<(PartResult, Option<v1::Redirect>), Failure>;
 
 impl<'a> Part<'a> {
-    async fn read(self, tablet: TabletId, rows: Vec<Bytes>) -> PartOutcome {
-        match self.read_tablet(tablet, &rows).await {
+    async fn read_all(
+        self,
+        groups: &[(TabletId, Vec<Bytes>)],
+        concurrency: usize,
+    ) -> std::result::Result<v1::ReadResponse, Failure> {
+        let (mut response, mut bytes) = (v1::ReadResponse::default(), 0);
+        let mut add = |(part, redirect): (PartResult, Option<v1::Redirect>)| {
+            bytes += part.bytes;
+            response.rows.extend(part.rows);
+            response.packed.extend(part.packed);
+            response.redirect = redirect.or(response.redirect.take());
+            match bytes > self.bytes_max {
+                true => Err(too_large()),
+                false => Ok(()),
+            }
+        };
+        // Fast path for a single tablet: a one-element stream would move the multi-kilobyte future several times.
+        if let [(tablet, rows)] = groups {
+            add(self.read(*tablet, rows).await?)?;
+        } else {
+            let parts = stream::iter(0..groups.len()).map(|at| self.read(groups[at].0, &groups[at].1));
+            let mut parts = parts.buffered(concurrency);
+            while let Some(part) = parts.try_next().await? {
+                add(part)?;
+            }
+        }
+        Ok(response)
+    }
+
+    async fn read(self, tablet: TabletId, rows: &[Bytes]) -> PartOutcome {
+        match self.read_tablet(tablet, rows).await {
             Err(failure) => {
                 let table = self.context.after_split(self.call, self.table, tablet, failure)?;
-                self.read_children(table, rows).await
+                self.read_children(table, rows.to_vec()).await
             }
             served => served,
         }
@@ -163,7 +197,7 @@ impl<'a> Part<'a> {
         Box::pin(async move {
             let (mut all, mut redirect) = (PartResult::default(), None);
             for (tablet, rows) in group(&rows, &table) {
-                let (part, served_by) = Part { table: &table, ..self }.read(tablet, rows).await?;
+                let (part, served_by) = Part { table: &table, ..self }.read(tablet, &rows).await?;
                 all.rows.extend(part.rows);
                 all.packed.extend(part.packed);
                 all.bytes += part.bytes;
@@ -184,14 +218,15 @@ impl<'a> Part<'a> {
             };
             self.read_local(replica, spec)
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+        let remote = |mut client: v1::data_client::DataClient<_>, hop| {
             let request = v1::ReadRequest {
                 rows: rows.to_vec(),
+                response_bytes_max: (self.bytes_max + self.bytes_max.min(limits::RESPONSE_ENVELOPE_BYTES)) as u32,
                 ..self.request.clone()
             };
             async move {
                 let response = client
-                    .read(forwarded_request(self.context, request, timeout))
+                    .read(forwarded_request(self.context, request, hop))
                     .await?
                     .into_inner();
                 Ok(PartResult {
@@ -217,14 +252,14 @@ impl<'a> Part<'a> {
         if self.replicas == ReplicaChoice::Leader {
             self.context.read_index_waiters.confirm(&replica).await?;
         }
-        let permit = self.context.admission.read().await?;
+        let permit = self.context.admission.read(&self.call.principal).await?;
         let names = FamilyNames::of(replica.schema().as_deref().unwrap_or(&self.table.schema));
         let read = LocalRead {
             replica,
             spec,
             names,
             packed: self.request.packed,
-            bytes_max: cell_bytes_max(self.request),
+            bytes_max: self.bytes_max,
         };
         if let Some(result) = read.try_row_cache() {
             return Ok(result);
@@ -383,7 +418,7 @@ impl FamilyNames {
 }
 
 fn too_large() -> Error {
-    let message = "the result is too large for one response";
+    let message = "the result exceeds the limit of one response: response_bytes_max, by default 4 MiB";
     Error::invalid(Reason::ResponseTooLarge, message)
         .action("select the latest versions or a time range, request fewer rows, or use a scan, which streams")
 }

@@ -11,21 +11,21 @@
 //! reads it, and the client can resume with the last token (ADR 27).
 
 use crate::context::{ServiceContext, TableView, has_split};
-use crate::convert::{filter, row_ranges};
-use crate::data::query::Part;
+use crate::convert::{read_filter, row_ranges};
+use crate::data::query::{Part, clip};
 use crate::data::read::{FamilyNames, blocking, replica_choice};
 use crate::data::scan_message::Assembler;
 use crate::data::scan_position::{ScanPosition, TabletRead};
+use crate::data::scan_sink::{ClientSink, MESSAGES_BUFFERED, Message, relay};
 use crate::rpc::admission::{Permit, ScanPermit};
-use crate::rpc::call::{Call, DATA_TIMEOUT, STALL_TIMEOUT, spawn_stream};
+use crate::rpc::call::{Call, DATA_TIMEOUT, spawn_stream};
 use crate::rpc::damage::await_successor;
 use crate::rpc::errors::{Failure, from_status};
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request, tablet_split};
-use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, RowRange, TabletId};
+use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, TabletId};
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::blocking::{BlockingSender, blocking_channel};
@@ -33,13 +33,6 @@ use tidemark_tablet::Tablet;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-
-/// Number of messages buffered between the reader and the client, about 256 KiB each.
-const MESSAGES_BUFFERED: usize = 4;
-/// An empty message is sent after this long without a message.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-
-type Message = std::result::Result<v1::ScanResponse, Status>;
 
 /// Handles `Scan`: validates the request, opens the first tablet and spawns a task for the rest.
 pub async fn scan(
@@ -52,12 +45,14 @@ pub async fn scan(
     let first = scan.open_next(call).await?;
     // One extra slot is reserved for the final status.
     let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
+    let large = context.admission.large_scans.clone();
     spawn_stream("scan", sender.clone(), async move {
-        let out = ClientSink {
-            client: sender,
-            token: scan.request.resume_token.clone(),
-            row_continues: false,
-        };
+        let out = ClientSink::new(
+            sender,
+            scan.request.resume_token.clone(),
+            large,
+            scan.call.principal.clone(),
+        );
         let outcome = scan.run(first, out).await;
         if let Err(failure) = &outcome {
             tracing::debug!(error = %failure.error, "scan ended");
@@ -107,7 +102,7 @@ impl Scan {
         };
         spec.normalize()?;
         let prepare = |table: &TableView| -> std::result::Result<_, Failure> {
-            let filter = filter(request.filter.as_ref(), &table.schema, &table.name)?;
+            let filter = read_filter(request.filter.as_ref(), &table.schema, &table.name)?;
             Ok((table.clone(), filter, segments(table, &spec, request.tablet)?))
         };
         let (table, filter, segments) = context.with_table(&request.table, prepare).await?;
@@ -158,6 +153,7 @@ impl Scan {
                 }
                 self.segments.push_front(segment);
             }
+            out.release_slot();
             self.position.advance(&out.token)?;
             self.request.resume_token = out.token.clone();
             next = self.open_next(&self.call.renewed(DATA_TIMEOUT)).await?;
@@ -219,14 +215,14 @@ impl Scan {
             }
             Ok(Source::Local(replica))
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+        let remote = |mut client: v1::data_client::DataClient<_>, hop| {
             let request = v1::ScanRequest {
                 tablet: segment.tablet.id.0,
                 ..self.request.clone()
             };
             async move {
                 let stream = client
-                    .scan(forwarded_request(&self.context, request, timeout))
+                    .scan(forwarded_request(&self.context, request, hop))
                     .await?
                     .into_inner();
                 Ok(Source::Remote(Box::new(stream), None))
@@ -238,7 +234,7 @@ impl Scan {
             Source::Remote(stream, _) => Source::Remote(stream, redirect),
             local_source => local_source,
         };
-        let permit = self.permit.take(&self.context.admission).await?;
+        let permit = self.permit.take(&self.context.admission, &call.principal).await?;
         Ok(OpenSegment {
             segment: segment.clone(),
             read,
@@ -302,7 +298,10 @@ fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Resul
         .filter(|tablet| only == 0 || tablet.id.0 == only)
     {
         known = true;
-        let ranges = clip(&spec.ranges, &tablet.range);
+        let ranges = match spec.ranges.is_empty() {
+            true => vec![tablet.range.clone()],
+            false => clip(&spec.ranges, &tablet.range),
+        };
         if !ranges.is_empty() {
             segments.push(Part {
                 tablet: tablet.clone(),
@@ -319,65 +318,6 @@ fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Resul
         segments.reverse();
     }
     Ok(segments)
-}
-
-/// Clips normalised ranges to a tablet's range. An empty list means all rows.
-fn clip(ranges: &[RowRange], tablet: &RowRange) -> Vec<RowRange> {
-    if ranges.is_empty() {
-        return vec![tablet.clone()];
-    }
-    let parts = ranges.iter().map(|range| range.intersect(tablet));
-    parts.filter(|range| !range.is_empty()).collect()
-}
-
-/// Sends messages to the client, and gives keepalives the token of the message before them.
-struct ClientSink {
-    client: mpsc::Sender<Message>,
-    /// The last token sent, or at first the request's.
-    token: Bytes,
-    /// The last message ended inside a row.
-    row_continues: bool,
-}
-
-impl ClientSink {
-    async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
-        self.row_continues = message.row_continues;
-        match message.resume_token.is_empty() {
-            true => message.resume_token.clone_from(&self.token),
-            false => self.token.clone_from(&message.resume_token),
-        }
-        self.client.send_timeout(Ok(message), STALL_TIMEOUT).await.map_err(|_| {
-            Error::unavailable(
-                Reason::ScanStalled,
-                "the client disconnected or did not read for too long",
-                Duration::from_millis(100),
-            )
-            .action("repeat the request with the last resume token")
-        })
-    }
-}
-
-/// Relays the reader's messages and sends keepalives while it produces none. A keepalive repeats the position of the
-/// previous message, so an incomplete row stays incomplete.
-async fn relay(
-    mut receiver: mpsc::Receiver<v1::ScanResponse>,
-    row_continues: bool,
-    out: &mut ClientSink,
-) -> Result<()> {
-    let mut keepalive = v1::ScanResponse {
-        row_continues,
-        ..v1::ScanResponse::default()
-    };
-    loop {
-        match tokio::time::timeout(KEEPALIVE_INTERVAL, receiver.recv()).await {
-            Ok(Some(message)) => {
-                keepalive.row_continues = message.row_continues;
-                out.send(message).await?;
-            }
-            Ok(None) => return Ok(()),
-            Err(_) => out.send(keepalive.clone()).await?,
-        }
-    }
 }
 
 /// True if the replica that was being read has stopped or become unreachable.
@@ -444,6 +384,7 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidemark_base::RowRange;
 
     fn range(start: &str, end: Option<&str>) -> RowRange {
         RowRange {
@@ -455,42 +396,12 @@ mod tests {
     #[test]
     fn ranges_are_clipped_to_the_tablet() {
         let tablet = range("f", Some("p"));
-        assert_eq!(clip(&[], &tablet), vec![tablet.clone()]);
         let ranges = [range("a", Some("c")), range("d", Some("g")), range("o", None)];
         assert_eq!(
             clip(&ranges, &tablet),
             vec![range("f", Some("g")), range("o", Some("p"))]
         );
         assert!(clip(&[range("", Some(""))], &tablet).is_empty());
-    }
-
-    #[tokio::test]
-    async fn a_keepalive_preserves_the_scan_position() {
-        let (reader, receiver) = mpsc::channel(1);
-        let (out, mut client) = mpsc::channel(MESSAGES_BUFFERED);
-        let mut out = ClientSink {
-            client: out,
-            token: Bytes::new(),
-            row_continues: false,
-        };
-        let relaying = tokio::spawn(async move { relay(receiver, false, &mut out).await });
-        for row_continues in [true, false] {
-            let message = v1::ScanResponse {
-                packed: "cells".into(),
-                row_continues,
-                resume_token: "a".into(),
-                ..v1::ScanResponse::default()
-            };
-            reader.send(message.clone()).await.unwrap();
-            assert_eq!(client.recv().await.unwrap().unwrap(), message);
-            let keepalive = v1::ScanResponse {
-                packed: Bytes::new(),
-                ..message
-            };
-            assert_eq!(client.recv().await.unwrap().unwrap(), keepalive);
-        }
-        drop(reader);
-        relaying.await.unwrap().unwrap();
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `CheckAndMutate` and `ReadModifyWrite`: atomic single-row operations that the tablet evaluates in log order.
+//! `CheckAndMutate` and `ReadModifyWrite`: atomic single-row operations that the tablet's leader evaluates.
 //!
 //! Both carry an idempotency token. If the client sends none, one is generated before the request is forwarded, so that
 //! a retry through another node is applied only once.
@@ -7,6 +7,7 @@ use crate::context::{ServiceContext, TableView};
 use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token, wire_cell};
 use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::read::FamilyNames;
+use crate::rpc::admission::Admission;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader_of_row, forwarded_request};
@@ -28,7 +29,8 @@ pub async fn check_and_mutate(
     call: &Call,
     mut request: v1::CheckAndMutateRequest,
 ) -> Result<v1::CheckAndMutateResponse, Failure> {
-    let budget = context.admission.write(request.encoded_len())?;
+    let bytes = request.encoded_len();
+    let budget = context.admission.write(bytes)?;
     // This node waits, not the one that the request is forwarded to.
     let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
@@ -55,21 +57,28 @@ pub async fn check_and_mutate(
         Ok((table.clone(), operation))
     };
     let (table, operation) = context.with_table(&request.table, prepare).await?;
+    let branches = operation.on_match.iter().chain(&operation.on_mismatch);
+    let expanded = branches.map(|batch| batch.expanded_bytes()).max().unwrap_or(0);
+    let budget = (budget, context.admission.write_expansion(bytes, expanded)?);
     let wait = PeerWait::prepare_conditional(&table, wait_ms, &request.row)?;
     let local = |tablet: Tablet| {
         let operation = operation.clone();
         async move {
             context.admission.check_disk()?;
+            context
+                .admission
+                .pace(&context.clock, Admission::write_cost(bytes, expanded))
+                .await?;
             tablet.throttle(WriteKind::Conditional).await?;
             context.replicator.admit_conditional(&tablet).await?;
             tablet.check_and_mutate(operation).await
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+    let remote = |mut client: v1::data_client::DataClient<_>, hop| {
         let request = request.clone();
         async move {
             Ok(client
-                .check_and_mutate(forwarded_request(context, request, timeout))
+                .check_and_mutate(forwarded_request(context, request, hop))
                 .await?
                 .into_inner()
                 .matched)
@@ -138,11 +147,11 @@ pub async fn read_modify_write(
             Ok(cells.collect::<Vec<_>>())
         }
     };
-    let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+    let remote = |mut client: v1::data_client::DataClient<_>, hop| {
         let request = request.clone();
         async move {
             let response = client
-                .read_modify_write(forwarded_request(context, request, timeout))
+                .read_modify_write(forwarded_request(context, request, hop))
                 .await?
                 .into_inner();
             Ok(response.row.map(|row| row.cells).unwrap_or_default())

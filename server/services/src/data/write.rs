@@ -17,6 +17,7 @@ use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_
 use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
 use crate::rpc::absent_peer::name_peers;
+use crate::rpc::admission::Admission;
 use crate::rpc::call::{Call, record_leader_time};
 use crate::rpc::errors::{Failure, from_wire, row_failures};
 use crate::rpc::forward::{Forwarding, Idempotency, ReplicaChoice, at_leader, forwarded_request, hint, tablet_split};
@@ -42,10 +43,9 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The least that the request takes from the write budget. It matters only for a batch that expands to many times
-    /// its size, of which the budget would otherwise admit thousands (INV-66).
-    pub fn budget_bytes_min(&self) -> usize {
-        self.expanded_bytes.min(limits::BATCH_EXPANDED_BYTES_MAX) / 8
+    /// What a request of this encoded size takes from the write budget.
+    pub fn cost(&self, bytes: usize) -> usize {
+        Admission::write_cost(bytes, self.expanded_bytes)
     }
 
     /// Gives the request its place in a stream.
@@ -63,11 +63,7 @@ pub async fn write(
     let bytes = request.encoded_len();
     let budget = context.admission.write(bytes)?;
     let mut plan = plan(context, &request).await?;
-    let expansion = context
-        .admission
-        .write_charge(plan.budget_bytes_min())
-        .checked_sub(bytes);
-    let expansion = expansion.map(|bytes| context.admission.write(bytes)).transpose()?;
+    let expansion = context.admission.write_expansion(bytes, plan.expanded_bytes)?;
     drop(request);
     let wait = plan.peer_wait.take();
     let mut response = execute(context, call, plan, None).await?;
@@ -115,12 +111,8 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
             let view = &table.view;
             !view.tablets.contains_key(tablet) && (view.retired.contains_key(tablet) || view.is_dropped(*tablet))
         };
-        // The parts of a packed batch all have the bound of the whole.
         let parts = partitioned.tablets.values().flatten();
-        let expanded_bytes = match &packed {
-            Some(batch) => batch.expanded_bytes(),
-            None => parts.map(|part| part.batch.expanded_bytes()).sum(),
-        };
+        let expanded_bytes = parts.map(|part| part.batch.expanded_bytes()).sum();
         let written = partitioned
             .tablets
             .keys()
@@ -319,10 +311,8 @@ impl TabletWrite<'_> {
             async move {
                 self.context.admission.check_disk()?;
                 tablet.throttle(WriteKind::Plain).await?;
-                self.context
-                    .admission
-                    .pace(&self.context.clock, batch.bytes().len())
-                    .await?;
+                let cost = Admission::write_cost(batch.bytes().len(), batch.expanded_bytes());
+                self.context.admission.pace(&self.context.clock, cost).await?;
                 self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
                 let failures = submit(tablet.clone(), batch, self.options, signal).await?.into_iter();
                 Ok(failures
@@ -330,7 +320,7 @@ impl TabletWrite<'_> {
                     .collect())
             }
         };
-        let remote = |mut client: v1::data_client::DataClient<_>, timeout| {
+        let remote = |mut client: v1::data_client::DataClient<_>, hop| {
             let request = v1::WriteRequest {
                 table: self.table.name.clone(),
                 rows: Vec::new(),
@@ -350,7 +340,7 @@ impl TabletWrite<'_> {
             };
             async move {
                 let response = client
-                    .write(forwarded_request(self.context, request, timeout))
+                    .write(forwarded_request(self.context, request, hop))
                     .await
                     .inspect_err(|status| record_leader_time(self.context, status))?
                     .into_inner();

@@ -18,6 +18,7 @@ use crate::data::write::{execute, plan};
 use crate::data::write_order::StreamOrder;
 use crate::rpc::call::{Call, DATA_TIMEOUT, reported_time_ms, spawn_stream};
 use crate::rpc::errors::{Failure, deadline_exceeded, from_write_status, to_wire};
+use crate::rpc::off_thread::OffThread;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use prost::Message;
@@ -49,6 +50,26 @@ pub fn serve(
     incoming: impl Stream<Item = Result<v1::WriteStreamRequest, Status>> + Send + Unpin + 'static,
     stall_timeout: Duration,
 ) -> ReceiverStream<StreamItem> {
+    serve_on(
+        context,
+        metadata,
+        authorization,
+        (incoming, OffThread::default()),
+        stall_timeout,
+    )
+}
+
+/// Like [`serve`]. The task leaves the request threads once a message is large.
+pub(crate) fn serve_on(
+    context: ServiceContext,
+    metadata: MetadataMap,
+    authorization: Authorization,
+    (incoming, off_thread): (
+        impl Stream<Item = Result<v1::WriteStreamRequest, Status>> + Send + Unpin + 'static,
+        OffThread,
+    ),
+    stall_timeout: Duration,
+) -> ReceiverStream<StreamItem> {
     // One extra slot is reserved for the final status.
     let (sender, receiver) = mpsc::channel(RESPONSES_BUFFERED + 1);
     spawn_stream("write stream", sender.clone(), async move {
@@ -60,7 +81,7 @@ pub fn serve(
             order: StreamOrder::default(),
             bytes: 0,
         };
-        stream.run(incoming, &sender).await
+        off_thread.run(stream.run(incoming, &sender)).await
     });
     ReceiverStream::new(receiver)
 }
@@ -147,7 +168,7 @@ impl<'a> WriteStream<'a> {
                 let ((turn, slots), mut plan) = planned?;
                 let wait = plan.peer_wait.take();
                 turn.wait_for_fence().await;
-                let budget = bytes.max(plan.budget_bytes_min());
+                let budget = plan.cost(bytes);
                 let permit = context.admission.write_with_timeout(budget, ADMISSION_TIMEOUT).await?;
                 let mut response = execute(context, &call, plan, Some((&turn, slots))).await?;
                 // Later requests do not wait for the peers of this one.

@@ -1,21 +1,23 @@
-//! Admission control: per-node limits on write bytes, write rate, reads and scans, and the low-disk check.
+//! Admission control: per-node limits on write bytes, write rate, reads, scans and results, and the low-disk check.
 //!
 //! A request over a limit is rejected early with a retry delay. Every wait is bounded.
 
+pub use crate::rpc::slots::Permit;
+
+use crate::rpc::running::Registry;
+use crate::rpc::slots::Slots;
 use crate::rpc::throttle::Throttle;
+use bytes::Bytes;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_runtime::{ByteBudget, SharedClock};
 use tidemark_tablet::Tablet;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, Semaphore};
 
-/// Maximum number of concurrent point reads. Each may hold one of tokio's 512 blocking threads for microseconds to
-/// milliseconds.
-const READS_MAX: usize = 128;
 /// How long a point read waits for a permit.
 const READ_WAIT: Duration = Duration::from_millis(500);
-/// How long a scan that has already started waits for its next permit.
+/// How long a scan waits for a permit, and a large read for its memory.
 const SCAN_WAIT: Duration = Duration::from_secs(2);
 /// Retry delay for `BUSY`: about the time that a full write budget takes to drain at disk speed.
 const RETRY: Duration = Duration::from_millis(100);
@@ -41,21 +43,53 @@ pub trait DiskGuard: Send + Sync {
     fn explain(&self) -> String;
 }
 
-/// The admission limits of one node.
-pub struct Admission {
-    write_bytes: ByteBudget,
-    throttle: parking_lot::Mutex<Throttle>,
-    scans: Arc<Semaphore>,
-    scans_max: usize,
-    reads: Arc<Semaphore>,
-    guard: Arc<dyn DiskGuard>,
+/// The sizes of a node's limits.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Writes in flight.
+    pub write_bytes: usize,
+    /// The results of large point reads.
+    pub result_bytes: usize,
+    /// The groups of aggregates.
+    pub group_bytes: usize,
+    /// Concurrent scans.
+    pub scans: usize,
+    /// Those of them that send cells of over 1 MiB.
+    pub large_scans: usize,
+    /// Concurrent point reads. Each may hold one of tokio's 512 blocking threads.
+    pub reads: usize,
+    /// The threads that handle large requests.
+    pub threads: usize,
 }
 
-/// A permit to read or scan, released on drop.
-#[derive(Debug)]
-#[must_use = "dropping the permit releases it"]
-pub struct Permit {
-    _permit: OwnedSemaphorePermit,
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            write_bytes: 64 << 20,
+            result_bytes: 256 << 20,
+            group_bytes: 512 << 20,
+            scans: 256,
+            large_scans: 16,
+            reads: 128,
+            threads: 2,
+        }
+    }
+}
+
+/// The admission limits of one node.
+pub struct Admission {
+    limits: Limits,
+    write_bytes: ByteBudget,
+    result_bytes: ByteBudget,
+    group_bytes: ByteBudget,
+    throttle: parking_lot::Mutex<Throttle>,
+    scans: Slots,
+    pub(crate) large_scans: Slots,
+    reads: Slots,
+    guard: Arc<dyn DiskGuard>,
+    /// See [`super::off_thread`].
+    pub(crate) turns: Arc<Semaphore>,
+    pub(crate) running: Arc<Registry>,
 }
 
 /// The permit of one scan, aggregate, count or digest request, shared by the parts that are currently reading.
@@ -67,14 +101,12 @@ pub(crate) struct ScanPermit(Mutex<Option<Weak<Permit>>>);
 
 impl ScanPermit {
     /// Acquires or shares the permit once a part's replica has been found. A request that has already started waits for
-    /// it, whereas a new request is rejected immediately. Otherwise a request over many tablets would never finish on a
-    /// busy node.
-    pub(crate) async fn take(&self, admission: &Admission) -> Result<Arc<Permit>> {
+    /// it. Otherwise a request over many tablets would never finish on a busy node.
+    pub(crate) async fn take(&self, admission: &Admission, principal: &Bytes) -> Result<Arc<Permit>> {
         let mut last = self.0.lock().await;
         let permit = match last.as_ref().map(Weak::upgrade) {
             Some(Some(permit)) => return Ok(permit),
-            Some(None) => admission.resume_scan().await?,
-            None => admission.scan()?,
+            earlier => admission.scan(principal, earlier.is_some()).await?,
         };
         let permit = Arc::new(permit);
         *last = Some(Arc::downgrade(&permit));
@@ -83,15 +115,20 @@ impl ScanPermit {
 }
 
 impl Admission {
-    /// Creates the limits: bytes of in-flight writes and the number of concurrent scans.
-    pub fn new(write_bytes_max: usize, scans_max: usize, guard: Arc<dyn DiskGuard>) -> Admission {
+    /// Creates the limits.
+    pub fn new(limits: Limits, guard: Arc<dyn DiskGuard>) -> Admission {
         Admission {
-            write_bytes: ByteBudget::new(write_bytes_max),
+            limits,
+            write_bytes: ByteBudget::new(limits.write_bytes),
+            result_bytes: ByteBudget::new(limits.result_bytes),
+            group_bytes: ByteBudget::new(limits.group_bytes),
             throttle: parking_lot::Mutex::default(),
-            scans: Arc::new(Semaphore::new(scans_max)),
-            scans_max,
-            reads: Arc::new(Semaphore::new(READS_MAX)),
+            scans: Slots::new(limits.scans),
+            large_scans: Slots::new(limits.large_scans),
+            reads: Slots::new(limits.reads),
             guard,
+            turns: Arc::new(Semaphore::new(limits.threads)),
+            running: Arc::default(),
         }
     }
 
@@ -113,6 +150,20 @@ impl Admission {
             Ok(Ok(permit)) => Ok(permit),
             _ => self.write(bytes),
         }
+    }
+
+    /// Raises a request's reservation from its encoded `bytes` to [`Admission::write_cost`], or fails with `BUSY`.
+    pub fn write_expansion(&self, bytes: usize, expanded_bytes: usize) -> Result<Option<tidemark_runtime::Permit>> {
+        let more = self
+            .write_charge(Admission::write_cost(bytes, expanded_bytes))
+            .checked_sub(bytes);
+        more.filter(|more| *more > 0).map(|more| self.write(more)).transpose()
+    }
+
+    /// What a write counts as, in the budget and in the throttle. It exceeds the encoded size only for a batch that
+    /// expands to many times that, of which the budget would otherwise admit thousands (INV-66).
+    pub fn write_cost(bytes: usize, expanded_bytes: usize) -> usize {
+        bytes.max(expanded_bytes / 10)
     }
 
     /// What a request of `bytes` takes from the write budget. One that exceeds the budget runs alone.
@@ -147,38 +198,45 @@ impl Admission {
         self.throttle.lock().waited
     }
 
-    /// Acquires a scan permit without waiting, or fails with `BUSY`.
-    pub fn scan(&self) -> Result<Permit> {
-        let permit = self.scans.clone().try_acquire_owned();
-        permit.map(|permit| Permit { _permit: permit }).map_err(|_| {
-            busy(
-                Reason::ScansBusy,
-                format!("this node has reached its limit of {} concurrent scans", self.scans_max),
-            )
-        })
-    }
-
-    /// Acquires another permit for a request that has already started. Waiters have priority over [`Admission::scan`].
-    async fn resume_scan(&self) -> Result<Permit> {
-        match tokio::time::timeout(SCAN_WAIT, self.scans.clone().acquire_owned()).await {
-            Ok(permit) => Ok(Permit {
-                _permit: permit.expect("the semaphore is private and never closed"),
-            }),
-            Err(_) => self.scan(),
-        }
+    /// Acquires a scan permit, or fails with `BUSY`. It waits only if the request has started, or if the principal has
+    /// no permit.
+    pub async fn scan(&self, principal: &Bytes, has_started: bool) -> Result<Permit> {
+        self.scans
+            .take(principal, SCAN_WAIT, has_started)
+            .await
+            .map_err(|held| {
+                let limit = self.limits.scans;
+                let message =
+                    format!("the caller runs {held} scans on this node, which is its share of limits.scans ({limit})");
+                busy(Reason::ScansBusy, message)
+            })
     }
 
     /// Acquires a read permit, or fails with `BUSY` after a short wait.
-    pub async fn read(&self) -> Result<Permit> {
-        match tokio::time::timeout(READ_WAIT, self.reads.clone().acquire_owned()).await {
-            Ok(permit) => Ok(Permit {
-                _permit: permit.expect("the semaphore is private and never closed"),
-            }),
-            Err(_) => Err(busy(
-                Reason::ReadsBusy,
-                "too many concurrent reads on this node".to_owned(),
-            )),
-        }
+    pub async fn read(&self, principal: &Bytes) -> Result<Permit> {
+        self.reads.take(principal, READ_WAIT, true).await.map_err(|held| {
+            let limit = self.limits.reads;
+            let message = format!("the caller runs {held} reads on this node, which is its share of {limit}");
+            busy(Reason::ReadsBusy, message)
+        })
+    }
+
+    /// Reserves the memory of a large read's result, or fails with `BUSY` after a wait. One that exceeds the budget
+    /// runs alone.
+    pub(crate) async fn result(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
+        let limit = self.result_bytes.capacity();
+        let reserved = tokio::time::timeout(SCAN_WAIT, self.result_bytes.acquire(bytes.min(limit))).await;
+        reserved.ok().and_then(std::result::Result::ok).ok_or_else(|| {
+            let message = format!("other large reads hold this node's {limit} bytes for results");
+            busy(Reason::ReadsBusy, message)
+        })
+    }
+
+    /// Reserves up to `bytes` for the groups of an aggregate, and leaves at least as much for others. An aggregate
+    /// never waits for memory: with less, it takes more passes.
+    pub(crate) fn groups(&self, bytes: usize) -> Option<tidemark_runtime::Permit> {
+        let free = self.group_bytes.capacity() - self.group_bytes.used();
+        self.group_bytes.try_acquire(bytes.min(free / 2))
     }
 
     /// Fails with `STORAGE_FULL` while disk space is low. Call it just before a write enters this node's own log.
@@ -248,6 +306,17 @@ fn busy(reason: Reason, message: String) -> Error {
 mod tests {
     use super::*;
 
+    static ADA: Bytes = Bytes::from_static(b"ada");
+
+    fn admission(write_bytes: usize, is_full: bool) -> Admission {
+        let limits = Limits {
+            write_bytes,
+            scans: 1,
+            ..Limits::default()
+        };
+        Admission::new(limits, Arc::new(Disk(is_full)))
+    }
+
     struct Disk(bool);
 
     impl DiskGuard for Disk {
@@ -261,7 +330,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_over_the_limit_is_busy_with_a_retry_delay() {
-        let admission = Admission::new(100, 1, Arc::new(Disk(false)));
+        let admission = admission(100, false);
         let held = admission.write(60).unwrap();
         let error = admission.write(41).unwrap_err();
         assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::WritesBusy));
@@ -280,36 +349,42 @@ mod tests {
         assert!(admission.write(1).is_err() && !admission.has_write_room());
         drop(alone);
         assert!(admission.write_with_timeout(41, short).await.is_ok());
-        let scan = admission.scan().unwrap();
-        assert_eq!(admission.scan().unwrap_err().reason(), Reason::ScansBusy);
+        let scan = admission.scan(&ADA, false).await.unwrap();
+        assert_eq!(
+            admission.scan(&ADA, false).await.unwrap_err().reason(),
+            Reason::ScansBusy
+        );
         drop(scan);
-        assert!(admission.scan().is_ok() && admission.read().await.is_ok());
+        assert!(admission.scan(&ADA, false).await.is_ok() && admission.read(&ADA).await.is_ok());
         assert_eq!(admission.write_bytes_used(), 0);
     }
 
     #[tokio::test]
     async fn parts_share_a_scan_permit_and_a_started_request_has_priority() {
-        let admission = Admission::new(1, 1, Arc::new(Disk(false)));
+        let admission = admission(1, false);
         let request = ScanPermit::default();
         let parts = [
-            request.take(&admission).await.unwrap(),
-            request.take(&admission).await.unwrap(),
+            request.take(&admission, &ADA).await.unwrap(),
+            request.take(&admission, &ADA).await.unwrap(),
         ];
-        assert!(admission.scan().is_err());
+        assert!(admission.scan(&ADA, false).await.is_err());
         drop(parts);
-        let another = admission.scan().unwrap();
-        let mut again = Box::pin(request.take(&admission));
+        let another = admission.scan(&ADA, false).await.unwrap();
+        let mut again = Box::pin(request.take(&admission, &ADA));
         assert!(futures::poll!(&mut again).is_pending());
         drop(another);
-        assert!(admission.scan().is_err(), "the permit goes to the waiting request");
+        assert!(
+            admission.scan(&ADA, false).await.is_err(),
+            "the permit goes to the waiting request"
+        );
         assert!(again.await.is_ok());
     }
 
     #[test]
     fn a_full_disk_rejects_writes_with_an_explanation() {
-        let error = Admission::new(1, 1, Arc::new(Disk(true))).check_disk().unwrap_err();
+        let error = admission(1, true).check_disk().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StorageFull);
         assert!(error.message().contains("1 byte is free") && error.delay().is_some());
-        assert!(Admission::new(1, 1, Arc::new(Disk(false))).check_disk().is_ok());
+        assert!(admission(1, false).check_disk().is_ok());
     }
 }

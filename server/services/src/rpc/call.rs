@@ -3,6 +3,7 @@
 use crate::access::check_authorized;
 use crate::context::ServiceContext;
 use crate::rpc::errors::{Failure, deadline_exceeded, from_status};
+use bytes::Bytes;
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
 use std::task::Poll;
@@ -16,9 +17,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
 use tracing::Instrument;
 
-/// Request header set on forwarded requests. The receiver serves the request or returns a leader hint, and never
-/// forwards it again.
+/// Request header set on forwarded requests. The receiver serves the request or returns a leader hint. It
+/// forwards it again only if the value is `relay`.
 pub const FORWARDED: &str = "tidemark-forwarded";
+/// The value of [`FORWARDED`] that allows one more hop, because the sender cannot reach the leader.
+pub(crate) const RELAY: &str = "relay";
+/// Request header with the principal of a read. The node that the client contacts sets it.
+pub(crate) const PRINCIPAL: &str = "tidemark-principal";
 /// Request header with the cluster ID that the catalog generated at bootstrap. The cluster name would not do, because
 /// all regions and any copy of the settings share it. Only forwarded requests carry this header.
 pub const CLUSTER_ID: &str = "tidemark-cluster-id";
@@ -55,6 +60,10 @@ pub type RpcResult<T> = Result<Response<T>, Status>;
 pub struct Call {
     /// True if another node forwarded the request.
     pub forwarded: bool,
+    /// True if that node has asked for it to be passed on to the leader.
+    pub(crate) is_relayed: bool,
+    /// Whose slots a read takes. Empty for the node's own.
+    pub principal: Bytes,
     clock: SharedClock,
     /// The deadline, on the monotonic clock.
     deadline: Duration,
@@ -81,6 +90,9 @@ impl Call {
         });
         Call {
             forwarded: metadata.contains_key(FORWARDED),
+            is_relayed: metadata.get(FORWARDED).is_some_and(|value| value == RELAY),
+            principal: (metadata.get(PRINCIPAL))
+                .map_or_else(Bytes::new, |name| Bytes::copy_from_slice(name.as_bytes())),
             clock: clock.clone(),
             deadline: clock.monotonic().saturating_add(limit),
         }

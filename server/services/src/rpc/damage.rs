@@ -12,10 +12,10 @@ use tidemark_catalog::{NodeLiveness, TabletRecord};
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// True if the node reports its replica as damaged, or as discarded and not yet reseeded.
+/// True if the node reports its replica as damaged, or as discarded and not yet reseeded. A stalled disk is no damage.
 fn is_reported(context: &ServiceContext, tablet: &TabletRecord, node: NodeId) -> bool {
     let observed = context.region.get();
-    observed.pong(node).is_some() && !observed.is_intact(node, tablet.id)
+    observed.is_working(node) && !observed.is_intact(node, tablet.id)
 }
 
 /// True if a live replica other than `except` is not known to be damaged.
@@ -35,7 +35,9 @@ pub(crate) fn avoids_local(context: &ServiceContext, tablet: &TabletRecord) -> b
     // By pings, because a catalog without a quorum keeps listing lost nodes as live.
     let observed = context.region.get();
     let is_intact = |node: &NodeId| observed.is_intact(*node, tablet.id);
-    observed.is_damaged(context.identity.node, tablet.id) && tablet.replicas.iter().any(is_intact)
+    let own = context.identity.node;
+    let hangs = observed.pong(own).is_some() && !observed.is_working(own);
+    (hangs || observed.is_damaged(own, tablet.id)) && tablet.replicas.iter().any(is_intact)
 }
 
 /// Handles `REPLICA_DAMAGED` from `node`. Returns once it no longer leads, and fails if that cannot or does not happen.

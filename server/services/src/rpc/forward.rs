@@ -1,6 +1,7 @@
 //! Routes a single-tablet request to the tablet's leader, so that any node can accept any request.
 //!
-//! The leader serves the request locally. Any other node forwards the same public request, at most one hop.
+//! The leader serves the request locally. Any other node forwards the same public request. That takes one hop, or two
+//! if it goes through a node that reaches a replica which this one does not.
 //!
 //! ```text
 //! candidates   1 this node, if its replica leads     2 the leader from the last hint, the local replica or the cache
@@ -16,22 +17,25 @@
 //!              no candidates left      -> no leader: pause and start over, for up to 1.5 s including failed connects
 //! ```
 
+mod hop;
+
+pub use hop::{Hop, forwarded_request};
+
 use crate::context::{ServiceContext, TableView, has_split};
 use crate::data::partition::no_tablet;
 use crate::rpc::absent_peer::name_peers;
-use crate::rpc::call::{CLUSTER_ID, Call, FORWARDED};
+use crate::rpc::call::Call;
 use crate::rpc::channel::{CONNECT_TIMEOUT, data_client};
 use crate::rpc::damage;
 use crate::rpc::errors::{Failure, LeaderHint, from_status, from_write_status, name_node};
-use std::collections::BTreeSet;
+use hop::{Candidates, intact_replica};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1::{Redirect, data_client::DataClient};
 use tidemark_tablet::Tablet;
-use tonic::metadata::MetadataValue;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
 
 /// Retry delay while no leader is known. An election takes well under a second.
 const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
@@ -45,6 +49,9 @@ const SEARCH_MAX: Duration = Duration::from_millis(1_500);
 const SPLIT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a deposed leader is given to respond to the request or to a ping.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(250);
+
+/// How often a slow local request checks whether the disk hangs.
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether a request can safely be retried on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,10 +144,10 @@ pub async fn at_leader<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(DataClient<Channel>, Duration) -> RF,
+    R: Fn(DataClient<Channel>, Hop) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
-    let remote = move |channel: Channel, timeout: Duration| remote(data_client(channel), timeout);
+    let remote = move |channel: Channel, hop: Hop| remote(data_client(channel), hop);
     let mut attempts = Attempts::default();
     let served = search(context, call, tablet, policy, &mut attempts, &local, &remote).await;
     served.map_err(|failure| with_uncertainty(failure, attempts.uncertain))
@@ -158,7 +165,7 @@ pub async fn at_leader_on_channel<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(Channel, Duration) -> RF,
+    R: Fn(Channel, Hop) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
     let mut attempts = Attempts::default();
@@ -179,10 +186,10 @@ pub async fn at_leader_of_row<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(DataClient<Channel>, Duration) -> RF,
+    R: Fn(DataClient<Channel>, Hop) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
-    let remote = move |channel: Channel, timeout: Duration| remote(data_client(channel), timeout);
+    let remote = move |channel: Channel, hop: Hop| remote(data_client(channel), hop);
     let mut attempts = Attempts::default();
     loop {
         let tablet = table.view.route(table.id, row).ok_or_else(no_tablet)?;
@@ -207,7 +214,7 @@ async fn search<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(Channel, Duration) -> RF,
+    R: Fn(Channel, Hop) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
     let mut sealed_at = None;
@@ -327,7 +334,7 @@ async fn round<T, L, LF, R, RF>(
 where
     L: Fn(Tablet) -> LF,
     LF: Future<Output = Result<T>>,
-    R: Fn(Channel, Duration) -> RF,
+    R: Fn(Channel, Hop) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
     let mut last = None;
@@ -340,7 +347,7 @@ where
             false => Ok(()),
         };
         let served = match checked {
-            Ok(()) => local(replica.clone()).await,
+            Ok(()) => unless_disk_hangs(context, &replica, policy.idempotency, local(replica.clone())).await,
             Err(error) => Err(error),
         };
         match served.map_err(|error| name_peers(context, &replica, error)) {
@@ -354,7 +361,7 @@ where
             Err(error) => last = Some(error),
         }
     }
-    if call.forwarded {
+    if call.forwarded && !call.is_relayed {
         let error = last.unwrap_or_else(|| not_leader(context, tablet.id));
         return Err(with_hint(context, tablet, error));
     }
@@ -367,7 +374,7 @@ where
             continue;
         };
         let started_at = context.clock.monotonic();
-        let rpc = remote(channel, call.remaining());
+        let rpc = remote(channel, Hop::of(call, candidates.relays(target.node)));
         let failure = match await_response(context, tablet.id, target.node, policy.idempotency, rpc).await {
             Ok(response) => return Ok(Round::Served(response, Some(target.redirect()))),
             Err(failure) => failure,
@@ -399,6 +406,44 @@ where
         last = Some(name_node(failure.error, target.node));
     }
     Ok(Round::NoLeader(last))
+}
+
+/// Awaits the local replica, but stops once this node's disk hangs and the replica does not lead. The thread that
+/// waits for the disk may never return.
+async fn unless_disk_hangs<T>(
+    context: &ServiceContext,
+    replica: &Tablet,
+    idempotency: Idempotency,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let own = context.identity.node;
+    let hangs = || {
+        context
+            .region
+            .get()
+            .pong(own)
+            .is_some_and(|pong| !pong.health.disk_error.is_empty())
+    };
+    let replaced = async {
+        loop {
+            tokio::time::sleep(HANG_POLL_INTERVAL).await;
+            if hangs() && !leads(context, replica) {
+                break;
+            }
+        }
+    };
+    let tablet = replica.descriptor().tablet;
+    tokio::select! {
+        biased;
+        served = work => served,
+        () = replaced => Err(match idempotency {
+            Idempotency::ReadOnly => not_leader(context, tablet),
+            Idempotency::Token | Idempotency::None => {
+                let message = format!("the disk of {own} hangs, and it no longer leads {tablet}");
+                Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message).object(tablet.to_string())
+            }
+        }),
+    }
 }
 
 /// Awaits another node's response, but stops early if that node is unresponsive and has been replaced as leader. The
@@ -453,71 +498,9 @@ async fn leader_replaced(context: &ServiceContext, tablet: TabletId, node: NodeI
     }
 }
 
-/// Builds a request for another node of this cluster, with the forwarded header, the cluster ID and a timeout.
-pub fn forwarded_request<T>(context: &ServiceContext, message: T, timeout: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert(FORWARDED, MetadataValue::from_static("1"));
-    // A node that knows a tablet also knows the cluster ID, and hexadecimal digits are a valid header value.
-    if let Some(Ok(id)) = context.catalog.view().cluster_id.as_deref().map(str::parse) {
-        request.metadata_mut().insert(CLUSTER_ID, id);
-    }
-    request.set_timeout(timeout);
-    request
-}
-
 /// True if the local replica considers itself the leader.
 fn leads(context: &ServiceContext, replica: &Tablet) -> bool {
     replica.group().leader() == Some(context.identity.node)
-}
-
-/// Another node that responds and has an undamaged replica. The last known leader may be down.
-fn intact_replica(context: &ServiceContext, tablet: &TabletRecord) -> Option<NodeId> {
-    let observed = context.region.get();
-    let is_intact = |node: &NodeId| *node != context.identity.node && observed.is_intact(*node, tablet.id);
-    tablet.replicas.iter().copied().find(is_intact)
-}
-
-/// Yields each candidate node once.
-struct Candidates<'a> {
-    context: &'a ServiceContext,
-    tablet: &'a TabletRecord,
-    tried: BTreeSet<NodeId>,
-    /// The node to try next: the latest hint.
-    prefer: Option<NodeId>,
-}
-
-impl<'a> Candidates<'a> {
-    fn new(context: &'a ServiceContext, tablet: &'a TabletRecord) -> Candidates<'a> {
-        Candidates {
-            context,
-            tablet,
-            tried: BTreeSet::from([context.identity.node]),
-            prefer: leader_of(context, tablet.id),
-        }
-    }
-
-    fn next(&mut self) -> Option<LeaderHint> {
-        let candidates = self
-            .prefer
-            .take()
-            .into_iter()
-            .chain(self.tablet.replicas.iter().copied())
-            .chain(self.tablet.hosts());
-        for node in candidates {
-            if let Some(address) = address_of(self.context, node)
-                && self.tried.insert(node)
-            {
-                return Some(LeaderHint {
-                    tablet: self.tablet.id,
-                    node,
-                    address,
-                });
-            }
-        }
-        None
-    }
 }
 
 /// The `NOT_LEADER` error of this node for a tablet.

@@ -15,6 +15,7 @@ use crate::rpc::HttpService;
 use crate::rpc::call::FORWARDED;
 use crate::rpc::errors::to_status;
 use crate::rpc::message_size::{MessageMeter, Method};
+use crate::rpc::off_thread::OffThread;
 use bytes::Bytes;
 use futures::future::{Either, ready};
 use http_body::{Body as HttpBody, Frame};
@@ -44,7 +45,7 @@ const READ_PATH: &str = "/tidemark.v1.Data/Read";
 
 /// Wraps `inner`. Requests must have the extensions that the server adds.
 pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
-    let identity = Arc::new(context.identity.clone());
+    let (identity, turns) = (Arc::new(context.identity.clone()), context.admission.turns.clone());
     HttpService::new(tower::service_fn(move |request: http::Request<Body>| {
         let Some(connection) = request.extensions().get::<Arc<Connection>>() else {
             return Either::Left(inner.clone().oneshot(request));
@@ -56,7 +57,7 @@ pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService
         }
         let open = connection.begin_request();
         Either::Right(match open.try_reserve(head_bytes(&request)) {
-            true => Either::Left(serve(inner.clone(), request, open)),
+            true => Either::Left(serve(inner.clone(), request, open, OffThread::new(turns.clone()))),
             false => Either::Right(ready(Ok(to_status(&busy(), None).into_http()))),
         })
     }))
@@ -93,20 +94,27 @@ fn head_bytes(request: &http::Request<Body>) -> usize {
 
 async fn serve(
     inner: HttpService,
-    request: http::Request<Body>,
+    mut request: http::Request<Body>,
     open: Arc<Request>,
+    off_thread: OffThread,
 ) -> Result<http::Response<Body>, Infallible> {
     let method = Method::of(request.uri().path());
     let can_discard = request.uri().path() == READ_PATH;
+    if method.streams_requests {
+        request.extensions_mut().insert(off_thread.clone());
+        request.extensions_mut().insert(StreamMemory(Some(open.clone()), 0));
+    }
     let request = request.map(|body| {
         Body::new(RequestBody {
             body,
             open: open.clone(),
             meter: MessageMeter::new(method),
             reserved: 0,
+            off_thread: off_thread.clone(),
+            held: None,
         })
     });
-    let response = inner.oneshot(request).await?;
+    let response = off_thread.run(inner.oneshot(request)).await?;
     open.set_responding();
     Ok(response.map(|body| {
         Body::new(ResponseBody {
@@ -117,6 +125,22 @@ async fn serve(
             backlog: None,
         })
     }))
+}
+
+/// The memory of a stream beyond that of its messages. The layer adds it to the extensions of a client's request.
+#[derive(Clone, Default)]
+pub struct StreamMemory(Option<Arc<Request>>, usize);
+
+impl StreamMemory {
+    /// Raises the reservation to `bytes`, until the stream ends. Fails with `REQUESTS_BUSY`.
+    pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        let more = bytes.saturating_sub(self.1);
+        if more > 0 && self.0.as_ref().is_some_and(|open| !open.try_reserve(more)) {
+            return Err(busy());
+        }
+        self.1 += more;
+        Ok(())
+    }
 }
 
 fn busy() -> Error {
@@ -133,6 +157,9 @@ struct RequestBody {
     open: Arc<Request>,
     meter: MessageMeter,
     reserved: usize,
+    off_thread: OffThread,
+    /// The frame with which the request turned large. It is decoded in the next poll, which is off the thread.
+    held: Option<Polled>,
 }
 
 impl RequestBody {
@@ -152,6 +179,9 @@ impl HttpBody for RequestBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        if let Some(held) = self.held.take() {
+            return held;
+        }
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         let has_delivered = self.meter.has_message();
         if let Poll::Ready(Some(Ok(frame))) = &polled
@@ -166,11 +196,16 @@ impl HttpBody for RequestBody {
             }
             return Poll::Ready(Some(Err(to_status(&error, None))));
         }
+        if polled.is_ready() && self.meter.is_large() && self.off_thread.set_large() {
+            self.held = Some(polled);
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.held.is_none() && self.body.is_end_stream()
     }
 }
 

@@ -19,6 +19,13 @@ const ELEMENTS_MAX: usize = 1 << 20;
 const ELEMENT_BYTES: usize = 128;
 /// The packed batch that a `DoPut` stream holds, which a small message with dictionaries can fill.
 const PACKING_BYTES: usize = 3 << 20;
+/// Beyond these sizes, a message takes over a few milliseconds to handle. A packed batch is cheap for its size, and the
+/// JSON and the Arrow data of Flight are not.
+const LARGE_BYTES: usize = 4 << 20;
+const LARGE_FLIGHT_BYTES: usize = 64 << 10;
+const LARGE_ELEMENTS: usize = 8_192;
+/// The memory of parsed JSON, for each byte of it. Flight limits what it parses.
+const JSON_FACTOR: usize = 4;
 /// A gRPC message starts with a compression flag and a 32-bit length.
 const PREFIX_BYTES: u32 = 5;
 
@@ -31,9 +38,18 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
 pub(crate) struct Method {
     /// The request's type in the schema; `None` if its fields are not counted.
     request: Option<usize>,
+    pub(crate) streams_requests: bool,
     pub(crate) streams_responses: bool,
-    /// Whether the requests hold Arrow data, which is copied for alignment and then packed into batches.
-    is_arrow: bool,
+    content: Content,
+}
+
+/// What the bytes fields of a request hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Content {
+    Plain,
+    Json,
+    /// It is copied for alignment, and then packed into batches.
+    Arrow,
 }
 
 impl Method {
@@ -42,7 +58,8 @@ impl Method {
             request: None,
             // While its responses are not read, its requests fill the receive window.
             streams_responses: path.starts_with("/grpc.reflection."),
-            is_arrow: false,
+            streams_requests: false,
+            content: Content::Plain,
         })
     }
 }
@@ -88,7 +105,8 @@ impl Schema {
                         Method {
                             request,
                             streams_responses,
-                            is_arrow: false,
+                            streams_requests: method.client_streaming(),
+                            content: Content::Plain,
                         },
                     );
                 }
@@ -135,7 +153,8 @@ impl Schema {
                 Method {
                     request,
                     streams_responses,
-                    is_arrow: name == "DoPut",
+                    streams_requests: name == "DoPut",
+                    content: if name == "DoPut" { Content::Arrow } else { Content::Json },
                 },
             );
         }
@@ -185,6 +204,15 @@ impl MessageMeter {
     /// The memory of the largest message so far, encoded and decoded. tonic keeps its buffer until the request ends.
     pub(crate) fn peak_bytes(&self) -> usize {
         self.peak_bytes
+    }
+
+    /// True if the current message should not be handled on a request thread.
+    pub(crate) fn is_large(&self) -> bool {
+        let bytes_max = match self.method.content {
+            Content::Plain => LARGE_BYTES,
+            Content::Json | Content::Arrow => LARGE_FLIGHT_BYTES,
+        };
+        self.length > bytes_max || self.elements > LARGE_ELEMENTS
     }
 
     /// True once a whole message has been measured.
@@ -311,10 +339,10 @@ impl MessageMeter {
             let message = format!("the request has more than {ELEMENTS_MAX} elements in repeated fields");
             return Err(Error::invalid(Reason::MessageTooLarge, message).action("split the request"));
         }
-        let copies = if self.method.is_arrow {
-            self.length + PACKING_BYTES
-        } else {
-            0
+        let copies = match self.method.content {
+            Content::Plain => 0,
+            Content::Json => self.length.min(LARGE_BYTES) * JSON_FACTOR,
+            Content::Arrow => self.length + PACKING_BYTES,
         };
         self.peak_bytes = self
             .peak_bytes

@@ -10,9 +10,12 @@ pub mod errors;
 pub(crate) mod expectation;
 pub mod forward;
 pub(crate) mod http2;
-pub(crate) mod memory;
+pub mod memory;
 mod message_size;
 pub mod metrics;
+pub(crate) mod off_thread;
+pub(crate) mod running;
+pub(crate) mod slots;
 mod throttle;
 
 /// The path prefix of the Arrow Flight service, which the `flight` crate implements. Its descriptors are not ours.

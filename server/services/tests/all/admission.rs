@@ -2,10 +2,12 @@
 
 use crate::world::request::*;
 use crate::world::{DEADLINE, SCANS_MAX, World, eventually};
+use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
+use tidemark_services::ServiceContext;
 use tidemark_services::data::aggregate::aggregate;
 use tidemark_services::data::digest::digest;
 use tidemark_services::data::write_stream;
@@ -16,6 +18,12 @@ use tonic::metadata::MetadataMap;
 
 /// More than the limit of concurrent reads.
 const READS: usize = 200;
+
+fn try_scan(context: &ServiceContext, principal: &Bytes) -> Option<impl Sized + use<>> {
+    unconstrained(context.admission.scan(principal, false))
+        .now_or_never()?
+        .ok()
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_waiting_for_a_read_index_hold_no_permit() {
@@ -29,7 +37,7 @@ async fn reads_waiting_for_a_read_index_hold_no_permit() {
         // Poll once, so that the request waits for its read index.
         let _ = futures::poll!(one);
     }
-    let permit = unconstrained(node.context.admission.read()).now_or_never();
+    let permit = unconstrained(node.context.admission.read(&call.principal)).now_or_never();
     assert!(permit.is_some_and(|permit| permit.is_ok()));
 }
 
@@ -55,7 +63,7 @@ async fn scans_waiting_for_a_read_index_hold_no_permit() {
             // Poll once, so that the request waits for its read index.
             let _ = futures::poll!(one);
         }
-        assert!(context.admission.scan().is_ok(), "{kind}");
+        assert!(try_scan(context, &call.principal).is_some(), "{kind}");
     }
 }
 
@@ -88,9 +96,11 @@ fn an_abandoned_aggregate_or_digest_holds_its_permit_until_it_ends() {
             // Occupy the only blocking thread, so that the scan cannot finish.
             let (free, busy) = std::sync::mpsc::sync_channel::<()>(0);
             let blocked = tidemark_runtime::spawn_blocking(move || busy.recv().is_err());
-            let others: Vec<_> = (1..SCANS_MAX).map(|_| context.admission.scan().unwrap()).collect();
+            let others: Vec<_> = (1..SCANS_MAX)
+                .map(|other| try_scan(context, &other.to_string().into()).unwrap())
+                .collect();
             let leaving = async {
-                while context.admission.scan().is_ok() {
+                while try_scan(context, &call.principal).is_some() {
                     let _ = tokio::time::timeout(Duration::from_millis(50), full_scan()).await;
                 }
             };
@@ -98,7 +108,7 @@ fn an_abandoned_aggregate_or_digest_holds_its_permit_until_it_ends() {
             assert!(left.is_ok(), "an abandoned scan must keep its permit");
             drop(free);
             assert!(blocked.await.unwrap());
-            eventually("the scan has ended", || context.admission.scan().is_ok()).await;
+            eventually("the scan has ended", || try_scan(context, &call.principal).is_some()).await;
             drop(others);
         }
     });
@@ -149,7 +159,7 @@ async fn a_write_that_expands_needs_more_of_the_budget() {
     let world = World::start(1).await;
     let context = &world.nodes[0].context;
     world.nodes[0].tables().create_table(create("t", &[])).await.unwrap();
-    let mut row = put(&"r".repeat(4_096), "m", "q", 1, "x");
+    let mut row = put(&"r".repeat(2_048), "m", "q", 1, "x");
     row.mutations = (0..10_000)
         .flat_map(|at| put("r", "m", "q", at, "x").mutations)
         .collect();

@@ -165,3 +165,30 @@ fn an_abandoned_read_stops_on_the_node_that_it_was_forwarded_to() {
         });
     }
 }
+
+/// INV-105.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_time_in_the_request_brings_no_expired_cell_back() {
+    let world = World::start(1).await;
+    let node = &world.nodes[0];
+    let mut table = create("t", &[]);
+    table.families[0].ttl_ms = Some(3_000);
+    node.tables().create_table(table).await.unwrap();
+    let written_at = node.context.clock.now_micros();
+    write_rows(node, vec![put("a", "m", "q", written_at, "1")]).await;
+    eventually("the cell expires", || {
+        node.context.clock.now_micros() > written_at + 3_000_000
+    })
+    .await;
+    let (mut aggregated, mut counted) = (aggregate_all(), count_all());
+    (aggregated.now_micros, counted.now_micros) = (1, 1);
+    assert!(groups_of(&aggregate(node, aggregated).await.unwrap()).is_empty());
+    assert_eq!(count(node, counted).await, (0, 0));
+    let digest = v1::DigestRequest {
+        table: "t".into(),
+        now_micros: 1,
+        ..v1::DigestRequest::default()
+    };
+    let status = node.data().digest(digest).await.unwrap_err();
+    assert_eq!(from_status(&status).error.reason(), Reason::TimestampInvalid);
+}

@@ -5,6 +5,7 @@
 
 use crate::apply::state::{ApplyState, TabletState, fault};
 use tidemark_consensus::StateMachineFault;
+use tidemark_engine::Engine;
 
 /// The positions of a tablet between two entries.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +16,7 @@ pub(crate) struct Positions {
     /// The last feed record that any peer has acknowledged.
     acked_seq: u64,
     apply: ApplyState,
+    is_sealed: bool,
 }
 
 impl Positions {
@@ -25,6 +27,7 @@ impl Positions {
             epoch: state.epoch(),
             acked_seq: state.acks.values().map(|ack| ack.seq).max().unwrap_or(0),
             apply: state.apply_state,
+            is_sealed: state.seal.is_some(),
         }
     }
 
@@ -45,6 +48,30 @@ impl Positions {
             (new.feed_first <= new.feed_next, "the feed starts after its end"),
             (new.last_rows_seq < new.feed_next, "a write is beyond the feed"),
             (self.acked_seq < new.feed_next, "an acknowledgement is beyond the feed"),
+            (
+                new.rows_applied >= old.rows_applied,
+                "the count of applied rows decreased",
+            ),
+            (
+                new.last_commit_ts >= old.last_commit_ts,
+                "the last local write moved back",
+            ),
+            (
+                new.last_commit_ts.hlc <= new.closed_hlc,
+                "a local write is not closed (INV-20)",
+            ),
+            (
+                new.last_commit_ts.epoch <= self.epoch,
+                "a local write is of a later epoch (INV-76)",
+            ),
+            (
+                new.entries.hlc <= new.hlc_max,
+                "an entry is ahead of the log clock (R7)",
+            ),
+            (
+                !before.is_sealed || (self.is_sealed && new == old),
+                "a sealed tablet changed (INV-58)",
+            ),
             (keeps_horizon, "the purge horizon decreased"),
             (
                 new.purge_horizon.hlc <= new.hlc_max,
@@ -55,6 +82,24 @@ impl Positions {
             Some((_, what)) => Err(fault(format!("INV-86: {what}: from {before:?} to {self:?}"))),
             None => Ok(()),
         }
+    }
+}
+
+/// Fails unless the engine holds the feed that the state describes, and no received stream has lost its place. These
+/// checks take a lock or a pass over the streams, so they follow a batch of entries.
+pub(crate) fn check_stored(state: &TabletState, engine: &dyn Engine) -> Result<(), StateMachineFault> {
+    let ApplyState {
+        feed_first, feed_next, ..
+    } = state.apply_state;
+    let (stored, expected) = (engine.feed_bounds().map_err(fault)?, feed_first..feed_next);
+    if stored.map_or(!expected.is_empty(), |(first, last)| (first..last + 1) != expected) {
+        return Err(fault(format!(
+            "INV-86: the feed is {stored:?}, but should be {expected:?}"
+        )));
+    }
+    match state.cursors.iter().find(|(_, cursor)| !cursor.is_consistent()) {
+        Some((stream, cursor)) => Err(fault(format!("INV-86: stream {stream:?} is at {cursor:?}"))),
+        None => Ok(()),
     }
 }
 
@@ -78,6 +123,7 @@ mod tests {
             revision: 1,
             epoch: 1,
             acked_seq: 5,
+            is_sealed: false,
             apply: ApplyState {
                 hlc_max: 9,
                 last_commit_ts: horizon,

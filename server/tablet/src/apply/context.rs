@@ -1,7 +1,7 @@
 //! The apply context: collects the effects of consecutive Raft entries in one atomic engine write batch.
 //!
 //! ```text
-//! entries of one call:   write  write  remote  write  check-and-mutate  write …
+//! entries of one call:   write  write  remote  write  set schema        write …
 //!                        |-------- one batch ------|         |---- the next ----|
 //!                        row entries, feed, cursors, tokens, apply state, applied position: one atomic write
 //! ```
@@ -278,12 +278,18 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Writes the row of a conditional write, and appends it to the feed with its token (INV-78).
-    pub(crate) fn put_conditional_row(&mut self, batch: &PackedBatch, commit_ts: CommitTs, token: ConditionalToken) {
+    pub(crate) fn put_conditional_row(
+        &mut self,
+        batch: &PackedBatch,
+        commit_ts: CommitTs,
+        token: ConditionalToken,
+    ) -> Result<(), StateMachineFault> {
         for row in batch.rows() {
-            self.put_local_row(&row, commit_ts);
+            self.put_local_row(&row, commit_ts)?;
         }
         let token = mutant!(TokenNotShipped => None, else Some(WriteToken::Conditional(token)));
         self.feed_rows(commit_ts, None, token, batch);
+        Ok(())
     }
 
     /// Appends a closed timestamp to the feed, if the table has peers.
@@ -307,12 +313,16 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Writes the entries of a local row. The caller has checked that all its families are live.
-    pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) {
+    pub(crate) fn put_local_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs) -> Result<(), StateMachineFault> {
+        if !self.state.range.contains(row.key()) {
+            return Err(fault("INV-86: a local row is outside the tablet's range"));
+        }
         self.put_row(row, commit_ts, &[], false);
         self.state.record_entry(commit_ts);
         let apply_state = &mut self.state.apply_state;
         apply_state.rows_applied += 1;
         apply_state.last_commit_ts = apply_state.last_commit_ts.max(commit_ts);
+        Ok(())
     }
 
     /// Writes the entries of a peer's row, clipped to this tablet's range. Returns false if the row is outside the
@@ -353,21 +363,6 @@ impl<'a> ApplyContext<'a> {
     /// The schema, or `SCHEMA_PENDING` if the tablet has none yet.
     pub(crate) fn schema(&self) -> Result<Arc<TableSchema>, Error> {
         self.state.schema.clone().ok_or_else(error::schema_pending)
-    }
-
-    /// The stored response for an idempotency token, if any, or `TOKEN_REUSED` if it belongs to another request. The
-    /// caller must have called `commit` first.
-    pub(crate) fn stored_response(&self, token: &Token, request: u64) -> Result<Option<Bytes>, StateMachineFault> {
-        if !self.state.tokens.contains(token) {
-            return Ok(None);
-        }
-        let value = self.engine.state(&idempotency::key(token)).map_err(fault)?;
-        let value = value.ok_or_else(|| fault("a known idempotency token has no stored response"))?;
-        let stored_response = StoredResponse::decode(&value).map_err(fault)?;
-        if stored_response.request != request {
-            return Ok(Some(crate::command::response::failed(&error::token_reused())));
-        }
-        Ok(Some(stored_response.response))
     }
 
     /// Stores the response for an idempotency token and evicts old tokens.

@@ -54,7 +54,7 @@ impl TokenParams {
 pub(crate) struct StoredResponse {
     pub(crate) order: u64,
     pub(crate) expiry_ms: u64,
-    /// The [`request_hash`]. A token cannot be reused for another request.
+    /// The hash of the request. A token cannot be reused for another request.
     pub(crate) request: u64,
     pub(crate) response: Bytes,
 }
@@ -83,14 +83,6 @@ impl StoredResponse {
         expect_end(&r)?;
         Ok(stored_response)
     }
-}
-
-/// Hashes a command's kind and what `put_request` encodes: the fields that the client chose, and none that differ
-/// between attempts.
-pub(crate) fn request_hash(kind: u8, put_request: impl FnOnce(&mut Vec<u8>)) -> u64 {
-    let mut request = vec![kind];
-    put_request(&mut request);
-    xxhash_rust::xxh3::xxh3_64(&request)
 }
 
 pub(crate) fn key(token: &Token) -> Vec<u8> {

@@ -1,8 +1,8 @@
 //! The log clock: the time that compaction uses to purge expired cells.
 //!
-//! Every replica evaluates a conditional write at the time in its commit timestamp, and a restarted replica
-//! re-evaluates those after its last flush. If compaction had meanwhile purged a cell that was still live at that time,
-//! the replica would diverge. Compaction therefore uses the **log time of the last flushed entry**: no replayed entry
+//! Replicas are compared at a time of the log, and a restarted replica replays the entries after its last flush, which
+//! may raise a TTL. If compaction had purged a cell that was still live at such a time, the replica would
+//! diverge. Compaction therefore uses the **log time of the last flushed entry**: no replayed entry
 //! can be earlier. If the wall clock is behind the log time it is used instead, so that a leader whose clock once ran
 //! ahead cannot cause cells to be purged that reads still consider live.
 //!

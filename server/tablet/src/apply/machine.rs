@@ -4,7 +4,7 @@
 //! replica, because its contents are unknown after an indeterminate write. Reopening the engine restores the last
 //! flushed state.
 
-use crate::apply::check::Positions;
+use crate::apply::check::{self, Positions};
 use crate::apply::context::ApplyContext;
 use crate::apply::disk_full::DiskFullWait;
 use crate::apply::log_clock::log_micros;
@@ -14,6 +14,7 @@ use crate::command::{self, Command};
 use crate::shared::Shared;
 use crate::storage::checkpoint;
 use bytes::Bytes;
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +24,9 @@ use tidemark_consensus::{
 };
 use tidemark_engine::{Engine, EngineError};
 
+/// A flush of less frees too little to be worth its file.
+const FORCED_FLUSH_BYTES_MIN: u64 = 4 << 20;
+
 /// Implements [`StateMachine`] for one tablet replica.
 pub(crate) struct TabletStateMachine {
     shared: Arc<Shared>,
@@ -30,6 +34,8 @@ pub(crate) struct TabletStateMachine {
     state: TabletState,
     /// Set while the disk is full.
     disk_full_wait: Option<DiskFullWait>,
+    /// The node's memtables were over their limit before the current apply, which therefore runs on a blocking thread.
+    is_memory_short: Cell<bool>,
 }
 
 impl TabletStateMachine {
@@ -44,6 +50,7 @@ impl TabletStateMachine {
             engine,
             state,
             disk_full_wait: None,
+            is_memory_short: Cell::new(false),
         })
     }
 
@@ -169,7 +176,8 @@ fn run_entries(
         responses.push(response);
         ctx.entry_done()?;
     }
-    ctx.commit()
+    ctx.commit()?;
+    check::check_stored(ctx.state, ctx.engine)
 }
 
 /// The index of the last flushed entry, or 0 if there is none.
@@ -200,12 +208,27 @@ impl StateMachine for TabletStateMachine {
             .no_space
             .store(self.disk_full_wait.is_some(), Ordering::Relaxed);
         self.shared.publish(&self.state, &*self.engine);
+        // INV-100: a follower or a replay cannot be throttled, so it frees what it has taken before it continues.
+        if self.is_memory_short.take()
+            && self.engine.unflushed_bytes() >= FORCED_FLUSH_BYTES_MIN
+            && let Err(error) = self.shared.flush()
+        {
+            tracing::debug!(tablet = %self.shared.descriptor, %error, "memory is short, and a flush failed");
+        }
         result
     }
 
     fn may_wait(&self, entries: &[Entry]) -> bool {
         let reads = |entry: &Entry| matches!(&entry.payload, Payload::Command(bytes) if command::reads(bytes));
-        entries.iter().any(reads) || self.state.owes_sweep(&*self.engine) || self.engine.commit_may_wait()
+        self.is_memory_short.set(self.engine.is_memory_short());
+        self.is_memory_short.get()
+            || entries.iter().any(reads)
+            || self.state.owes_sweep(&*self.engine)
+            || self.engine.commit_may_wait()
+    }
+
+    fn expanded_bytes(&self) -> fn(&[u8]) -> usize {
+        command::expansion::expanded_bytes
     }
 
     fn durable_index(&self) -> u64 {

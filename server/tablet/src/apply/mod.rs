@@ -8,8 +8,6 @@ pub(crate) mod epochs;
 pub(crate) mod fingerprint;
 pub(crate) mod idempotency;
 pub(crate) mod inherit;
-mod late_guard;
 pub(crate) mod log_clock;
 pub(crate) mod machine;
-pub(crate) mod newest;
 pub(crate) mod state;

@@ -3,16 +3,17 @@
 //!
 //! ```text
 //! command := kind u8 | body
-//!            1 write · 2 check and mutate · 3 read-modify-write · 4 remote · 5 set schema · 6 closed timestamp
+//!            1 write · 2 conditional · 4 remote · 5 set schema · 6 closed timestamp
 //!            7 acknowledge feed · 8 drain · 9 discard · 11 import · 12 record copy · 13 hold · 14 clear salvage
 //!            15 seal · 16 compare · 17 clear late · 18 record export
 //! ```
-//! Kind 10 is a prefix, described in [`crate::clock_lead`].
+//! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`].
 //!
 //! Kind numbers never change meaning. A command that does not decode means that the log is corrupt, and stops the
 //! replica. It is never skipped, because the replica would then diverge from the others.
 
 pub(crate) mod codec;
+pub(crate) mod expansion;
 pub(crate) mod operation;
 pub(crate) mod response;
 
@@ -20,8 +21,8 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
-    acknowledge_feed, check_and_mutate, clear_late, clear_salvage, closed_timestamp, compare, discard, drain, hold,
-    import, read_modify_write, record_copy, record_export, remote, seal, set_schema, write,
+    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, drain, hold, import,
+    record_copy, record_export, remote, seal, set_schema, write,
 };
 use crate::peer::late;
 use bytes::Bytes;
@@ -32,8 +33,7 @@ use tidemark_consensus::StateMachineFault;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Command {
     Write(write::Write),
-    CheckAndMutate(Box<check_and_mutate::CheckAndMutateCommand>),
-    ReadModifyWrite(read_modify_write::ReadModifyWriteCommand),
+    Conditional(conditional::Conditional),
     Remote(remote::Remote),
     SetSchema(set_schema::SetSchema),
     ClosedTimestamp(closed_timestamp::ClosedTimestamp),
@@ -53,12 +53,11 @@ pub(crate) enum Command {
 impl Command {
     /// Decodes a complete command. Its packed batches are validated and share the memory of `bytes`.
     pub(crate) fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
-        let mut r = Reader::new(clock_lead::split(bytes)?.1);
+        let mut r = Reader::new(clock_lead::split(expansion::strip(bytes))?.1);
         let kind = r.u8()?;
         let command = match kind {
             write::KIND => Command::Write(write::decode(bytes, &mut r)?),
-            check_and_mutate::KIND => Command::CheckAndMutate(Box::new(check_and_mutate::decode(bytes, &mut r)?)),
-            read_modify_write::KIND => Command::ReadModifyWrite(read_modify_write::decode(bytes, &mut r)?),
+            conditional::KIND => Command::Conditional(conditional::decode(bytes, &mut r)?),
             remote::KIND => Command::Remote(remote::decode(bytes, &mut r)?),
             set_schema::KIND => Command::SetSchema(set_schema::decode(&mut r)?),
             closed_timestamp::KIND => Command::ClosedTimestamp(closed_timestamp::decode(&mut r)?),
@@ -91,13 +90,12 @@ impl Command {
         if ctx.state.seal.is_some() {
             return Ok(response::failed(&crate::error::sealed()));
         }
-        ctx.lead_ms = clock_lead::split(bytes).map_or(0, |(lead_ms, _)| lead_ms);
+        ctx.lead_ms = clock_lead::split(expansion::strip(bytes)).map_or(0, |(lead_ms, _)| lead_ms);
         // With peers, the safe point waits for them, so a write cannot move it.
         let keeps_safe_point = matches!(command, Command::Write(_)) && ctx.state.has_peers();
         let response = match command {
             Command::Write(command) => write::apply(command, ctx),
-            Command::CheckAndMutate(command) => check_and_mutate::apply(*command, ctx),
-            Command::ReadModifyWrite(command) => read_modify_write::apply(command, ctx),
+            Command::Conditional(command) => conditional::apply(command, ctx),
             Command::Remote(command) => remote::apply(command, ctx),
             Command::SetSchema(command) => set_schema::apply(command, ctx),
             Command::ClosedTimestamp(command) => closed_timestamp::apply(command, ctx),
@@ -124,10 +122,11 @@ impl Command {
 
 /// True if applying the command may read from disk. The other commands only write.
 pub(crate) fn reads(command: &[u8]) -> bool {
+    let command = expansion::strip(command);
     let command = clock_lead::split(command).map_or(command, |(_, command)| command);
     !matches!(
         command.first(),
-        Some(&(write::KIND | remote::KIND | closed_timestamp::KIND))
+        Some(&(write::KIND | conditional::KIND | remote::KIND | closed_timestamp::KIND))
     )
 }
 

@@ -118,6 +118,13 @@ impl Cursor {
         }
     }
 
+    /// True if the out-of-order ranges ascend, and do not overlap.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let follows =
+            |last: u64, next: &ReceivedRange| (last < next.first && next.first <= next.last).then_some(next.last);
+        self.ahead.iter().try_fold(self.contiguous_seq, follows).is_some()
+    }
+
     /// True if the record has been received.
     pub(crate) fn has(&self, seq: u64) -> bool {
         seq <= self.contiguous_seq || self.ahead.iter().any(|t| t.first <= seq && seq <= t.last)

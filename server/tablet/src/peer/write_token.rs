@@ -34,6 +34,19 @@ pub struct ConditionalToken {
 }
 
 impl ConditionalToken {
+    pub(crate) fn get(r: &mut Reader<'_>) -> Result<ConditionalToken, Malformed> {
+        Ok(ConditionalToken {
+            params: TokenParams::get(r)?,
+            request: r.u64()?,
+            matched: match r.u8()? {
+                0 => Some(false),
+                1 => Some(true),
+                2 => None,
+                _ => return Err(Malformed("unknown outcome of a conditional write")),
+            },
+        })
+    }
+
     /// The response of the operation that wrote `row`.
     pub(crate) fn response(&self, row: &RowRef<'_>) -> Bytes {
         if let Some(matched) = self.matched {
@@ -88,16 +101,7 @@ pub(crate) fn get(kind: u8, r: &mut Reader<'_>) -> Result<Option<WriteToken>, Ma
     let token = match kind {
         0 => return Ok(None),
         1 => WriteToken::Batch(r.array()?),
-        2 => WriteToken::Conditional(ConditionalToken {
-            params: TokenParams::get(r)?,
-            request: r.u64()?,
-            matched: match r.u8()? {
-                0 => Some(false),
-                1 => Some(true),
-                2 => None,
-                _ => return Err(Malformed("unknown outcome of a conditional write")),
-            },
-        }),
+        2 => WriteToken::Conditional(ConditionalToken::get(r)?),
         _ => return Err(Malformed("unknown kind of token")),
     };
     Ok(Some(token))

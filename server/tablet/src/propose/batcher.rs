@@ -61,6 +61,11 @@ impl Batcher {
         std::mem::take(&mut self.writes)
     }
 
+    /// Gives up a requested slot, while [`Batcher::turn`] will not be awaited.
+    pub(super) fn cancel_request(&mut self) {
+        self.requested = None;
+    }
+
     /// Waits until the held writes may be proposed. Cancel-safe. There may be none left, if they were taken while the
     /// slot was requested.
     pub(super) async fn turn(&mut self, group: &Group) -> Option<BatchSlot> {

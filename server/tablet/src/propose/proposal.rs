@@ -1,11 +1,10 @@
 //! Proposals: the requests that the tablet handle queues for the proposer, with the channels for their results.
 
 use crate::apply::idempotency::Token;
-use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
-use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
 use crate::command::response::Failures;
+use crate::conditional::Attempt;
 use bytes::Bytes;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tidemark_base::{CommitTs, Error, PackedBatch, Result, TableSchema};
 use tidemark_runtime::Permit;
 use tokio::sync::oneshot;
@@ -28,22 +27,36 @@ pub(crate) struct QueuedWrite {
     pub(crate) commit_deadline_ms: Option<u64>,
 }
 
+/// A conditional write that waits for its round.
+#[derive(Clone)]
+pub(crate) struct QueuedConditional {
+    pub(crate) attempt: Attempt,
+    pub(crate) commit_deadline_ms: Option<u64>,
+    /// Alive while the caller waits.
+    pub(crate) caller: Weak<()>,
+}
+
+/// What the entries of a peer's batch or of a copy ask of the log and of apply.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Foreign {
+    pub(crate) greatest_hlc: u64,
+    pub(crate) expanded_bytes: usize,
+}
+
 /// An operation for the proposer, with the channel for its result.
 pub(crate) enum Proposal {
     /// The result is the first row's commit timestamp and the rows that apply rejected.
     Write(QueuedWrite, Responder<(CommitTs, Failures)>),
-    /// With its commit deadline. The proposer fills in the commit timestamp, the leader's time and the token expiry.
-    CheckAndMutate(Box<CheckAndMutateCommand>, Option<u64>, Responder<Bytes>),
-    /// With its commit deadline. The proposer fills in the commit timestamp, the leader's time and the token expiry.
-    ReadModifyWrite(Box<ReadModifyWriteCommand>, Option<u64>, Responder<Bytes>),
-    /// An encoded remote batch and the greatest hlc in it.
-    Remote(Bytes, u64, Responder<Bytes>),
+    /// The result is the body of the response, or `None` if the write must be evaluated again.
+    Conditional(Box<QueuedConditional>, Responder<Option<Bytes>>),
+    /// An encoded remote batch.
+    Remote(Bytes, Foreign, Responder<Bytes>),
     /// A schema from the catalog.
     SetSchema(Arc<TableSchema>, Responder<Bytes>),
     /// Advances the closed timestamp.
     ClosedTimestamp(Responder<Bytes>),
-    /// An hlc, and a function that encodes a command with a commit timestamp above it.
-    Timed(u64, Box<dyn FnOnce(CommitTs) -> Bytes + Send>, Responder<Bytes>),
+    /// A function that encodes a command, with a commit timestamp above those of its entries.
+    Timed(Foreign, Box<dyn FnOnce(CommitTs) -> Bytes + Send>, Responder<Bytes>),
     /// An encoded command that needs no commit timestamp.
     Encoded(Bytes, Responder<Bytes>),
 }
@@ -52,9 +65,8 @@ pub(crate) enum Proposal {
 pub(crate) fn reject(request: Request, error: Error) {
     match request.proposal {
         Proposal::Write(_, responder) => reply(responder, Err(error)),
-        Proposal::CheckAndMutate(_, _, responder)
-        | Proposal::ReadModifyWrite(_, _, responder)
-        | Proposal::Remote(_, _, responder)
+        Proposal::Conditional(_, responder) => reply(responder, Err(error)),
+        Proposal::Remote(_, _, responder)
         | Proposal::SetSchema(_, responder)
         | Proposal::Timed(_, _, responder)
         | Proposal::ClosedTimestamp(responder)

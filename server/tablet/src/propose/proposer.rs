@@ -12,18 +12,19 @@
 //! that has seen other commit timestamps. Commit timestamp order thus equals submission order and log order (INV-20,
 //! checked again at apply).
 //!
-//! `batcher` decides how long writes are collected.
+//! `batcher` decides how long writes are collected. Conditional writes are collected too, and proposed in `rounds`.
 //!
 //! A closed timestamp is due when no commit timestamp has been assigned for an interval, whatever else is proposed. A
 //! tablet that only receives must still report to its peers that it wrote nothing, or their watermarks would stall
 //! (O14). Closed timestamps therefore bypass the queue, and only local commit timestamps postpone them.
 //! `close_schedule` chooses the interval.
 
-use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
-use crate::command::operation::read_modify_write::ReadModifyWriteCommand;
+mod rounds;
+
+use crate::command::expansion;
 use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
-use crate::command::operation::{check_and_mutate, closed_timestamp, read_modify_write, remote, set_schema, write};
+use crate::command::operation::{closed_timestamp, drain, remote, set_schema, write};
 use crate::command::response::{self, Failures};
 use crate::propose::batcher::Batcher;
 use crate::propose::close_schedule::{CloseInputs, CloseSchedule};
@@ -35,21 +36,44 @@ use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::limits::COALESCED_EXPANDED_BYTES_MAX;
-use tidemark_base::{CommitTs, Error, Reason, Result, TableSchema};
+use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
+use tidemark_base::{CommitTs, Error, Result, TableSchema};
 use tidemark_consensus::{BatchSlot, Group, LeaderStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::{CancellationToken, Permit, TimeKind, hlc_ms, mutant};
+use tidemark_runtime::{ByteBudget, CancellationToken, Permit, TimeKind, hlc_ms, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
 pub(crate) const QUEUE_LEN: usize = 8_192;
-/// Maximum size of a conditional write in the log. The entry can be larger than its request, and Raft messages have the
-/// same limit as requests (24 MiB). A larger entry could never be replicated, and would block every later write to the
-/// tablet. Other commands are bounded by their batches.
-const CONDITIONAL_BYTES_MAX: usize = 20 << 20;
+
+/// A command, with what its submission needs to know about it.
+struct Submission {
+    command: Bytes,
+    /// It carries a local commit timestamp.
+    has_commit_ts: bool,
+    /// 0 if it writes no rows.
+    expanded_bytes: usize,
+}
+
+impl Submission {
+    fn timed(command: Bytes, expanded_bytes: usize) -> Submission {
+        Submission {
+            has_commit_ts: true,
+            ..Submission::untimed(command, expanded_bytes)
+        }
+    }
+
+    fn untimed(command: Bytes, expanded_bytes: usize) -> Submission {
+        Submission {
+            command,
+            has_commit_ts: false,
+            expanded_bytes,
+        }
+    }
+}
 
 /// The state of a tablet's proposer task.
 pub(crate) struct Proposer {
@@ -62,6 +86,10 @@ pub(crate) struct Proposer {
     batcher: Batcher,
     /// A request that was dequeued but could not join the previous group commit.
     deferred: Option<Request>,
+    /// The conditional writes that wait for a round. Their permits bound them.
+    conditionals: VecDeque<rounds::Waiting>,
+    /// The node's memory for evaluating them.
+    evaluation_memory: ByteBudget,
     /// Submitted proposals. Each resolves to whether it carried a local commit timestamp.
     in_flight: FuturesUnordered<BoxFuture<'static, bool>>,
     /// How many of them carry one. Each of those advances the closed timestamp when it commits.
@@ -79,8 +107,11 @@ impl Proposer {
         shutdown: CancellationToken,
         queue: mpsc::Receiver<Request>,
         initial_schema: Option<Arc<TableSchema>>,
+        evaluation_memory: ByteBudget,
     ) -> Proposer {
         Proposer {
+            conditionals: VecDeque::new(),
+            evaluation_memory,
             status: group.watch_leader(),
             batcher: Batcher::default(),
             timestamps: TimestampAllocator::new(shared.clone()),
@@ -131,12 +162,15 @@ impl Proposer {
 
     /// Fails the writes that were held when the leadership ended, and frees their slot.
     fn reject_held(&mut self) {
+        let error = match self.shutdown.is_cancelled() {
+            true => error::stopped("the tablet is stopping on this node"),
+            false => error::not_leader(&self.shared.descriptor, self.status.borrow().leader),
+        };
         for (_, responder, _) in std::mem::take(&mut self.batcher).take() {
-            let error = match self.shutdown.is_cancelled() {
-                true => error::stopped("the tablet is stopping on this node"),
-                false => error::not_leader(&self.shared.descriptor, self.status.borrow().leader),
-            };
-            reply(responder, Err(error));
+            reply(responder, Err(error.clone()));
+        }
+        for (_, responder, _) in self.conditionals.drain(..) {
+            reply(responder, Err(error.clone()));
         }
     }
 
@@ -160,6 +194,12 @@ impl Proposer {
             if let Some(request) = self.deferred.take() {
                 self.propose(term, request).await;
                 continue;
+            }
+            if !self.conditionals.is_empty() {
+                match self.run_round(term).await {
+                    Some(()) => continue,
+                    None => return,
+                }
             }
             let timer = due_in.filter(|wait| !wait.is_zero());
             let has_capacity = self.in_flight.len() < self.shared.settings.proposals_in_flight_max;
@@ -231,7 +271,7 @@ impl Proposer {
         ) {
             self.closes.on_activity(self.shared.clock.monotonic());
             // These follow the held writes. The others may overtake them, or replication would cut every batch short.
-            if !matches!(proposal, Proposal::Write(..)) {
+            if !matches!(proposal, Proposal::Write(..) | Proposal::Conditional(..)) {
                 self.submit_held(term).await;
             }
         }
@@ -242,53 +282,43 @@ impl Proposer {
                     self.propose_writes(term, None).await;
                 }
             }
-            // The caller has given up, so committing the write could only surprise it.
-            Proposal::CheckAndMutate(.., responder) | Proposal::ReadModifyWrite(.., responder)
-                if responder.is_closed() => {}
-            Proposal::CheckAndMutate(command, deadline_ms, responder) => {
-                let command = self.encode_check_and_mutate(*command, deadline_ms);
-                self.propose_timed(term, command, responder, permit).await;
-            }
-            Proposal::ReadModifyWrite(command, deadline_ms, responder) => {
-                let command = self.encode_read_modify_write(*command, deadline_ms);
-                self.propose_timed(term, command, responder, permit).await;
-            }
-            Proposal::Remote(batch, greatest_hlc, responder) => {
-                let greatest_hlc = mutant!(HlcNotMerged => 0, else greatest_hlc);
+            Proposal::Conditional(write, responder) => self.conditionals.push_back((write, responder, permit)),
+            Proposal::Remote(batch, foreign, responder) => {
+                let greatest_hlc = mutant!(HlcNotMerged => 0, else foreign.greatest_hlc);
                 if let Err(error) = self.timestamps.observe_remote(greatest_hlc) {
                     return reply(responder, Err(error));
                 }
                 let command = remote::encode(self.shared.settings.quarantine_bytes_max, &batch);
-                self.submit_and_reply(term, command, false, responder, Some(permit))
-                    .await;
+                let submission = Submission::untimed(command, foreign.expanded_bytes);
+                self.submit_and_reply(term, submission, responder, Some(permit)).await;
             }
             Proposal::SetSchema(schema, responder) => {
                 self.propose_schema(term, &schema, responder, Some(permit)).await;
             }
             Proposal::ClosedTimestamp(responder) => self.propose_closed_timestamp(term, responder, Some(permit)).await,
-            Proposal::Timed(greatest_hlc, encode, responder) => {
-                let observed = self.timestamps.observe_remote(greatest_hlc);
-                let command = observed.and_then(|()| self.timestamps.commit_ts(1)).map(encode);
-                self.propose_timed(term, command, responder, permit).await;
+            Proposal::Timed(foreign, encode, responder) => {
+                let observed = self.timestamps.observe_remote(foreign.greatest_hlc);
+                match observed.and_then(|()| self.timestamps.commit_ts(1)) {
+                    Ok(commit_ts) => {
+                        let submission = Submission::timed(encode(commit_ts), foreign.expanded_bytes);
+                        self.submit_and_reply(term, submission, responder, Some(permit)).await;
+                    }
+                    Err(error) => reply(responder, Err(error)),
+                }
             }
             Proposal::Encoded(command, responder) => {
-                self.submit_and_reply(term, command, false, responder, Some(permit))
-                    .await
+                let drains = command.first() == Some(&drain::KIND);
+                let submission = Submission::untimed(command, if drains { self.drained_bytes() } else { 0 });
+                self.submit_and_reply(term, submission, responder, Some(permit)).await;
             }
         }
     }
 
-    /// Submits a command that carries a local commit timestamp, unless building it failed.
-    async fn propose_timed(&mut self, term: u64, command: Result<Bytes>, responder: Responder<Bytes>, permit: Permit) {
-        match command {
-            Ok(command) => {
-                self.submit_and_reply(term, command, true, responder, Some(permit))
-                    .await
-            }
-            Err(error) => {
-                drop(permit);
-                reply(responder, Err(error));
-            }
+    /// The expanded size of a command that may move rows out of the quarantine.
+    fn drained_bytes(&self) -> usize {
+        match self.shared.replication().quarantine_bytes {
+            0 => 0,
+            _ => BATCH_EXPANDED_BYTES_MAX,
         }
     }
 
@@ -333,7 +363,7 @@ impl Proposer {
                     // original sizes alone could produce an entry too large for a Raft message.
                     bytes += assigned.batch.bytes().len();
                     expanded += assigned.batch.expanded_bytes();
-                    if bytes > self.shared.settings.proposal_bytes_max || expanded > COALESCED_EXPANDED_BYTES_MAX {
+                    if bytes > self.shared.settings.proposal_bytes_max || expanded > BATCH_EXPANDED_BYTES_MAX {
                         (bytes, expanded) = (assigned.batch.bytes().len(), assigned.batch.expanded_bytes());
                         let full = (std::mem::take(&mut batches), std::mem::take(&mut responders));
                         self.submit_writes(term, full.0, full.1).await;
@@ -367,34 +397,10 @@ impl Proposer {
     async fn submit_writes(&mut self, term: u64, batches: Vec<ClientBatch>, responders: Vec<ProposedWrite>) {
         if !batches.is_empty() {
             let done = move |outcome: Result<Bytes>| reply_to_writes(responders, outcome);
-            self.submit(term, write::encode_batches(&batches), true, done).await;
+            let expanded = batches.iter().map(|client| client.batch.expanded_bytes()).sum();
+            let submission = Submission::timed(write::encode_batches(&batches), expanded);
+            self.submit(term, submission, done).await;
         }
-    }
-
-    fn encode_check_and_mutate(
-        &mut self,
-        mut command: CheckAndMutateCommand,
-        deadline_ms: Option<u64>,
-    ) -> Result<Bytes> {
-        let mut branches = command.on_match.iter().chain(&command.on_mismatch);
-        command.now_micros = match branches.any(|batch| batch.has_server_timestamps()) {
-            true => self.timestamps.next_timestamp()?,
-            false => self.shared.clock.now_micros(),
-        };
-        command.commit_ts = commit_ts_by(deadline_ms, 1, &mut self.timestamps, &self.shared)?;
-        command.token_params.expiry_ms = self.expiry_ms(command.commit_ts);
-        check_conditional_size(check_and_mutate::encode(&command))
-    }
-
-    fn encode_read_modify_write(
-        &mut self,
-        mut command: ReadModifyWriteCommand,
-        deadline_ms: Option<u64>,
-    ) -> Result<Bytes> {
-        command.now_micros = self.timestamps.next_timestamp()?;
-        command.commit_ts = commit_ts_by(deadline_ms, 1, &mut self.timestamps, &self.shared)?;
-        command.token_params.expiry_ms = self.expiry_ms(command.commit_ts);
-        check_conditional_size(read_modify_write::encode(&command))
     }
 
     /// Proposes a catalog schema, with the time if the clock is trusted. Apply decides whether the change needs one.
@@ -417,17 +423,20 @@ impl Proposer {
                 commit_ts,
                 expiry_micros: self.shared.clock_verdict.now_micros(TimeKind::Expiry),
             });
-        let command = set_schema::encode(schema, time);
+        let submission = Submission {
+            command: set_schema::encode(schema, time),
+            has_commit_ts: time.is_some(),
+            expanded_bytes: self.drained_bytes(),
+        };
         self.group.announce_commits();
-        self.submit_and_reply(term, command, time.is_some(), responder, permit)
-            .await;
+        self.submit_and_reply(term, submission, responder, permit).await;
     }
 
     async fn propose_closed_timestamp(&mut self, term: u64, responder: Responder<Bytes>, permit: Option<Permit>) {
         match self.timestamps.commit_ts(1) {
             Ok(commit_ts) => {
-                self.submit_and_reply(term, closed_timestamp::encode(commit_ts), true, responder, permit)
-                    .await;
+                let submission = Submission::timed(closed_timestamp::encode(commit_ts), 0);
+                self.submit_and_reply(term, submission, responder, permit).await;
             }
             Err(error) => reply(responder, Err(error)),
         }
@@ -436,8 +445,7 @@ impl Proposer {
     async fn submit_and_reply(
         &mut self,
         term: u64,
-        command: Bytes,
-        has_commit_ts: bool,
+        submission: Submission,
         responder: Responder<Bytes>,
         permit: Option<Permit>,
     ) {
@@ -445,23 +453,18 @@ impl Proposer {
             reply(responder, outcome);
             drop(permit);
         };
-        self.submit(term, command, has_commit_ts, done).await;
+        self.submit(term, submission, done).await;
     }
 
     /// Submits a command to the Raft log. `done` receives the body of its response.
-    async fn submit(
-        &mut self,
-        term: u64,
-        command: Bytes,
-        has_commit_ts: bool,
-        done: impl FnOnce(Result<Bytes>) + Send + 'static,
-    ) {
+    async fn submit(&mut self, term: u64, submission: Submission, done: impl FnOnce(Result<Bytes>) + Send + 'static) {
+        let (command, has_commit_ts) = (submission.command, submission.has_commit_ts);
         self.shared
             .clock_verdict
             .record_commit_ms(hlc_ms(self.timestamps.last_hlc()));
         let early = mutant!(AckBeforeQuorum => mutants::early_write_response(&command), else None);
         let lead_ms = if has_commit_ts { self.timestamps.lead_ms() } else { 0 };
-        let command = clock_lead::prefix(lead_ms, command);
+        let command = expansion::prefix(submission.expanded_bytes, clock_lead::prefix(lead_ms, command));
         let submitted = tokio::select! {
             submitted = self.group.submit_in_term(term, command) => submitted,
             _ = self.shutdown.cancelled() => {
@@ -485,21 +488,6 @@ impl Proposer {
             }
         }
     }
-
-    fn expiry_ms(&self, commit_ts: CommitTs) -> u64 {
-        commit_ts.ms().saturating_add(self.shared.settings.token_ttl_ms)
-    }
-}
-
-fn check_conditional_size(command: Bytes) -> Result<Bytes> {
-    if command.len() <= CONDITIONAL_BYTES_MAX {
-        return Ok(command);
-    }
-    let text = format!(
-        "the operation takes {} bytes in the log, over the limit of {CONDITIONAL_BYTES_MAX}",
-        command.len()
-    );
-    Err(Error::invalid(Reason::OperationTooLarge, text).action("split it into smaller operations"))
 }
 
 async fn outcome(shared: &Shared, log: &dyn LogStore, pending: Pending) -> Result<Bytes> {

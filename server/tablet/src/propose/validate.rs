@@ -3,8 +3,8 @@
 //! It keeps requests that cannot succeed out of the log and gives each invalid row its own error. A schema change can
 //! overtake a validated request, so apply repeats the schema-dependent checks and its result is final.
 
-use crate::command::operation::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 use crate::command::response::Failures;
+use crate::conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 use crate::descriptor::TabletDescriptor;
 use crate::error::family_not_found;
 use crate::peer::quarantine::family_not_live;

@@ -57,6 +57,8 @@ pub struct TabletOptions {
     pub tasks: Tasks,
     /// Limits and intervals.
     pub settings: TabletSettings,
+    /// The node's memory for evaluating conditional writes.
+    pub evaluation_memory: ByteBudget,
     /// The schema that the leader proposes if the tablet has none yet.
     pub initial_schema: Option<Arc<TableSchema>>,
     /// The metrics registry.
@@ -90,6 +92,7 @@ impl Tablet {
             clock_verdict,
             tasks,
             settings,
+            evaluation_memory,
             initial_schema,
             metrics,
         } = options;
@@ -135,6 +138,7 @@ impl Tablet {
             shutdown.child_token(),
             requests,
             initial_schema,
+            evaluation_memory,
         );
         tasks.spawn(format!("proposer {}", shared.descriptor.tablet), proposer.run());
         let flusher = run_flusher(shared.clone(), shutdown.child_token());

@@ -3,8 +3,9 @@
 use super::Tablet;
 use crate::error;
 use crate::read::{self, ReadEnd, Reader};
+use crate::shared::Shared;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{CellRef, CommitTs, ReadSpec, Result, RowRange, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
 use tidemark_engine::row_cache::is_cacheable_read;
 use tidemark_engine::{CancelCheck, EngineError, RangeDigest};
 
@@ -64,7 +65,8 @@ impl Tablet {
         self.inner.shared.clock.now_micros()
     }
 
-    /// Computes the digest of the visible cells in `range` (R25), as of `now_micros`.
+    /// Computes the digest of the visible cells in `range` (R25), as of `now_micros`. Fails with `TIMESTAMP_INVALID` if
+    /// that is further back than the clocks of regions may differ, and a cell has expired since.
     ///
     /// The scan runs on a blocking thread and is cancelled when this future is dropped. `guard`, typically a
     /// concurrency permit, is dropped when that thread finishes.
@@ -75,6 +77,7 @@ impl Tablet {
             return Ok(RangeDigest::default());
         }
         let digest = read::spawn_scan(guard, move |should_continue| {
+            check_none_expired(&shared, &range, now_micros, should_continue)?;
             let digest = shared.engine().and_then(|engine| {
                 engine.digest(&range, TimestampRange::ALL, CommitTs::MAX, now_micros, should_continue)
             });
@@ -115,4 +118,40 @@ impl Tablet {
         });
         scan.await
     }
+}
+
+/// INV-105: fails if a read as of `then_micros` would return a cell that has expired.
+fn check_none_expired(
+    shared: &Shared,
+    rows: &RowRange,
+    then_micros: i64,
+    should_continue: CancelCheck<'_>,
+) -> Result<()> {
+    let now_micros = shared.clock.now_micros();
+    let is_past = then_micros < now_micros - limits::MAX_OFFSET_MS as i64 * 1_000;
+    let Some(schema) = shared.schema().filter(|_| is_past) else {
+        return Ok(());
+    };
+    let engine = shared.engine().map_err(error::engine_error)?;
+    for family in &schema.families {
+        let Some(ttl) = family.ttl_micros else { continue };
+        let mut spec = ReadSpec {
+            ranges: vec![rows.clone()],
+            ..ReadSpec::default()
+        };
+        (spec.filter.families, spec.filter.timestamps.to) = (Some(vec![family.id]), now_micros.saturating_sub(ttl));
+        let cursor = engine.read_as_of(&spec, CommitTs::MAX, then_micros, should_continue);
+        if cursor
+            .and_then(|mut cursor| cursor.advance())
+            .map_err(error::engine_error)?
+        {
+            let message = format!(
+                "cells of family {} have expired since the time of the digest",
+                family.name
+            );
+            return Err(Error::invalid(Reason::TimestampInvalid, message)
+                .action("choose a time at which all digests will have ended: tidemark digest TABLE --now +1h"));
+        }
+    }
+    Ok(())
 }

@@ -10,7 +10,7 @@ use crate::peer::batch::{RemoteBatch, RemoteOutcome};
 use crate::peer::cursor::StreamId;
 use crate::peer::quarantine::{self, Discarded, QuarantinePage};
 use crate::peer::status::{PeerQuarantine, ReplicationState};
-use crate::propose::proposal::Proposal;
+use crate::propose::proposal::{Foreign, Proposal};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,11 +61,13 @@ impl Tablet {
         for part in &batch.parts {
             shared.sampler.lock().offer(&part.batch);
         }
-        let greatest = batch.greatest_hlc();
+        let rows: usize = batch.parts.iter().map(|part| part.batch.expanded_bytes()).sum();
+        let foreign = Foreign {
+            greatest_hlc: batch.greatest_hlc(),
+            expanded_bytes: self.expanded_bytes(rows, batch.entries.iter().map(|(_, chunk)| chunk))?,
+        };
         let body = self
-            .propose_and_wait(command.len(), |responder| {
-                Proposal::Remote(command, greatest, responder)
-            })
+            .propose_and_wait(command.len(), |responder| Proposal::Remote(command, foreign, responder))
             .await?;
         let outcome = RemoteOutcome::decode(&body).map_err(response::decode_error)?;
         shared.counters.remote_rows.add(outcome.rows_applied);

@@ -8,7 +8,7 @@ use crate::command::operation::import::{self, Import, Source};
 use crate::command::operation::record_copy::{self, RecordCopy};
 use crate::command::response;
 use crate::error;
-use crate::propose::proposal::Proposal;
+use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
 use crate::sync::filter::{CopyFilter, CopyOrigin};
 use crate::sync::judge::Judge;
@@ -195,7 +195,7 @@ impl Tablet {
     pub async fn hold_purge_horizon(&self, until_hlc: u64) -> Result<u64> {
         let encode = Box::new(move |commit_ts| hold::encode(Hold { commit_ts, until_hlc }));
         let body = self
-            .propose_and_wait(1, |responder| Proposal::Timed(0, encode, responder))
+            .propose_and_wait(1, |responder| Proposal::Timed(Foreign::default(), encode, responder))
             .await?;
         Reader::new(&body).u64().map_err(response::decode_error)
     }
@@ -209,11 +209,37 @@ impl Tablet {
             .await
     }
 
+    /// Adds the expanded size of a peer's chunks to `bytes`. Fails if no export would have put that much into one step.
+    pub(super) fn expanded_bytes<'a>(
+        &self,
+        mut bytes: usize,
+        chunks: impl Iterator<Item = &'a Chunk>,
+    ) -> Result<usize> {
+        const BYTES_MAX: usize = 8 * tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
+        let malformed = |cause: &str| tidemark_base::Error::invalid(tidemark_base::Reason::RemoteBatchMalformed, cause);
+        if let Some(schema) = self.schema() {
+            for chunk in chunks {
+                let expanded = chunk.expanded_bytes(&schema, BYTES_MAX.saturating_sub(bytes));
+                bytes += expanded.map_err(|error| malformed(error.0))?;
+            }
+        }
+        match bytes <= BYTES_MAX {
+            true => Ok(bytes),
+            false => Err(malformed(&format!(
+                "the peer's entries expand to more than {BYTES_MAX} bytes"
+            ))),
+        }
+    }
+
     async fn propose_import(&self, source: Source, entries: Chunk, salvage: Chunk) -> Result<()> {
         if entries.is_empty() {
             return Ok(());
         }
-        let (bytes, greatest_hlc) = (entries.bytes().len() + salvage.bytes().len(), entries.greatest_hlc());
+        let bytes = entries.bytes().len() + salvage.bytes().len();
+        let foreign = Foreign {
+            greatest_hlc: entries.greatest_hlc(),
+            expanded_bytes: self.expanded_bytes(salvage.bytes().len(), [&entries].into_iter())?,
+        };
         let encode = Box::new(move |commit_ts| {
             import::encode(&Import {
                 commit_ts,
@@ -222,7 +248,7 @@ impl Tablet {
                 salvage,
             })
         });
-        self.propose_and_wait(bytes, |responder| Proposal::Timed(greatest_hlc, encode, responder))
+        self.propose_and_wait(bytes, |responder| Proposal::Timed(foreign, encode, responder))
             .await
             .map(drop)
     }

@@ -3,17 +3,21 @@
 
 use super::Tablet;
 use crate::apply::idempotency::{Token, TokenParams};
-use crate::command::operation::check_and_mutate::CheckAndMutateCommand;
-use crate::command::operation::read_modify_write::{ReadModifyWriteCommand, RmwChange, RmwRule};
 use crate::command::response::{self, OwnedCell};
+use crate::conditional::read_modify_write::{RmwChange, RmwRule};
+use crate::conditional::{Attempt, Operation};
 use crate::propose::expiry::ExpiryCheck;
-use crate::propose::proposal::{Proposal, QueuedWrite};
+use crate::propose::proposal::{Proposal, QueuedConditional, QueuedWrite};
 use crate::propose::validate::{Validated, Validator};
 use crate::{error, fence};
 use bytes::Bytes;
+use std::sync::Arc;
 use tidemark_base::{CommitTs, Error, PackedBatch, ReadFilter, Result, WriteKind};
 use tidemark_runtime::TimeKind;
 use tokio::sync::oneshot;
+
+/// How often a conditional write is evaluated. A membership change that overtakes a round makes it start again.
+const EVALUATIONS_MAX: usize = 8;
 
 /// The parameters of [`Tablet::write_with`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -133,23 +137,19 @@ impl Tablet {
         let validator = self.validator(WriteKind::Conditional, op.epoch)?;
         validator.check_key(&op.row)?;
         let validate = |batch: Option<PackedBatch>| batch.map(|b| validator.validate_row(&op.row, &b)).transpose();
-        let command = CheckAndMutateCommand {
-            commit_ts: CommitTs::MIN,
-            token_params: self.token_params(op.token),
-            now_micros: 0,
-            on_match: validate(op.on_match)?,
-            on_mismatch: validate(op.on_mismatch)?,
-            predicate: op.predicate,
-            row: op.row,
-        };
-        let batches = [&command.on_match, &command.on_mismatch];
-        let bytes: usize = batches.into_iter().flatten().map(|b| b.bytes().len()).sum();
+        let (on_match, on_mismatch) = (validate(op.on_match)?, validate(op.on_mismatch)?);
+        let bytes: usize = on_match.iter().chain(&on_mismatch).map(|b| b.bytes().len()).sum();
         // The predicate's operand or qualifier list may be as large as the batches.
         let mut predicate = Vec::new();
-        command.predicate.encode(&mut predicate);
-        let bytes = bytes + predicate.len();
-        let proposal = |responder| Proposal::CheckAndMutate(Box::new(command), op.commit_deadline_ms, responder);
-        let body = self.propose_and_wait(bytes, proposal).await?;
+        op.predicate.encode(&mut predicate);
+        let bytes = bytes + std::mem::take(&mut predicate).len();
+        let operation = Operation::CheckAndMutate {
+            predicate: Box::new(op.predicate),
+            on_match,
+            on_mismatch,
+        };
+        let attempt = self.attempt(op.row, op.token, operation);
+        let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         Ok(body.first().is_some_and(|matched| *matched != 0))
     }
 
@@ -164,15 +164,8 @@ impl Tablet {
             RmwChange::Increment(_) => rule.qualifier.len() + 32,
         };
         let bytes = op.rules.iter().map(size).sum::<usize>() + op.row.len();
-        let command = ReadModifyWriteCommand {
-            commit_ts: CommitTs::MIN,
-            token_params: self.token_params(op.token),
-            now_micros: 0,
-            row: op.row,
-            rules: op.rules,
-        };
-        let proposal = |responder| Proposal::ReadModifyWrite(Box::new(command), op.commit_deadline_ms, responder);
-        let body = self.propose_and_wait(bytes, proposal).await?;
+        let attempt = self.attempt(op.row, op.token, Operation::ReadModifyWrite(op.rules));
+        let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         response::decode_cells(&body).map_err(response::decode_error)
     }
 
@@ -202,11 +195,41 @@ impl Tablet {
         })
     }
 
-    fn token_params(&self, token: Token) -> TokenParams {
-        TokenParams {
-            token,
-            expiry_ms: 0,
-            tokens_max: self.inner.shared.settings.tokens_max,
+    /// An attempt without its times.
+    fn attempt(&self, row: Bytes, token: Token, operation: Operation) -> Attempt {
+        Attempt {
+            commit_ts: CommitTs::MIN,
+            token_params: TokenParams {
+                token,
+                expiry_ms: 0,
+                tokens_max: self.inner.shared.settings.tokens_max,
+            },
+            now_micros: 0,
+            row,
+            operation: Arc::new(operation),
         }
+    }
+
+    /// Returns the body of the response.
+    async fn write_conditionally(
+        &self,
+        bytes: usize,
+        attempt: Attempt,
+        commit_deadline_ms: Option<u64>,
+    ) -> Result<Bytes> {
+        let caller = Arc::new(());
+        for _ in 0..EVALUATIONS_MAX {
+            let write = Box::new(QueuedConditional {
+                attempt: attempt.clone(),
+                commit_deadline_ms,
+                caller: Arc::downgrade(&caller),
+            });
+            let (responder, outcome) = oneshot::channel();
+            self.enqueue(bytes, Proposal::Conditional(write, responder))?;
+            if let Some(body) = self.wait(outcome).await? {
+                return Ok(body);
+            }
+        }
+        Err(error::queue_full(self.descriptor()))
     }
 }

@@ -2,13 +2,14 @@
 //! request.
 
 use super::support::*;
-use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
+use crate::command::operation::conditional::APPLIED;
+use crate::conditional::{Attempt, Decision};
 use crate::peer::feed::FeedEntry;
 use crate::{RmwChange, RmwRule};
 use bytes::Bytes;
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::value::{ColumnTypes, ValueType};
-use tidemark_base::{BatchBuilder, MutationRef, PackedBatch, ReadFilter, Reason, Result, Scope, TimestampRange};
+use tidemark_base::{BatchBuilder, MutationRef, PackedBatch, Reason, Result, Scope, TimestampRange};
 
 const MINUTE: i64 = 60_000_000;
 
@@ -36,15 +37,10 @@ fn row(mutations: &[MutationRef<'_>]) -> PackedBatch {
 
 /// Applies the mutations if the row has a cell. The leader's time is `NOW + step`.
 fn conditionally(replica: &mut Replica, step: u64, token: u8, mutations: &[MutationRef<'_>]) -> Result<Bytes> {
-    replica.apply(check_and_mutate::encode(&CheckAndMutateCommand {
-        commit_ts: commit_ts(step),
-        token_params: token_params(token),
+    replica.apply(Attempt {
         now_micros: NOW + step as i64,
-        row: Bytes::from_static(b"r"),
-        predicate: ReadFilter::default(),
-        on_match: Some(row(mutations)),
-        on_mismatch: None,
-    }))
+        ..check(step, token, "r", Some(row(mutations)), None)
+    })
 }
 
 /// A column with versions one, two and three minutes ahead of the clock.
@@ -217,4 +213,51 @@ fn rules_follow_the_columns_type() {
             "step {step}"
         );
     }
+}
+
+fn add_one(step: u8, row: &str) -> Attempt {
+    let rule = RmwRule {
+        family: family("f"),
+        qualifier: "q".into(),
+        change: RmwChange::Increment(1),
+    };
+    modify(step.into(), step, row, vec![rule])
+}
+
+/// INV-101.
+#[test]
+fn a_round_that_another_entry_has_overtaken_writes_nothing() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    let (command, _) = replica.evaluate(&[add_one(2, "r")]);
+    replica.write(1, puts(&[("r", "f", "10")]));
+    assert_ne!(replica.apply(command).unwrap(), APPLIED);
+    assert_eq!(replica.value("r", "f").as_deref(), Some("10"));
+    assert_eq!(replica.state.tokens.len(), 0);
+    assert_eq!(replica.state.apply_state.closed_hlc, commit_ts(2).hlc);
+}
+
+#[test]
+fn increments_share_a_round_and_other_attempts_on_their_row_wait() {
+    let mut replica = Replica::with(&[REMOTE], &["f"]);
+    let lock = |step, n, row| check(step, n, row, None, Some(puts(&[(row, "f", "7")])));
+    let retry = Attempt {
+        commit_ts: commit_ts(6),
+        ..add_one(1, "r")
+    };
+    let attempts = [
+        add_one(1, "r"),
+        add_one(2, "r"),
+        lock(3, 3, "r"),
+        lock(4, 4, "s"),
+        add_one(5, "s"),
+        retry,
+    ];
+    let (command, decisions) = replica.evaluate(&attempts);
+    let waits: Vec<bool> = decisions.iter().map(|one| matches!(one, Decision::Later)).collect();
+    assert_eq!(waits, [false, false, true, false, true, true]);
+    assert_eq!(replica.apply(command).unwrap(), APPLIED);
+    assert_eq!(
+        [replica.value("r", "f").unwrap(), replica.value("s", "f").unwrap()],
+        ["2", "7"]
+    );
 }

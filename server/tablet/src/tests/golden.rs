@@ -1,16 +1,15 @@
 //! The worked examples of docs/internals/formats/commands.md, byte for byte.
 
 use super::support::*;
+use crate::PeerQuarantine;
 use crate::apply::idempotency::TokenParams;
 use crate::command::Command;
-use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand};
+use crate::command::operation::conditional::{self, Conditional, Decided};
 use crate::command::operation::{acknowledge_feed, closed_timestamp, discard, drain, remote, set_schema, write};
 use crate::peer::batch::RemoteBatch;
 use crate::peer::cursor::StreamId;
-use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
-use tidemark_base::{CommitTs, FamilyId, PackedBatch, ReadFilter, RowRange};
+use tidemark_base::{CommitTs, PackedBatch, RowRange};
 
 const FIRST: CommitTs = CommitTs {
     epoch: 0,
@@ -78,64 +77,34 @@ fn write_has_the_documented_bytes() {
 }
 
 #[test]
-fn check_and_mutate_has_the_documented_bytes() {
-    let command = CheckAndMutateCommand {
-        now_micros: 0,
-        commit_ts: FIRST,
-        token_params: token_params(),
-        row: Bytes::from_static(b"a"),
-        predicate: ReadFilter::default(),
-        on_match: None,
-        on_mismatch: Some(batch()),
+fn conditional_has_the_documented_bytes() {
+    let token = crate::ConditionalToken {
+        params: token_params(),
+        request: 7,
+        matched: Some(false),
     };
-    let mut filter = Vec::new();
-    ReadFilter::default().encode(&mut filter);
+    let command = Conditional {
+        read_index: 5,
+        closed: FIRST,
+        writes: vec![Decided {
+            commit_ts: FIRST,
+            token,
+            row: Some(batch()),
+        }],
+    };
     let golden = [
-        &[2][..],
+        &[2, 5, 0, 0, 0, 0, 0, 0, 0][..],
+        &FIRST_BYTES,
+        &[1],
         &FIRST_BYTES,
         &token_params_bytes(),
-        &0i64.to_le_bytes(),
-        &[1, b'a'],
-        &filter,
-        &[2],
+        &[7, 0, 0, 0, 0, 0, 0, 0, 0, 1],
         &slice(batch().bytes()),
     ]
     .concat();
     assert_eq!(
-        check(check_and_mutate::encode(&command), &golden),
-        Command::CheckAndMutate(Box::new(command))
-    );
-}
-
-#[test]
-fn read_modify_write_has_the_documented_bytes() {
-    let rule = |qualifier: &'static [u8], change| RmwRule {
-        family: FamilyId(0x8000_0001),
-        qualifier: Bytes::from_static(qualifier),
-        change,
-    };
-    let command = ReadModifyWriteCommand {
-        commit_ts: FIRST,
-        token_params: token_params(),
-        now_micros: 5,
-        row: Bytes::from_static(b"a"),
-        rules: vec![
-            rule(b"t", RmwChange::Append(Bytes::from_static(b"xy"))),
-            rule(b"n", RmwChange::Increment(-1)),
-        ],
-    };
-    let golden = [
-        &[3][..],
-        &FIRST_BYTES,
-        &token_params_bytes(),
-        &[5, 0, 0, 0, 0, 0, 0, 0, 1, b'a', 2],
-        &[1, 0, 0, 0x80, 1, b't', 1, 2, b'x', b'y'],
-        &[1, 0, 0, 0x80, 1, b'n', 2, 255, 255, 255, 255, 255, 255, 255, 255],
-    ]
-    .concat();
-    assert_eq!(
-        check(read_modify_write::encode(&command), &golden),
-        Command::ReadModifyWrite(command)
+        check(conditional::encode(&command), &golden),
+        Command::Conditional(command)
     );
 }
 

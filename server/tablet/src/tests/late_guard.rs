@@ -4,13 +4,12 @@ use super::epochs::{acknowledge, collect, peer_close};
 use super::late::{EPOCH, promoted};
 use super::remote_support::*;
 use super::support::*;
-use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand};
+use crate::conditional::Attempt;
 use crate::{FeedEntry, RmwChange, RmwRule, WriteToken};
 use bytes::Bytes;
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, ReadFilter, Scope, TimestampRange};
+use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Scope, TimestampRange};
 
 /// Later than every timestamp that the new primary assigns.
 const LATE: i64 = NOW + 60_000_000;
@@ -44,31 +43,21 @@ fn in_epoch(replica: &Replica, step: u8) -> CommitTs {
 }
 
 fn increment(replica: &mut Replica, step: u8, amount: i64) -> Bytes {
-    let command = ReadModifyWriteCommand {
-        commit_ts: in_epoch(replica, step),
-        token_params: token_params(step),
-        now_micros: NOW + i64::from(step),
-        row: "r".into(),
-        rules: vec![RmwRule {
-            family: family("f"),
-            qualifier: "q".into(),
-            change: RmwChange::Increment(amount),
-        }],
+    let rule = RmwRule {
+        family: family("f"),
+        qualifier: "q".into(),
+        change: RmwChange::Increment(amount),
     };
-    replica.apply(read_modify_write::encode(&command)).unwrap()
+    run(replica, step, modify(0, step, "r", vec![rule]))
+}
+
+fn run(replica: &mut Replica, step: u8, mut attempt: Attempt) -> Bytes {
+    (attempt.commit_ts, attempt.now_micros) = (in_epoch(replica, step), NOW + i64::from(step));
+    replica.apply(attempt).unwrap()
 }
 
 fn mutate(replica: &mut Replica, step: u8, batch: PackedBatch) {
-    let command = CheckAndMutateCommand {
-        commit_ts: in_epoch(replica, step),
-        token_params: token_params(step),
-        now_micros: NOW + i64::from(step),
-        row: "r".into(),
-        predicate: ReadFilter::default(),
-        on_match: Some(batch.clone()),
-        on_mismatch: Some(batch),
-    };
-    replica.apply(check_and_mutate::encode(&command)).unwrap();
+    run(replica, step, check(0, step, "r", Some(batch.clone()), Some(batch)));
 }
 
 fn tombstones(replica: &Replica) -> usize {

@@ -34,6 +34,10 @@ fn child(parent: &Replica, range: &RowRange) -> Replica {
         .states
         .iter()
         .for_each(|(key, value)| batch.put_state(key, value));
+    content
+        .feed
+        .iter()
+        .for_each(|(seq, record)| batch.put_feed(*seq, record));
     batch.import(&Chunk::from_entries(&content.row_entries).clip(range));
     batch.commit().unwrap();
     child.state = TabletState::load(&child.engine, range.clone()).unwrap();

@@ -1,8 +1,8 @@
 //! Tests of the individual operations.
 
 use super::support::*;
-use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
 use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, write};
+use crate::conditional::{Attempt, Operation};
 use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
@@ -151,22 +151,14 @@ fn a_command_that_does_not_decode_stops_the_replica() {
 }
 
 #[test]
-fn check_and_mutate_sees_the_entries_before_it_in_the_same_call() {
+fn check_and_mutate_writes_the_chosen_branch() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
-    let commands = vec![
-        check(
-            1,
-            1,
-            "a",
-            Some(puts(&[("a", "f", "hit")])),
-            Some(puts(&[("a", "f", "miss")])),
-        ),
-        write::encode(&[(commit_ts(2), puts(&[("b", "f", "x")]))]),
-        check(3, 2, "b", Some(puts(&[("b", "f", "hit")])), None),
-        check(4, 3, "c", Some(puts(&[("c", "f", "hit")])), None),
-    ];
-    let responses = replica.try_apply(commands).unwrap();
-    let matched: Vec<u8> = [0, 2, 3].iter().map(|i| responses[*i][1]).collect();
+    let hit = |row| Some(puts(&[(row, "f", "hit")]));
+    let first = replica.apply(check(1, 1, "a", hit("a"), Some(puts(&[("a", "f", "miss")]))));
+    replica.write(2, puts(&[("b", "f", "x")]));
+    let second = replica.apply(check(3, 2, "b", hit("b"), None));
+    let third = replica.apply(check(4, 3, "c", hit("c"), None));
+    let matched = [first, second, third].map(|body| body.unwrap()[0]);
     assert_eq!(matched, [0, 1, 0]);
     assert_eq!(replica.value("a", "f").as_deref(), Some("miss"));
     assert_eq!(replica.value("b", "f").as_deref(), Some("hit"));
@@ -198,15 +190,10 @@ fn tokens_are_evicted_by_log_time_and_count() {
         let mut token_params = token_params(n);
         token_params.expiry_ms = commit_ts(step).ms() + 10;
         token_params.tokens_max = tokens_max;
-        check_and_mutate::encode(&CheckAndMutateCommand {
-            now_micros: 0,
-            commit_ts: commit_ts(step),
+        Attempt {
             token_params,
-            row: Bytes::from_static(b"a"),
-            predicate: ReadFilter::default(),
-            on_match: None,
-            on_mismatch: None,
-        })
+            ..check(step, n, "a", None, None)
+        }
     };
     for n in 1..=5 {
         replica.apply(command(u64::from(n), n, 3)).unwrap();
@@ -235,19 +222,19 @@ fn tokens_are_evicted_by_log_time_and_count() {
 #[test]
 fn a_bad_filter_or_family_stores_neither_rows_nor_token() {
     let mut replica = Replica::with(&[], &["f"]);
-    let bad = check_and_mutate::encode(&CheckAndMutateCommand {
-        now_micros: 0,
-        commit_ts: commit_ts(1),
-        token_params: token_params(1),
-        row: Bytes::from_static(b"a"),
-        predicate: ReadFilter {
+    let operation = Operation::CheckAndMutate {
+        predicate: Box::new(ReadFilter {
             row_regex: Some("(".to_owned()),
             ..ReadFilter::default()
-        },
+        }),
         on_match: None,
         on_mismatch: None,
-    });
-    assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::FilterInvalid);
+    };
+    let bad = Attempt {
+        operation: operation.into(),
+        ..check(1, 1, "a", None, None)
+    };
+    assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::RegexInvalid);
     let unknown = check(2, 1, "a", None, Some(puts(&[("a", "gone", "x")])));
     assert_eq!(replica.apply(unknown).unwrap_err().reason(), Reason::FamilyNotFound);
     assert_eq!(

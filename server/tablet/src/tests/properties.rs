@@ -76,6 +76,11 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
     for (index, operation) in operations.iter().enumerate() {
         // Space the steps out, so that no remote commit timestamp reaches the next step.
         let step = index as u64 * 10 + 10;
+        let evaluated = |attempt| {
+            let mut leader = Replica::new();
+            leader.try_apply(log.clone()).unwrap();
+            leader.evaluate(&[attempt]).0
+        };
         log.push(match operation {
             Operation::Write(rows) => {
                 write::encode(&[(commit_ts(step), batch(rows)), (commit_ts(step + 1), batch(&rows[..1]))])
@@ -89,13 +94,13 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
             }
             Operation::Check(row, token) => {
                 let name = char::from(b'a' + row).to_string();
-                check(
+                evaluated(check(
                     step,
                     *token,
                     &name,
                     Some(batch(&[(*row, 0, 1)])),
                     Some(batch(&[(*row, 1, 2)])),
-                )
+                ))
             }
             Operation::Modify(row, token) => {
                 let rule = RmwRule {
@@ -103,7 +108,12 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
                     qualifier: Bytes::from_static(b"n"),
                     change: RmwChange::Increment(i64::from(*token) + 1),
                 };
-                modify(step, token + 100, &char::from(b'a' + row).to_string(), vec![rule])
+                evaluated(modify(
+                    step,
+                    token + 100,
+                    &char::from(b'a' + row).to_string(),
+                    vec![rule],
+                ))
             }
             Operation::Remote(seq, rows) => {
                 let seq = u64::from(*seq) + 1;

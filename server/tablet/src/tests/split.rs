@@ -5,12 +5,12 @@ use super::support::*;
 use crate::apply::inherit;
 use crate::apply::machine::durable_index;
 use crate::apply::state::TabletState;
-use crate::command::operation::read_modify_write::{RmwChange, RmwRule};
 use crate::command::operation::seal::{self, Split};
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::operation::{closed_timestamp, remote};
 use crate::command::response::{self, Failures};
 use crate::descriptor::TabletDescriptor;
+use crate::{RmwChange, RmwRule};
 use bytes::Bytes;
 use tidemark_base::{Reason, RowRange, TableId, TabletId};
 use tidemark_engine::{Engine, EngineError, MemoryEngine};
@@ -23,7 +23,7 @@ pub fn split(at: &'static str) -> Split {
     }
 }
 
-pub fn increment(step: u64, token: u8, row: &str) -> Bytes {
+pub fn increment(step: u64, token: u8, row: &str) -> crate::conditional::Attempt {
     let rule = RmwRule {
         family: family("f"),
         qualifier: "n".into(),
@@ -102,7 +102,7 @@ fn entries_after_the_seal_fail_retryably_and_do_not_reach_the_children() {
     let early = open(parent.engine.fork(), false);
     for command in [
         write::encode(&[(commit_ts(4), puts(&[("z", "f", "2")]))]),
-        increment(5, 1, "x"),
+        early.evaluate(&[increment(5, 1, "x")]).0,
         remote::encode(1 << 20, &message(2, puts(&[("y", "f", "2")])).encode()),
         closed_timestamp::encode(commit_ts(6)),
         seal::encode(&split("n")),

@@ -1,13 +1,14 @@
 //! A test replica without Raft or tasks: a tablet state, an in-memory engine and a log to replay.
 
+use crate::RmwRule;
 use crate::apply::idempotency::{Token, TokenParams};
 use crate::apply::machine::{apply_entries, durable_index};
 use crate::apply::state::TabletState;
-use crate::command::operation::check_and_mutate::{self, CheckAndMutateCommand};
-use crate::command::operation::read_modify_write::{self, ReadModifyWriteCommand, RmwRule};
+use crate::command::operation::conditional::{self, Conditional};
 use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::{closed_timestamp, set_schema, write};
 use crate::command::response::{self, Failures, OwnedCell};
+use crate::conditional::{Allowance, Attempt, Decision, Operation, Round};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
@@ -75,26 +76,53 @@ pub fn token_params(n: u8) -> TokenParams {
     }
 }
 
-pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mismatch: Option<PackedBatch>) -> Bytes {
-    check_and_mutate::encode(&CheckAndMutateCommand {
-        now_micros: 0,
-        commit_ts: commit_ts(step),
-        token_params: token_params(n),
-        row: Bytes::copy_from_slice(row.as_bytes()),
-        predicate: ReadFilter::default(),
+pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mismatch: Option<PackedBatch>) -> Attempt {
+    let operation = Operation::CheckAndMutate {
+        predicate: Box::<ReadFilter>::default(),
         on_match,
         on_mismatch,
-    })
+    };
+    Attempt {
+        now_micros: 0,
+        operation: Arc::new(operation),
+        ..modify(step, n, row, Vec::new())
+    }
 }
 
-pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Bytes {
-    read_modify_write::encode(&ReadModifyWriteCommand {
+pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Attempt {
+    Attempt {
         commit_ts: commit_ts(step),
         token_params: token_params(n),
         now_micros: NOW + step as i64 * 1_000,
         row: Bytes::copy_from_slice(row.as_bytes()),
-        rules,
-    })
+        operation: Arc::new(Operation::ReadModifyWrite(rules)),
+    }
+}
+
+/// What a leader can be given: a command, or a conditional write that it evaluates first.
+pub trait Proposed {
+    fn apply_to(self, replica: &mut Replica) -> Result<Bytes>;
+}
+
+impl Proposed for Bytes {
+    fn apply_to(self, replica: &mut Replica) -> Result<Bytes> {
+        response::body(&replica.try_apply(vec![self]).unwrap()[0])
+    }
+}
+
+impl Proposed for Attempt {
+    fn apply_to(self, replica: &mut Replica) -> Result<Bytes> {
+        let (command, mut decisions) = replica.evaluate(&[self]);
+        let applied = replica
+            .apply(command)
+            .map(|body| assert_eq!(body, conditional::APPLIED));
+        match decisions.remove(0) {
+            Decision::Known(response) => response,
+            Decision::Fail(error) => applied.and(Err(error)),
+            Decision::Write(decided) => applied.and(response::body(&decided.response())),
+            Decision::Later => unreachable!("the first attempt of a round is decided"),
+        }
+    }
 }
 
 /// A visible cell: (row, family, qualifier, timestamp, value).
@@ -144,9 +172,29 @@ impl Replica {
         self.play(from, self.log.len())
     }
 
-    pub fn apply(&mut self, command: Bytes) -> Result<Bytes> {
-        let responses = self.try_apply(vec![command]).unwrap();
-        response::body(&responses[0])
+    pub fn apply(&mut self, proposed: impl Proposed) -> Result<Bytes> {
+        proposed.apply_to(self)
+    }
+
+    /// Evaluates a round as the leader does. Returns its command and the decision on each attempt.
+    pub fn evaluate(&self, attempts: &[Attempt]) -> (Bytes, Vec<Decision>) {
+        let schema = shared_schema(self);
+        let mut round = Round::new(&self.engine, &schema, self.state.apply_state.purge_horizon);
+        let allowance = Allowance {
+            should_continue: &|| true,
+            reserve: &|_| Ok(()),
+        };
+        let decisions: Vec<Decision> = attempts.iter().map(|one| round.decide(one, allowance)).collect();
+        let writes = decisions.iter().filter_map(|decision| match decision {
+            Decision::Write(decided) => Some((**decided).clone()),
+            _ => None,
+        });
+        let command = Conditional {
+            read_index: self.state.applied.position.map_or(0, |position| position.index),
+            closed: attempts.last().unwrap().commit_ts,
+            writes: writes.collect(),
+        };
+        (conditional::encode(&command), decisions)
     }
 
     /// Applies a part of the log in one call.

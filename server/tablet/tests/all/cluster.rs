@@ -39,12 +39,12 @@ async fn writes_that_expand_are_not_coalesced() {
     let leader = cluster.leader().await;
     let mut builder = BatchBuilder::new();
     builder.begin_row(&[b'r'; 4_096]).unwrap();
-    for timestamp in 0..9_000 {
+    for timestamp in 0..5_000 {
         builder.put(family(), b"q", timestamp, b"").unwrap();
     }
     builder.end_row().unwrap();
     let batch = builder.finish().unwrap();
-    assert!(batch.bytes().len() < 128 << 10 && batch.expanded_bytes() > 32 << 20);
+    assert!(batch.bytes().len() < 128 << 10 && batch.expanded_bytes() > 16 << 20);
     let before = leader.group().status().last_index.unwrap();
     for outcome in join_all((0..WRITES).map(|_| leader.write(batch.clone(), 0))).await {
         assert!(outcome.unwrap().failures.is_empty());
@@ -292,11 +292,8 @@ async fn a_conditional_write_too_large_to_replicate_is_rejected() {
         commit_deadline_ms: None,
         epoch: 0,
     };
-    let rejected = leader.check_and_mutate(check(1, large.clone())).await.unwrap_err();
-    assert_eq!(
-        (rejected.kind(), rejected.reason()),
-        (ErrorKind::InvalidArgument, Reason::OperationTooLarge)
-    );
+    // Only the chosen branch is replicated.
+    assert!(!leader.check_and_mutate(check(1, None)).await.unwrap());
     let rule = |qualifier: &'static [u8]| RmwRule {
         family: family(),
         qualifier: Bytes::from_static(qualifier),
@@ -307,8 +304,8 @@ async fn a_conditional_write_too_large_to_replicate_is_rejected() {
         ..increment(2)
     };
     let rejected = leader.read_modify_write(appends).await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::OperationTooLarge);
-    assert!(!leader.check_and_mutate(check(3, None)).await.unwrap());
+    assert_eq!(rejected.reason(), Reason::RowTooLarge);
+    assert!(!leader.check_and_mutate(check(3, large.clone())).await.unwrap());
     cluster.stop().await;
 }
 

@@ -18,6 +18,8 @@ fn chosen() -> Vec<Decoder> {
         names.dedup();
         panic!("TIDEMARK_FUZZ_TARGET must be one of {names:?}, not {name:?}");
     }
+    // libFuzzer's hook aborts even if the panic is caught, as those of Arrow's reader are. Others still abort.
+    drop(std::panic::take_hook());
     chosen
 }
 

@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use tidemark_base::aggregate::{GroupKey, Number, Sample, SampleValue, Stats, Sum, pack_groups};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
-use tidemark_base::read::{CompareOp, QualifierFilter, ValueFilter};
 use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
 use tidemark_base::{
-    BatchBuilder, CommitTs, FamilyId, FamilySettings, PackedBatch, ReadFilter, RegionId, RowRange, Scope, TableSchema,
+    BatchBuilder, CommitTs, FamilyId, FamilySettings, PackedBatch, RegionId, RowRange, Scope, TableSchema,
     TimestampRange,
 };
 use tidemark_decoders::corpus::{self, Example};
@@ -43,7 +42,6 @@ fn the_corpus_holds_what_is_written_today() {
         ("packed-groups", "two", groups()),
         ("resume-token", "inside-a-row", resume_token()),
         ("schema", "series", schema()),
-        ("filter", "most", filter()),
         (
             "engine-key",
             "cell",
@@ -200,24 +198,6 @@ fn series_records() -> Vec<Example> {
         ("series-record", "block-2", block),
         ("series-record", "joined-2", joined),
     ]
-}
-
-fn filter() -> Vec<u8> {
-    let filter = ReadFilter {
-        families: Some(vec![FamilyId(7)]),
-        qualifier: QualifierFilter::Range {
-            start: "a".into(),
-            end: Some("b".into()),
-        },
-        latest: Some(3),
-        value: ValueFilter::Compare(CompareOp::Less, "x".into()),
-        row_regex: Some("d.*".into()),
-        cells_per_row: Some(5),
-        ..ReadFilter::default()
-    };
-    let mut out = Vec::new();
-    filter.encode(&mut out);
-    out
 }
 
 fn feed_entry() -> Vec<u8> {

@@ -151,8 +151,18 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
                 return Err(Failure::usage(format!("dropping {table} deletes all its cells"))
                     .hint(format!("tidemark table drop {table} --yes")));
             }
-            context.admin().await?.drop_table(&table).await?;
+            let grants = context.admin().await?.drop_table(&table).await?;
             eprintln!("dropped {table}");
+            if grants.revoked > 0 {
+                eprintln!("revoked the grants on it: {}", grants.revoked);
+            }
+            if grants.kept > 0 {
+                eprintln!(
+                    "warning: grants that remain, and apply to the next table named {table}: {}; if no region has \
+                     the table any more and you will not restore it, revoke them: tidemark access list",
+                    grants.kept
+                );
+            }
             Ok(())
         }
     }

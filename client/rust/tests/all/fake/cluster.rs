@@ -10,6 +10,20 @@ impl v1::cluster_server::Cluster for Node {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
+    async fn list_requests(
+        &self,
+        _: Request<v1::ListRequestsRequest>,
+    ) -> Result<Response<v1::ListRequestsResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
+    async fn cancel_request(
+        &self,
+        _: Request<v1::CancelRequestRequest>,
+    ) -> Result<Response<v1::CancelRequestResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake"))
+    }
+
     async fn set_node_state(
         &self,
         _: Request<v1::SetNodeStateRequest>,

@@ -211,7 +211,7 @@ impl<S: EntryIterator> Scanner<S> {
                 }
             } else if not_yet {
                 self.enter_range();
-            } else if self.plan.matches_row(&self.row.row) {
+            } else if self.plan.matches_row(&self.row.row)? {
                 self.begin_row();
                 return Ok(true);
             } else {
@@ -303,7 +303,7 @@ impl<S: EntryIterator> Scanner<S> {
         if tail.level == Level::Column
             && key[tail_at + QUALIFIER_AT..tail_at + tail.qualifier_end] != self.column.escaped
         {
-            return Ok(self.enter_column(tail));
+            return self.enter_column(tail);
         }
         match tail.kind {
             EntryKind::Tombstone { timestamps, commit_ts } => {
@@ -333,9 +333,9 @@ impl<S: EntryIterator> Scanner<S> {
     }
 
     /// At the first entry of a new column: enters it, or skips to the next selected column.
-    fn enter_column(&mut self, tail: Tail) -> Step {
+    fn enter_column(&mut self, tail: Tail) -> Result<Step, EngineError> {
         let Some((key, _)) = self.iter.entry() else {
-            return Step::RowEnd;
+            return Ok(Step::RowEnd);
         };
         let tail_at = self.row.prefix.len();
         self.column.escaped.clear();
@@ -346,11 +346,8 @@ impl<S: EntryIterator> Scanner<S> {
         self.column.latest = 0;
         let resumed_at = self.resume_column();
         let check = || self.plan.qualifiers.check(tail.family, &self.column.qualifier);
-        match resumed_at.as_deref().map_or_else(check, Column::SkipTo) {
-            Column::Selected => {
-                self.visibility.enter_column();
-                return Step::Continue;
-            }
+        match resumed_at.as_deref().map_or_else(check, |to| Ok(Column::SkipTo(to)))? {
+            Column::Selected => self.visibility.enter_column(),
             Column::Next => self.column.done = true,
             Column::SkipTo(qualifier) => {
                 key::column_start(&mut self.scratch, &self.row.prefix, tail.family, qualifier);
@@ -361,9 +358,9 @@ impl<S: EntryIterator> Scanner<S> {
                     &mut self.seek_heuristic,
                 );
             }
-            Column::Done => return self.skip_family(tail.family),
+            Column::Done => return Ok(self.skip_family(tail.family)),
         }
-        Step::Continue
+        Ok(Step::Continue)
     }
 
     /// Skips the rest of the column.

@@ -7,7 +7,7 @@
 use super::{Scanner, Step};
 use crate::key;
 use crate::read::iterator::{EntryIterator, skip_to};
-use crate::read::plan::{Column, Plan};
+use crate::read::plan::Plan;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use tidemark_base::FamilyId;
@@ -114,7 +114,7 @@ impl<S: EntryIterator> Scanner<S> {
         match self.column.qualifier[..].cmp(&cell.qualifier) {
             Ordering::Less => return Some(cell.qualifier.clone()),
             Ordering::Greater => {}
-            Ordering::Equal if self.plan.qualifiers.check(family.id, &cell.qualifier) != Column::Selected => {}
+            Ordering::Equal if !self.plan.qualifiers.may_select(family.id, &cell.qualifier) => {}
             Ordering::Equal => {
                 let is_full = self.plan.latest.is_some_and(|n| cell.versions >= n);
                 self.column.done = is_full || cell.timestamp == i64::MIN;

@@ -747,6 +747,7 @@ async fn run_tablets(
                 range: record.range.clone(),
             };
             let tablet = Tablet::start(TabletOptions {
+                evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
                 descriptor,
                 host: host.clone(),
                 factory: factory.clone(),

@@ -89,8 +89,16 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ("DisasterRecovery", "ListLateWrites", READERS),
     ("DisasterRecovery", "DrStatus", &[ADMINS, TABLE_USERS]),
     ("Cluster", "Probe", AUTHENTICATED),
-    ("Cluster", "ListNodes ClusterStatus ClusterHealth", MONITORS),
-    ("Cluster", "SetNodeState ConfirmMove Detach Recover", &[ADMINS]),
+    (
+        "Cluster",
+        "ListNodes ClusterStatus ClusterHealth ListRequests",
+        MONITORS,
+    ),
+    (
+        "Cluster",
+        "SetNodeState ConfirmMove Detach Recover CancelRequest",
+        &[ADMINS],
+    ),
     ("Access", "WhoAmI", AUTHENTICATED),
     (
         "Access",

@@ -27,6 +27,7 @@ use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, Replicat
 use tidemark_replication::{TabletMethod, tablet_call};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_services::data::inline_reads::InlineReads;
+use tidemark_services::rpc::admission::Limits;
 use tidemark_services::{
     Admission, CallMetrics, DiskGuard, LeadingGroup, NodeClients, NodeIdentity, NodeInfo, Pong, ReadIndexWaiters,
     RegionClients, ServiceContext, TabletDirectory, serve,
@@ -172,6 +173,13 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
         .unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
+fn limits() -> Limits {
+    Limits {
+        scans: SCANS_MAX,
+        ..Limits::default()
+    }
+}
+
 impl Node {
     async fn start(
         id: NodeId,
@@ -231,7 +239,7 @@ impl Node {
             clock_verdict: ClockVerdict::new(clock.clone()),
             clock: clock.clone(),
             rng_source,
-            admission: Arc::new(Admission::new(64 << 20, SCANS_MAX, info.clone())),
+            admission: Arc::new(Admission::new(limits(), info.clone())),
             read_index_waiters: ReadIndexWaiters::default(),
             inline_reads: InlineReads::default(),
             calls: CallMetrics::new(&metrics),
@@ -472,6 +480,7 @@ impl Tablets {
                     parent.clone_child(record.id).await.unwrap();
                 }
                 let tablet = Tablet::start(TabletOptions {
+                    evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
                     descriptor: TabletDescriptor {
                         tablet: record.id,
                         table: record.table,

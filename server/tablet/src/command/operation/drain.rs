@@ -21,7 +21,7 @@ use tidemark_base::{CommitTs, PackedBatch, TableSchema};
 use tidemark_consensus::StateMachineFault;
 
 pub(crate) const KIND: u8 = 8;
-/// Maximum bytes of quarantine that one step examines.
+/// The bytes of quarantine after which a step ends. Rows that are applied count with a quarter of their expanded size.
 const STEP_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of quarantine entries that one step examines.
 const STEP_ENTRIES_MAX: usize = 1_024;
@@ -69,15 +69,18 @@ fn drain_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachin
     };
     let mut from = from.to_vec();
     let (mut bytes, mut entries) = (0, 0);
-    while bytes < STEP_BYTES_MAX && entries < STEP_ENTRIES_MAX {
+    'step: loop {
         let page = ctx.engine.state_scan(quarantine::PREFIX, &from, PAGE).map_err(fault)?;
         for (key, value) in &page {
+            if bytes >= STEP_BYTES_MAX || entries >= STEP_ENTRIES_MAX {
+                break 'step;
+            }
             let (stream, seq) = quarantine::parse_key(key).map_err(fault)?;
             // If this schema change also removed the peer, its entries are deleted in the batch but still in the
             // engine.
             if ctx.state.pins.has(stream, seq) {
                 let entry = Entry::decode(value).map_err(fault)?;
-                drain_entry(ctx, &schema, stream, seq, entry);
+                bytes += drain_entry(ctx, &schema, stream, seq, entry) / 4;
             }
             bytes += value.len();
             entries += 1;
@@ -95,14 +98,15 @@ fn drain_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachin
     Ok(())
 }
 
-/// Applies the rows of an entry whose families are all known now. The other rows stay in quarantine.
-fn drain_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: StreamId, seq: u64, entry: Entry) {
+/// Applies the rows of an entry whose families are all known now. The other rows stay in quarantine. Returns an
+/// upper bound on the expanded size of the applied rows.
+fn drain_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: StreamId, seq: u64, entry: Entry) -> usize {
     let EntryContent::Rows { first, offsets, batch } = entry.content else {
-        return;
+        return 0;
     };
     let known: Vec<bool> = batch.rows().map(|row| unknown_family(schema, &row).is_none()).collect();
     if !known.contains(&true) {
-        return;
+        return 0;
     }
     let rows = apply_known(ctx, first, &offsets, &batch, &known);
     if let Some(cursor) = ctx.state.cursors.get_mut(&stream) {
@@ -125,6 +129,7 @@ fn drain_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: StreamI
             ctx.batch().put_state(&key, &value);
         }
     }
+    batch.expanded_bytes()
 }
 
 fn apply_known(

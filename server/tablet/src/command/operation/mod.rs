@@ -6,16 +6,15 @@
 //! corrupt log.
 
 pub(crate) mod acknowledge_feed;
-pub(crate) mod check_and_mutate;
 pub(crate) mod clear_late;
 pub(crate) mod clear_salvage;
 pub(crate) mod closed_timestamp;
 pub(crate) mod compare;
+pub(crate) mod conditional;
 pub(crate) mod discard;
 pub(crate) mod drain;
 pub(crate) mod hold;
 pub(crate) mod import;
-pub(crate) mod read_modify_write;
 pub(crate) mod record_copy;
 pub(crate) mod record_export;
 pub(crate) mod remote;

@@ -116,7 +116,7 @@ pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes,
     let mut results = Vec::with_capacity(command.batches.len());
     for client in &command.batches {
         ctx.record_local_commit_ts(client.first, client.batch.rows_len())?;
-        results.push(write_batch(ctx, client));
+        results.push(write_batch(ctx, client)?);
     }
     ctx.evict_batch_tokens();
     Ok(response::ok(&response::encode_write(&results)))
@@ -133,16 +133,16 @@ fn reject(command: &Write, error: &Error, ctx: &mut ApplyContext<'_>) -> Result<
     Ok(response::failed(error))
 }
 
-fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Failures {
+fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Result<Failures, StateMachineFault> {
     let (first, token, batch) = (client.first, client.token, &client.batch);
     let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
     let schema = match ctx.schema() {
         Ok(schema) => schema,
-        Err(error) => return all(error),
+        Err(error) => return Ok(all(error)),
     };
     if is_token_reused(ctx, client) {
         ctx.feed_closed_timestamp(at_offset(first, batch.rows_len() as u64 - 1));
-        return all(token_reused());
+        return Ok(all(token_reused()));
     }
     let failures = rejected_rows(&schema, batch);
     let mut omitted = token.map_or(Vec::new(), |token| repeated_rows(ctx, token, batch));
@@ -152,7 +152,7 @@ fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Failures {
     let mut next_omitted = omitted.iter().copied().peekable();
     for (index, row) in batch.rows().enumerate() {
         if next_omitted.next_if_eq(&(index as u32)).is_none() {
-            ctx.put_local_row(&row, at_offset(first, index as u64));
+            ctx.put_local_row(&row, at_offset(first, index as u64))?;
         }
     }
     // INV-23: the interval would cover the rejected rows, and their retry would be acknowledged without effect.
@@ -161,7 +161,7 @@ fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Failures {
         ctx.store_batch_token(token, first, batch);
     }
     feed(ctx, first, token, batch, &omitted);
-    failures
+    Ok(failures)
 }
 
 /// True if the batch has rows in an interval of its token that differ from those that the tablet holds there.

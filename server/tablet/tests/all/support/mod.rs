@@ -144,6 +144,7 @@ impl Cluster {
 
     pub async fn start_tablet(&self, host: &Host, tablet: TabletId, range: RowRange) -> tidemark_base::Result<Tablet> {
         Tablet::start(TabletOptions {
+            evaluation_memory: tidemark_runtime::ByteBudget::new(64 << 20),
             descriptor: TabletDescriptor {
                 tablet,
                 table: TableId(1),

@@ -1,20 +1,22 @@
-//! Assigns and checks the timestamps of a conditional write's puts at apply, so that none lies below a version that is
-//! already visible (INV-26, ADR 6).
+//! Assigns and checks the timestamps of a conditional write's puts, so that none lies below a version that is already
+//! visible (INV-26).
 //!
 //! A column's *floor* is the timestamp of its newest visible version that the mutation does not delete. A put with a
 //! server-assigned timestamp is raised to the floor, where it replaces that version. A put with an explicit timestamp
 //! below the floor fails the mutation.
 
+use super::read_modify_write::NewCells;
+use super::{Allowance, read_error};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::batch::SERVER_TIMESTAMP;
-use tidemark_base::normalize::normalize;
+use tidemark_base::normalize::{RowDeletes, normalize};
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::{
-    BatchBuilder, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, ReadFilter, ReadSpec, Reason, RowRef, Scope,
+    BatchBuilder, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, ReadFilter, ReadSpec, Reason, Result, RowRef,
     TimestampRange,
 };
-use tidemark_engine::{Engine, EngineError};
+use tidemark_engine::{CellCursor, Engine};
 
 /// Maximum number of columns in one read.
 pub(super) const COLUMNS_PER_READ: usize = 1_000;
@@ -28,23 +30,36 @@ pub(crate) struct StoredRow<'a> {
     pub(crate) row: &'a [u8],
     /// The time at which expiry is evaluated.
     pub(crate) read_micros: i64,
+    /// What earlier attempts of the round write to the row.
+    pub(crate) earlier: Option<&'a NewCells>,
+    pub(crate) allowance: Allowance<'a>,
 }
 
 impl StoredRow<'_> {
+    /// Opens a cursor over the stored cells that pass the filter.
+    pub(crate) fn read(&self, filter: ReadFilter) -> Result<Box<dyn CellCursor + '_>> {
+        let should_continue = self.allowance.should_continue;
+        if !should_continue() {
+            return Err(read_error(tidemark_engine::EngineError::Cancelled));
+        }
+        let spec = ReadSpec {
+            filter,
+            ..ReadSpec::row(self.row)
+        };
+        let cursor = self.engine.read_cancellable(&spec, self.read_micros, should_continue);
+        cursor.map_err(read_error)
+    }
+
     /// Returns the single row of `batch` in normal form and with its final timestamps. `now_micros` is the least
     /// server-assigned timestamp.
-    pub(crate) fn place(
-        &self,
-        batch: &PackedBatch,
-        now_micros: i64,
-    ) -> Result<Result<PackedBatch, Error>, EngineError> {
+    pub(crate) fn place(&self, batch: &PackedBatch, now_micros: i64) -> Result<PackedBatch> {
         let floors = self.floors(batch, now_micros)?;
-        let assigned = assign(self.row, batch, &floors, now_micros).and_then(|batch| normalize(&batch, now_micros));
-        Ok(assigned.and_then(|batch| check(&batch, &floors).map(|()| batch)))
+        let batch = normalize(&assign(self.row, batch, &floors, now_micros)?, now_micros)?;
+        check(&batch, &floors).map(|()| batch)
     }
 
     /// The floors of the columns that `batch` writes. A floor that is not above any put may be absent.
-    fn floors<'b>(&self, batch: &'b PackedBatch, now_micros: i64) -> Result<ByColumn<'b>, EngineError> {
+    fn floors<'b>(&self, batch: &'b PackedBatch, now_micros: i64) -> Result<ByColumn<'b>> {
         let mut lowest: BTreeMap<FamilyId, BTreeMap<&[u8], i64>> = BTreeMap::new();
         for (family, qualifier, timestamp) in puts(batch) {
             let timestamp = if timestamp == SERVER_TIMESTAMP {
@@ -55,7 +70,12 @@ impl StoredRow<'_> {
             let known = lowest.entry(family).or_default().entry(qualifier).or_insert(timestamp);
             *known = timestamp.min(*known);
         }
-        let deletes = Deletes::of(batch);
+        let mut deletes = RowDeletes::default();
+        for mutation in mutations(batch) {
+            if let MutationRef::Delete { scope, timestamps } = mutation {
+                deletes.add(scope, timestamps);
+            }
+        }
         let mut floors = ByColumn::new();
         for (&family, columns) in &lowest {
             let qualifiers: Vec<&[u8]> = columns.keys().copied().collect();
@@ -77,8 +97,8 @@ impl StoredRow<'_> {
         qualifier: &[u8],
         from: i64,
         mut newest: i64,
-        deletes: &Deletes<'_>,
-    ) -> Result<Option<i64>, EngineError> {
+        deletes: &RowDeletes<'_>,
+    ) -> Result<Option<i64>> {
         // Each round passes at least one delete.
         while let Some(deleted_from) = deletes.start_of_cover(family, qualifier, newest) {
             if deleted_from <= from {
@@ -99,21 +119,17 @@ impl StoredRow<'_> {
         family: FamilyId,
         qualifiers: &[&'q [u8]],
         timestamps: TimestampRange,
-    ) -> Result<Vec<(&'q [u8], i64)>, EngineError> {
-        let spec = ReadSpec {
-            filter: ReadFilter {
-                families: Some(vec![family]),
-                qualifier: QualifierFilter::Exact(qualifiers.iter().copied().map(Bytes::copy_from_slice).collect()),
-                timestamps,
-                latest: Some(1),
-                strip_values: true,
-                ..ReadFilter::default()
-            },
-            ..ReadSpec::row(self.row)
-        };
-        let mut cursor = self.engine.read(&spec, self.read_micros)?;
+    ) -> Result<Vec<(&'q [u8], i64)>> {
+        let mut cursor = self.read(ReadFilter {
+            families: Some(vec![family]),
+            qualifier: QualifierFilter::Exact(qualifiers.iter().copied().map(Bytes::copy_from_slice).collect()),
+            timestamps,
+            latest: Some(1),
+            strip_values: true,
+            ..ReadFilter::default()
+        })?;
         let mut found = Vec::new();
-        while cursor.advance()? {
+        while cursor.advance().map_err(read_error)? {
             let cell = cursor.cell();
             let at = qualifiers.binary_search(&cell.qualifier).ok();
             found.extend(at.map(|at| (qualifiers[at], cell.timestamp)));
@@ -123,7 +139,7 @@ impl StoredRow<'_> {
 }
 
 /// Replaces server-assigned timestamps. Such a put also supersedes the earlier puts of its column in the mutation.
-fn assign(row: &[u8], batch: &PackedBatch, floors: &ByColumn<'_>, now_micros: i64) -> Result<PackedBatch, Error> {
+fn assign(row: &[u8], batch: &PackedBatch, floors: &ByColumn<'_>, now_micros: i64) -> Result<PackedBatch> {
     if !batch.has_server_timestamps() {
         return Ok(batch.clone());
     }
@@ -153,7 +169,7 @@ fn assign(row: &[u8], batch: &PackedBatch, floors: &ByColumn<'_>, now_micros: i6
 }
 
 /// Fails if a put lies below its column's floor.
-fn check(batch: &PackedBatch, floors: &ByColumn<'_>) -> Result<(), Error> {
+fn check(batch: &PackedBatch, floors: &ByColumn<'_>) -> Result<()> {
     for (family, qualifier, timestamp) in puts(batch) {
         if let Some(floor) = floors.get(&(family, qualifier)).filter(|floor| timestamp < **floor) {
             let message = format!(
@@ -187,48 +203,4 @@ pub(super) fn puts(batch: &PackedBatch) -> impl Iterator<Item = (FamilyId, &[u8]
         } => Some((family, qualifier, timestamp)),
         MutationRef::Delete { .. } => None,
     })
-}
-
-/// The family and qualifier that a delete is restricted to.
-type ScopeKey<'a> = (Option<FamilyId>, Option<&'a [u8]>);
-
-/// The deletes of a row mutation: for each scope, disjoint timestamp ranges in ascending order.
-struct Deletes<'a>(BTreeMap<ScopeKey<'a>, Vec<TimestampRange>>);
-
-impl<'a> Deletes<'a> {
-    fn of(batch: &'a PackedBatch) -> Deletes<'a> {
-        let mut by_scope: BTreeMap<ScopeKey<'a>, Vec<TimestampRange>> = BTreeMap::new();
-        for mutation in mutations(batch) {
-            if let MutationRef::Delete { scope, timestamps } = mutation {
-                let key = match scope {
-                    Scope::Column { family, qualifier } => (Some(family), Some(qualifier)),
-                    Scope::Family { family } => (Some(family), None),
-                    Scope::Row | Scope::RowRange { .. } => (None, None),
-                };
-                by_scope.entry(key).or_default().push(timestamps);
-            }
-        }
-        for ranges in by_scope.values_mut() {
-            ranges.sort_unstable();
-            ranges.dedup_by(|next, kept| {
-                let overlaps = next.from <= kept.to;
-                if overlaps {
-                    kept.to = kept.to.max(next.to);
-                }
-                overlaps
-            });
-        }
-        Deletes(by_scope)
-    }
-
-    /// The least start of a deleted range that covers the cell, if there is one.
-    fn start_of_cover(&self, family: FamilyId, qualifier: &'a [u8], timestamp: i64) -> Option<i64> {
-        let scopes = [(None, None), (Some(family), None), (Some(family), Some(qualifier))];
-        let covering = scopes.iter().filter_map(|scope| {
-            let ranges = self.0.get(scope)?;
-            let range = ranges.get(ranges.partition_point(|range| range.to < timestamp))?;
-            range.contains(timestamp).then_some(range.from)
-        });
-        covering.min()
-    }
 }

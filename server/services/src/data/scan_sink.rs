@@ -1,0 +1,165 @@
+//! [`ClientSink`]: the messages of a scan on their way to the client.
+//!
+//! A scan's buffers count messages, and a message holds at least one cell. A scan that meets large cells therefore
+//! needs one of a few further slots until the end of its tablet (INV-66).
+
+use crate::rpc::call::STALL_TIMEOUT;
+use crate::rpc::slots::{Permit, Slots};
+use bytes::Bytes;
+use std::time::Duration;
+use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_proto::v1;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+/// Number of messages buffered between the reader and the client, about 256 KiB each.
+pub(super) const MESSAGES_BUFFERED: usize = 4;
+/// An empty message is sent after this long without a message.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// A larger message has a cell of over 1 MiB.
+const LARGE_BYTES: usize = 3 << 19;
+/// How long a principal waits for its first slot for large cells.
+const SLOT_WAIT: Duration = Duration::from_secs(2);
+
+pub(super) type Message = std::result::Result<v1::ScanResponse, Status>;
+
+/// Sends messages to the client, and gives keepalives the token of the message before them.
+pub(super) struct ClientSink {
+    client: mpsc::Sender<Message>,
+    /// The last token sent, or at first the request's.
+    pub(super) token: Bytes,
+    /// The last message ended inside a row.
+    pub(super) row_continues: bool,
+    large_scans: Slots,
+    principal: Bytes,
+    slot: Option<Permit>,
+}
+
+impl ClientSink {
+    pub(super) fn new(client: mpsc::Sender<Message>, token: Bytes, large_scans: Slots, principal: Bytes) -> ClientSink {
+        ClientSink {
+            client,
+            token,
+            row_continues: false,
+            large_scans,
+            principal,
+            slot: None,
+        }
+    }
+
+    /// Call it when a tablet has been read.
+    pub(super) fn release_slot(&mut self) {
+        self.slot = None;
+    }
+
+    async fn take_slot(&self) -> Result<Permit> {
+        self.large_scans
+            .take(&self.principal, SLOT_WAIT, false)
+            .await
+            .map_err(|held| {
+                let message =
+                    format!("the caller runs {held} scans of cells over 1 MiB, which is its share of this node");
+                Error::new(ErrorKind::Busy, Reason::ScansBusy, message)
+                    .action("repeat the request with the last resume token, or raise node.memory")
+                    .retry_after(Duration::from_millis(100))
+            })
+    }
+
+    pub(super) async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
+        let is_large = prost::Message::encoded_len(&message) > LARGE_BYTES;
+        if is_large && self.slot.is_none() {
+            self.slot = Some(self.take_slot().await?);
+        }
+        self.row_continues = message.row_continues;
+        match message.resume_token.is_empty() {
+            true => message.resume_token.clone_from(&self.token),
+            false => self.token.clone_from(&message.resume_token),
+        }
+        // A large message waits until the buffer is empty.
+        let room = self.client.reserve_many(if is_large { MESSAGES_BUFFERED } else { 1 });
+        let room = tokio::time::timeout(STALL_TIMEOUT, room)
+            .await
+            .ok()
+            .and_then(|room| room.ok()?.next());
+        room.map(|room| room.send(Ok(message))).ok_or_else(|| {
+            Error::unavailable(
+                Reason::ScanStalled,
+                "the client disconnected or did not read for too long",
+                Duration::from_millis(100),
+            )
+            .action("repeat the request with the last resume token")
+        })
+    }
+}
+
+/// Relays the reader's messages and sends keepalives while it produces none. A keepalive repeats the position of the
+/// previous message, so an incomplete row stays incomplete.
+pub(super) async fn relay(
+    mut receiver: mpsc::Receiver<v1::ScanResponse>,
+    row_continues: bool,
+    out: &mut ClientSink,
+) -> Result<()> {
+    let mut keepalive = v1::ScanResponse {
+        row_continues,
+        ..v1::ScanResponse::default()
+    };
+    loop {
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, receiver.recv()).await {
+            Ok(Some(message)) => {
+                keepalive.row_continues = message.row_continues;
+                out.send(message).await?;
+            }
+            Ok(None) => return Ok(()),
+            Err(_) => out.send(keepalive.clone()).await?,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_keepalive_preserves_the_scan_position() {
+        let (reader, receiver) = mpsc::channel(1);
+        let (out, mut client) = mpsc::channel(MESSAGES_BUFFERED);
+        let mut out = ClientSink::new(out, Bytes::new(), Slots::new(1), Bytes::new());
+        let relaying = tokio::spawn(async move { relay(receiver, false, &mut out).await });
+        for row_continues in [true, false] {
+            let message = v1::ScanResponse {
+                packed: "cells".into(),
+                row_continues,
+                resume_token: "a".into(),
+                ..v1::ScanResponse::default()
+            };
+            reader.send(message.clone()).await.unwrap();
+            assert_eq!(client.recv().await.unwrap().unwrap(), message);
+            let keepalive = v1::ScanResponse {
+                packed: Bytes::new(),
+                ..message
+            };
+            assert_eq!(client.recv().await.unwrap().unwrap(), keepalive);
+        }
+        drop(reader);
+        relaying.await.unwrap().unwrap();
+    }
+
+    /// INV-66.
+    #[tokio::test(start_paused = true)]
+    async fn large_cells_need_a_slot_and_are_not_buffered() {
+        let (slots, (out, _unread)) = (Slots::new(1), mpsc::channel(MESSAGES_BUFFERED));
+        let [mut first, mut second] =
+            [0; 2].map(|_| ClientSink::new(out.clone(), Bytes::new(), slots.clone(), Bytes::new()));
+        let large = v1::ScanResponse {
+            packed: vec![0; LARGE_BYTES].into(),
+            ..v1::ScanResponse::default()
+        };
+        first.send(large.clone()).await.unwrap();
+        assert_eq!(
+            second.send(large.clone()).await.unwrap_err().reason(),
+            Reason::ScansBusy
+        );
+        second.send(v1::ScanResponse::default()).await.unwrap();
+        assert_eq!(first.send(large).await.unwrap_err().reason(), Reason::ScanStalled);
+    }
+}

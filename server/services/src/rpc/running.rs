@@ -1,0 +1,165 @@
+//! The layer that registers the requests which can run for long, so that an operator can list and cancel them. It also
+//! names their principal, by which they share the node's slots.
+
+use crate::access::{Authorization, serve_until};
+use crate::context::ServiceContext;
+use crate::rpc::call::{FORWARDED, PRINCIPAL};
+use crate::rpc::{FLIGHT_PATH, HttpService};
+use futures::future::Either;
+use http::{HeaderValue, Request, Response};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tidemark_base::limits::NAME_BYTES_MAX;
+use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_runtime::SharedClock;
+use tidemark_tls::ConnectionInfo;
+use tokio::sync::Notify;
+use tonic::body::Body;
+use tower::ServiceExt;
+
+/// One registered request.
+pub(crate) struct Running {
+    pub(crate) method: &'static str,
+    pub(crate) principal: String,
+    pub(crate) address: Option<SocketAddr>,
+    /// Monotonic time.
+    pub(crate) started_at: Duration,
+    /// The first table that it has named.
+    pub(crate) table: OnceLock<String>,
+    cancelled: Notify,
+}
+
+impl Running {
+    pub(crate) fn note_table(&self, table: &str) {
+        if table.len() <= NAME_BYTES_MAX {
+            self.table.get_or_init(|| table.escape_debug().to_string());
+        }
+    }
+}
+
+/// The running requests of a node, by number. The budget of its connections bounds them.
+#[derive(Default)]
+pub(crate) struct Registry(Mutex<(u64, BTreeMap<u64, Arc<Running>>)>);
+
+impl Registry {
+    /// The oldest requests, and the number of all.
+    pub(crate) fn oldest(&self, count: usize) -> (Vec<(u64, Arc<Running>)>, usize) {
+        let requests = &self.0.lock().1;
+        let oldest = requests.iter().take(count).map(|(number, one)| (*number, one.clone()));
+        (oldest.collect(), requests.len())
+    }
+
+    /// Returns false if no such request is running.
+    pub(crate) fn cancel(&self, number: u64) -> bool {
+        let requests = &self.0.lock().1;
+        requests.get(&number).map(|one| one.cancelled.notify_one()).is_some()
+    }
+
+    /// A number is a time, so that it does not name another request after a restart.
+    fn add(self: &Arc<Self>, running: Arc<Running>, clock: &SharedClock) -> Registration {
+        let (last, requests) = &mut *self.0.lock();
+        *last = (*last + 1).max(clock.now_micros().unsigned_abs());
+        requests.insert(*last, running);
+        Registration(self.clone(), *last)
+    }
+}
+
+struct Registration(Arc<Registry>, u64);
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.0.lock().1.remove(&self.1);
+    }
+}
+
+/// The name of a method whose requests are registered. Single writes are not: they end within their deadline, and
+/// cancelling one would only leave its outcome unknown.
+fn method(path: &str) -> Option<&'static str> {
+    const DATA: [&str; 7] = [
+        "Data.Read",
+        "Data.Scan",
+        "Data.Aggregate",
+        "Data.Count",
+        "Data.Digest",
+        "Data.Export",
+        "Data.WriteStream",
+    ];
+    const FLIGHT: [&str; 5] = [
+        "FlightService.DoGet",
+        "FlightService.DoPut",
+        "FlightService.GetFlightInfo",
+        "FlightService.GetSchema",
+        "FlightService.ListFlights",
+    ];
+    let (names, name) = match path.strip_prefix("/tidemark.v1.Data/") {
+        Some(name) => (&DATA[..], name),
+        None => (&FLIGHT[..], path.strip_prefix(FLIGHT_PATH)?),
+    };
+    let is_named = |full: &&str| full.split_once('.').is_some_and(|(_, short)| short == name);
+    names.iter().copied().find(is_named)
+}
+
+/// Wraps `inner`. It must lie inside the access layer, which leaves the header of a forwarded request only to nodes.
+pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
+    let (registry, clock) = (context.admission.running.clone(), context.clock.clone());
+    HttpService::new(tower::service_fn(move |mut request: Request<Body>| {
+        let Some(method) = method(request.uri().path()).filter(|_| !request.headers().contains_key(FORWARDED)) else {
+            return Either::Left(inner.clone().oneshot(request));
+        };
+        let running = Arc::new(describe(method, &request, &clock));
+        let principal = HeaderValue::from_str(&running.principal);
+        let principal = principal.unwrap_or(HeaderValue::from_static("unknown"));
+        request.headers_mut().insert(PRINCIPAL, principal);
+        let extensions = request.extensions_mut();
+        let authorization: Authorization = extensions.remove().unwrap_or_default();
+        extensions.insert(authorization.of_running(running.clone()));
+        let registration = registry.add(running.clone(), &clock);
+        Either::Right(serve(inner.clone(), request, running, registration))
+    }))
+}
+
+fn describe(method: &'static str, request: &Request<Body>, clock: &SharedClock) -> Running {
+    let address = request
+        .extensions()
+        .get::<ConnectionInfo>()
+        .and_then(|info| info.remote);
+    let caller = request.extensions().get::<Authorization>().map(Authorization::caller);
+    let principal = match (caller, address) {
+        (Some(caller), _) => caller.to_string().escape_default().to_string(),
+        (None, Some(address)) => format!("anonymous@{}", address.ip()),
+        (None, None) => "anonymous".to_owned(),
+    };
+    Running {
+        method,
+        principal,
+        address,
+        started_at: clock.monotonic(),
+        table: OnceLock::new(),
+        cancelled: Notify::new(),
+    }
+}
+
+async fn serve(
+    inner: HttpService,
+    request: Request<Body>,
+    running: Arc<Running>,
+    registration: Registration,
+) -> Result<Response<Body>, Infallible> {
+    // Clients resume a read after most errors, but not after this kind.
+    let kind = match running.method {
+        "Data.WriteStream" | "FlightService.DoPut" => ErrorKind::UnknownOutcome,
+        _ => ErrorKind::FailedPrecondition,
+    };
+    let is_unary = running.method == "Data.Read";
+    let cancelled = async move {
+        let _registration = registration;
+        running.cancelled.notified().await;
+        Error::new(kind, Reason::RequestCancelled, "an operator has cancelled the request")
+            .action("ask the operator before you repeat it, or select fewer rows or a shorter time range")
+    };
+    Ok(serve_until(cancelled, is_unary, inner, request).await)
+}
