@@ -225,7 +225,7 @@ fn errors_allowed(faults: &[FaultReport]) -> Vec<AllowedError> {
     let mut hit: BTreeSet<(&str, &str)> = BTreeSet::new();
     for fault in faults {
         let texts: &[&str] = match fault.kind {
-            "power-loss" | "region-power-loss" | "sync-fails" => &DISK_FAILURE_ERRORS,
+            "power-loss" | "region-power-loss" | "sync-fails" | "disk-fails" | "disk-hangs" => &DISK_FAILURE_ERRORS,
             "disk-full" => &["no space for the log", "garbage collection failed"],
             _ => &[],
         };
@@ -244,7 +244,9 @@ fn errors_allowed(faults: &[FaultReport]) -> Vec<AllowedError> {
 }
 
 /// The errors that a node logs when its disk fails.
-const DISK_FAILURE_ERRORS: [&str; 8] = [
+const DISK_FAILURE_ERRORS: [&str; 10] = [
+    "this node cannot use its disk",
+    "this node exits, so that it is restarted or replaced",
     "log store poisoned",
     "log store is poisoned",
     "accepts no more writes",

@@ -87,7 +87,7 @@ pub enum Profile {
     PowerLoss,
     /// Full disks.
     DiskFull,
-    /// Failing and slow fsyncs.
+    /// Failing, slow and hung fsyncs.
     Fsync,
     /// Clock skew and jumps.
     Clock,

@@ -141,6 +141,8 @@ pub enum Fault {
     /// One fsync fails after `skip` successful ones, and the node is then restarted. With `starting`, the count begins
     /// at a restart.
     SyncFails { target: Target, skip: u64, starting: bool },
+    /// Every fsync hangs or fails until the node has exited by itself. It is then restarted.
+    DiskBreaks { target: Target, hangs: bool },
     /// The next `syncs` fsyncs are delayed by `by`.
     SyncSlow {
         target: Target,
@@ -354,7 +356,14 @@ impl Generator {
                 self.sync_fails(leader, false),
                 self.sync_slow(other_leader),
                 self.sync_fails(follower, true),
-                self.sync_fails(other_leader, false),
+                Fault::DiskBreaks {
+                    target: leader,
+                    hangs: true,
+                },
+                Fault::DiskBreaks {
+                    target: other_leader,
+                    hangs: false,
+                },
             ],
             Profile::Clock => self.clocks(leader, other_leader),
             Profile::Topology => self.topology_changes(leader, other_leader, follower),

@@ -95,6 +95,11 @@ fn power_loss() -> Result<()> {
 }
 
 #[test]
+fn fsync() -> Result<()> {
+    run_profile("fsync")
+}
+
+#[test]
 fn topology() -> Result<()> {
     run_profile("topology")
 }

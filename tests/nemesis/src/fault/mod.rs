@@ -5,7 +5,7 @@
 //!                ├─ lagging_replica  downtime that forces a snapshot
 //!                ├─ seal             a crash during a seal
 //!                ├─ network          partitions, WAN faults
-//!                ├─ storage          power loss, full disks, failing and slow fsyncs
+//!                ├─ storage          power loss, full disks, failing, slow and hung fsyncs
 //!                ├─ topology         disk loss, join, decommission, split
 //!                └─ clock            clock jumps
 //! ```
@@ -107,6 +107,7 @@ pub async fn inject(ctx: &FaultContext<'_>, fault: &Fault) -> Result<Injected> {
         Fault::RegionPowerLoss { region, down } => storage::region_power_loss(ctx, region, down).await,
         Fault::DiskFull { target, duration } => storage::disk_full(ctx, target, duration).await,
         Fault::SyncFails { target, skip, starting } => storage::sync_fails(ctx, target, skip, starting).await,
+        Fault::DiskBreaks { target, hangs } => storage::disk_breaks(ctx, target, hangs).await,
         Fault::SyncSlow {
             target,
             syncs,

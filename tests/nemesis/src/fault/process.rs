@@ -127,7 +127,7 @@ pub(super) async fn kill_region(ctx: &FaultContext<'_>, region: usize, down: Dur
 }
 
 /// Waits until every tablet of the region responds again. A gap that is still open would be measured too short.
-async fn served_again(ctx: &FaultContext<'_>, region: usize) {
+pub(super) async fn served_again(ctx: &FaultContext<'_>, region: usize) {
     let since = ctx.clients.now();
     let responded = || ctx.clients.responded_since(region, since).then_some(());
     // A timeout is not an error here: the run checks readiness at its end.

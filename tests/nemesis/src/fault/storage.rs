@@ -1,6 +1,6 @@
-//! Storage faults: power loss, full disks, and failing or slow fsyncs.
+//! Storage faults: power loss, full disks, and failing, slow or hung fsyncs.
 
-use super::process::{is_stopped, kill_together};
+use super::process::{is_stopped, kill_together, served_again};
 use super::{EFFECT_TIMEOUT, FaultContext, Injected, poll_until};
 use crate::cluster::{NodeRef, Server};
 use crate::disk::{Disk, Recovered};
@@ -17,6 +17,8 @@ const STABLE_PERIOD: Duration = Duration::from_millis(600);
 const STABLE_WRITES: u64 = 10;
 /// Timeout for finding such a period.
 const STABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node may take to report a failed sync.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a torn write: one sector.
 const TORN_BYTES: u64 = 512;
 
@@ -212,8 +214,13 @@ pub(super) async fn sync_fails(ctx: &FaultContext<'_>, target: Target, skip: u64
     }
     let failed = || shim.syncs().ok().filter(|now| now.failed > old.failed);
     let hit = poll_until(EFFECT_TIMEOUT, failed).await;
-    let since = Instant::now();
+    let (since, mut armed_at) = (Instant::now(), Instant::now());
     let reported = poll_until(EFFECT_TIMEOUT, || {
+        // One failed sync of the watchdog's probe loses nothing and is not reported, so another one must fail.
+        if armed_at.elapsed() > REPORT_TIMEOUT {
+            armed_at = Instant::now();
+            shim.fail(0, 1).ok()?;
+        }
         // Only a starting node may exit. A running one must report the error.
         if starting && process.check_alive().is_err() {
             return Some("nothing, it exited".to_owned());
@@ -241,6 +248,49 @@ pub(super) async fn sync_fails(ctx: &FaultContext<'_>, target: Target, skip: u64
         _ => None,
     };
     Ok(Injected::to(at, effect))
+}
+
+/// Makes every fsync of a node hang or fail. The node must report that, hand over its leaderships while it still runs,
+/// and exit (INV-102).
+pub(super) async fn disk_breaks(ctx: &FaultContext<'_>, target: Target, hangs: bool) -> Result<Injected> {
+    let at = ctx.resolve(target)?;
+    let mut server = ctx.cluster.lock(at).await;
+    let (before, from, since) = (ctx.monitor.leaders(at.region), ctx.clients.now(), Instant::now());
+    let Server { process, syncs, .. } = &mut *server;
+    let shim = syncs.as_ref().context("this profile preloads the shim")?;
+    if hangs {
+        shim.slow(u64::MAX, Duration::from_secs(3_600))?;
+    } else {
+        shim.fail(0, u64::MAX)?;
+    }
+    let error = || Some(ctx.monitor.status_since(at, since)?.error).filter(|error| !error.is_empty());
+    let reported = poll_until(EFFECT_TIMEOUT, error).await;
+    let reported = reported.with_context(|| format!("{at} does not report its disk"))?;
+    let moved = ctx.monitor.wait_for_leader_change(at, &before, EFFECT_TIMEOUT).await;
+    ensure!(
+        !hangs || process.check_alive().is_ok(),
+        "{at} kept its leaderships until it exited"
+    );
+    served_again(ctx, at.region).await;
+    let exited = poll_until(4 * EFFECT_TIMEOUT, || process.check_alive().err()).await;
+    ensure!(exited.is_some(), "{at} keeps running without a disk");
+    let (lasted, gap) = (
+        since.elapsed(),
+        ctx.clients.longest_gap(at.region, from, ctx.clients.now()),
+    );
+    shim.reset()?;
+    process.start()?;
+    ctx.cluster.wait_ready(at, &mut server).await?;
+    let effect = moved.map(|moved| {
+        format!(
+            "node reported: {reported}; {moved}; exited after {} ms",
+            lasted.as_millis()
+        )
+    });
+    Ok(Injected {
+        gap: Some(gap),
+        ..Injected::to(at, effect)
+    })
 }
 
 /// Delays a node's next fsyncs.

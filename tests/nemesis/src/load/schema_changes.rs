@@ -52,7 +52,14 @@ pub(super) async fn change(shared: Arc<Shared>, clients: [Client; 2], mut pacer:
         alter_until(&clients[writer.region], add).await;
         set_paused(holding, false).await;
         for n in 0..ROWS {
-            write(&shared, &writer, &clients[writer.region], family, n).await;
+            // If a fault has interrupted the change, the tablets get the family later than the catalog.
+            let began = Instant::now();
+            while !write(&shared, &writer, &clients[writer.region], family, n).await
+                && n == 0
+                && began.elapsed() < QUARANTINE_TIMEOUT
+            {
+                tokio::time::sleep(5 * PAUSE).await;
+            }
         }
         wait_for_quarantine(&clients[holder.region]).await;
         for n in 0..ROWS {
@@ -69,17 +76,25 @@ fn row(family: &str, n: u64) -> String {
     format!("{family}-{n}")
 }
 
-async fn write(shared: &Shared, caller: &Caller, client: &Client, family: &str, n: u64) {
+/// Returns true if the write was acknowledged.
+async fn write(shared: &Shared, caller: &Caller, client: &Client, family: &str, n: u64) -> bool {
     let (row, id) = (row(family, n), shared.recorder().next_id());
     let value = value('l', id);
     let action = Action::Write {
         mutations: vec![Mutation::put(family, "q", 1, &value)],
     };
     let table = client.table(TELEMETRY);
-    let request = table.put(&row, family, "q", 1, &value);
+    let mut is_written = false;
+    let request = async {
+        table
+            .put(&row, family, "q", 1, &value)
+            .await
+            .inspect(|_| is_written = true)
+    };
     shared
         .record(caller, row.as_bytes(), id, action, request, |_| None)
         .await;
+    is_written
 }
 
 async fn read(shared: &Shared, caller: &Caller, client: &Client, family: &str, n: u64) {

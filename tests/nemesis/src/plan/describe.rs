@@ -26,6 +26,8 @@ impl Fault {
             Fault::FallBehind { .. } => Duration::from_secs(5),
             // Estimated time for the skipped fsyncs or the next seal, and a restart.
             Fault::SyncFails { .. } | Fault::CrashInSeal { .. } => Duration::from_secs(3),
+            // Estimated time until other nodes lead.
+            Fault::DiskBreaks { hangs, .. } => Duration::from_secs(if hangs { 6 } else { 1 }),
             // Estimated times for moving the replicas, and for a split.
             Fault::DiskLoss { .. } | Fault::Decommission { .. } => Duration::from_secs(3),
             Fault::Join { .. } => Duration::from_secs(6),
@@ -51,6 +53,8 @@ impl Fault {
             Fault::DiskFull { .. } => "disk-full",
             Fault::SyncFails { .. } => "sync-fails",
             Fault::SyncSlow { .. } => "sync-slow",
+            Fault::DiskBreaks { hangs: true, .. } => "disk-hangs",
+            Fault::DiskBreaks { hangs: false, .. } => "disk-fails",
             Fault::Clock { .. } => "clock",
             Fault::DiskLoss { .. } => "disk-loss",
             Fault::Join { .. } => "join",
@@ -89,6 +93,7 @@ impl Fault {
             | Fault::DiskFull { target, .. }
             | Fault::SyncFails { target, .. }
             | Fault::SyncSlow { target, .. }
+            | Fault::DiskBreaks { target, .. }
             | Fault::Clock { target, .. } => Some(target.region()),
         }
     }
@@ -121,6 +126,7 @@ impl Fault {
             | Fault::DiskFull { target, .. }
             | Fault::SyncFails { target, .. }
             | Fault::SyncSlow { target, .. }
+            | Fault::DiskBreaks { target, .. }
             | Fault::Clock { target, .. } => target.to_string(),
         }
     }
@@ -199,6 +205,8 @@ impl fmt::Display for Fault {
             Fault::SyncSlow { syncs, by, .. } => {
                 write!(f, "{syncs} syncs of {victim} take {} ms longer", by.as_millis())
             }
+            Fault::DiskBreaks { hangs: true, .. } => write!(f, "every sync of {victim} hangs"),
+            Fault::DiskBreaks { hangs: false, .. } => write!(f, "every sync of {victim} fails"),
             Fault::Clock { offset_ms, .. } => write!(f, "the clock of {victim} jumps by {offset_ms} ms for {ms} ms"),
             Fault::DiskLoss { .. } => write!(f, "wipe {victim}, which joins again as a new node"),
             Fault::Join { .. } => write!(f, "add a node beside {victim}, decommission it after rebalancing"),
@@ -277,7 +285,7 @@ mod tests {
             kinds.dedup();
             kinds.len()
         };
-        assert_eq!(kinds(&plan("--profile mix")), 20, "the mix has every kind");
+        assert_eq!(kinds(&plan("--profile mix")), 22, "the mix has every kind");
     }
 
     #[test]
