@@ -33,6 +33,7 @@ impl Location {
         let created = cli.ok(&["backup", "create", TABLE, "--to", &self.url()]).await?;
         let created: Value = serde_json::from_str(&created)?;
         ensure!(created["kind"] == kind, "{created}");
+        self.ensure_private(&created)?;
         Ok(created)
     }
 
@@ -49,6 +50,18 @@ impl Location {
             states.push(backup["state"].as_str().context("no state")?.to_owned());
         }
         Ok(states)
+    }
+
+    fn ensure_private(&self, created: &Value) -> Result<()> {
+        let directory = self.directory(created);
+        let files = std::fs::read_dir(&directory)?.map(|entry| entry?.metadata());
+        for metadata in files.chain([directory.metadata()]) {
+            ensure!(
+                std::os::unix::fs::MetadataExt::mode(&metadata?) & 0o077 == 0,
+                "others can read the backup"
+            );
+        }
+        Ok(())
     }
 
     fn directory(&self, created: &Value) -> PathBuf {

@@ -69,6 +69,21 @@ async fn tokens_and_jwts_work_with_table_grants_and_reach_no_log() {
         let rejected = cli.run(&with("old", &get)).await?;
         ensure!(rejected.stderr.contains("auth.jwt_keys"), "{rejected:?}");
 
+        fs::write(path("keys.pem"), "damaged")?;
+        wait_for("health to report the key file", TIMEOUT, || async {
+            let findings = admin.health().await?.problems;
+            Ok(findings
+                .iter()
+                .find(|finding| finding.kind == "JWT_KEYS_UNUSABLE")
+                .map(drop))
+        })
+        .await?;
+
+        // INV-104.
+        ensure!(admin.drop_table(TABLE).await?.revoked == 2);
+        cluster.create_empty(&[]).await?;
+        cli.rejected(&with("new", &get), 1, &["access grant read"]).await?;
+
         let node = &cluster.world.regions[0].nodes[0];
         let audit = wait_for("the last denial's record", TIMEOUT, || async {
             let audit = fs::read_to_string(node.data_dir().join("audit.log"))?;

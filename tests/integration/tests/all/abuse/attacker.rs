@@ -84,9 +84,36 @@ impl Victim {
 
     /// Opens a gRPC connection that accepts the headers of responses, but none of their messages.
     pub async fn caller(&self) -> Result<Caller> {
+        self.caller_with_window(0).await
+    }
+
+    /// Sends gRPC messages on a new connection, reads all responses, and returns the code and the message of the
+    /// status.
+    pub async fn exchange(&self, path: &str, messages: Bytes) -> Result<(u8, String)> {
+        let (response, mut body) = self.caller_with_window(1 << 20).await?.open(path, "identity").await?;
+        // The server may have answered already.
+        let _ = body.send_data(messages, true);
+        let (head, mut responses) = response.await?.into_parts();
+        let mut status = head.headers;
+        if !status.contains_key("grpc-status") {
+            while let Some(data) = responses.data().await {
+                responses.flow_control().release_capacity(data?.len())?;
+            }
+            status = responses.trailers().await?.unwrap_or_default();
+        }
+        let text = |name: &str| {
+            status
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        Ok((text("grpc-status").parse()?, text("grpc-message").replace("%20", " ")))
+    }
+
+    async fn caller_with_window(&self, bytes: u32) -> Result<Caller> {
         let socket = self.connect(Protocol::Http2).await?;
         let mut builder = h2::client::Builder::new();
-        let (requests, connection) = builder.initial_window_size(0).handshake(socket).await?;
+        let (requests, connection) = builder.initial_window_size(bytes).handshake(socket).await?;
         tokio::spawn(connection);
         Ok(Caller(requests))
     }

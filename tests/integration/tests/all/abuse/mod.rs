@@ -1,6 +1,9 @@
 //! A node under attack keeps its memory and descriptors bounded, and serves clients, probes and Raft (INV-66).
 
 mod attacker;
+mod costly;
+mod limits;
+mod worst_cases;
 
 use anyhow::{Context, Result, ensure};
 use attacker::{Socket, Victim, code, field, frame, prefix};
