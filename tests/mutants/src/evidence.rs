@@ -447,7 +447,8 @@ fn stream_tests(mutant: Mutant) -> Vec<Evidence> {
                 TABLET,
                 "all",
                 "cluster::an_idle_tablet_closes_timestamps_and_applies_remote_rows",
-                &["a local write supersedes an earlier remote one (R7)"],
+                // The replica's own check notices the clock that stays behind (INV-86).
+                &["the group stopped before the proposal completed"],
             ),
         ],
         Mutant::OriginShippedBack => vec![
