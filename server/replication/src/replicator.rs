@@ -232,8 +232,10 @@ impl Replicator {
     /// An unreachable node is not an error. After half a second its streams are reported as BLOCKED, with an upper
     /// bound for the lag.
     pub async fn status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
-        let mut links = self.merge_streams(table, with_tablets).await?;
-        links.iter_mut().for_each(|link| self.inner.monitor.annotate(link));
+        let (view, mut links) = self.merge_streams(table, with_tablets).await?;
+        links
+            .iter_mut()
+            .for_each(|link| self.inner.monitor.annotate(&view, link));
         Ok(links)
     }
 
@@ -241,14 +243,20 @@ impl Replicator {
     /// whose peer does not respond is CONNECTING.
     pub async fn confirmed_status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
         // The peers are asked second, so they report every schema change that preceded an acknowledgement counted here.
-        let mut links = self.merge_streams(table, with_tablets).await?;
+        let (view, mut links) = self.merge_streams(table, with_tablets).await?;
         self.inner.monitor.confirm(&mut links).await;
-        links.iter_mut().for_each(|link| self.inner.monitor.annotate(link));
+        links
+            .iter_mut()
+            .for_each(|link| self.inner.monitor.annotate(&view, link));
         Ok(links)
     }
 
-    /// The links as their streams report them.
-    async fn merge_streams(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
+    /// The links as their streams report them, and the view that their lags are valid for.
+    async fn merge_streams(
+        &self,
+        table: Option<&str>,
+        with_tablets: bool,
+    ) -> Result<(Arc<tidemark_catalog::CatalogView>, Vec<LinkReport>)> {
         let inner = &self.inner;
         if let Some(table) = table {
             inner.catalog.view().table_or_error(table)?;
@@ -275,7 +283,7 @@ impl Replicator {
         self.add_rounds(&view, &mut links, &reports, now.ms).await;
         links.iter_mut().for_each(|link| inner.rounds.annotate(&view, link));
         links.iter_mut().for_each(|link| status::max_rpo::annotate(&view, link));
-        Ok(links)
+        Ok((view, links))
     }
 
     /// Fails with `MOVE_UNCONFIRMED` if this node may belong to a copy of the cluster. Such a node must neither call

@@ -120,10 +120,9 @@ impl Monitor {
 
     /// Adds what the streams do not report: mesh warnings, families that differ, and a rollback, which outranks every
     /// other state.
-    pub(crate) fn annotate(&self, report: &mut LinkReport) {
-        let view = self.catalog.view();
+    pub(crate) fn annotate(&self, view: &CatalogView, report: &mut LinkReport) {
         let Some(table) = view.table(&report.table) else { return };
-        for warning in self.mesh_warnings(&view, table, &report.peer) {
+        for warning in self.mesh_warnings(view, table, &report.peer) {
             report.warn(&warning);
         }
         let Some(link) = table.links.get(&report.peer) else {
