@@ -293,6 +293,23 @@ async fn a_conflict_that_all_replicas_share_is_reported_and_discards_none() {
 async fn a_feed_record_is_unreadable_only_if_the_majority_has_the_same_bytes() {
     let region = Region::start(Duration::ZERO).await;
     let (leader, replica) = region.settled_leader().await;
+    // A replica stops if its feed has other records than it wrote (INV-86). The catalog has no link, so none is
+    // shipped.
+    let mut linked = (*replica.schema().unwrap()).clone();
+    (linked.revision, linked.peers) = (linked.revision + 1, vec![tidemark_base::RegionId(9)]);
+    linked.links.insert(linked.peers[0], 1);
+    let linked = Arc::new(linked);
+    until("a peer", async || replica.set_schema(linked.clone()).await.ok()).await;
+    region.write_rows(2).await;
+    region.write_rows(3).await;
+    let has_records = |n| {
+        region
+            .engine(n)
+            .feed_bounds()
+            .unwrap()
+            .is_some_and(|(_, last)| last >= 2)
+    };
+    until("the records", async || (0..3).all(has_records).then_some(())).await;
     for n in 0..3 {
         let engine = region.engine(n);
         let mut batch = engine.write_batch();
