@@ -96,6 +96,7 @@ async fn connection(transport: Arc<Recorder>) -> Connection {
         snapshots: NodeSnapshots::for_tests(Path::new("/dev/null")),
         machine: crate::adapter::state_machine::MachineShared::open(GroupId(7), machine).unwrap(),
         needs: Arc::default(),
+        vote_pause: Arc::default(),
     };
     network.new_client(1, &EmptyNode::default()).await
 }

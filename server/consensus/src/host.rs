@@ -196,6 +196,7 @@ impl Host {
             read_bytes_max: inner.settings.append_bytes_max,
             durable: Some(shared.durable_floor()),
             members_changed: members_changed.clone(),
+            vote_pause: Arc::default(),
         };
         let needs: Arc<Mutex<MemberNeeds>> = Arc::default();
         let network = Network {
@@ -208,6 +209,7 @@ impl Host {
             needs: needs.clone(),
             acknowledged: Arc::default(),
             urgency: Urgency::new(inner.liveness.clone()),
+            vote_pause: log.vote_pause.clone(),
         };
         let (acknowledged, urgency) = (network.acknowledged.clone(), network.urgency.clone());
         let machine = Machine {

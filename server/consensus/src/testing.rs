@@ -374,6 +374,7 @@ struct Faults {
     fail_sync: AtomicBool,
     fail_write: AtomicBool,
     syncs: AtomicU64,
+    sync_ms: AtomicU64,
 }
 
 /// The real file system, with fault injection.
@@ -399,6 +400,11 @@ impl FaultyDisk {
     pub fn set_free_bytes(&self, bytes: u64) {
         self.faults.free_bytes.store(bytes, Ordering::SeqCst);
         self.faults.no_space.store(true, Ordering::SeqCst);
+    }
+
+    /// Makes each sync of a file take this long.
+    pub fn set_sync_ms(&self, ms: u64) {
+        self.faults.sync_ms.store(ms, Ordering::SeqCst);
     }
 
     /// Fails the next sync only.
@@ -485,6 +491,7 @@ impl LogFile for FaultyFile {
         if self.faults.fail_sync.swap(false, Ordering::SeqCst) {
             return Err(io::Error::other("injected sync failure"));
         }
+        std::thread::park_timeout(Duration::from_millis(self.faults.sync_ms.load(Ordering::SeqCst)));
         self.file.sync_data()
     }
 

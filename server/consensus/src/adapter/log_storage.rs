@@ -1,11 +1,12 @@
 //! Implements openraft's `RaftLogStorage` for one group on top of the node's shared log store.
 
+use crate::adapter::elections::VotePause;
 use crate::adapter::types::{self, LogId, RaftEntry, RaftVote, Types};
 use crate::log::{ADMISSION_KIB_MAX, Completion, LogError, LogStore};
 use crate::types::{Entry, Payload};
 use futures::stream::{self, Stream, StreamExt};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogReader};
+use openraft::{Instant as _, OptionalSend, RaftLogReader, TokioInstant};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
@@ -35,6 +36,7 @@ pub(crate) struct RaftLog {
     /// `None` only in openraft's storage suite, which purges without a state machine.
     pub(crate) durable: Option<DurableFloor>,
     pub(crate) members_changed: MembersChanged,
+    pub(crate) vote_pause: Arc<VotePause>,
 }
 
 fn io_error(error: LogError) -> io::Error {
@@ -152,12 +154,14 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
-        let (done, durable) = waiter();
+        let ((done, durable), began) = (waiter(), TokioInstant::now());
         self.store
             .save_vote(self.group, types::vote(vote), done)
             .map_err(io_error)?;
         // INV-01: a replica that lost its vote in a crash could vote twice.
-        durable.await.map_err(|_| io_error(LogError::Closed))?.map_err(io_error)
+        let stored = durable.await.map_err(|_| io_error(LogError::Closed))?;
+        self.vote_pause.stored(began);
+        stored.map_err(io_error)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {

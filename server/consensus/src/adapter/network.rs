@@ -1,6 +1,7 @@
 //! Implements openraft's network traits on top of the node's [`Transport`].
 
 use crate::adapter::commit_notice::{NoticeFilter, Urgency};
+use crate::adapter::elections::{VOTE_TIMEOUT, VotePause};
 use crate::adapter::state_machine::MachineShared;
 use crate::adapter::types::{RaftVote, Types};
 use crate::group::log_reversion::AckedIndexes;
@@ -37,6 +38,7 @@ pub(crate) struct Network {
     pub(crate) needs: Arc<Mutex<MemberNeeds>>,
     pub(crate) acknowledged: Arc<AckedIndexes>,
     pub(crate) urgency: Arc<Urgency>,
+    pub(crate) vote_pause: Arc<VotePause>,
 }
 
 /// A connection to one other replica.
@@ -183,7 +185,7 @@ impl RaftNetworkV2<Types> for Connection {
     async fn vote(
         &mut self,
         rpc: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         // Only openraft's `initialize` campaigns in term 1, and that election must fail; see `Group::initialize`.
         if rpc.vote.leader_id.term == 1 {
@@ -194,7 +196,7 @@ impl RaftNetworkV2<Types> for Connection {
                 MessageKind::Vote,
                 RPCTypes::Vote,
                 wire::encode_vote_request(&rpc),
-                option.soft_ttl(),
+                VOTE_TIMEOUT,
             )
             .await?;
         wire::decode_vote_response(reply).map_err(malformed)
@@ -205,6 +207,10 @@ impl RaftNetworkV2<Types> for Connection {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        // Every election after a timeout starts with a pre-vote.
+        if self.network.vote_pause.is_active() {
+            return Ok(VoteResponse::new(RaftVote::new(0, 0), None, false));
+        }
         let reply = self
             .rpc(
                 MessageKind::PreVote,

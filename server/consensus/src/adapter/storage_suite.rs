@@ -67,6 +67,7 @@ fn stores(dir: TempDir, store: Arc<dyn LogStore>) -> (TempDir, RaftLog, Sender) 
         read_bytes_max: 1 << 20,
         durable: None,
         members_changed: Arc::default(),
+        vote_pause: Arc::default(),
     };
     let disk = MachineDisk::new();
     disk.allow_gaps();

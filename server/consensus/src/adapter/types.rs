@@ -50,7 +50,7 @@ impl RaftTypeConfig for Types {
     type Payload = RaftPayload;
     type Entry = RaftEntry;
     #[allow(deprecated)]
-    type AsyncRuntime = openraft::impls::TokioRuntime;
+    type AsyncRuntime = super::elections::PatientRuntime;
     type Responder<T>
         = Reply<T>
     where

@@ -1,4 +1,4 @@
-//! Tests that a write stall in one state machine blocks only its own group.
+//! Tests that a write stall in one state machine blocks only its own group, and that slow disks stop none.
 
 use crate::support::{Cluster, TIMEOUT, eventually, numbered};
 use bytes::Bytes;
@@ -82,5 +82,19 @@ async fn a_stalled_apply_blocks_no_other_task() {
     };
     let (proposed, ()) = tokio::join!(leader.propose(numbered(1)), others);
     assert_eq!(proposed.unwrap().response, numbered(1));
+    cluster.stop().await;
+}
+
+/// INV-102: a vote takes longer than openraft waits for it, and an election longer than the election timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_disks_elect_a_leader() {
+    let mut cluster = Cluster::start(3, ConsensusSettings::default()).await;
+    cluster.start_group(G).await;
+    let old = cluster.leader(G).await.status().node;
+    for node in cluster.nodes() {
+        cluster.log_disk(node).set_sync_ms(400);
+    }
+    cluster.kill(old).await;
+    cluster.propose_anywhere(G, numbered(0)).await;
     cluster.stop().await;
 }
