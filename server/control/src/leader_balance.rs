@@ -10,12 +10,18 @@ use tidemark_base::NodeId;
 
 /// How long a node must have been healthy before leaderships return to it.
 const HEALTHY_FOR_MS: u64 = 5_000;
+/// A transfer that takes longer has stopped its tablet for more than a balanced load is worth, as on slow disks.
+const RETURN_MS_MAX: u64 = 1_000;
+/// The pauses after consecutive rounds of such transfers to one node.
+const PAUSES_MS: [u64; 5] = [0, 5_000, 20_000, 80_000, 600_000];
 
 /// Tracks which other nodes are fit to receive a leadership.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderBalancer {
     /// Since when each node has responded to every ping without reporting an error, in monotonic milliseconds.
     healthy_since_ms: BTreeMap<NodeId, u64>,
+    /// The number of consecutive slow returns to each node, and when the next may be tried.
+    slow_returns: BTreeMap<NodeId, (usize, u64)>,
 }
 
 impl LeaderBalancer {
@@ -34,7 +40,22 @@ impl LeaderBalancer {
     /// Whether leaderships may return to `node`. With an untrusted clock it would only transfer them away again.
     pub(crate) fn is_eligible(&self, node: NodeId, trusted: &BTreeSet<NodeId>, now_ms: u64) -> bool {
         let since_ms = self.healthy_since_ms.get(&node);
-        trusted.contains(&node) && since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
+        let is_paused = self
+            .slow_returns
+            .get(&node)
+            .is_some_and(|(_, until_ms)| now_ms < *until_ms);
+        !is_paused
+            && trusted.contains(&node)
+            && since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) >= HEALTHY_FOR_MS)
+    }
+
+    /// Records how long the slowest of a round's returns to `node` took, whether or not it succeeded.
+    pub(crate) fn returned(&mut self, node: NodeId, took_ms: u64, now_ms: u64) {
+        let count = self.slow_returns.remove(&node).map_or(0, |(count, _)| count);
+        if took_ms > RETURN_MS_MAX {
+            let pause_ms = PAUSES_MS[count.min(PAUSES_MS.len() - 1)];
+            self.slow_returns.insert(node, (count + 1, now_ms + pause_ms));
+        }
     }
 
     /// The replica to take over from a leader that is stuck or whose disk is low: the most up-to-date healthy one.
@@ -72,6 +93,23 @@ mod tests {
         assert!(!balancer.is_eligible(NODE, &trusted, u64::MAX));
         assert!(!balancer.observe(NODE, true, 4));
         assert!(!balancer.is_eligible(NODE, &trusted, HEALTHY_FOR_MS + 3));
+    }
+
+    #[test]
+    fn slow_returns_become_rare_until_one_is_quick() {
+        let (mut balancer, trusted) = (LeaderBalancer::default(), BTreeSet::from([NODE]));
+        balancer.observe(NODE, true, 0);
+        let mut attempts = Vec::new();
+        for second in 10..716 {
+            if balancer.is_eligible(NODE, &trusted, second * 1_000) {
+                attempts.push(second);
+                balancer.returned(NODE, 1_500, second * 1_000);
+            }
+        }
+        assert_eq!(attempts, [10, 11, 16, 36, 116]);
+        balancer.returned(NODE, 20, 716_000);
+        balancer.returned(NODE, 1_500, 717_000);
+        assert!(balancer.is_eligible(NODE, &trusted, 717_000));
     }
 
     #[test]

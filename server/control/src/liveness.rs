@@ -97,7 +97,7 @@ impl Liveness {
                     .await;
             }
             if trusted.contains(&self.node) && !own.disk_low && own.health.disk_error.is_empty() {
-                self.return_leaderships(&balancer, &trusted).await;
+                self.return_leaderships(&mut balancer, &trusted).await;
             }
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -183,23 +183,30 @@ impl Liveness {
     }
 
     /// Transfers a few leaderships to their preferred replicas.
-    async fn return_leaderships(&self, balancer: &LeaderBalancer, trusted: &BTreeSet<NodeId>) {
+    async fn return_leaderships(&self, balancer: &mut LeaderBalancer, trusted: &BTreeSet<NodeId>) {
         let (view, observed, tablets) = (self.catalog.view(), self.region.get(), self.tablets.all());
+        let began_ms = self.monotonic_ms();
         let transfers = tablets.iter().filter_map(|tablet| {
             let (id, group) = (tablet.descriptor().tablet, tablet.group());
             let to = *view.tablets.get(&id)?.target().first().filter(|to| **to != self.node)?;
-            let is_fit = balancer.is_eligible(to, trusted, self.monotonic_ms()) && observed.is_intact(to, id);
+            let is_fit = balancer.is_eligible(to, trusted, began_ms) && observed.is_intact(to, id);
             let members = is_fit.then(|| group.members())??;
             let transfer = async move {
                 match group.transfer_leader(to).await {
                     Ok(()) => info!(tablet = %id, %to, "leadership returned"),
                     Err(error) => info!(tablet = %id, %to, %error, "leadership not returned"),
                 }
+                (to, self.monotonic_ms())
             };
             // A new leader would restart the snapshots of the learners.
             (members.may_lead(to) && members.learners.is_empty()).then_some(transfer)
         });
-        join_all(transfers.take(RETURNS_PER_ROUND).collect::<Vec<_>>()).await;
+        let mut ended = join_all(transfers.take(RETURNS_PER_ROUND).collect::<Vec<_>>()).await;
+        // The map keeps each node's last.
+        ended.sort_unstable();
+        for (to, ended_ms) in BTreeMap::from_iter(ended) {
+            balancer.returned(to, ended_ms - began_ms, ended_ms);
+        }
     }
 
     fn monotonic_ms(&self) -> u64 {
