@@ -2,16 +2,69 @@
 
 use crate::settings::Settings;
 use anyhow::{Context, Result, ensure};
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
+
+/// Further lines are dropped while the output hangs.
+const LINES_QUEUED_MAX: usize = 4_096;
+const WRITE_WAIT: Duration = Duration::from_millis(250);
+
+/// Writes lines on a thread of its own, because the output may be on a disk that hangs, or a pipe that nobody reads.
+/// Until that happens the caller waits for its line, so that a crash loses none.
+struct Output {
+    lines: SyncSender<(Vec<u8>, SyncSender<()>)>,
+    hangs: Arc<AtomicBool>,
+}
+
+impl Output {
+    fn start(mut target: impl Write + Send + 'static) -> io::Result<Output> {
+        let (lines, queued) = sync_channel::<(Vec<u8>, SyncSender<()>)>(LINES_QUEUED_MAX);
+        let hangs = Arc::new(AtomicBool::new(false));
+        let output = Output {
+            lines,
+            hangs: hangs.clone(),
+        };
+        std::thread::Builder::new()
+            .name("tidemark-log".to_owned())
+            .spawn(move || {
+                for (line, _dropped_when_written) in queued {
+                    let _ = target.write_all(&line);
+                    hangs.store(false, Ordering::Relaxed);
+                }
+            })?;
+        Ok(output)
+    }
+}
+
+impl Write for &Output {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let (done, written) = sync_channel(0);
+        let is_queued = self.lines.try_send((line.to_vec(), done)).is_ok();
+        if is_queued && !self.hangs.load(Ordering::Relaxed) {
+            let has_timed_out = written.recv_timeout(WRITE_WAIT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout);
+            self.hangs.store(has_timed_out, Ordering::Relaxed);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Installs the process's subscriber. Called once, before anything logs.
 pub fn start(settings: &Settings) -> Result<()> {
     let level = &settings.raw.log.level;
     let filter = filter(level)?;
+    let output = Output::start(std::io::stderr()).context("cannot start logging")?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr);
+        .with_writer(Arc::new(output));
     let outcome = match settings.raw.log.format.as_str() {
         "json" => builder.json().try_init(),
         _ => builder.with_ansi(false).try_init(),
@@ -63,5 +116,17 @@ mod tests {
             assert!(tracing::enabled!(target: "tidemark_consensus::group", Level::ERROR));
             assert!(tracing::enabled!(target: "tidemark_control::liveness", Level::INFO));
         });
+    }
+
+    #[test]
+    fn an_output_that_hangs_blocks_nobody() {
+        let (mut reader, pipe) = io::pipe().unwrap();
+        let output = Output::start(pipe).unwrap();
+        for _ in 0..2 * LINES_QUEUED_MAX {
+            (&output).write_all(&[b'x'; 100]).unwrap();
+        }
+        drop(output);
+        let written = io::copy(&mut reader, &mut io::sink()).unwrap() as usize / 100;
+        assert!((LINES_QUEUED_MAX..2 * LINES_QUEUED_MAX).contains(&written), "{written}");
     }
 }
