@@ -31,10 +31,12 @@ const STALLED_EXIT: (Duration, Duration) = (Duration::from_secs(15), Duration::f
 /// Something that must make progress while it has work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Activity {
-    /// The writer of the Raft log.
-    Log,
     /// The periodic write, sync and read of a small file.
     Probe,
+    /// The writer of the Raft log.
+    Log,
+    /// A read of a data file, by a number that identifies it while it hangs.
+    Read(u64),
     /// A replica's apply.
     Apply(GroupId),
 }
@@ -135,11 +137,14 @@ impl Watchdog {
     }
 
     fn disk_stall(&self, probe_error: Option<&str>) -> Option<String> {
-        let age = |activity| Some(self.unchanged.get(&activity)?.1).filter(|age| *age >= DISK_STALL);
-        let (age, cause) = match (age(Activity::Probe), age(Activity::Log)) {
-            (Some(age), _) => (age, probe_error.unwrap_or("a write, sync or read does not return")),
-            (None, age) => (age?, "the Raft log cannot be synced, or cannot open a file"),
+        let describe = |(activity, (_, age)): (&Activity, &(u64, Duration))| match activity {
+            _ if *age < DISK_STALL => None,
+            Activity::Probe => Some((*age, probe_error.unwrap_or("a write, sync or read does not return"))),
+            Activity::Log => Some((*age, "the Raft log cannot be synced, or cannot open a file")),
+            Activity::Read(_) => Some((*age, "a read of a data file does not return")),
+            Activity::Apply(_) => None,
         };
+        let (age, cause) = self.unchanged.iter().find_map(describe)?;
         Some(format!(
             "its disk has made no progress for {} s: {cause}",
             age.as_secs()
@@ -181,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_hung_disk_is_reported_and_then_ends_the_node() {
-        for activity in [Activity::Log, Activity::Probe] {
+        for activity in [Activity::Log, Activity::Probe, Activity::Read(1)] {
             let verdicts = run(activity, |_| true, |_| 7);
             assert_eq!(first_second(&verdicts, |v| v.disk_error.is_some()), Some(4.0));
             assert_eq!(first_second(&verdicts, |v| v.unfit.is_some()), Some(6.5));

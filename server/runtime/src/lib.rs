@@ -12,6 +12,7 @@
 //! yielding  lets long blocking work give way to short requests
 //! budget    a semaphore counted in bytes, for back-pressure
 //! fs        atomic, durable file replacement
+//! disk_calls  finds threads that hang in a read of the disk
 //! metrics   the metrics registry, with a cap on label sets and collection at scrape time
 //! coverage  counters of rare events that a test run must reach
 //! failpoint holds a process at a chosen moment, in debug builds only
@@ -26,6 +27,7 @@ pub mod budget;
 pub mod clock;
 pub mod clock_verdict;
 pub mod coverage;
+pub mod disk_calls;
 pub mod failpoint;
 pub mod fs;
 pub mod hlc;

@@ -12,6 +12,7 @@
 //! the same key and meaning, so only the one in the lowest column family is returned.
 
 use super::db::RocksEngine;
+use super::watched::Watched;
 use crate::api::EngineError;
 use crate::read::iterator::EntryIterator;
 use rocksdb::DBRawIterator;
@@ -20,7 +21,7 @@ use rocksdb::DBRawIterator;
 pub(super) struct CellIterator<'a> {
     engine: &'a RocksEngine,
     /// At least one, in column family order.
-    iterators: Vec<DBRawIterator<'a>>,
+    iterators: Vec<Watched<'a>>,
     /// The column family index of each iterator.
     cf_indexes: Vec<usize>,
     /// The iterator positioned at the current entry; `None` at the end or after an error.
@@ -37,7 +38,7 @@ impl<'a> CellIterator<'a> {
         engine: &'a RocksEngine,
         iterators: impl Iterator<Item = (usize, DBRawIterator<'a>)>,
     ) -> CellIterator<'a> {
-        let (cf_indexes, iterators) = iterators.unzip();
+        let (cf_indexes, iterators) = iterators.map(|(index, iterator)| (index, Watched(iterator))).unzip();
         CellIterator {
             engine,
             iterators,

@@ -10,6 +10,7 @@
 //! batch      atomic writes
 //! read       iterator snapshots, scanners and exports
 //! iterator   merges the entry column families in key order
+//! watched    shows the watchdog which reads wait for the disk
 //! aggregate  aggregation directly on series columns
 //! gc         GC, settling and manual compaction
 //! sweeper    runs sweeps over a tablet or parts of it
@@ -41,6 +42,7 @@ mod shared;
 mod stats;
 mod sweeper;
 mod verify;
+mod watched;
 
 pub use db::RocksEngine;
 pub use shared::{RocksSettings, RocksShared};

@@ -1,4 +1,4 @@
-//! Collects the inputs of [`tidemark_control::watchdog`]: the progress of the Raft log, of apply and of a disk probe.
+//! Collects the inputs of [`tidemark_control::watchdog`]: the progress of the Raft log, reads, apply and a disk probe.
 //!
 //! The probe finds a hung disk while the node has nothing to write. It has a thread of its own, because every thread of
 //! the blocking pool may be waiting for that disk, or for a core.
@@ -16,7 +16,7 @@ use tidemark_catalog::Catalog;
 use tidemark_consensus::{FileLog, Host};
 use tidemark_control::watchdog::{Activity, INTERVAL, Inputs, Watchdog, others_work};
 use tidemark_runtime::fs::{is_no_space, lacks_descriptors};
-use tidemark_runtime::{CancellationToken, SharedClock, next_tick};
+use tidemark_runtime::{CancellationToken, SharedClock, disk_calls, next_tick};
 use tracing::{error, info};
 
 const PROBE_FILE: &str = "probe";
@@ -126,7 +126,6 @@ impl Monitor {
             .is_some()
         {
             let verdict = watchdog.observe(self.inputs());
-            // Before the log, which may be on the same disk.
             self.status.set_verdict(verdict.clone());
             match (
                 &verdict.disk_error,
@@ -146,8 +145,12 @@ impl Monitor {
             (Activity::Log, self.log.progress()),
             (Activity::Probe, self.probe.progress().map(|(successes, _)| successes)),
         ];
+        // A simulated node has no probe, and shares its process's threads with others.
+        let is_probed = self.probe.0.lock().successes > 0;
+        let reads = is_probed.then(disk_calls::pending).into_iter().flatten();
         let pending = applying
             .chain(disk)
+            .chain(reads.map(|read| (Activity::Read(read), Some(0))))
             .filter_map(|(activity, progress)| Some((activity, progress?)));
         let probe_error = {
             let mut state = self.probe.0.lock();

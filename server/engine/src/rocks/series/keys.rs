@@ -2,13 +2,14 @@
 
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
+use crate::rocks::watched::Watched;
 use crate::series::merge_operator::ReadModeGuard;
 use rocksdb::DBRawIterator;
 
 /// Iterates over the keys with a prefix, which it hides from the caller. The iterator's bounds must enforce the prefix.
 pub(super) struct Keys<'a> {
     engine: &'a RocksEngine,
-    iterator: DBRawIterator<'a>,
+    iterator: Watched<'a>,
     /// The prefix, followed by the floor: the iterator is at the first key at or after the floor.
     floor: Vec<u8>,
     prefix_len: usize,
@@ -21,7 +22,7 @@ impl<'a> Keys<'a> {
     pub(super) fn new(engine: &'a RocksEngine, iterator: DBRawIterator<'a>, prefix: &[u8], steps_max: usize) -> Self {
         Keys {
             engine,
-            iterator,
+            iterator: Watched(iterator),
             floor: prefix.to_vec(),
             prefix_len: prefix.len(),
             has_floor: false,
