@@ -38,6 +38,12 @@ pub enum EngineError {
     /// the same cell.
     #[error("{0}")]
     NotANumber(String),
+    /// A row has more tombstones than this number, which is all that the node's reads may hold in memory.
+    #[error("a row has over {0} tombstones, more than a read may hold in this node's memory")]
+    TooManyTombstones(usize),
+    /// The same memory is taken by other reads.
+    #[error("other reads of rows with many tombstones hold this node's memory for them")]
+    TombstoneMemoryBusy,
     /// A file fails its checksum, is missing or cannot be read. Other replicas are not affected. The message names the
     /// tablet's directory and, if known, the file.
     #[error("corruption: {0}")]

@@ -222,6 +222,7 @@ impl Storage for SystemStorage {
             memtables_bytes: memory.memtables as usize,
             memtable_bytes: memory.memtables as usize,
             row_cache_bytes: memory.row_cache,
+            tombstone_bytes: memory.tombstones as usize,
             // At least two, so that one long compaction does not hold up those of all other tablets.
             background_threads: (cores() / 2).clamp(2, 32) as i32,
             ..RocksSettings::default()

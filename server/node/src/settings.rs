@@ -161,7 +161,7 @@ sections! {
         load_split_tablets_per_node: usize = 2,
     }
     limits: LimitsSection {
-        /// Concurrent scans; at least 1. It never exceeds one per 4 MiB of `node.memory`.
+        /// Concurrent scans; at least 1. It never exceeds one per 16 MiB of `node.memory`.
         scans: usize = 256,
         /// Cap on incoming gRPC connections; at least 64. It never exceeds a quarter of the open file limit.
         connections: usize = 10_000,

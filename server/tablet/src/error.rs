@@ -20,6 +20,11 @@ pub fn engine_error(error: EngineError) -> Error {
         ),
         EngineError::NotANumber(text) => Error::invalid(Reason::NotANumber, text)
             .action("select only columns that hold numbers, or compare with a text operand (--value-text)"),
+        EngineError::TooManyTombstones(_) => Error::invalid(Reason::RowTooLarge, error.to_string())
+            .action("read a shorter time range, or raise node.memory; garbage collection removes the tombstones later"),
+        EngineError::TombstoneMemoryBusy => Error::new(ErrorKind::Busy, Reason::ReadsBusy, error.to_string())
+            .action("retry after the delay, with fewer concurrent requests")
+            .retry_after(Duration::from_millis(200)),
         EngineError::Corruption(text) => Error::unavailable(Reason::ReplicaDamaged, text, Duration::from_millis(200))
             .action("retry; another replica takes over. If the error persists: tidemark cluster health"),
         EngineError::Inconsistent(text) => Error::corruption(Reason::TabletCorrupt, text)

@@ -4,17 +4,24 @@
 //! so the tombstones that cover a timestamp are those on the path from its leaf to the root. It is built on the first
 //! lookup, which follows the last tombstone in key order, and serves all columns below its level.
 
+use crate::api::EngineError;
 use std::cell::OnceCell;
 use tidemark_base::{CommitTs, TimestampRange};
+use tidemark_runtime::{ByteBudget, Permit};
 
 /// Up to this many tombstones are searched without an index.
 const UNINDEXED_MAX: usize = 8;
+/// The most memory that a tombstone takes: 32 bytes, 32 for its two leaves, and 4 in each of up to 48 nodes.
+const TOMBSTONE_BYTES: usize = 256;
+/// Memory is reserved for this many tombstones at a time. The first of these steps is free.
+const RESERVATION_STEP: usize = 1_024;
 
 /// The tombstones of one row, family or column.
 #[derive(Debug, Default)]
 pub(crate) struct TombstoneSet {
     tombstones: Vec<(CommitTs, TimestampRange)>,
     index: OnceCell<Index>,
+    reserved: Vec<Permit>,
 }
 
 impl TombstoneSet {
@@ -22,10 +29,27 @@ impl TombstoneSet {
     pub(crate) fn clear(&mut self) {
         self.tombstones.clear();
         self.index.take();
+        if !self.reserved.is_empty() {
+            *self = TombstoneSet::default();
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.tombstones.is_empty()
+    }
+
+    /// Reserves the memory of the next tombstone, until the set is cleared (INV-66).
+    pub(crate) fn reserve(&mut self, budget: &ByteBudget) -> Result<(), EngineError> {
+        let count = self.tombstones.len();
+        if count < (self.reserved.len() + 1) * RESERVATION_STEP {
+            return Ok(());
+        }
+        if (count + RESERVATION_STEP) * TOMBSTONE_BYTES > budget.capacity() {
+            return Err(EngineError::TooManyTombstones(count));
+        }
+        let permit = budget.try_acquire(RESERVATION_STEP * TOMBSTONE_BYTES);
+        self.reserved.push(permit.ok_or(EngineError::TombstoneMemoryBusy)?);
+        Ok(())
     }
 
     /// Adds a tombstone.
@@ -42,7 +66,11 @@ impl TombstoneSet {
                 .index
                 .get_or_init(|| Index::new(&self.tombstones))
                 .covering(timestamp);
-            let first = |list: &[CommitTs]| list.get(list.partition_point(|at| *at <= commit_ts)).copied();
+            let committed = |at: &u32| self.tombstones[*at as usize].0;
+            let first = |list: &[u32]| {
+                list.get(list.partition_point(|at| committed(at) <= commit_ts))
+                    .map(committed)
+            };
             return lists.filter_map(first).min();
         }
         let covering = self.tombstones.iter().filter(|(_, range)| range.contains(timestamp));
@@ -54,40 +82,64 @@ impl TombstoneSet {
 struct Index {
     /// The first timestamp of each leaf, ascending. A leaf ends where the next begins.
     starts: Vec<i64>,
-    /// Ascending commit timestamps. Node `n` has the children `2n` and `2n + 1`, and the leaves are the second half.
-    nodes: Vec<Vec<CommitTs>>,
+    /// Where each node's list starts in `lists`, and where the last ends. Node `n` has the children `2n` and `2n + 1`,
+    /// and the leaves are the second half.
+    offsets: Vec<u32>,
+    /// The positions of each node's tombstones, by ascending commit timestamp.
+    lists: Vec<u32>,
 }
 
 impl Index {
     fn new(tombstones: &[(CommitTs, TimestampRange)]) -> Index {
-        let bounds = |(_, range): &(CommitTs, TimestampRange)| [Some(range.from), range.to.checked_add(1)];
-        let mut starts: Vec<i64> = tombstones.iter().flat_map(bounds).flatten().collect();
+        let mut starts = Vec::with_capacity(2 * tombstones.len());
+        for (_, range) in tombstones {
+            starts.push(range.from);
+            starts.extend(range.to.checked_add(1));
+        }
         starts.sort_unstable();
         starts.dedup();
-        let mut nodes = vec![Vec::new(); 2 * starts.len()];
-        let mut tombstones = tombstones.to_vec();
-        tombstones.sort_unstable();
-        for (commit_ts, range) in tombstones {
-            let mut from = starts.len() + starts.partition_point(|start| *start < range.from);
-            let mut end = starts.len() + starts.partition_point(|start| *start <= range.to);
-            while from < end {
-                if from % 2 == 1 {
-                    nodes[from].push(commit_ts);
-                }
-                if end % 2 == 1 {
-                    nodes[end - 1].push(commit_ts);
-                }
-                (from, end) = (from.div_ceil(2), end / 2);
-            }
+        // The offsets begin as the ends of the lists, which are then filled backwards.
+        let mut offsets = vec![0_u32; 2 * starts.len() + 1];
+        for (_, range) in tombstones {
+            visit_nodes(&starts, range, |node| offsets[node] += 1);
         }
-        Index { starts, nodes }
+        for node in 1..offsets.len() {
+            offsets[node] += offsets[node - 1];
+        }
+        let mut lists = vec![0; offsets[2 * starts.len()] as usize];
+        for (at, (_, range)) in tombstones.iter().enumerate() {
+            visit_nodes(&starts, range, |node| {
+                offsets[node] -= 1;
+                lists[offsets[node] as usize] = at as u32;
+            });
+        }
+        for bounds in offsets.windows(2) {
+            lists[bounds[0] as usize..bounds[1] as usize].sort_unstable_by_key(|at| tombstones[*at as usize].0);
+        }
+        Index { starts, offsets, lists }
     }
 
     /// The lists that together hold the tombstones that cover `timestamp`.
-    fn covering(&self, timestamp: i64) -> impl Iterator<Item = &[CommitTs]> {
+    fn covering(&self, timestamp: i64) -> impl Iterator<Item = &[u32]> {
         let leaf = self.starts.partition_point(|start| *start <= timestamp).checked_sub(1);
         let parent = |node: &usize| (*node > 1).then_some(node / 2);
-        std::iter::successors(leaf.map(|leaf| self.starts.len() + leaf), parent).map(|node| &self.nodes[node][..])
+        let list = |node: usize| &self.lists[self.offsets[node] as usize..self.offsets[node + 1] as usize];
+        std::iter::successors(leaf.map(|leaf| self.starts.len() + leaf), parent).map(list)
+    }
+}
+
+/// Visits the nodes that make up `range`.
+fn visit_nodes(starts: &[i64], range: &TimestampRange, mut visit: impl FnMut(usize)) {
+    let mut from = starts.len() + starts.partition_point(|start| *start < range.from);
+    let mut end = starts.len() + starts.partition_point(|start| *start <= range.to);
+    while from < end {
+        if from % 2 == 1 {
+            visit(from);
+        }
+        if end % 2 == 1 {
+            visit(end - 1);
+        }
+        (from, end) = (from.div_ceil(2), end / 2);
     }
 }
 
@@ -122,6 +174,22 @@ mod tests {
         assert_eq!(set.first_after(1, at(0)), None);
     }
 
+    #[test]
+    fn reads_share_the_memory_for_tombstones() {
+        let budget = ByteBudget::new(4 * RESERVATION_STEP * TOMBSTONE_BYTES);
+        let fill = |set: &mut TombstoneSet| loop {
+            match set.reserve(&budget) {
+                Ok(()) => set.add(TimestampRange::ALL, at(1)),
+                Err(error) => return error,
+            }
+        };
+        let (mut first, mut second) = <(TombstoneSet, TombstoneSet)>::default();
+        assert_eq!(fill(&mut first), EngineError::TooManyTombstones(4 * RESERVATION_STEP));
+        assert_eq!(fill(&mut second), EngineError::TombstoneMemoryBusy);
+        first.clear();
+        assert_eq!(fill(&mut second), EngineError::TooManyTombstones(4 * RESERVATION_STEP));
+    }
+
     /// Counts steps instead of time: the lists that a lookup searches, and the size of the index.
     #[test]
     fn a_lookup_among_many_tombstones_takes_few_steps() {
@@ -135,7 +203,7 @@ mod tests {
             let tombstones: Vec<_> = (0..COUNT).map(|n| (at(n as u64), range(n))).collect();
             let index = Index::new(&tombstones);
             assert!((0..4 * COUNT).all(|timestamp| index.covering(timestamp).count() <= 17));
-            assert!(index.nodes.iter().map(Vec::len).sum::<usize>() <= 32 * tombstones.len());
+            assert!(index.lists.len() <= 32 * tombstones.len());
         }
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! The scanner and the GC policy share it. Expiry is left to them, because it does not depend on other entries.
 
+use crate::api::EngineError;
 use crate::key::Level;
 use crate::range_entry::RangeEntries;
 use crate::read::replay::{Limit, Outcome, Replay};
 use crate::read::tombstone_set::TombstoneSet;
 use std::sync::Arc;
 use tidemark_base::{CommitTs, FamilyId, RowRange, TimestampRange};
+use tidemark_runtime::ByteBudget;
 
 /// The tombstones and limits that apply at the current position of a pass.
 pub(crate) struct Visibility {
@@ -109,6 +111,11 @@ impl Visibility {
     pub(crate) fn enter_column(&mut self) {
         self.tombstones[Level::Column as usize].clear();
         self.is_replaying = false;
+    }
+
+    /// Reserves the memory for [`Visibility::add_tombstone`].
+    pub(crate) fn reserve_tombstone(&mut self, level: Level, budget: &ByteBudget) -> Result<(), EngineError> {
+        self.tombstones[level as usize].reserve(budget)
     }
 
     /// Adds a tombstone of the current row, family or column.

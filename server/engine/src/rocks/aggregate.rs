@@ -148,7 +148,8 @@ impl RocksEngine {
         drop(snapshot_guard);
         let cell_scanner = cell_read
             .map(|(spec, iter)| Scanner::new(iter, &spec, schema.as_deref(), ranges.clone(), now_micros))
-            .transpose()?;
+            .transpose()?
+            .map(|scanner| scanner.with_tombstone_memory(&self.shared.tombstone_memory));
         let mut aggregation = Aggregation {
             engine: self,
             spec,

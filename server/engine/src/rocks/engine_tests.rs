@@ -59,6 +59,42 @@ fn undo_values_are_not_saved_for_long_keys() {
     assert_eq!(engine.durable_state(b"m"), Some("1".into()));
 }
 
+/// INV-66.
+#[test]
+fn a_column_with_too_many_tombstones_is_read_by_time_range() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = RocksSettings {
+        tombstone_bytes: 1 << 20,
+        ..RocksSettings::default()
+    };
+    let engine = open_with(&RocksShared::new(settings).unwrap(), &dir.path().join("t"));
+    let mut batch = engine.write_batch();
+    for at in (0..10_000).step_by(2) {
+        batch.put_tombstone(tidemark_base::TombstoneRef {
+            row: b"r",
+            scope: tidemark_base::Scope::Column {
+                family: FamilyId::derive("f", 0),
+                qualifier: b"q",
+            },
+            timestamps: TimestampRange { from: at, to: at },
+            commit_ts: CommitTs {
+                hlc: 2 << 16,
+                ..CommitTs::MIN
+            },
+        });
+    }
+    batch.commit().unwrap();
+    (6..=8).for_each(|timestamp| put(&engine, timestamp).unwrap());
+    let mut spec = ReadSpec::default();
+    let whole = engine.read(&spec, 0).unwrap().advance();
+    assert_eq!(whole, Err(EngineError::TooManyTombstones(4_096)));
+    spec.filter.timestamps = TimestampRange { from: 6, to: 8 };
+    let mut cursor = engine.read(&spec, 0).unwrap();
+    assert!(cursor.advance().unwrap());
+    assert_eq!(cursor.cell().timestamp, 7);
+    assert!(!cursor.advance().unwrap());
+}
+
 #[test]
 fn in_memory_reads_do_not_wait_for_a_write() {
     let dir = tempfile::tempdir().unwrap();

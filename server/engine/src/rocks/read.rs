@@ -129,6 +129,7 @@ impl RocksEngine {
             (self.entry_iterator(view, windows, limits, &ranges), ranges.clone())
         };
         let scanner = Scanner::new(wrap(iter), spec, schema.as_deref(), ranges, now_micros)?;
+        let scanner = scanner.with_tombstone_memory(&self.shared.tombstone_memory);
         Ok(match mode {
             ReadMode::MemoryOnly => scanner.with_visit_limit(MEMORY_VISIT_MAX),
             ReadMode::Normal | ReadMode::Bulk => scanner,

@@ -27,6 +27,7 @@ use rocksdb::{
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::schema::Compression;
+use tidemark_runtime::ByteBudget;
 
 /// The column families for cells and tombstones. The names are persisted and must not change meaning.
 pub(super) const ENTRY_CFS: [(&str, Compression); ENTRY_CF_COUNT] = [
@@ -69,6 +70,8 @@ pub struct RocksSettings {
     pub block_bytes: usize,
     /// Total row cache budget of all tablets; 0 disables the cache.
     pub row_cache_bytes: u64,
+    /// The tombstones that all reads hold for their current rows.
+    pub tombstone_bytes: usize,
 }
 
 impl Default for RocksSettings {
@@ -82,6 +85,7 @@ impl Default for RocksSettings {
             files_open_max: 512,
             block_bytes: 16 << 10,
             row_cache_bytes: 64 << 20,
+            tombstone_bytes: 1 << 30,
         }
     }
 }
@@ -92,6 +96,7 @@ pub struct RocksShared {
     cache: Cache,
     write_buffers: WriteBufferManager,
     row_cache: Arc<RowCacheBudget>,
+    pub(super) tombstone_memory: ByteBudget,
     settings: RocksSettings,
 }
 
@@ -148,6 +153,7 @@ impl RocksShared {
             cache,
             write_buffers,
             row_cache: RowCacheBudget::new(settings.row_cache_bytes),
+            tombstone_memory: ByteBudget::new(settings.tombstone_bytes),
             settings,
         }))
     }

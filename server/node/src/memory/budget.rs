@@ -42,9 +42,11 @@ pub struct MemoryBudget {
     /// The expanded size of the log entries that are being applied. Conditional writes get as much for their
     /// evaluation, and so do the results of large reads.
     pub apply: u64,
-    /// The groups of aggregates.
+    /// The groups of aggregates, and the pages of Flight scans.
     pub groups: u64,
-    /// The number of concurrent scans.
+    /// The tombstones that reads hold. Each counts with the most that it can take, which is four times the usual.
+    pub tombstones: u64,
+    /// The number of concurrent scans. One whose client does not read can hold 16 MiB.
     pub scans: usize,
     /// The number of concurrent point reads. Each may be copying a value of 8 MiB.
     pub reads: usize,
@@ -88,9 +90,10 @@ impl MemoryBudget {
             flush: (memtables / 4).clamp(64 * MIB, 256 * MIB),
             apply: total / 16,
             groups: total / 8,
+            tombstones: total / 2,
             reads: (total / (32 * MIB)).clamp(8, 128) as usize,
             replicas: ((total - PROCESS_BYTES / 2) / (2 * MIB)) as usize,
-            scans: raw.limits.scans.min((total / (4 * MIB)) as usize),
+            scans: raw.limits.scans.min((total / (16 * MIB)) as usize),
         })
     }
 }

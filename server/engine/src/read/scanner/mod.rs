@@ -27,6 +27,7 @@ use position::{FamilyWalk, Resume};
 use std::sync::Arc;
 use tidemark_base::read::ReadSpec;
 use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, TableSchema, TimestampRange};
+use tidemark_runtime::ByteBudget;
 
 /// A cursor over visible cells.
 pub(crate) struct Scanner<S> {
@@ -48,6 +49,7 @@ pub(crate) struct Scanner<S> {
     visited: u64,
     /// Set by [`Scanner::with_visit_limit`].
     visited_max: u64,
+    tombstone_memory: Option<ByteBudget>,
     seek_heuristic: SeekHeuristic,
     scratch: Vec<u8>,
 }
@@ -152,6 +154,7 @@ impl<S: EntryIterator> Scanner<S> {
             run: Run::default(),
             visited: 0,
             visited_max: u64::MAX,
+            tombstone_memory: None,
             seek_heuristic: SeekHeuristic::default(),
             scratch: Vec::new(),
         })
@@ -161,6 +164,12 @@ impl<S: EntryIterator> Scanner<S> {
     /// cell is returned, because a row may hold many deleted cells.
     pub(crate) fn with_visit_limit(self, visited_max: u64) -> Scanner<S> {
         Scanner { visited_max, ..self }
+    }
+
+    /// Makes the scan reserve memory for the tombstones of its current row.
+    pub(crate) fn with_tombstone_memory(mut self, budget: &ByteBudget) -> Scanner<S> {
+        self.tombstone_memory = Some(budget.clone());
+        self
     }
 
     /// Makes the scan ignore all entries committed after `cut`.
@@ -308,7 +317,7 @@ impl<S: EntryIterator> Scanner<S> {
         match tail.kind {
             EntryKind::Tombstone { timestamps, commit_ts } => {
                 self.row.cacheable = false;
-                self.visibility.add_tombstone(tail.level, timestamps, commit_ts);
+                self.add_tombstone(tail.level, timestamps, commit_ts)?;
                 self.iter.next();
                 Ok(Step::Continue)
             }
@@ -318,6 +327,20 @@ impl<S: EntryIterator> Scanner<S> {
             }
             EntryKind::Cell { timestamp, commit_ts } => self.coordinate(timestamp, commit_ts),
         }
+    }
+
+    fn add_tombstone(&mut self, level: Level, covered: TimestampRange, commit_ts: CommitTs) -> Result<(), EngineError> {
+        // Under a version limit, the cells above the read's time range evict those inside it.
+        let wanted = self.plan.timestamps;
+        let is_outside = covered.to < wanted.from || (covered.from > wanted.to && !self.visibility.is_limited());
+        if level == Level::Column && is_outside {
+            return Ok(());
+        }
+        if let Some(budget) = &self.tombstone_memory {
+            self.visibility.reserve_tombstone(level, budget)?;
+        }
+        self.visibility.add_tombstone(level, covered, commit_ts);
+        Ok(())
     }
 
     fn is_current_family(&self, family: FamilyId) -> bool {

@@ -25,8 +25,7 @@ use tokio::time::timeout;
 const MIB: usize = 1 << 20;
 /// The budget for requests and responses: a quarter of the nodes' `node.memory`, less the process's own 128 MiB.
 const BUDGET_MIB: u64 = (1_024 - 128) / 4;
-/// An unread scan of 1 MiB cells is charged 8 MiB, and its series iterator may buffer another 8 MiB, so scans can take
-/// twice the budget. A third is for the previous attack's pages, which the allocator keeps for a second.
+/// An unread scan of 1 MiB cells takes 9 MiB, so a principal's 48 scans take twice the budget. A third is for the rest.
 /// The bomb, the unfinished bodies and the unread responses would each take over 1.5 GiB without limits.
 const GROWTH_MIB_MAX: u64 = 3 * BUDGET_MIB;
 const WRITE: &str = "/tidemark.v1.Data/Write";
@@ -160,10 +159,7 @@ async fn memory_stays_bounded_under_attack() {
                 .slow_reader("/tidemark.v1.Data/Read", &read)
                 .await
                 .context("unread reads")?;
-            attack
-                .slow_reader("/tidemark.v1.Data/Scan", &field(1, TABLE))
-                .await
-                .context("unread scans")?;
+            attack.unread_scans().await.context("unread scans")?;
             attack.rapid_resets().await.context("rapid resets")?;
             attack.floods().await.context("floods")?;
             if let Ok(certs) = cluster.world.certs() {
@@ -234,6 +230,19 @@ impl Attack {
             if let Some(Ok(response)) = timeout(TIMEOUT, responses.next()).await? {
                 ensure!(code(&response) == Some("8"), "{response:?}");
             }
+        }
+        self.ensure_harmless().await
+    }
+
+    /// Starts scans and reads none of them. They run out of slots before they have used up the budget.
+    async fn unread_scans(&self) -> Result<()> {
+        let (caller, mut unread) = (self.victim.caller().await?, Vec::new());
+        while unread.len() < 300
+            && let Ok(response) = caller
+                .call("/tidemark.v1.Data/Scan", "identity", &field(1, TABLE))
+                .await
+        {
+            unread.push(response);
         }
         self.ensure_harmless().await
     }
