@@ -103,6 +103,8 @@ pub struct NodeObservation {
 pub struct Observations {
     /// The nodes of the catalog at that time.
     pub nodes: BTreeMap<NodeId, NodeObservation>,
+    /// The tablets' sizes in earlier rounds, less 2 % for each round since.
+    pub earlier_bytes: BTreeMap<TabletId, u64>,
 }
 
 impl Observations {
@@ -123,6 +125,17 @@ impl Observations {
             }
         }
         leaders
+    }
+
+    /// The size of each tablet, for placement. It falls slowly, because a tablet may have no leader for a moment, or a
+    /// new one that has not flushed yet.
+    pub(crate) fn tablet_bytes(&self) -> BTreeMap<TabletId, u64> {
+        let mut sizes = self.earlier_bytes.clone();
+        for (tablet, (_, led)) in self.leaders() {
+            let size = sizes.entry(tablet).or_default();
+            *size = led.disk_bytes.max(*size);
+        }
+        sizes
     }
 
     /// True if the node reports its replica as damaged.
@@ -163,8 +176,13 @@ impl Observations {
             };
             (node, observation)
         };
+        let faded = self
+            .tablet_bytes()
+            .into_iter()
+            .map(|(tablet, bytes)| (tablet, bytes / 50 * 49));
         Observations {
             nodes: round.map(observe).collect(),
+            earlier_bytes: faded.filter(|(_, bytes)| *bytes > 0).collect(),
         }
     }
 }
@@ -211,5 +229,33 @@ impl RegionState {
 
     pub(crate) fn set_operation_ages(&self, ages: BTreeMap<TabletId, Duration>) {
         self.0.write().operation_ages = Arc::new(ages);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise the tablet would count as empty, and move back to a full disk to even out the counts.
+    #[test]
+    fn a_tablet_keeps_its_size_while_a_new_leader_has_not_flushed() {
+        let round = |before: &Observations, disk_bytes| {
+            let leading = vec![LeadingGroup {
+                disk_bytes,
+                ..LeadingGroup::default()
+            }];
+            let pong = Pong {
+                leading,
+                ..Pong::default()
+            };
+            before.next([(NodeId(1), Some(pong))].into_iter(), Duration::ZERO)
+        };
+        let sizes = |observed: &Observations| Vec::from_iter(observed.tablet_bytes().into_values());
+        let mut observed = round(&round(&Observations::default(), 1_000), 0);
+        assert_eq!(sizes(&observed), [980]);
+        for _ in 0..100 {
+            observed = round(&observed, 400);
+        }
+        assert_eq!(sizes(&observed), [400]);
     }
 }

@@ -17,6 +17,8 @@ const SMALL_COMMAND_BYTES: usize = 64;
 const GC_SPEEDUP: i64 = 60;
 /// Trimmed feed records that take less disk space than this are left to background compaction.
 const TRIMMED_FEED_BYTES_MIN: u64 = 512 << 10;
+/// An idle tablet with this much is flushed early if most of its data is unflushed.
+const UNMEASURED_BYTES_MIN: u64 = 1 << 20;
 /// The least time between two compactions of a tablet's feed. Each costs a flush.
 const FEED_COMPACTION_GAP_MICROS: i64 = 30_000_000;
 
@@ -56,7 +58,9 @@ impl Tablet {
             && u64::try_from(now.saturating_sub(since) / 1_000).is_ok_and(|ms| ms >= shared.settings.flush_after_ms);
         // A drop in unflushed bytes since the last round means that a flush happened. A failed one is requested again.
         let before = shared.unflushed_seen_bytes.swap(bytes, Ordering::Relaxed);
-        if bytes >= shared.settings.flush_bytes || (bytes > 0 && overdue) {
+        // Placement goes by the size of the files, and a new replica may have received everything through the log.
+        let is_unmeasured = bytes == before && bytes >= UNMEASURED_BYTES_MIN && bytes / 4 > self.disk_bytes();
+        if bytes >= shared.settings.flush_bytes || (bytes > 0 && overdue) || is_unmeasured {
             shared.flush_requested.notify_one();
         }
         if bytes == 0 {

@@ -77,7 +77,10 @@ fn observed(states: &str) -> Observations {
         (node, observation)
     };
     let nodes = (1..).map(NodeId).zip(states.chars()).map(observe).collect();
-    Observations { nodes }
+    Observations {
+        nodes,
+        ..Observations::default()
+    }
 }
 
 /// The status of node 1 as the leader.

@@ -125,7 +125,10 @@ impl Region {
             unchanged_for: 7 * SECOND,
         };
         let nodes = self.view.nodes.keys().map(|node| (*node, observe(node))).collect();
-        Observations { nodes }
+        Observations {
+            nodes,
+            ..Observations::default()
+        }
     }
 
     fn with_inputs<T>(&self, read: impl FnOnce(&Inputs<'_>) -> T) -> T {

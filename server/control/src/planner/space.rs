@@ -55,11 +55,10 @@ pub(crate) struct Space<'a> {
 
 impl<'a> Space<'a> {
     pub(crate) fn of(view: &'a CatalogView, observed: &'a Observations) -> Space<'a> {
-        let leaders = observed.leaders().into_iter();
         let mut space = Space {
             view,
             observed,
-            sizes: leaders.map(|(tablet, (_, led))| (tablet, led.disk_bytes)).collect(),
+            sizes: observed.tablet_bytes(),
             disks: BTreeMap::new(),
             has_zone_per_replica: view.zones(&Vec::from_iter(view.nodes.keys().copied())) == REPLICAS,
         };

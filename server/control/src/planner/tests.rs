@@ -150,7 +150,10 @@ impl Region {
             (*node, observation)
         };
         let nodes = view.nodes.keys().map(observe).collect();
-        Observations { nodes }
+        Observations {
+            nodes,
+            ..Observations::default()
+        }
     }
 
     /// Plans once, executes the commands and checks the limits. Returns false if there was nothing to do.

@@ -93,7 +93,10 @@ pub(super) async fn observe(context: &ServiceContext, time_max: Duration) -> Obs
         (*node, observation)
     });
     let nodes = join_all(pings).await.into_iter().collect();
-    Observations { nodes }
+    Observations {
+        nodes,
+        ..Observations::default()
+    }
 }
 
 async fn ping(context: &ServiceContext, node: NodeId, timeout: Duration) -> Option<Pong> {

@@ -247,7 +247,15 @@ mod tests {
             };
             let nodes: BTreeMap<_, _> = (1..).map(NodeId).zip(revisions.map(observe)).collect();
             let voters = nodes.keys().copied().collect();
-            check_current(5, &voters, &Observations { nodes }).is_ok()
+            check_current(
+                5,
+                &voters,
+                &Observations {
+                    nodes,
+                    ..Observations::default()
+                },
+            )
+            .is_ok()
         };
         assert!(is_current([Some(5), Some(4), None]));
         assert!(!is_current([Some(5), None, None]));
