@@ -29,7 +29,7 @@ pub(super) async fn list(
         writes: page
             .entries
             .into_iter()
-            .filter_map(|late| wire(&view, table, late))
+            .filter_map(|late| wire(&view, table, late, context.clock.now_micros()))
             .collect(),
         next_page_token: page.next.unwrap_or_default(),
         totals: page.totals.map(|totals| v1::LateTotals {
@@ -41,8 +41,8 @@ pub(super) async fn list(
     })
 }
 
-/// `None` if the family has been dropped, which deletes its late writes too.
-fn wire(view: &CatalogView, table: &TableRecord, late: LateEntry) -> Option<v1::LateWrite> {
+/// `None` if the family has been dropped, which deletes its late writes too, or if the cell has expired (INV-105).
+fn wire(view: &CatalogView, table: &TableRecord, late: LateEntry, now_micros: i64) -> Option<v1::LateWrite> {
     let settings = |id: FamilyId| {
         table
             .families
@@ -59,7 +59,8 @@ fn wire(view: &CatalogView, table: &TableRecord, late: LateEntry) -> Option<v1::
             commit_ts,
             value,
         } => {
-            let cell = wire_cell(settings(family)?, &qualifier, timestamp, &value);
+            let family = settings(family).filter(|family| !family.expired(timestamp, now_micros))?;
+            let cell = wire_cell(family, &qualifier, timestamp, &value);
             (row, commit_ts, Change::Put(cell))
         }
         RowEntry::Tombstone {

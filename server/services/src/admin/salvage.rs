@@ -26,11 +26,11 @@ pub(super) async fn read(context: &ServiceContext, request: v1::ReadSalvageReque
         else {
             return None;
         };
-        // Dropping a family deletes its salvaged cells too.
+        // Dropping a family deletes its salvaged cells too, and so does its TTL (INV-105).
         let family = families
             .iter()
             .map(|record| &record.settings)
-            .find(|settings| settings.id == family)?;
+            .find(|settings| settings.id == family && !settings.expired(timestamp, context.clock.now_micros()))?;
         Some(v1::SalvagedCell {
             row,
             cell: Some(wire_cell(family, &qualifier, timestamp, &value)),
