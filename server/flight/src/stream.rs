@@ -36,6 +36,11 @@ impl Batches {
         self.position.send_replace(position);
         Ok(())
     }
+
+    /// See [`Sink::drain`].
+    pub(crate) async fn drain(&self) -> Result<()> {
+        self.sink.drain().await
+    }
 }
 
 /// Encodes a batch without dictionaries, and the position after it.

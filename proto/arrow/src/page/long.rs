@@ -239,4 +239,8 @@ impl Collector for LeastColumns {
         self.bytes = 0;
         self.end = None;
     }
+
+    fn kept_bytes(&self) -> Option<usize> {
+        Some(self.bytes)
+    }
 }

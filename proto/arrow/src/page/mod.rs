@@ -83,6 +83,11 @@ trait Collector: Send {
     /// Empties the buffer.
     fn clear(&mut self);
 
+    /// The size of the buffered cells, if it keeps only some of those that it is given.
+    fn kept_bytes(&self) -> Option<usize> {
+        None
+    }
+
     /// Adds numbers, whose timestamps increase.
     fn add_numbers(&mut self, timestamps: &[i64], values: Values<'_>) -> Result<()> {
         match values {
@@ -191,6 +196,12 @@ impl PageBuilder {
         };
         let batches = self.out.finish(after_records)?;
         Ok(Page { batches, next })
+    }
+
+    /// About the size that the page will have.
+    pub fn bytes(&self) -> usize {
+        let buffered = if self.is_measuring() { 0 } else { self.extent.bytes };
+        self.out.total_bytes() + self.collector.kept_bytes().unwrap_or(buffered)
     }
 
     /// The size that a time window should have. The margin absorbs changes in density.

@@ -7,6 +7,7 @@
 //! ```
 //! There is no schema, and a keepalive is an empty message.
 
+use super::memory::PageMemory;
 use super::position::PositionJson;
 use super::{EncodedPage, Scan};
 use arrow_flight::flight_service_client::FlightServiceClient;
@@ -27,6 +28,9 @@ pub(super) async fn serve(scan: Scan, start: Position, out: Sink<FlightData>) ->
     for batch in page.batches {
         out.send(batch).await?;
     }
+    if page.memory.is_large() {
+        out.drain().await?;
+    }
     let next = serde_json::to_vec(&page.next.map(PositionJson::from)).map_err(json_error)?;
     Ok(out.send(FlightData::new().with_app_metadata(next)).await?)
 }
@@ -39,14 +43,17 @@ pub(super) async fn request(
     channel: Channel,
     hop: Hop,
 ) -> Result<EncodedPage, Status> {
+    let mut memory = PageMemory::reserve(scan).await.map_err(Failure::from)?;
     let ticket = ticket(scan, tablet, start).map_err(Failure::from)?;
     let request = forwarded_request(&scan.query.context, ticket, hop);
     let mut client = FlightServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let mut messages = client.do_get(request).await?.into_inner();
-    let mut batches = Vec::new();
+    let (mut batches, mut bytes) = (Vec::new(), 0);
     loop {
         let message = messages.message().await?.ok_or_else(truncated)?;
         if !message.data_header.is_empty() {
+            bytes += message.data_body.len();
+            memory.cover(scan, bytes).await.map_err(Failure::from)?;
             batches.push(message);
         } else if !message.app_metadata.is_empty() {
             let next: Option<PositionJson> = serde_json::from_slice(&message.app_metadata)
@@ -54,7 +61,7 @@ pub(super) async fn request(
             // Dropping an open stream would reset it, and the server limits resets.
             let _ = messages.message().await;
             let next = next.map(Position::from);
-            return Ok(EncodedPage { batches, next });
+            return Ok(EncodedPage::new(batches, next, memory));
         }
     }
 }

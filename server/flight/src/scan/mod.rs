@@ -4,9 +4,10 @@
 //! position -> the tablet that holds it now -> one page, built locally or by the leader -> its batches, next position
 //! ```
 //! Only the position connects two pages, so a split or a leader change repeats at most one page, before any of it is
-//! sent. No thread, snapshot or permit is held while the caller reads.
+//! sent. No thread or snapshot is held while the caller reads.
 
 mod forward;
+mod memory;
 mod position;
 
 use crate::columns::{families, named, whole_families};
@@ -15,11 +16,13 @@ use crate::stream::{self, Batches, encode};
 use arrow_array::RecordBatch;
 use arrow_flight::FlightData;
 use arrow_schema::SchemaRef;
+use memory::PageMemory;
 use position::PositionJson;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tidemark_arrow::layout::Form;
-use tidemark_arrow::page::{Condition, Limits, PageBuilder, Position, Request, Selection};
+use tidemark_arrow::page::{Condition, PageBuilder, Position, Request, Selection};
 use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange, TimestampRange};
 use tidemark_catalog::TabletRecord;
 use tidemark_services::context::TableView;
@@ -84,6 +87,7 @@ pub(crate) async fn do_get(
         query,
         command,
         selection,
+        was_large: AtomicBool::new(false),
     };
     if call.forwarded {
         let work = move |query, out| forward::serve(scan(query), start, out);
@@ -98,6 +102,14 @@ struct EncodedPage {
     batches: Vec<FlightData>,
     /// Where the next page starts; `None` if no rows remain.
     next: Option<Position>,
+    memory: PageMemory,
+}
+
+impl EncodedPage {
+    fn new(batches: Vec<FlightData>, next: Option<Position>, mut memory: PageMemory) -> EncodedPage {
+        memory.shrink_to(batches.iter().map(|batch| batch.data_body.len()).sum());
+        EncodedPage { batches, next, memory }
+    }
 }
 
 struct Scan {
@@ -107,24 +119,35 @@ struct Scan {
     selection: Arc<Selection>,
     /// The selected rows, in key order.
     ranges: Vec<RowRange>,
+    /// The last page that was read needed a slot for large cells.
+    was_large: AtomicBool,
 }
 
 impl Scan {
     async fn run(self, start: Position, out: Batches) -> std::result::Result<(), Failure> {
         let mut page = self.page_with_retries(start).await?;
         loop {
-            let EncodedPage { mut batches, next } = page;
+            let EncodedPage {
+                mut batches,
+                next,
+                memory,
+            } = page;
             let Some(next) = next else {
-                return send(&out, batches).await;
+                return send(&out, batches, memory).await;
             };
             if batches.is_empty() {
                 // A caller that resumes need not search the same rows again.
                 let empty = RecordBatch::new_empty(self.selection.schema());
                 batches.push(encode(&empty, &PositionJson::from(next.without_stride()))?);
             }
+            if memory.is_large() {
+                send(&out, batches, memory).await?;
+                page = self.page_with_retries(next).await?;
+                continue;
+            }
             // The page is delivered even if the next one fails, so that every attempt of the caller makes progress.
             let mut reading = std::pin::pin!(self.page_with_retries(next));
-            let mut sending = std::pin::pin!(send(&out, batches));
+            let mut sending = std::pin::pin!(send(&out, batches, memory));
             page = tokio::select! {
                 biased;
                 sent = &mut sending => {
@@ -187,8 +210,8 @@ impl Scan {
         let after_tablet = || tablet.range.end.as_deref().map(Position::row_start);
         let next = page.next.or_else(after_tablet);
         Ok(EncodedPage {
-            batches: page.batches,
             next: next.and_then(|next| self.first_selected(next)),
+            ..page
         })
     }
 
@@ -196,9 +219,11 @@ impl Scan {
     async fn read(&self, replica: Tablet, tablet: &TabletRecord, start: &Position) -> Result<EncodedPage> {
         let ranges: Vec<RowRange> = self.ranges.iter().map(|range| range.intersect(&tablet.range)).collect();
         let spec = self.selection.read_spec(&ranges, start);
-        let new = || PageBuilder::new(self.selection.clone(), start.clone(), Limits::default());
+        let mut memory = PageMemory::reserve(self).await?;
+        let new = || PageBuilder::new(self.selection.clone(), start.clone(), memory.limits());
         let builder = self.query.reduce(replica, spec, new).await?;
-        let encoded = tidemark_runtime::spawn_blocking(move || encode_page(builder)).await;
+        memory.cover(self, builder.bytes()).await?;
+        let encoded = tidemark_runtime::spawn_blocking(move || encode_page(builder, memory)).await;
         encoded.map_err(|error| Error::internal(format!("cannot build a page of the scan: {error}")))?
     }
 
@@ -225,19 +250,19 @@ impl Scan {
     }
 }
 
-fn encode_page(builder: PageBuilder) -> Result<EncodedPage> {
+fn encode_page(builder: PageBuilder, memory: PageMemory) -> Result<EncodedPage> {
     let page = builder.finish()?;
     let batches = page.batches.into_iter();
     let batches = batches.map(|batch| encode(&batch.records, &PositionJson::from(batch.next)));
-    Ok(EncodedPage {
-        batches: batches.collect::<Result<_>>()?,
-        next: page.next,
-    })
+    Ok(EncodedPage::new(batches.collect::<Result<_>>()?, page.next, memory))
 }
 
-async fn send(out: &Batches, batches: Vec<FlightData>) -> std::result::Result<(), Failure> {
+async fn send(out: &Batches, batches: Vec<FlightData>, memory: PageMemory) -> std::result::Result<(), Failure> {
     for batch in batches {
         out.send_encoded(batch).await?;
+    }
+    if memory.is_large() {
+        out.drain().await?;
     }
     Ok(())
 }

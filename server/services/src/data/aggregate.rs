@@ -96,7 +96,7 @@ impl Aggregation {
             .query
             .context
             .admission
-            .groups(PASSES_HELD * AGGREGATE_PASS_BYTES_MAX);
+            .working_memory(PASSES_HELD * AGGREGATE_PASS_BYTES_MAX);
         let bytes = reserved.as_ref().map_or(0, |permit| permit.bytes() / PASSES_HELD);
         (bytes.max(PASS_BYTES_MIN), reserved)
     }

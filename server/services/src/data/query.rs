@@ -199,11 +199,22 @@ pub struct Sink<T>(mpsc::Sender<std::result::Result<T, Status>>);
 impl<T> Sink<T> {
     /// Fails with `SCAN_STALLED` if the caller has disconnected, or reads nothing for a minute.
     pub async fn send(&self, message: T) -> Result<()> {
-        self.0.send_timeout(Ok(message), STALL_TIMEOUT).await.map_err(|_| {
-            let message = "the client disconnected or did not read for too long";
-            Error::unavailable(Reason::ScanStalled, message, Duration::from_millis(100)).action("resume the request")
-        })
+        self.0
+            .send_timeout(Ok(message), STALL_TIMEOUT)
+            .await
+            .map_err(|_| stalled())
     }
+
+    /// Waits until no message is buffered. Fails like [`Sink::send`].
+    pub async fn drain(&self) -> Result<()> {
+        let room = tokio::time::timeout(STALL_TIMEOUT, self.0.reserve_many(MESSAGES_BUFFERED)).await;
+        room.ok().and_then(|room| room.ok()).map(drop).ok_or_else(stalled)
+    }
+}
+
+fn stalled() -> Error {
+    let message = "the client disconnected or did not read for too long";
+    Error::unavailable(Reason::ScanStalled, message, Duration::from_millis(100)).action("resume the request")
 }
 
 /// The status for another node's stream that ended before its last message. It counts as a lost connection.

@@ -45,12 +45,12 @@ pub async fn scan(
     let first = scan.open_next(call).await?;
     // One extra slot is reserved for the final status.
     let (sender, receiver) = mpsc::channel(MESSAGES_BUFFERED + 1);
-    let large = context.admission.large_scans.clone();
+    let admission = context.admission.clone();
     spawn_stream("scan", sender.clone(), async move {
         let out = ClientSink::new(
             sender,
             scan.request.resume_token.clone(),
-            large,
+            admission,
             scan.call.principal.clone(),
         );
         let outcome = scan.run(first, out).await;

@@ -3,23 +3,23 @@
 //! A scan's buffers count messages, and a message holds at least one cell. A scan that meets large cells therefore
 //! needs one of a few further slots until the end of its tablet (INV-66).
 
+use crate::rpc::admission::{Admission, Permit};
 use crate::rpc::call::STALL_TIMEOUT;
-use crate::rpc::slots::{Permit, Slots};
 use bytes::Bytes;
+use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, Result};
+use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::v1;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Number of messages buffered between the reader and the client, about 256 KiB each.
+/// Number of messages buffered between the reader and the client, and their usual size.
 pub(super) const MESSAGES_BUFFERED: usize = 4;
+const MESSAGE_BYTES: usize = 256 << 10;
 /// An empty message is sent after this long without a message.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// A larger message has a cell of over 1 MiB.
 const LARGE_BYTES: usize = 3 << 19;
-/// How long a principal waits for its first slot for large cells.
-const SLOT_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) type Message = std::result::Result<v1::ScanResponse, Status>;
 
@@ -30,18 +30,23 @@ pub(super) struct ClientSink {
     pub(super) token: Bytes,
     /// The last message ended inside a row.
     pub(super) row_continues: bool,
-    large_scans: Slots,
+    admission: Arc<Admission>,
     principal: Bytes,
     slot: Option<Permit>,
 }
 
 impl ClientSink {
-    pub(super) fn new(client: mpsc::Sender<Message>, token: Bytes, large_scans: Slots, principal: Bytes) -> ClientSink {
+    pub(super) fn new(
+        client: mpsc::Sender<Message>,
+        token: Bytes,
+        admission: Arc<Admission>,
+        principal: Bytes,
+    ) -> ClientSink {
         ClientSink {
             client,
             token,
             row_continues: false,
-            large_scans,
+            admission,
             principal,
             slot: None,
         }
@@ -52,31 +57,20 @@ impl ClientSink {
         self.slot = None;
     }
 
-    async fn take_slot(&self) -> Result<Permit> {
-        self.large_scans
-            .take(&self.principal, SLOT_WAIT, false)
-            .await
-            .map_err(|held| {
-                let message =
-                    format!("the caller runs {held} scans of cells over 1 MiB, which is its share of this node");
-                Error::new(ErrorKind::Busy, Reason::ScansBusy, message)
-                    .action("repeat the request with the last resume token, or raise node.memory")
-                    .retry_after(Duration::from_millis(100))
-            })
-    }
-
     pub(super) async fn send(&mut self, mut message: v1::ScanResponse) -> Result<()> {
-        let is_large = prost::Message::encoded_len(&message) > LARGE_BYTES;
-        if is_large && self.slot.is_none() {
-            self.slot = Some(self.take_slot().await?);
+        let bytes = prost::Message::encoded_len(&message);
+        if bytes > LARGE_BYTES && self.slot.is_none() {
+            self.slot = Some(self.admission.large_scan(&self.principal).await?);
         }
         self.row_continues = message.row_continues;
         match message.resume_token.is_empty() {
             true => message.resume_token.clone_from(&self.token),
             false => self.token.clone_from(&message.resume_token),
         }
-        // A large message waits until the buffer is empty.
-        let room = self.client.reserve_many(if is_large { MESSAGES_BUFFERED } else { 1 });
+        // A larger message waits for the room of several.
+        let room = self
+            .client
+            .reserve_many((bytes / MESSAGE_BYTES).clamp(1, MESSAGES_BUFFERED));
         let room = tokio::time::timeout(STALL_TIMEOUT, room)
             .await
             .ok()
@@ -118,12 +112,13 @@ pub(super) async fn relay(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rpc::admission::tests::admission;
 
     #[tokio::test]
     async fn a_keepalive_preserves_the_scan_position() {
         let (reader, receiver) = mpsc::channel(1);
         let (out, mut client) = mpsc::channel(MESSAGES_BUFFERED);
-        let mut out = ClientSink::new(out, Bytes::new(), Slots::new(1), Bytes::new());
+        let mut out = ClientSink::new(out, Bytes::new(), Arc::new(admission(1, false)), Bytes::new());
         let relaying = tokio::spawn(async move { relay(receiver, false, &mut out).await });
         for row_continues in [true, false] {
             let message = v1::ScanResponse {
@@ -147,7 +142,7 @@ mod tests {
     /// INV-66.
     #[tokio::test(start_paused = true)]
     async fn large_cells_need_a_slot_and_are_not_buffered() {
-        let (slots, (out, _unread)) = (Slots::new(1), mpsc::channel(MESSAGES_BUFFERED));
+        let (slots, (out, _unread)) = (Arc::new(admission(1, false)), mpsc::channel(MESSAGES_BUFFERED));
         let [mut first, mut second] =
             [0; 2].map(|_| ClientSink::new(out.clone(), Bytes::new(), slots.clone(), Bytes::new()));
         let large = v1::ScanResponse {

@@ -50,7 +50,7 @@ pub struct Limits {
     pub write_bytes: usize,
     /// The results of large point reads.
     pub result_bytes: usize,
-    /// The groups of aggregates.
+    /// The groups of aggregates, and the pages of Flight scans.
     pub group_bytes: usize,
     /// Concurrent scans.
     pub scans: usize,
@@ -84,7 +84,7 @@ pub struct Admission {
     group_bytes: ByteBudget,
     throttle: parking_lot::Mutex<Throttle>,
     scans: Slots,
-    pub(crate) large_scans: Slots,
+    large_scans: Slots,
     reads: Slots,
     guard: Arc<dyn DiskGuard>,
     /// See [`super::off_thread`].
@@ -212,6 +212,20 @@ impl Admission {
             })
     }
 
+    /// Acquires one of the slots for scans of large cells, or fails with `BUSY`. It waits only if the principal has
+    /// none.
+    pub async fn large_scan(&self, principal: &Bytes) -> Result<Permit> {
+        self.large_scans
+            .take(principal, SCAN_WAIT, false)
+            .await
+            .map_err(|held| {
+                let message =
+                    format!("the caller runs {held} scans of cells over 1 MiB, which is its share of this node");
+                busy(Reason::ScansBusy, message)
+                    .action("repeat the request with the last resume token, or raise node.memory")
+            })
+    }
+
     /// Acquires a read permit, or fails with `BUSY` after a short wait.
     pub async fn read(&self, principal: &Bytes) -> Result<Permit> {
         self.reads.take(principal, READ_WAIT, true).await.map_err(|held| {
@@ -232,9 +246,9 @@ impl Admission {
         })
     }
 
-    /// Reserves up to `bytes` for the groups of an aggregate, and leaves at least as much for others. An aggregate
-    /// never waits for memory: with less, it takes more passes.
-    pub(crate) fn groups(&self, bytes: usize) -> Option<tidemark_runtime::Permit> {
+    /// Reserves up to `bytes` for the groups of an aggregate or the page of a scan, and leaves at least as much for
+    /// others. These never wait for memory: with less, they take more steps.
+    pub fn working_memory(&self, bytes: usize) -> Option<tidemark_runtime::Permit> {
         let free = self.group_bytes.capacity() - self.group_bytes.used();
         self.group_bytes.try_acquire(bytes.min(free / 2))
     }
@@ -303,15 +317,16 @@ fn busy(reason: Reason, message: String) -> Error {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     static ADA: Bytes = Bytes::from_static(b"ada");
 
-    fn admission(write_bytes: usize, is_full: bool) -> Admission {
+    pub(crate) fn admission(write_bytes: usize, is_full: bool) -> Admission {
         let limits = Limits {
             write_bytes,
             scans: 1,
+            large_scans: 1,
             ..Limits::default()
         };
         Admission::new(limits, Arc::new(Disk(is_full)))
