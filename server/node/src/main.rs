@@ -8,7 +8,7 @@ use tidemark_node::config::args::{Cli, Command, ConfigAction};
 use tidemark_node::{config::check, serve};
 
 fn main() -> ExitCode {
-    system::unmap_large_buffers();
+    system::limit_free_memory();
     tidemark_node::memory::set_page_releaser(system::release_free_pages);
     let cli = Cli::parse();
     let outcome = match cli.command {

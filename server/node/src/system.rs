@@ -9,6 +9,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 // SAFETY: these are the libraries' signatures. The functions are thread-safe and have no preconditions.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
+    safe fn mi_option_set(option: std::ffi::c_int, value: std::ffi::c_long);
     safe fn _exit(status: std::ffi::c_int) -> !;
     #[cfg(target_env = "gnu")]
     safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
@@ -16,9 +17,13 @@ unsafe extern "C" {
     safe fn mallopt(parameter: std::ffi::c_int, value: std::ffi::c_int) -> std::ffi::c_int;
 }
 
-/// Makes glibc unmap each large buffer when it is freed. By default it adapts to the largest size so far, after which
-/// each thread's arena keeps several such buffers: with cells of 8 MiB, that was 280 MiB.
-pub(crate) fn unmap_large_buffers() {
+/// Makes the allocators return freed memory soon, so that one burst of large requests does not add to the last.
+///
+/// mimalloc would keep it for a second. glibc would adapt to the largest buffer so far, after which each thread's arena
+/// keeps several of that size: with cells of 8 MiB, that was 280 MiB.
+pub(crate) fn limit_free_memory() {
+    const MI_OPTION_PURGE_DELAY: std::ffi::c_int = 15;
+    mi_option_set(MI_OPTION_PURGE_DELAY, 50);
     #[cfg(target_env = "gnu")]
     {
         const M_TRIM_THRESHOLD: std::ffi::c_int = -1;
@@ -28,8 +33,7 @@ pub(crate) fn unmap_large_buffers() {
     }
 }
 
-/// Returns free pages to the kernel. mimalloc keeps them for a second, and glibc keeps those in the middle of each
-/// thread's arena for ever.
+/// Returns free pages to the kernel. glibc keeps those in the middle of each thread's arena for ever.
 pub(crate) fn release_free_pages() {
     mi_collect(true);
     #[cfg(target_env = "gnu")]

@@ -16,7 +16,7 @@ use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::Tablet;
 
-/// Number of ranges digested concurrently. Each may read a whole tablet.
+/// Number of tablets digested concurrently.
 const TABLET_CONCURRENCY: usize = 4;
 
 /// Row and cell counts and hashes, accumulated with wrapping addition.
@@ -85,7 +85,7 @@ pub async fn digest(
             let clipped = clip(&spec.ranges, &tablet.range).into_iter();
             clipped.map(|range| (tablet.clone(), range)).collect::<Vec<_>>()
         };
-        let parts: Vec<_> = table.view.tablets_of(table.id).flat_map(parts).collect();
+        let parts: Vec<_> = table.view.tablets_of(table.id).map(parts).collect();
         Ok((table.clone(), parts))
     };
     let (table, parts) = context.with_table(&request.table, prepare).await?;
@@ -98,7 +98,7 @@ pub async fn digest(
     let permit = ScanPermit::default();
     let each = parts
         .into_iter()
-        .map(|first| across_splits(context, call, &permit, &table, &whole, first));
+        .map(|ranges| across_splits(context, call, &permit, &table, &whole, ranges));
     let sums: Vec<Sum> = stream::iter(each)
         .buffer_unordered(TABLET_CONCURRENCY)
         .try_collect()
@@ -108,16 +108,16 @@ pub async fn digest(
     Ok(total.wire())
 }
 
-/// Digests a range of a tablet, or of the tablets that have replaced it.
+/// Digests the ranges of a tablet one at a time, or those of the tablets that have replaced it.
 async fn across_splits(
     context: &ServiceContext,
     call: &Call,
     permit: &ScanPermit,
     table: &TableView,
     whole: &v1::DigestRequest,
-    first: (TabletRecord, RowRange),
+    mut pending: Vec<(TabletRecord, RowRange)>,
 ) -> Result<Sum, Failure> {
-    let (mut pending, mut total) = (vec![first], Sum::default());
+    let mut total = Sum::default();
     while let Some((tablet, range)) = pending.pop() {
         match part(context, call, permit, whole, &tablet, &range).await {
             Ok(sum) => total.add(sum),

@@ -42,6 +42,7 @@ const BACKLOG_BYTES_MIN: usize = 2 << 20;
 const RETRY: Duration = Duration::from_millis(100);
 /// The one method whose large response can be discarded, because it has no effect and comes in one piece.
 const READ_PATH: &str = "/tidemark.v1.Data/Read";
+const JOIN_PATH: &str = "/tidemark.internal.v1.Internode/Join";
 
 /// Wraps `inner`. Requests must have the extensions that the server adds.
 pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService {
@@ -67,6 +68,10 @@ pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService
 fn rank(own: &NodeIdentity, connection: &Connection, request: &http::Request<Body>) -> Rank {
     // Access control lets health checks through even with a revoked certificate.
     if request.uri().path().starts_with("/grpc.health.") {
+        return Rank::Client;
+    }
+    // The caller is not a node of the region yet, and can wait.
+    if request.uri().path() == JOIN_PATH {
         return Rank::Client;
     }
     if !connection.is_secure() {

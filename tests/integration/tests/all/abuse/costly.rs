@@ -21,8 +21,7 @@ use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TIMEOUT, run_test};
 
 const MEMORY_MIB: u64 = 512;
-/// The goal is 1.5 times the setting, which is not always met: the peak varies between 660 and 790 MiB.
-const PEAK_MIB_MAX: u64 = 2 * MEMORY_MIB;
+const PEAK_MIB_MAX: u64 = MEMORY_MIB / 2 * 3;
 const CALLERS: usize = 8;
 /// Just below the limit of a message.
 const MESSAGE_BYTES: usize = 24 * MIB - 100;
@@ -165,14 +164,10 @@ fn types(descriptors: &FileDescriptorSet) -> Types<'_> {
         .collect()
 }
 
-/// The path and the request type of each RPC, except those between a region's nodes, which have no budget.
+/// The path and the request type of each RPC.
 fn methods(descriptors: &FileDescriptorSet) -> Vec<(String, &str)> {
     let mut methods = Vec::new();
-    for file in descriptors
-        .file
-        .iter()
-        .filter(|file| file.package() != "tidemark.internal.v1")
-    {
+    for file in &descriptors.file {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());

@@ -219,6 +219,7 @@ pub fn data(name: &str, table: &TableInfo) -> Option<Vec<Vec<u8>>> {
 pub fn flight() -> Vec<(&'static str, bool, Vec<Vec<u8>>)> {
     let rows: Vec<String> = (0..READ_RANGES_MAX).map(|at| format!("z{at:0300}")).collect();
     let many_rows = json!({"table": COSTLY, "form": "long", "rows": rows}).to_string();
+    let large_rows = json!({"table": COSTLY, "form": "long", "start": "b", "end": "x"}).to_string();
     let nested = format!(
         r#"{{"table":"{COSTLY}","after":[{}0]}}"#,
         r#"{"":0},"#.repeat(4 * MIB / 8)
@@ -233,7 +234,7 @@ pub fn flight() -> Vec<(&'static str, bool, Vec<Vec<u8>>)> {
         ("PollFlightInfo", false, descriptor()),
         ("GetSchema", true, descriptor()),
         ("DoGet", true, ticket(&many_rows)),
-        // Rows of tens of megabytes are missing: pages reserve no memory, so eight such scans exceed the limit.
+        ("DoGet", true, ticket(&large_rows)),
         ("DoGet", false, ticket(&nested)),
         ("DoPut", true, dictionaries(2, VALUE_BYTES)),
         ("DoPut", true, dictionaries(4_000, 1_000)),
