@@ -7,8 +7,8 @@
 use crate::command::codec::expect_end;
 use crate::sync::deletes::Deletes;
 use bytes::Bytes;
-use tidemark_base::RegionId;
 use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::{RegionId, VersionLimit};
 
 /// The sending tablet's description of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +37,21 @@ impl CopyFilter {
             after_hlc,
             deletes: deletes.unwrap_or_default(),
         }
+    }
+
+    /// Selects the rows whose older cells are needed too, given the sender's limit entries.
+    ///
+    /// A limit that the sender has recently set and raised again evicted cells by the versions of that time. The target
+    /// never had that limit, so it may have purged a version that was overwritten later, and would then evict less.
+    pub(crate) fn whole_rows(&self, limits: Vec<VersionLimit>) -> impl Fn(&[u8]) -> bool + Sync {
+        let slots = |limit: &VersionLimit| limit.max_versions.unwrap_or(u32::MAX);
+        let was_raised = |limit: &&VersionLimit| {
+            let mut later = limits.iter().filter(|other| other.commit_ts > limit.commit_ts);
+            later.any(|other| other.family == limit.family && slots(other) > slots(limit))
+        };
+        let recent = limits.iter().filter(|limit| limit.commit_ts.hlc > self.after_hlc);
+        let ranges = Vec::from_iter(recent.filter(was_raised).map(|limit| limit.rows.clone()));
+        move |row| self.deletes.may_touch(row) || ranges.iter().any(|range| range.contains(row))
     }
 
     /// Extends the filter by what another target tablet needs.

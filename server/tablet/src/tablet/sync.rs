@@ -87,7 +87,7 @@ impl Tablet {
                 rows,
                 times: TimestampRange::ALL,
                 after_hlc: filter.after_hlc,
-                whole_row: &|row| filter.deletes.may_touch(row),
+                whole_row: &filter.whole_rows(engine.limits()),
                 through_hlc: status.frozen_hlc,
                 bytes_target,
                 bytes_max: bytes_target + WHOLE_ROW_BYTES,

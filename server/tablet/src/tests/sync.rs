@@ -201,7 +201,7 @@ impl Pair {
             rows: RowRange::all(),
             times: TimestampRange::ALL,
             after_hlc: filter.after_hlc,
-            whole_row: &|row| filter.deletes.may_touch(row),
+            whole_row: &filter.whole_rows(self.sides[from].engine.limits()),
             through_hlc: sender.sync.in_round(round).unwrap().frozen_hlc,
             bytes_target: 100,
             bytes_max: 100,
@@ -576,6 +576,25 @@ fn an_evicted_cell_that_was_overwritten_later_evicts_nothing() {
     let newest = pair.put(EAST, "a", 2);
     pair.sync(EAST);
     pair.assert_visible(&[oldest, newest]);
+}
+
+/// INV-51: east purges the overwritten version, which evicts the older cell under west's limit.
+#[test]
+fn a_limit_that_the_peer_had_for_a_while_evicts_in_both_regions() {
+    let mut pair = Pair::new();
+    let round = pair.freeze(EAST);
+    pair.put(EAST, "b", 2);
+    pair.delete(EAST, "a", 0, 0);
+    pair.finish(round, EAST);
+    pair.put(EAST, "b", 0);
+    for limit in [Some(1), None] {
+        pair.alter(WEST, |schema| schema.families[0].max_versions = limit);
+    }
+    pair.alter(EAST, |schema| (schema.peers, schema.sync) = (Vec::new(), None));
+    let newest = pair.put(EAST, "b", 2);
+    let round = pair.freeze(EAST);
+    pair.finish(round, WEST);
+    pair.assert_visible(&[newest]);
 }
 
 #[test]
