@@ -262,12 +262,17 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
         let region = if role == OtherTablePeer { "north" } else { "west" };
         let request = |rpc: &Rpc| Bytes::from(protos.request(&rpc.service, &rpc.input, region));
         let before = node.context.catalog.view();
-        let results = join_all(protos.rpcs.iter().map(|rpc| client.call_raw(&rpc.path, request(rpc)))).await;
+        // Dropping the table revokes its grants, so that comes last.
+        let (last, first): (Vec<&Rpc>, Vec<&Rpc>) = protos.rpcs.iter().partition(|rpc| rpc.method == "DropTable");
+        let mut results = Vec::new();
+        for rpcs in [&first, &last] {
+            results.extend(join_all(rpcs.iter().map(|rpc| client.call_raw(&rpc.path, request(rpc)))).await);
+        }
         let denial = match UNAUTHENTICATED.contains(&role) {
             true => ErrorKind::Unauthenticated,
             false => ErrorKind::PermissionDenied,
         };
-        for (rpc, result) in protos.rpcs.iter().zip(results) {
+        for (rpc, result) in first.iter().chain(&last).zip(results) {
             // An allowed request is mostly invalid. A handler that forgets its check fails with `Internal`.
             let kind = result.as_ref().err().map(|error| error.kind());
             let refusals = [
