@@ -200,6 +200,9 @@ impl Manifest {
         if manifest.id != *id {
             return Err(store.damaged(id, MANIFEST, format!("belongs to backup {}", manifest.id)));
         }
+        if !RowRange::all().is_covered_by(manifest.parts.iter().map(|part| &part.rows)) {
+            return Err(store.damaged(id, MANIFEST, "does not cover all rows of the table"));
+        }
         Ok(Some(manifest))
     }
 

@@ -532,3 +532,18 @@ fn no_error_repeats_a_secret_in_a_url() {
         assert!(error.to_string().contains("password or a query"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn a_manifest_that_lacks_a_part_is_damaged() {
+    let (store, mut manifest) = (memory(), manifest(1, &[]));
+    write(&store, &mut manifest, &Replaced::default(), Vec::new()).await;
+    assert!(Manifest::load(&store, &manifest.id).await.is_ok());
+    manifest.parts[0].rows.end = Some("m".into());
+    let other = memory();
+    other
+        .put(&manifest.id, MANIFEST, seal(&manifest).unwrap())
+        .await
+        .unwrap();
+    let error = Manifest::load(&other, &manifest.id).await.unwrap_err();
+    assert!(error.to_string().contains("does not cover"), "{error}");
+}
