@@ -31,6 +31,7 @@
 
 pub mod aggregate;
 pub mod batch;
+pub mod blocks;
 pub mod cells;
 pub mod codec;
 pub mod commit_ts;
