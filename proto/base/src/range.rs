@@ -195,6 +195,14 @@ impl TimestampRange {
         }
     }
 
+    /// The least range that includes both.
+    pub fn hull(self, other: TimestampRange) -> TimestampRange {
+        TimestampRange {
+            from: self.from.min(other.from),
+            to: self.to.max(other.to),
+        }
+    }
+
     /// True if `timestamp` lies in the range.
     pub fn contains(self, timestamp: i64) -> bool {
         self.from <= timestamp && timestamp <= self.to

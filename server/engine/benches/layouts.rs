@@ -52,7 +52,7 @@ fn at(device: usize, point: i64) -> i64 {
 fn points_of_an_hour() -> Vec<Vec<u8>> {
     let names = names();
     let point = |n: i64| {
-        let mut point = PointBuilder::new(Vec::new(), at(0, n), commit_ts(at(0, n) / 1_000));
+        let mut point = PointBuilder::new(at(0, n), commit_ts(at(0, n) / 1_000));
         for (metric, name) in names.iter().enumerate() {
             point.push(name, &value(0, n, metric));
         }

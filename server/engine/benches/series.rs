@@ -61,7 +61,7 @@ impl Load {
                     true => ((timestamp as u64 / 1_000 + 5 + noise.below(20)) << 16) + device as u64 % 1_000,
                     false => ((1_770_000_000_000 + t as u64 / 1_000 * 37) << 16) + t as u64 % 1_000,
                 };
-                let mut point = PointBuilder::new(Vec::new(), timestamp, commit_ts(hlc));
+                let mut point = PointBuilder::new(timestamp, commit_ts(hlc));
                 for (m, name) in names.iter().enumerate() {
                     let scale = [10.0, 100.0, 1_000.0][m % 3];
                     levels[m] += noise.normal() * [1.0, 2.0, 4.0, 8.0][m % 4] / scale + (50.0 - levels[m]) * 0.001;

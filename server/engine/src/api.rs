@@ -14,6 +14,7 @@
 //! durable atomically with the row entries.
 
 use crate::chunk::{Chunk, ExportSpec, Exported};
+use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::digest::digest_cursor;
 use crate::row_cache::read::{read_latest, read_latest_cached};
 use bytes::Bytes;
@@ -365,6 +366,12 @@ pub trait Engine: Send + Sync {
         now_micros: i64,
         should_continue: CancelCheck<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError>;
+    /// Like [`Engine::read_as_of`] for whole rows, but leaves series data in its blocks.
+    fn read_blocks<'a>(
+        &'a self,
+        read: &BlockRead,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn BlockCursor + 'a>, EngineError>;
     /// The digest of the cells that [`Engine::read_as_of`] returns for these rows and timestamps.
     fn digest(
         &self,
@@ -413,7 +420,8 @@ pub trait Engine: Send + Sync {
     /// Returns all row entries in unspecified order, for oracles, tools and tests. Use it on small tablets only.
     fn entries(&self) -> Result<Vec<tidemark_base::row_entry::RowEntry>, EngineError>;
 
-    /// Makes all commits so far durable, atomically across row entries, feed and state. Blocks.
+    /// Makes all commits so far durable, atomically across row entries, feed and state. If the node needs the memory,
+    /// it first spills the head. Blocks.
     fn flush(&self) -> Result<(), EngineError>;
     /// The value that a state record would have after a crash now. Cheap. Always `None` for keys longer than
     /// [`DURABLE_KEY_BYTES_MAX`].
@@ -422,7 +430,7 @@ pub trait Engine: Send + Sync {
     fn durable_state(&self, key: &[u8]) -> Option<Bytes>;
     /// Bytes committed but not yet flushed.
     fn unflushed_bytes(&self) -> u64;
-    /// The memory of the memtables that accept writes, and that plus the memory of those being flushed. May block.
+    /// The memory of the memtables and the head that accept writes, and that plus what is being written out. May block.
     fn memtable_bytes(&self) -> (u64, u64) {
         (self.unflushed_bytes(), self.unflushed_bytes())
     }
@@ -473,9 +481,9 @@ pub trait Engine: Send + Sync {
     fn next_expiry_micros(&self) -> Option<i64> {
         Some(i64::MAX)
     }
-    /// Flushes, then durably drops exactly what a sweep up to `horizon` drops, apart from expired cells. Replicas with
-    /// any GC history then hold the same entries, and entries below `horizon` may be written again (INV-48). Lower the
-    /// purge horizon first.
+    /// Flushes, then durably drops exactly what a sweep up to `horizon` drops, apart from expired cells and dropped
+    /// families. Replicas with any GC history then hold the same entries, and entries below `horizon` may be written
+    /// again (INV-48). Lower the purge horizon first.
     ///
     /// Blocks, also for a sweep that is running, but not for a compaction. Does nothing if [`Engine::is_settled`].
     fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError>;

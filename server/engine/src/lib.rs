@@ -47,4 +47,6 @@ pub use api::{
 };
 pub use chunk::{Chunk, ExportSpec, Exported};
 pub use memory::MemoryEngine;
+pub use read::blocks::{BlockCursor, BlockPosition, BlockRead, BlockSink, VisibleBlock};
+pub use read::fingerprint::{Fingerprint, FingerprintCursor};
 pub use rocks::{RocksEngine, RocksSettings, RocksShared, RocksStats};

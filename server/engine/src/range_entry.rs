@@ -205,6 +205,16 @@ impl RangeEntries {
             .any(|limit| limit.family == family && limit.max_versions.is_some())
     }
 
+    /// The least limit that one family of a row has or had.
+    pub(crate) fn least_limit(&self, row: &[u8], family: FamilyId) -> Option<u32> {
+        let applies = |limit: &&VersionLimit| limit.family == family && limit.rows.contains(row);
+        self.limits
+            .iter()
+            .filter(applies)
+            .filter_map(|limit| limit.max_versions)
+            .min()
+    }
+
     /// The tombstones that apply to one family of a row.
     pub(crate) fn tombstones_of(&self, row: &[u8], family: FamilyId) -> impl Iterator<Item = &RangeTombstone> {
         let tombstones = self.tombstones.iter();

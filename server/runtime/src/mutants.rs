@@ -117,6 +117,10 @@ pub enum Mutant {
     SealLosesOpenBlock,
     /// After a crash, an unfinished seal counts as finished (INV-69).
     UnfinishedSealForgotten,
+    /// After a restart, the head in memory is not rebuilt from the journal (INV-106).
+    JournalNotReplayed,
+    /// A block that is added to a partition does not raise the HLC of its record (INV-108).
+    PartitionRecordKept,
     /// A partition is dropped when its first cell has expired, not its last (INV-70).
     PartitionDroppedEarly,
     /// Partitions expire by a TTL that a crash could still undo (INV-70).

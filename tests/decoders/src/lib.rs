@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tidemark_base::aggregate::{self, Decoding};
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{ColumnTypes, PackedBatch, TableSchema, ValueType, cells};
-use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointRef, for_each_segment};
+use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, Points, for_each_segment};
 use tidemark_engine::{Chunk, key, range_entry};
 use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
@@ -175,7 +175,7 @@ fn chunk(bytes: &[u8]) -> bool {
 
 /// The record that one row mutation wrote.
 fn point(bytes: &[u8]) -> bool {
-    PointRef::parse(bytes).is_ok_and(|point| point.for_each(|_, _| {}).is_ok())
+    Points::parse(bytes).is_ok_and(|points| points.columns().all(|column| column.is_ok()))
 }
 
 /// A point, a block, or a concatenation of them. The decoded entries must have one canonical encoding.

@@ -206,6 +206,8 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         Mutant::SealSkipsDirectory
         | Mutant::SealLosesOpenBlock
         | Mutant::UnfinishedSealForgotten
+        | Mutant::JournalNotReplayed
+        | Mutant::PartitionRecordKept
         | Mutant::PartitionDroppedEarly
         | Mutant::UnflushedTtlTrusted => series_tests(mutant),
         Mutant::SupersededStreamApplied => vec![rules(TABLET, LINEAGE_MODEL, &["INV-59"])],
@@ -569,6 +571,8 @@ fn epoch_tests(mutant: Mutant) -> Vec<Evidence> {
 /// Mutants in the sealing and expiry of series blocks.
 fn series_tests(mutant: Mutant) -> Vec<Evidence> {
     const SEAL: &str = "rocks::series::tests::a_seal_encodes_finished_blocks_and_carries_the_current_one";
+    const JOURNAL: &str = "rocks::series::head::tests::a_restart_rebuilds_the_head_from_the_journal";
+    const RECORD: &str = "rocks::series::head::tests::a_copy_reads_a_partition_only_after_a_change";
     match mutant {
         Mutant::SealSkipsDirectory => vec![
             rules(ENGINE, SEAL, &["the seal changed the entries"]),
@@ -586,6 +590,8 @@ fn series_tests(mutant: Mutant) -> Vec<Evidence> {
             ),
             servers("power-loss", 1, 4, &[ACKNOWLEDGED, "the scrub of telemetry"]),
         ],
+        Mutant::JournalNotReplayed => vec![rules(ENGINE, JOURNAL, &["cells after a flush of RocksDB's own"])],
+        Mutant::PartitionRecordKept => vec![rules(ENGINE, RECORD, &["a changed partition was passed over"])],
         Mutant::PartitionDroppedEarly => vec![rules(
             ENGINE,
             "rocks::series::expiry::tests::a_partition_is_dropped_as_files_when_its_last_cell_has_expired_for_every_clock",

@@ -24,7 +24,14 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "called by `batch::decompress` in tests/decoders",
     ),
     ("packed::unpack_groups", "registered by its public path in `aggregate`"),
-    ("RawPoint::parse", "called by `Merger::union` in tests/decoders"),
+    (
+        "Inside::decode",
+        "reads fixed-size numbers with checked lengths; the rest is a qualifier",
+    ),
+    (
+        "PartitionRecord::decode",
+        "reads fixed-size numbers with checked lengths",
+    ),
     ("row::unpack", "wraps `cells::for_each_cell`, which is registered"),
     ("Target::unpack", "wraps `row::unpack`"),
     (

@@ -255,6 +255,7 @@ impl<'a> Step<'a> {
         self.enter_row(group)
             .map_err(|e| groups.corruption(format!("{e}: {group:02x?}")))?;
         self.visited += group.len();
+        groups.skip_below(self.selection.least_hlc)?;
         while !self.is_dropped(family) {
             if !(self.should_continue)() {
                 return Err(EngineError::Cancelled);

@@ -5,12 +5,14 @@
 //!
 //! record    the encoding of tombstones, limit entries, cells and series blocks
 //! builder   writes a chunk
+//! backup    checks what a restore loads
 //! cursor    the position at which an export continues
 //! export    the scan behind Engine::export, for both engines
 //! ```
 //! A chunk holds logical entries and self-contained series blocks, so it does not depend on storage keys, on the
 //! receiver's layouts or on its time block lengths. It is not compressed.
 
+mod backup;
 mod builder;
 mod cursor;
 pub(crate) mod export;
@@ -209,17 +211,22 @@ impl Chunk {
 
     /// The greatest HLC among the cells that each region wrote. Decodes no value of a block.
     pub fn greatest_hlc_by_region(&self) -> Result<BTreeMap<RegionId, u64>, Malformed> {
-        let (mut reader, mut regions) = (BlockReader::default(), BTreeMap::new());
-        let mut note = |commit_ts: CommitTs| {
+        let mut regions = BTreeMap::new();
+        self.visit_commits(|_, commit_ts| {
             let greatest = regions.entry(commit_ts.region).or_insert(0);
             *greatest = commit_ts.hlc.max(*greatest);
-        };
-        self.try_records(|record| match record.kind {
-            Kind::Cells => record.plain_cells(|cell| note(cell.commit_ts)),
-            Kind::Block => reader.for_each_point(record.body, |point| note(point.commit_ts)),
-            _ => Ok(()),
         })?;
         Ok(regions)
+    }
+
+    /// Visits the row and commit timestamp of all cells, but only once for a point. Decodes no value of a block.
+    pub fn visit_commits(&self, mut each: impl FnMut(&[u8], CommitTs)) -> Result<(), Malformed> {
+        let mut reader = BlockReader::default();
+        self.try_records(|record| match record.kind {
+            Kind::Cells => record.plain_cells(|cell| each(record.row, cell.commit_ts)),
+            Kind::Block => (reader.for_each_point(record.body, |point| each(record.row, point.commit_ts))).map(drop),
+            _ => Ok(()),
+        })
     }
 
     /// Visits the tombstones, including range tombstones. Decodes no block.

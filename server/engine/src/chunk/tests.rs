@@ -65,7 +65,7 @@ fn range_entries(rows: RowRange) -> [RowEntry; 2] {
 
 /// The block of `cell(_, "q", 5, 20)`.
 fn block() -> Vec<u8> {
-    let mut point = PointBuilder::new(Vec::new(), 5, commit_ts(20));
+    let mut point = PointBuilder::new(5, commit_ts(20));
     point.push(b"q", b"v");
     Merger::new().merge([&point.finish()[..]]).unwrap()
 }

@@ -27,7 +27,7 @@ impl Tablet {
     fn new(ttl_micros: Option<i64>) -> Tablet {
         let mut schema = TableSchema::new(RegionId(1));
         schema.families.push(FamilySettings {
-            layout: Layout::Series { block_micros: HOUR },
+            layout: Layout::Series { block_micros: 6 * HOUR },
             ttl_micros,
             ..FamilySettings::new("s", 0)
         });

@@ -20,6 +20,18 @@ pub(crate) struct GcStats {
 const TTL_DIVISOR: i64 = 16;
 
 impl GcStats {
+    /// Adds the statistics of other rows.
+    pub(crate) fn add(&mut self, other: GcStats) {
+        self.entries += other.entries;
+        self.recent += other.recent;
+        self.first_recent = self.first_recent.into_iter().chain(other.first_recent).min();
+        self.first_expiry_micros = self
+            .first_expiry_micros
+            .into_iter()
+            .chain(other.first_expiry_micros)
+            .min();
+    }
+
     /// Records an entry above the purge horizon.
     pub(crate) fn record_recent(&mut self, commit_ts: CommitTs) {
         self.recent += 1;

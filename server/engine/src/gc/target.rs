@@ -14,13 +14,6 @@ pub(crate) struct Target {
     times: Vec<(Option<FamilyId>, TimestampRange)>,
 }
 
-fn hull(a: TimestampRange, b: TimestampRange) -> TimestampRange {
-    TimestampRange {
-        from: a.from.min(b.from),
-        to: a.to.max(b.to),
-    }
-}
-
 impl Target {
     pub(crate) fn new(rows: RowRange) -> Target {
         let times = Vec::new();
@@ -30,7 +23,7 @@ impl Target {
     /// Adds the cells with these timestamps, in one family or in all.
     pub(crate) fn add(&mut self, family: Option<FamilyId>, timestamps: TimestampRange) {
         match self.times.iter_mut().find(|known| known.0 == family) {
-            Some((_, known)) => *known = hull(*known, timestamps),
+            Some((_, known)) => *known = known.hull(timestamps),
             None => self.times.push((family, timestamps)),
         }
     }
@@ -62,7 +55,7 @@ impl Target {
             return Some(TimestampRange::ALL);
         }
         let times = self.times.iter().filter(|(of, _)| of.is_none_or(|of| of == family));
-        times.map(|(_, timestamps)| *timestamps).reduce(hull)
+        times.map(|(_, timestamps)| *timestamps).reduce(TimestampRange::hull)
     }
 
     /// Disjoint targets with every cell that these range entries may hide.

@@ -4,6 +4,8 @@ use super::{MapIterator, MemoryEngine};
 use crate::api::{CancelCheck, EngineError, GcSafePoint};
 use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
 use crate::gc::policy::Pass;
+use crate::read::blocks::{BlockCursor, BlockRead};
+use crate::read::walk::Source;
 use crate::series::cursor::NoGroups;
 use std::ops::Bound;
 use tidemark_base::CommitTs;
@@ -31,6 +33,27 @@ impl MemoryEngine {
                 .entries
                 .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
             entries.map(|(key, value)| (key.len() + value.len()) as u64).sum()
+        })
+    }
+
+    /// Implements [`crate::Engine::read_blocks`].
+    pub(super) fn open_blocks<'a>(
+        &self,
+        read: &BlockRead,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
+        let inner = self.inner.lock();
+        let cells = || MapIterator::new(&inner.now.entries);
+        read.open(Source {
+            cells: (cells(), Some(cells())),
+            groups: NoGroups,
+            ranges: inner.now.ranges.clone(),
+            schema: inner.schema.clone(),
+            cut: read.cut,
+            now_micros: read.now_micros,
+            tombstone_memory: None,
+            records_max: usize::MAX,
+            should_continue,
         })
     }
 

@@ -22,6 +22,7 @@ use crate::gc::stats::GcStats;
 use crate::gc::sweep::{Edit, sweep};
 use crate::gc::trigger::{LastGc, TriggerInput};
 use crate::range_entry::RangeEntries;
+use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::digest::aggregate_cursor;
 use crate::read::inspect;
 use crate::read::iterator::{Cancellable, EntryIterator};
@@ -379,6 +380,14 @@ impl Engine for MemoryEngine {
             self.cancellable_scanner(spec, now_micros, should_continue)?
                 .with_cut(cut),
         ))
+    }
+
+    fn read_blocks<'a>(
+        &'a self,
+        read: &BlockRead,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
+        self.open_blocks(read, should_continue)
     }
 
     fn export(

@@ -50,6 +50,10 @@ pub(crate) trait EntryIterator: Send {
     }
     /// Skips the rest of the run's column, which may extend beyond the run.
     fn skip_column(&mut self) {}
+    /// At the first entry of a row's family: an upper bound on the entries of any of its columns that the read needs.
+    fn versions_max(&mut self) -> u64 {
+        u64::MAX
+    }
     /// True if the current entry, which belongs to `family`, should be moved to another column family.
     fn misplaced(&self, _family: FamilyId) -> bool {
         false
@@ -176,8 +180,56 @@ impl<S: EntryIterator> EntryIterator for Cancellable<'_, S> {
         }
     }
 
+    fn versions_max(&mut self) -> u64 {
+        self.iter.versions_max()
+    }
+
     fn misplaced(&self, family: FamilyId) -> bool {
         self.iter.misplaced(family)
+    }
+}
+
+/// Lends an iterator over cell records to a scanner.
+impl<S: EntryIterator> EntryIterator for &mut S {
+    fn seek(&mut self, key: &[u8]) {
+        S::seek(self, key);
+    }
+
+    fn seek_before(&mut self, key: &[u8]) {
+        S::seek_before(self, key);
+    }
+
+    fn seek_last(&mut self) {
+        S::seek_last(self);
+    }
+
+    fn next(&mut self) {
+        S::next(self);
+    }
+
+    fn entry(&self) -> Option<(&[u8], &[u8])> {
+        S::entry(self)
+    }
+
+    fn status(&self) -> Result<(), EngineError> {
+        S::status(self)
+    }
+
+    fn corruption(&self, message: String) -> EngineError {
+        S::corruption(self, message)
+    }
+
+    // A call on a `&mut S` finds these before the methods of `S`, so the defaults would hide those.
+    fn placement(&self) -> Placement {
+        S::placement(self)
+    }
+
+    fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
+        S::run_cell(self, n, value)
+    }
+
+    fn misplaced(&self, family: FamilyId) -> bool {
+        S::misplaced(self, family)
     }
 }
 

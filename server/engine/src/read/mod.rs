@@ -9,11 +9,16 @@
 //! replay         version limits in one column
 //! occupancy      the counts behind replay
 //! tombstone_set  the tombstones that apply at one level of a row
+//! walk           visible data by time block where possible, and cell by cell elsewhere
+//! blocks         visible data as encoded blocks, for backups
+//! fingerprint    hashes of visible data, for verify and scrub
 //! digest         range digests and aggregates over a cursor
 //! inspect        scans of raw entries: dump, family presence, median row
 //! ```
 
+pub mod blocks;
 pub mod digest;
+pub mod fingerprint;
 pub(crate) mod inspect;
 pub(crate) mod iterator;
 mod occupancy;
@@ -25,3 +30,4 @@ pub(crate) mod selection;
 mod tombstone_set;
 pub(crate) mod values;
 pub(crate) mod visibility;
+pub(crate) mod walk;

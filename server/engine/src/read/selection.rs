@@ -9,7 +9,9 @@ pub(crate) struct Selection {
     /// Each selected family, with a timestamp below which all its cells have expired.
     families: Vec<(FamilyId, i64)>,
     pub(crate) qualifiers: Qualifiers,
-    /// The key bounds of the row ranges, ascending. Empty for a single range, which bounds the underlying iterators.
+    /// The read usually needs only the newest cell of each column.
+    pub(crate) is_latest: bool,
+    /// The key bounds of the row ranges, ascending.
     bounds: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -30,10 +32,8 @@ impl Selection {
         Selection {
             families: families.map(|f| (f.id, live_from(f.ttl_micros))).collect(),
             qualifiers: plan.qualifiers.clone(),
-            bounds: match ranges {
-                [_] => Vec::new(),
-                _ => ranges.iter().map(key::bounds).collect(),
-            },
+            is_latest: plan.latest == Some(1),
+            bounds: ranges.iter().map(key::bounds).collect(),
         }
     }
 
@@ -45,9 +45,6 @@ impl Selection {
 
     /// Locates an entry key, or its prefix through the family.
     pub(crate) fn locate(&self, key: &[u8], forward: bool) -> Rows<'_> {
-        if self.bounds.is_empty() {
-            return Rows::Inside;
-        }
         let ended = self.bounds.partition_point(|(_, end)| end[..] <= *key);
         let next = match self.bounds.get(ended) {
             Some((start, _)) if start[..] <= *key => return Rows::Inside,

@@ -25,6 +25,8 @@ pub(crate) struct Visibility {
     replay: Replay,
     /// The replay starts at the column's first cell, when all its tombstones are known.
     is_replaying: bool,
+    /// The current family of the row has too few cells for any of its limits to evict one.
+    is_below_limits: bool,
 }
 
 /// The range entries that apply to one family in a span of rows.
@@ -47,6 +49,7 @@ impl Visibility {
             tombstones: Default::default(),
             replay: Replay::default(),
             is_replaying: false,
+            is_below_limits: false,
         }
     }
 
@@ -76,6 +79,7 @@ impl Visibility {
 
     pub(crate) fn enter_family(&mut self, row: &[u8], id: FamilyId) {
         self.tombstones[Level::Family as usize].clear();
+        self.is_below_limits = false;
         if self.family.id == Some(id) || self.ranges.is_empty() {
             return;
         }
@@ -127,7 +131,13 @@ impl Visibility {
 
     /// True if a limit may evict cells of the current family. Otherwise each coordinate can be decided on its own.
     pub(crate) fn is_limited(&self) -> bool {
-        self.family.is_limited
+        self.family.is_limited && !self.is_below_limits
+    }
+
+    /// Notes that no column of the current family has more entries than this.
+    pub(crate) fn set_versions_max(&mut self, versions: u64) {
+        let mut limits = self.family.limits.iter().filter_map(|limit| limit.max_versions);
+        self.is_below_limits = limits.all(|limit| versions <= u64::from(limit));
     }
 
     /// The latest limit entry of the current family, if [`Visibility::is_limited`].

@@ -10,8 +10,8 @@ use crate::mutants;
 use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
 use crate::series::builder::RecordBuilder;
-use crate::series::operands::OperandBuffer;
-use crate::series::record_key::{RecordKey, push_record_key, time_block};
+use crate::series::journal::{Write, Writes};
+use crate::series::record_key::time_block;
 use crate::series::transfer::{BlockPacker, BlockReader};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -33,8 +33,10 @@ pub(super) struct RocksBatch<'a> {
     builder: RecordBuilder,
     /// The time block length of the buffered cells' family.
     block_micros: i64,
-    /// Buffers series records until the commit.
-    operands: OperandBuffer,
+    /// The points and blocks for the head.
+    writes: Writes,
+    /// The blocks of chunks, which can be stored as they are.
+    imported: Writes,
     /// The prefixed keys of written state records that `durable_state` supports.
     state_keys: Vec<Vec<u8>>,
     feed: Vec<FeedChange>,
@@ -55,7 +57,8 @@ impl<'a> RocksBatch<'a> {
             route: Route::default(),
             builder: RecordBuilder::default(),
             block_micros: 1,
-            operands: OperandBuffer::default(),
+            writes: Writes::default(),
+            imported: Writes::default(),
             state_keys: Vec::new(),
             feed: Vec::new(),
             size: WriteSize::default(),
@@ -99,33 +102,9 @@ impl<'a> RocksBatch<'a> {
 
     /// Encodes the buffered cells as series records.
     fn emit_series(&mut self) {
-        let (operands, size) = (&mut self.operands, &mut self.size);
-        self.builder.emit(self.block_micros, |key, value| {
-            size.bytes += key.len() + SERIES_POINT_BYTES;
-            operands.push(key, value);
-        });
-    }
-
-    /// Adds all series records to the open generation. The caller holds the writer lock, so that it stays open.
-    fn merge_series(&mut self) {
-        if self.operands.is_empty() {
-            return;
-        }
-        self.cf_mask |= 1 << SERIES_CF_INDEX;
-        let (engine, batch) = (self.engine, &mut self.batch);
-        let (head, mut load) = (engine.head_cf(), engine.series.load.lock());
-        let mut head_key = engine.series.generations().end().to_be_bytes().to_vec();
-        let mut family = (FamilyId(0), 1);
-        self.operands.emit(|key, operand| {
-            head_key.truncate(size_of::<u64>());
-            head_key.extend_from_slice(key);
-            batch.merge_cf(head, &head_key, operand);
-            let Ok(record) = RecordKey::parse(key) else { return };
-            if family.0 != record.family {
-                family = (record.family, engine.block_micros_of(record.family).unwrap_or(1));
-            }
-            load.record(family.0, family.1, record.start, (key.len() + operand.len()) as u64);
-            load.sample(key, record.start, operand);
+        self.builder.emit(self.block_micros, |write| {
+            self.size.bytes += write.row.len() + SERIES_POINT_BYTES;
+            self.writes.push(write);
         });
     }
 
@@ -143,7 +122,7 @@ impl<'a> RocksBatch<'a> {
             let summary = reader.summarize(block)?;
             let start = time_block(summary.first, block_micros);
             if start == time_block(summary.last, block_micros) {
-                self.put_block(record, start, block, summary.cells);
+                self.put_block(record, start, (block, summary.cells), true);
                 return Ok(());
             }
         }
@@ -151,17 +130,21 @@ impl<'a> RocksBatch<'a> {
             true => packer.push(&cell, block_micros),
             false => self.put_cell(cell),
         })?;
-        packer.emit(|start, block, cells| self.put_block(record, start, block, cells));
+        packer.emit(|start, block, cells| self.put_block(record, start, (block, cells), false));
         Ok(())
     }
 
-    /// Merges a block into the time block at `start` of the record's row and family.
-    fn put_block(&mut self, record: Record<'_>, start: i64, block: &[u8], cells: usize) {
+    /// Adds a block with some cells to the time block at `start` of the record's row and family.
+    fn put_block(&mut self, record: Record<'_>, start: i64, (block, cells): (&[u8], usize), is_imported: bool) {
         self.row_cache.delete(record.row, Some(record.family));
-        let mut key = Vec::new();
-        push_record_key(&mut key, record.row, record.family, start);
-        self.operands.push(&key, block);
-        self.count(cells, key.len() + block.len());
+        let row = key::row_prefix(record.row);
+        let writes = if is_imported {
+            &mut self.imported
+        } else {
+            &mut self.writes
+        };
+        writes.push(Write::block(&row, record.family, start, block));
+        self.count(cells, row.len() + SERIES_POINT_BYTES + block.len());
     }
 
     fn track_state(&mut self, key: Vec<u8>) {
@@ -187,8 +170,8 @@ struct Route {
 
 /// Overhead of a cell in a point, beyond its qualifier and value.
 const SERIES_CELL_BYTES: usize = 2;
-/// Overhead of a point, beyond its key and cells.
-const SERIES_POINT_BYTES: usize = 27;
+/// Overhead of a point, beyond its row and cells.
+const SERIES_POINT_BYTES: usize = 40;
 
 /// A state record's key in the state keyspace.
 pub(super) fn state_key(key: &[u8]) -> Vec<u8> {
@@ -215,7 +198,9 @@ const POINT_DELETES_MAX: u64 = 10_000;
 
 impl WriteBatch for RocksBatch<'_> {
     fn put_cell(&mut self, cell: CellRef<'_>) {
-        self.invalid = self.invalid.take().or_else(|| check_family(cell.family));
+        if self.invalid.is_none() {
+            self.invalid = check_family(cell.family);
+        }
         self.row_cache.put(&cell);
         if let Some(block_micros) = self.route_of(cell.family).block_micros
             && RecordBuilder::fits(&cell)
@@ -340,8 +325,15 @@ impl RocksEngine {
     /// Commits a batch, first saving the old values that `durable_state` needs.
     fn commit(&self, mut batch: RocksBatch<'_>) -> Result<(), EngineError> {
         self.check()?;
+        let is_import = !batch.imported.bytes().is_empty();
+        let _editing = is_import.then(|| self.series.editing.lock());
+        let has_new_partition = is_import && self.place_blocks(&batch.imported, &mut batch.batch, &mut batch.writes)?;
         let mut writer = self.lock_writer()?;
-        batch.merge_series();
+        let writes = Some(batch.writes.bytes()).filter(|writes| !writes.is_empty());
+        if let Some(writes) = writes {
+            self.journal(&mut batch.batch, writes);
+        }
+        batch.cf_mask |= u8::from(is_import || writes.is_some()) << SERIES_CF_INDEX;
         for key in &batch.state_keys {
             if !writer.overwritten.contains_key(key) {
                 let old = self.db.get_cf(self.state_cf(), key).map_err(|e| self.error(&e))?;
@@ -364,6 +356,7 @@ impl RocksEngine {
             let mut ranges = self.ranges.write();
             self.cf_mask.fetch_or(batch.cf_mask, Ordering::Release);
             self.write_raw(batch.batch)?;
+            writes.map(|writes| self.append_to_head(writes)).transpose()?;
             if !batch.ranges.is_empty() {
                 Arc::make_mut(&mut ranges).insert_all(batch.ranges);
                 self.range_count.store(ranges.tombstones.len(), Ordering::Relaxed);
@@ -376,6 +369,11 @@ impl RocksEngine {
         let written = batch.size.entries as u64;
         self.entries_written.fetch_add(written, Ordering::Release);
         batch.row_cache.finish();
+        drop(writer);
+        // The commit has succeeded, and these are only hints.
+        if has_new_partition && let Err(error) = self.refresh_partitions() {
+            tracing::debug!(dir = %self.dir.display(), %error, "cannot list the partitions");
+        }
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! state keyspace (column family `default`)
-//!   0x00 | "format"            -> u32 little endian, 5
+//!   0x00 | "format"            -> u32 little endian, 6
 //!   0x00 | "generations"       -> the oldest and the open generation of the series head, each u64 big endian
 //!   0x00 | "collected"         -> what the GCs of a large tablet have done; see `gc::plan`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
@@ -12,6 +12,7 @@
 //!   0x01 | key                 -> a state record
 //!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
 //!   0x03 | limit entry         -> empty; the same
+//!   0x04 | family | partition  -> a partition record; see `series::blocks`
 //! feed:  sequence number u64 big endian -> offset | the record; see `feed`
 //! ```
 
@@ -40,6 +41,8 @@ pub(super) const STATE_PREFIX: u8 = 1;
 pub(super) const RANGE_PREFIX: u8 = 2;
 /// Key prefix of limit entries.
 pub(super) const LIMIT_PREFIX: u8 = 3;
+/// Key prefix of partition records.
+pub(super) const PARTITION_PREFIX: u8 = 4;
 pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const ROWS_KEY: &[u8] = b"\0rows";
 pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
@@ -153,7 +156,10 @@ impl RocksEngine {
     pub(super) fn all_cfs(&self) -> Vec<&ColumnFamily> {
         let entries = (0..ENTRY_CF_COUNT).map(|cf_index| self.entries_cf(cf_index));
         let entries = entries.chain(self.series_cfs());
-        [self.state_cf(), self.feed_cf()].into_iter().chain(entries).collect()
+        [self.state_cf(), self.feed_cf(), self.journal_cf()]
+            .into_iter()
+            .chain(entries)
+            .collect()
     }
 
     pub(super) fn error(&self, error: &rocksdb::Error) -> EngineError {

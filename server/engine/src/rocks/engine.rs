@@ -11,6 +11,7 @@
 //! A flush that RocksDB starts itself (on a full memtable) makes more durable than the engine reports. That is safe,
 //! because atomic flush covers all column families together.
 
+use super::aggregate::WalkScope;
 use super::batch::{RocksBatch, state_key};
 use super::db::RocksEngine;
 use super::error::io;
@@ -22,6 +23,7 @@ use crate::api::{
     RowRequest, WriteBatch, is_durable_key,
 };
 use crate::chunk::{ExportSpec, Exported};
+use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::inspect;
 use crate::read::iterator::EntryIterator;
 use bytes::Bytes;
@@ -35,6 +37,58 @@ use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, VersionLimit};
+
+impl RocksEngine {
+    /// Makes all commits so far durable.
+    pub(super) fn flush_memtables(&self) -> Result<(), EngineError> {
+        let _one = self.flushing.lock();
+        self.check()?;
+        let (bytes, mut state, schema, oldest) = {
+            let mut writer = self.writer.lock();
+            debug_assert!(
+                writer.flushing.is_empty(),
+                "INV-11: the previous flush still holds undo values"
+            );
+            writer.flushing = std::mem::take(&mut writer.overwritten);
+            let bytes = self.unflushed_bytes.load(Ordering::Relaxed);
+            writer.flushing_horizon = writer.purge_horizon.unwrap_or(CommitTs::MIN);
+            let state = Flushed {
+                ranges: self.ranges.read().clone(),
+                purge_horizon: writer.flushing_horizon,
+                newest_tombstone: writer.newest_tombstone,
+            };
+            (
+                bytes,
+                state,
+                self.schema.load_full(),
+                (*self.series.generations().start(), self.journal_start()),
+            )
+        };
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        let families = self.all_cfs();
+        let flushed = self.db.flush_cfs_opt(&families, &options);
+        let mut writer = self.writer.lock();
+        let undo_values = std::mem::take(&mut writer.flushing);
+        match flushed {
+            Ok(()) => {
+                state.purge_horizon = match self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
+                    true => writer.purge_horizon.unwrap_or(CommitTs::MIN),
+                    false => writer.flushing_horizon,
+                };
+                self.filter.set_flushed(state);
+                self.filter.set_schemas(schema, self.schema.load().as_deref());
+                drop(writer);
+                self.delete_retired_files(oldest)
+            }
+            Err(e) => {
+                // The values saved before the flush are older, so they take precedence.
+                writer.overwritten.extend(undo_values);
+                Err(self.on_write_error(&e))
+            }
+        }
+    }
+}
 
 impl Engine for RocksEngine {
     fn write_batch(&self) -> Box<dyn WriteBatch + '_> {
@@ -224,6 +278,22 @@ impl Engine for RocksEngine {
         ))
     }
 
+    fn read_blocks<'a>(
+        &'a self,
+        read: &BlockRead,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
+        let scope = WalkScope {
+            rows: std::slice::from_ref(&read.rows),
+            timestamps: TimestampRange::ALL,
+            mode: ReadMode::Bulk,
+            reads_cells: true,
+            cut: read.cut,
+            now_micros: read.now_micros,
+        };
+        read.open(self.walk_source(&scope, should_continue))
+    }
+
     fn export(
         &self,
         spec: &ExportSpec<'_>,
@@ -281,52 +351,12 @@ impl Engine for RocksEngine {
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        let _one = self.flushing.lock();
-        self.check()?;
-        let (bytes, mut state, schema, oldest_generation) = {
-            let mut writer = self.writer.lock();
-            debug_assert!(
-                writer.flushing.is_empty(),
-                "INV-11: the previous flush still holds undo values"
-            );
-            writer.flushing = std::mem::take(&mut writer.overwritten);
-            let bytes = self.unflushed_bytes.load(Ordering::Relaxed);
-            writer.flushing_horizon = writer.purge_horizon.unwrap_or(CommitTs::MIN);
-            let state = Flushed {
-                ranges: self.ranges.read().clone(),
-                purge_horizon: writer.flushing_horizon,
-                newest_tombstone: writer.newest_tombstone,
-            };
-            (
-                bytes,
-                state,
-                self.schema.load_full(),
-                *self.series.generations().start(),
-            )
-        };
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        let families = self.all_cfs();
-        let flushed = self.db.flush_cfs_opt(&families, &options);
-        let mut writer = self.writer.lock();
-        let undo_values = std::mem::take(&mut writer.flushing);
-        match flushed {
-            Ok(()) => {
-                state.purge_horizon = match self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
-                    true => writer.purge_horizon.unwrap_or(CommitTs::MIN),
-                    false => writer.flushing_horizon,
-                };
-                self.filter.set_flushed(state);
-                self.filter.set_schemas(schema, self.schema.load().as_deref());
-                drop(writer);
-                self.delete_retired_files(oldest_generation)
-            }
-            Err(e) => {
-                // The values saved before the flush are older, so they take precedence.
-                writer.overwritten.extend(undo_values);
-                Err(self.on_write_error(&e))
-            }
+        // The node asks for flushes from two thirds of the budget on.
+        let is_short = self.shared.memtables_bytes() > self.shared.memtables_bytes_max() / 3 * 2;
+        if is_short && 2 * self.measure_heads().0 > self.measure_memtables().0 {
+            self.spill(false)?;
         }
+        self.flush_memtables()
     }
 
     fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
@@ -352,7 +382,7 @@ impl Engine for RocksEngine {
     }
 
     fn needs_sealing(&self, now: Duration) -> bool {
-        self.due_seal(now).is_some()
+        self.is_seal_due(now)
     }
 
     fn seal_head(&self, now: Duration) -> Result<bool, EngineError> {
@@ -364,7 +394,9 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        self.flush()?;
+        // The copy would have to rebuild the head in memory, and that of a split would then spill it.
+        self.spill(true)?;
+        self.flush_memtables()?;
         let checkpoint = Checkpoint::new(&self.db).map_err(|e| self.error(&e))?;
         checkpoint.create_checkpoint(dir).map_err(|e| self.error(&e))?;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(|e| io(dir, &e))

@@ -31,7 +31,7 @@ impl RocksEngine {
         }
         *last = LastGc::Unknown;
         let settles = *self.sweeping.lock();
-        self.flush()?;
+        self.flush_memtables()?;
         // Compact first. Compaction drops most garbage while rewriting, which leaves few edits for the sweep.
         let before = self.filter.cells_dropped.load(Ordering::Relaxed);
         self.compact();
@@ -45,7 +45,7 @@ impl RocksEngine {
         // The ledger may predate a settle, which only the flag that is cleared next would reveal.
         self.write(|batch| batch.delete_cf(self.state_cf(), GC_LEDGER_KEY))?;
         self.resume_compaction_drops(settles)?;
-        self.flush()?;
+        self.flush_memtables()?;
         *last = LastGc::done(input, stats, edits > 0);
         Ok(report)
     }
@@ -166,7 +166,7 @@ impl RocksEngine {
             return Ok(GcReport::SKIPPED);
         }
         let before = self.filter.cells_dropped.load(Ordering::Relaxed);
-        self.flush()?;
+        self.flush_memtables()?;
         if plan.compact_cells {
             self.compact_cells();
         }
@@ -180,7 +180,7 @@ impl RocksEngine {
         }
         // This also takes the obsolete range entries away from the compaction filter.
         if totals.edits > 0 || plan.sweep_tombstones {
-            self.flush()?;
+            self.flush_memtables()?;
         }
         let cell_sizes = self.cell_cfs_in_use().map(|cf_index| self.entries_cf(cf_index));
         let cell_bytes: u64 = cell_sizes
@@ -214,7 +214,7 @@ impl RocksEngine {
             sweeper.sweep_tombstones(input.schema)?;
         }
         if plan.sweep_cells_and_limited {
-            let stats = sweeper.sweep_cells(&Target::new(RowRange::all()))?;
+            let stats = sweeper.sweep_replaced(false)?;
             for (unit, bytes) in input.units.iter().filter(|(unit, _)| unit.start.is_none()) {
                 ledger.record_unit(*unit, *bytes, stats, now_micros);
             }
@@ -293,9 +293,13 @@ impl RocksEngine {
 
     /// Implements [`Engine::settle`].
     pub(super) fn run_settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
-        if self.is_settled(id) {
-            return Ok(());
+        match self.is_settled(id) {
+            true => Ok(()),
+            false => self.shared.in_turn(|| self.sweep_to_settle(id, horizon)),
         }
+    }
+
+    fn sweep_to_settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
         let mut sweeping = self.sweeping.lock();
         // A concurrent call may have finished, and older entries may have arrived since.
         if self.is_settled(id) {
@@ -305,11 +309,14 @@ impl RocksEngine {
         *sweeping += 1;
         self.filter.ignores_horizon.store(true, Ordering::SeqCst);
         self.write(|batch| batch.put_cf(self.state_cf(), SETTLED_KEY, []))?;
-        self.flush()?;
+        self.flush_memtables()?;
         let mut sweeper = Sweeper::settling(self, horizon, sweeping);
-        sweeper.sweep_all()?;
+        if let Some(schema) = self.schema.load_full() {
+            sweeper.sweep_tombstones(&schema)?;
+            sweeper.sweep_replaced(true)?;
+        }
         // This also takes the obsolete range entries away from the compaction filter.
-        self.flush()?;
+        self.flush_memtables()?;
         self.entries_written.fetch_add(sweeper.totals.edits, Ordering::Release);
         *self.settled.lock() = Some(id);
         Ok(())

@@ -11,9 +11,10 @@
 //! read       iterator snapshots, scanners and exports
 //! iterator   merges the entry column families in key order
 //! watched    shows the watchdog which reads wait for the disk
-//! aggregate  aggregation directly on series columns
+//! aggregate  opens walks, and aggregates directly on series columns
 //! gc         GC, settling and manual compaction
 //! sweeper    runs sweeps over a tablet or parts of it
+//! garbage    finds the rows with evicted or overwritten series cells
 //! filter     the compaction filter
 //! series     the head, blocks and directory of series families: sealing, cursors, rewrites, expiry
 //! feed       in-memory feed bounds and size
@@ -31,6 +32,7 @@ mod engine;
 mod error;
 mod feed;
 mod filter;
+mod garbage;
 mod gc;
 mod iterator;
 mod manifest;

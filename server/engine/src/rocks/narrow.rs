@@ -54,6 +54,7 @@ impl RocksEngine {
     /// Implements [`crate::Engine::narrow`].
     pub(super) fn narrow_to(&self, rows: &RowRange) -> Result<(), EngineError> {
         self.check()?;
+        self.spill(true)?;
         // A seal must not copy foreign rows to where they have already been deleted.
         let _editing = self.series.editing.lock();
         let mut batch = rocksdb::WriteBatch::default();
@@ -117,6 +118,11 @@ impl RocksEngine {
 
     /// Implements [`crate::Engine::middle_row`].
     pub(super) fn find_middle(&self) -> Result<Option<Bytes>, EngineError> {
+        // Only files have sizes by row.
+        if self.measure_heads().1 >= MIDDLE_BY_SIZES_BYTES {
+            self.spill(true)?;
+            self.flush_memtables()?;
+        }
         let bytes = self.measure_rows(&RowRange::all());
         if bytes >= MIDDLE_BY_SIZES_BYTES
             && let Some(row) = self.middle_by_sizes(bytes)?

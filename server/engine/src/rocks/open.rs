@@ -18,7 +18,7 @@ use tidemark_base::CommitTs;
 use tidemark_runtime::SharedClock;
 
 /// The version of the on-disk format.
-const FORMAT: u32 = 5;
+const FORMAT: u32 = 6;
 
 /// Without its `CURRENT` file, RocksDB would create an empty database and delete the SST files.
 fn check_current(dir: &Path) -> Result<(), EngineError> {
@@ -144,8 +144,7 @@ impl RocksEngine {
                 self.cf_mask.fetch_or(1 << cf_index, Ordering::Release);
             }
         }
-        self.load_series()?;
         self.writer.lock().feed = self.load_feed()?;
-        Ok(())
+        self.load_series()
     }
 }

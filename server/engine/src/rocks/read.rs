@@ -77,13 +77,13 @@ impl ReadView<'_> {
         options
     }
 
-    /// True if the bounds enclose a single row. Only a hint.
-    pub(super) fn is_one_row(&self) -> bool {
-        let Some((lower, upper)) = self.lower.zip(self.upper) else {
-            return false;
-        };
+    /// The length of the row that `lower` starts with, if the bounds enclose no other.
+    pub(super) fn only_row(&self) -> Option<usize> {
+        let (lower, upper) = self.lower.zip(self.upper)?;
+        let length = key::escaped_len(lower).ok()?;
         // The next row is this one with a zero byte, whose escape begins like the terminator.
-        key::escaped_len(lower).is_ok_and(|length| upper.starts_with(&lower[..length - 1]))
+        let rest = upper.strip_prefix(&lower[..length - 1])?;
+        (*rest <= key::row_prefix(&[0])[1..]).then_some(length)
     }
 }
 
@@ -237,7 +237,11 @@ impl RocksEngine {
         view: ReadView<'_>,
     ) -> (CellIterator<'_>, RocksGroups<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
-        (self.cell_iterator(&view), self.groups(&view), ranges.clone())
+        (
+            self.cell_iterator(&view),
+            self.groups(&view, TimestampRange::ALL),
+            ranges.clone(),
+        )
     }
 
     /// Creates an iterator over all entries. `_snapshot_guard` ensures that all column families show the same commits.
@@ -252,7 +256,12 @@ impl RocksEngine {
         if !self.uses_series() {
             return TabletIterator::Cells(cells);
         }
-        let series = SeriesIterator::within(self.groups(&view), limits, windows);
+        let needed = windows
+            .iter()
+            .map(|window| window.timestamps)
+            .reduce(TimestampRange::hull);
+        let groups = self.groups(&view, needed.unwrap_or(TimestampRange::ALL));
+        let series = SeriesIterator::within(groups, limits, windows);
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }
 
@@ -284,21 +293,12 @@ impl RocksEngine {
     }
 }
 
-/// The timestamps of each series family that a read needs. With a version limit (R11), newer cells count too.
+/// The timestamps of each series family that a read needs.
 fn windows(schema: Option<&TableSchema>, ranges: &RangeEntries, timestamps: TimestampRange) -> Vec<TimeWindow> {
     let families = schema.map_or(&[][..], |schema| &schema.families[..]);
     let window = |family: &FamilySettings| {
-        let to = if ranges.is_limited(family.id) {
-            i64::MAX
-        } else {
-            timestamps.to
-        };
         let length = family.layout.block_micros()?;
-        Some(TimeWindow {
-            family: family.id,
-            timestamps: TimestampRange { to, ..timestamps },
-            length,
-        })
+        Some(TimeWindow::new(family.id, length, timestamps, ranges))
     };
     families.iter().filter_map(window).collect()
 }

@@ -7,7 +7,7 @@
 //! entries         row tombstones, families with LZ4         scans; compaction filter
 //! entries.zstd    families with zstd                        the same
 //! entries.none    families without compression              the same
-//! series.*        the head, blocks and directory            see `series`
+//! series.*        the journal, head, blocks and directory   see `series`
 //! feed            feed records by sequence number           appends, and trims at the front
 //! ```
 //! RocksDB requires a column family named `default`, so it holds the state. Compression is configured per column
@@ -19,6 +19,7 @@ use super::filter::{FilterFactory, FilterState};
 use super::series;
 use crate::api::EngineError;
 use crate::row_cache::RowCacheBudget;
+use parking_lot::{Condvar, Mutex};
 use rocksdb::statistics::StatsLevel;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DBCompressionType, Env,
@@ -26,6 +27,7 @@ use rocksdb::{
 };
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::schema::Compression;
 use tidemark_runtime::ByteBudget;
 
@@ -37,7 +39,7 @@ pub(super) const ENTRY_CFS: [(&str, Compression); ENTRY_CF_COUNT] = [
 ];
 /// The length of [`ENTRY_CFS`].
 pub(super) const ENTRY_CF_COUNT: usize = 3;
-/// Stands for the three series column families in masks of column families.
+/// Stands for the series column families in masks of column families.
 pub(super) const SERIES_CF_INDEX: usize = ENTRY_CF_COUNT;
 /// The memtable arena block size. A block counts against the node's budget as soon as it holds one record. With
 /// RocksDB's default of 1 MiB, a few hundred nearly idle tablets would exhaust the budget, and every commit would then
@@ -55,7 +57,8 @@ pub(super) const STATE: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 pub struct RocksSettings {
     /// Cache of uncompressed blocks, indexes and filters, for all tablets together.
     pub block_cache_bytes: usize,
-    /// Total memtable budget of all tablets. The node flushes the largest before it is reached.
+    /// Total budget of all tablets for memtables and heads in memory. The node flushes the largest before it is
+    /// reached.
     pub memtables_bytes: usize,
     /// The size of one data memtable. A tablet is flushed at the latest when a memtable is full.
     pub memtable_bytes: usize,
@@ -97,6 +100,10 @@ pub struct RocksShared {
     write_buffers: WriteBufferManager,
     row_cache: Arc<RowCacheBudget>,
     pub(super) tombstone_memory: ByteBudget,
+    /// The memory of all heads.
+    pub(super) head_bytes: Arc<AtomicU64>,
+    /// The number of running settles.
+    settling: (Mutex<i32>, Condvar),
     settings: RocksSettings,
 }
 
@@ -154,13 +161,32 @@ impl RocksShared {
             write_buffers,
             row_cache: RowCacheBudget::new(settings.row_cache_bytes),
             tombstone_memory: ByteBudget::new(settings.tombstone_bytes),
+            head_bytes: Arc::default(),
+            settling: Default::default(),
             settings,
         }))
     }
 
-    /// Bytes held by the memtables of all tablets.
+    /// Bytes held by the memtables and heads of all tablets.
     pub fn memtables_bytes(&self) -> u64 {
-        self.write_buffers.get_usage() as u64
+        self.write_buffers.get_usage() as u64 + self.head_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Runs a settle once fewer are running than there are compaction threads. All of a table's are due at once.
+    pub(super) fn in_turn<T>(&self, settle: impl FnOnce() -> T) -> T {
+        struct Turn<'a>(&'a (Mutex<i32>, Condvar));
+        impl Drop for Turn<'_> {
+            fn drop(&mut self) {
+                *self.0.0.lock() -= 1;
+                self.0.1.notify_one();
+            }
+        }
+        let (mut running, most) = (self.settling.0.lock(), self.settings.background_threads.max(1));
+        self.settling.1.wait_while(&mut running, |running| *running >= most);
+        *running += 1;
+        drop(running);
+        let _turn = Turn(&self.settling);
+        settle()
     }
 
     /// The memtable budget.

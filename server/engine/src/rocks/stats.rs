@@ -27,7 +27,7 @@ pub struct RocksStats {
     pub block_cache_bytes: u64,
     /// Bytes in the row caches.
     pub row_cache_bytes: u64,
-    /// Bytes in memtables.
+    /// Bytes in memtables and in the heads in memory.
     pub memtable_bytes: u64,
     /// The memtable budget in bytes.
     pub memtable_limit_bytes: u64,
@@ -91,7 +91,7 @@ impl RocksEngine {
             true => bytes.next_multiple_of(super::shared::MEMTABLE_BLOCK_BYTES_MAX as u64),
             false => 0,
         };
-        let (mut active, mut unflushed) = (0, 0);
+        let (mut active, mut unflushed) = self.measure_heads();
         for family in self.all_cfs() {
             let all = allocated(self.property(family, c"rocksdb.cur-size-all-mem-tables"));
             if all > 0 {

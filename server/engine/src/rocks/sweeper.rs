@@ -15,11 +15,13 @@ use crate::key::{self, EntryKind, Level};
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::EntryIterator;
 use crate::series::record_key::{partition_micros, partition_start};
+use bytes::Bytes;
 use parking_lot::MutexGuard;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, FamilyId, RowRange, TableSchema};
+use tidemark_runtime::Yielder;
 
 /// A series of sweeps, which excludes all others.
 pub(super) struct Sweeper<'a> {
@@ -86,6 +88,30 @@ impl<'a> Sweeper<'a> {
         self.sweep_target(target, Pass::PartialSweep)
     }
 
+    /// Sweeps all cell records, and the series cells that may be evicted or overwritten: in all families, or in those
+    /// with a version limit. Keeps the tombstones.
+    pub(super) fn sweep_replaced(&mut self, in_all: bool) -> Result<GcStats, EngineError> {
+        let (engine, mut stats) = (self.engine, GcStats::default());
+        let mut from = Some(Bytes::new());
+        while let Some(start) = from {
+            let affected = engine.find_garbage(start.clone(), in_all)?;
+            let end = affected.as_ref().map(|target| target.rows.start.clone());
+            let others = RowRange { start, end };
+            if !others.is_empty() {
+                let (iter, ranges) = engine.sweep_iterator(&others, None);
+                stats.add(
+                    self.run(iter, &key::row_prefix(&others.start), ranges, Pass::PartialSweep)?
+                        .stats(),
+                );
+            }
+            from = affected.as_ref().and_then(|target| target.rows.end.clone());
+            if let Some(target) = affected {
+                stats.add(self.sweep_cells(&target)?);
+            }
+        }
+        Ok(stats)
+    }
+
     /// Drops the tombstones and obsolete limit entries up to the horizon, each after the cells that it hides.
     pub(super) fn sweep_tombstones(&mut self, schema: &TableSchema) -> Result<(), EngineError> {
         let engine = self.engine;
@@ -135,16 +161,20 @@ impl<'a> Sweeper<'a> {
             purge_horizon: self.horizon(),
             pass,
         });
-        let should_continue = || engine.check_running().is_ok();
+        let yielder = Yielder::default();
+        let should_continue = || {
+            yielder.yield_if_due();
+            engine.check_running().is_ok()
+        };
         let iter = iter.cancellable(&should_continue);
-        let mut edits = EditBatch::default();
+        let (mut edits, seen) = (EditBatch::default(), engine.journal_end());
         let totals = sweep(iter, start, &mut policy, |edit, family, placement| {
             if let (Edit::Delete(key), true) = (&edit, placement.series) {
                 self.edited.extend(partition_of(engine, key, family));
             }
             engine.buffer_edit(&mut edits, edit, family, placement)?;
             if edits.is_full() {
-                engine.write_edit_batch(std::mem::take(&mut edits))?;
+                engine.write_edit_batch(std::mem::take(&mut edits), seen)?;
             }
             Ok(())
         });
@@ -154,7 +184,7 @@ impl<'a> Sweeper<'a> {
         engine.check()?;
         let totals = totals?;
         if totals.edits > 0 {
-            engine.write_edit_batch(edits)?;
+            engine.write_edit_batch(edits, seen)?;
         }
         self.totals.add(totals);
         Ok(policy)

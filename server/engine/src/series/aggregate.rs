@@ -11,8 +11,9 @@
 
 use super::block::for_each_segment;
 use super::decoded::Decoded;
-use super::merge_operator::{for_each_value, is_point};
-use super::regular::{RawPoint, RegularPoints};
+use super::merge_operator::{for_each_value, is_points};
+use super::point::{Points, RawPoint};
+use super::regular::RegularPoints;
 use super::{Arena, ColumnRef, ColumnSet, DecodeScratch, InlineValue, Segment};
 use crate::api::EngineError;
 use crate::read::plan::{Column, Plan};
@@ -33,14 +34,14 @@ pub(crate) struct Target<'a> {
     pub(crate) out: &'a mut dyn Accumulator,
 }
 
-/// Why a time block could not be aggregated.
+/// Why a time block could not be read.
 #[derive(Debug)]
 pub(crate) enum BlockError {
     Malformed(Malformed),
     /// Two values have the same commit timestamp (R5).
     Conflict(String),
-    /// The value filter cannot be applied.
-    Filter(EngineError),
+    /// For example, the value filter cannot be applied.
+    Other(EngineError),
 }
 
 impl From<Malformed> for BlockError {
@@ -66,7 +67,7 @@ impl Target<'_> {
     /// Starts a column, unless the read excludes it.
     fn enter(&mut self, qualifier: &[u8]) -> Result<Option<Method>, BlockError> {
         let column = self.plan.qualifiers.check(self.family.id, qualifier);
-        if column.map_err(BlockError::Filter)? != Column::Selected {
+        if column.map_err(BlockError::Other)? != Column::Selected {
             return Ok(None);
         }
         let decoding = self.out.select(self.row, self.family.id, qualifier);
@@ -81,7 +82,7 @@ impl Target<'_> {
 
     fn add_stored(&mut self, qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<(), BlockError> {
         let matches = self.plan.values.matches(self.family, qualifier, value);
-        if matches.map_err(BlockError::Filter)? {
+        if matches.map_err(BlockError::Other)? {
             self.out.add_stored(timestamp, value);
         }
         Ok(())
@@ -151,12 +152,14 @@ impl BlockAggregator {
         parts: impl Iterator<Item = &'v [u8]> + Clone,
         target: &mut Target<'_>,
     ) -> Result<(), BlockError> {
-        let (mut segments, mut points) = (Vec::new(), Vec::new());
+        let (mut segments, mut points, mut runs) = (Vec::new(), Vec::new(), Vec::new());
         for part in parts.clone() {
             for_each_value(part, |value| {
-                if is_point(value) {
-                    let raw = RawPoint::parse(value)?;
-                    points.extend(target.timestamps.contains(raw.point.timestamp).then_some(raw));
+                if is_points(value) {
+                    let all = Points::parse(value)?.iter();
+                    points.reserve(all.len());
+                    points.extend(all.filter(|raw| target.timestamps.contains(raw.timestamp())));
+                    runs.push(value);
                     return Ok(());
                 }
                 for_each_segment(value, |segment| {
@@ -165,7 +168,7 @@ impl BlockAggregator {
                 })
             })?;
         }
-        points.sort_by_key(|raw| raw.point.timestamp);
+        points.sort_by_key(|raw| raw.timestamp());
         if !self.read_timestamps(&segments, &points, target)? {
             return self.merged(parts, target);
         }
@@ -180,7 +183,7 @@ impl BlockAggregator {
                 .columns
                 .add_points(&regular, &self.timestamps[segments.len()], target),
             None if points.is_empty() => Ok(()),
-            None => self.merged(points.iter().map(|raw| raw.bytes), target),
+            None => self.merged(runs.into_iter(), target),
         }
     }
 
@@ -199,7 +202,7 @@ impl BlockAggregator {
         }
         let raw = &mut self.timestamps[segments.len()];
         raw.clear();
-        raw.extend(points.iter().map(|raw| raw.point.timestamp));
+        raw.extend(points.iter().map(|raw| raw.timestamp()));
         let parts = &self.timestamps[..segments.len() + usize::from(!points.is_empty())];
         if let [only] = parts {
             return Ok(increases(&only[target.within(only)]));

@@ -45,7 +45,7 @@ impl Reading {
             hlc: self.hlc,
             ..CommitTs::MIN
         };
-        let mut point = PointBuilder::new(Vec::new(), self.timestamp, commit_ts);
+        let mut point = PointBuilder::new(self.timestamp, commit_ts);
         self.cells(value_type)
             .iter()
             .for_each(|(q, value)| point.push(q, value));

@@ -9,11 +9,12 @@
 use super::columns::ColumnSet;
 use super::encoding::values::DecodeScratch;
 use super::limits::{CELLS_MAX, POINTS_MAX, SEGMENT_VALUES_BYTES};
-use super::merge_operator::for_each_value;
-use super::point::{POINT, append_checksum, verify_checksum};
-use super::regular::{RawPoint, RegularPoints};
+use super::merge_operator::{for_each_value, is_points};
+use super::point::{Points, RawPoint};
+use super::regular::RegularPoints;
 use super::segment::{self, Scratch, Segment};
 use std::ops::Range;
+use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 
 /// First byte of a block.
@@ -21,6 +22,23 @@ pub(super) const BLOCK: u8 = 2;
 
 /// An upper bound on a segment's length prefix plus the checksum.
 const FRAMING_BYTES_MAX: usize = 16;
+
+/// Appends the checksum of `out[from..]`.
+pub(super) fn append_checksum(out: &mut Vec<u8>, from: usize) {
+    let sum = crc32c::crc32c(&out[from..]);
+    out.extend_from_slice(&sum.to_le_bytes());
+}
+
+/// Verifies a block's checksum, and returns a reader of its segments.
+fn open(block: &[u8]) -> Result<Reader<'_>, Malformed> {
+    match block.split_last_chunk() {
+        Some((content, sum)) if crc32c::crc32c(content).to_le_bytes() != *sum => {
+            Err(Malformed("series block checksum mismatch"))
+        }
+        Some(([BLOCK, segments @ ..], _)) => Ok(Reader::new(segments)),
+        _ => Err(Malformed("not a block of format 1")),
+    }
+}
 
 /// Encodes blocks. Reuse it to avoid reallocating its buffers.
 #[derive(Default)]
@@ -124,7 +142,7 @@ fn point_sizes(column_set: &ColumnSet) -> (Vec<u32>, Vec<usize>) {
 }
 
 /// True if a stored value is a single block, as opposed to a point or concatenated values.
-pub(super) fn is_block(value: &[u8]) -> bool {
+pub(crate) fn is_block(value: &[u8]) -> bool {
     value.first() == Some(&BLOCK)
 }
 
@@ -133,10 +151,7 @@ pub fn for_each_segment<'a>(
     block: &'a [u8],
     mut each: impl FnMut(Segment<'a>) -> Result<(), Malformed>,
 ) -> Result<(), Malformed> {
-    let mut r = Reader::new(verify_checksum(block)?);
-    if r.u8()? != BLOCK {
-        return Err(Malformed("not a block of format 1"));
-    }
+    let mut r = open(block)?;
     while !r.is_empty() {
         each(Segment::parse(r.slice(block.len(), "segment too long")?)?)?;
     }
@@ -145,10 +160,7 @@ pub fn for_each_segment<'a>(
 
 /// Splits a block into one block per segment, oldest first.
 pub(crate) fn segments_as_blocks(block: &[u8]) -> Result<Vec<Vec<u8>>, Malformed> {
-    let mut r = Reader::new(verify_checksum(block)?);
-    if r.u8()? != BLOCK {
-        return Err(Malformed("not a block of format 1"));
-    }
+    let mut r = open(block)?;
     let mut blocks = Vec::new();
     while !r.is_empty() {
         let mut part = vec![BLOCK];
@@ -159,32 +171,43 @@ pub(crate) fn segments_as_blocks(block: &[u8]) -> Result<Vec<Vec<u8>>, Malformed
     Ok(blocks)
 }
 
+/// The block with `commit_ts` at every point, without decoding a value. Its timestamps must be distinct.
+pub(super) fn with_commit_ts(block: &[u8], commit_ts: CommitTs, numbers: &mut Vec<i64>) -> Result<Vec<u8>, Malformed> {
+    let (mut r, mut out, mut stamped) = (open(block)?, Vec::with_capacity(block.len() + 32), Vec::new());
+    out.push(BLOCK);
+    while !r.is_empty() {
+        stamped.clear();
+        segment::with_commit_ts(
+            &mut stamped,
+            r.slice(block.len(), "segment too long")?,
+            commit_ts,
+            numbers,
+        )?;
+        put_slice(&mut out, &stamped);
+    }
+    append_checksum(&mut out, 0);
+    Ok(out)
+}
+
 /// Fills an empty set with the union of stored values, and normalises it.
 pub(super) fn unite<'a>(
     column_set: &mut ColumnSet,
     values: impl IntoIterator<Item = &'a [u8]>,
     scratch: &mut DecodeScratch,
 ) -> Result<(), Malformed> {
-    let mut flat = Vec::with_capacity(64);
+    let mut flat = Vec::with_capacity(16);
     for value in values {
         for_each_value(value, |value| {
             flat.push(value);
             Ok(())
         })?;
     }
-    if flat
-        .iter()
-        .all(|value| value.first() == Some(&POINT) && value.len() == flat[0].len())
-    {
-        let mut points = Vec::with_capacity(flat.len());
+    if flat.iter().all(|value| is_points(value)) {
+        let mut points = Vec::with_capacity(64);
         for value in &flat {
-            points.push(RawPoint::parse(value)?);
+            points.extend(Points::parse(value)?.iter());
         }
-        points.sort_by_key(|raw| raw.point);
-        if points.is_sorted_by(|a, b| a.point < b.point)
-            && let Some(regular) = RegularPoints::new(&points)?
-        {
-            column_set.fill(&regular);
+        if fill_regular(column_set, &mut points)? {
             return Ok(());
         }
     }
@@ -193,6 +216,14 @@ pub(super) fn unite<'a>(
     }
     column_set.normalize();
     Ok(())
+}
+
+/// Fills an empty set with raw points and returns true, if they have one shape and distinct timestamps.
+pub(super) fn fill_regular(column_set: &mut ColumnSet, points: &mut [RawPoint<'_>]) -> Result<bool, Malformed> {
+    points.sort_by_key(|raw| raw.timestamp());
+    let regular = RegularPoints::new(points)?;
+    let regular = regular.filter(|_| points.is_sorted_by(|a, b| a.timestamp() < b.timestamp()));
+    Ok(regular.map(|regular| column_set.fill(&regular)).is_some())
 }
 
 /// Merges points and blocks of one row, family and time block into a block with the union of their entries. Merging is

@@ -1,17 +1,18 @@
-//! Builds series records from the cells that one row mutation writes to one family.
+//! Turns the cells that one row mutation writes to one family into points or blocks.
 //!
 //! ```text
 //! push  push  push …      copies cells with the same row, family and commit timestamp
-//! emit                    one timestamp in a time block   -> a point (the usual case)
-//!                         several timestamps              -> a block (a backfill)
+//! emit                    a point for each timestamp, or a block for a time block with many (a backfill)
 //! ```
-//! The records are written as merge operands. Oversized cells are stored as ordinary cell records instead.
+//! Oversized cells are stored as ordinary cell records instead.
 
 use super::block::Merger;
 use super::columns::{ColumnSet, Point};
+use super::journal::Write;
+use super::merge_operator::PACKED_POINTS_MIN;
 use super::point::PointBuilder;
-use super::record_key::{push_record_key, time_block};
-use std::ops::Range;
+use super::record_key::time_block;
+use crate::key;
 use tidemark_base::codec::same_name;
 use tidemark_base::{CellRef, CommitTs, FamilyId};
 
@@ -20,24 +21,17 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 /// The corresponding limit for qualifiers, which a block stores once each.
 const QUALIFIER_BYTES_MAX: usize = 256;
 
-/// Buffers the cells of one row mutation and encodes them as series records.
+/// Buffers the cells of one row mutation and encodes them.
 #[derive(Default)]
 pub(crate) struct RecordBuilder {
     row: Vec<u8>,
     family: FamilyId,
     commit_ts: CommitTs,
-    cells: Vec<BufferedCell>,
-    bytes: Vec<u8>,
-    key: Vec<u8>,
-    value: Vec<u8>,
-    merger: Merger,
-}
-
-/// A cell's timestamp and its offsets in the buffer.
-struct BufferedCell {
-    timestamp: i64,
-    qualifier: Range<usize>,
-    value: Range<usize>,
+    /// All cells, as if they had the timestamp of the first.
+    cells: PointBuilder,
+    timestamps: Vec<i64>,
+    escaped_row: Vec<u8>,
+    header: Vec<u8>,
 }
 
 impl RecordBuilder {
@@ -47,70 +41,74 @@ impl RecordBuilder {
     }
 
     /// True if the buffer is empty or the cell belongs to the same row mutation and family.
+    #[inline]
     pub(crate) fn accepts(&self, cell: &CellRef<'_>) -> bool {
-        self.cells.is_empty()
+        self.timestamps.is_empty()
             || (self.commit_ts == cell.commit_ts && self.family == cell.family && same_name(&self.row, cell.row))
     }
 
     /// Adds a cell for which [`RecordBuilder::accepts`] is true.
+    #[inline]
     pub(crate) fn push(&mut self, cell: &CellRef<'_>) {
-        debug_assert!(self.accepts(cell) && RecordBuilder::fits(cell));
-        if self.cells.is_empty() {
-            self.row.clear();
-            self.row.extend_from_slice(cell.row);
-            self.family = cell.family;
-            self.commit_ts = cell.commit_ts;
+        if self.timestamps.is_empty() {
+            cell.row.clone_into(&mut self.row);
+            (self.family, self.commit_ts) = (cell.family, cell.commit_ts);
+            self.cells.restart(cell.timestamp, cell.commit_ts);
         }
-        let qualifier = append(&mut self.bytes, cell.qualifier);
-        let value = append(&mut self.bytes, cell.value);
-        self.cells.push(BufferedCell {
-            timestamp: cell.timestamp,
-            qualifier,
-            value,
-        });
+        self.cells.push(cell.qualifier, cell.value);
+        self.timestamps.push(cell.timestamp);
     }
 
-    /// Drains the buffer, calling `merge` with the key and value of one record per time block of `length`.
-    pub(crate) fn emit(&mut self, length: i64, mut merge: impl FnMut(&[u8], &[u8])) {
-        let start = |cell: &BufferedCell| time_block(cell.timestamp, length);
-        if !self.cells.is_sorted_by_key(|cell| cell.timestamp) {
-            self.cells.sort_by_key(|cell| cell.timestamp);
-        }
-        for cells in self.cells.chunk_by(|a, b| start(a) == start(b)) {
-            let Some((first, rest)) = cells.split_first() else {
-                continue;
-            };
-            push_record_key(&mut self.key, &self.row, self.family, start(first));
-            let parts = |cell: &BufferedCell| (&self.bytes[cell.qualifier.clone()], &self.bytes[cell.value.clone()]);
-            if rest.iter().all(|cell| cell.timestamp == first.timestamp) {
-                let mut point = PointBuilder::new(std::mem::take(&mut self.value), first.timestamp, self.commit_ts);
-                for cell in cells {
-                    let (qualifier, value) = parts(cell);
-                    point.push(qualifier, value);
-                }
-                self.value = point.finish();
-                merge(&self.key, &self.value);
-            } else {
-                let mut column_set = ColumnSet::new();
-                for cell in cells {
-                    let (qualifier, value) = parts(cell);
-                    let point = Point {
-                        timestamp: cell.timestamp,
-                        commit_ts: self.commit_ts,
-                    };
-                    column_set.push(qualifier, point, value);
-                }
-                column_set.normalize();
-                merge(&self.key, &self.merger.encode(&column_set));
+    /// Drains the buffer. The family's time blocks have `length`.
+    pub(crate) fn emit(&mut self, length: i64, mut each: impl FnMut(Write<'_>)) {
+        let Some(&first) = self.timestamps.first() else { return };
+        self.escaped_row.clear();
+        key::push_escaped(&mut self.escaped_row, &self.row);
+        let (row, family) = (&self.escaped_row[..], self.family);
+        let mut emit = |timestamp: i64, header: &[u8], body: &[u8]| {
+            let start = time_block(timestamp, length);
+            each(Write {
+                row,
+                family,
+                start,
+                header,
+                body,
+            });
+        };
+        if self.timestamps.iter().all(|timestamp| *timestamp == first) {
+            let point = self.cells.encode(&mut self.header);
+            emit(first, &self.header, point);
+        } else {
+            let mut cells = Vec::from_iter(self.timestamps.iter().copied().zip(self.cells.cells()));
+            cells.sort_by_key(|(timestamp, _)| *timestamp);
+            for cells in cells.chunk_by(|a, b| time_block(a.0, length) == time_block(b.0, length)) {
+                emit_time_block(cells, self.commit_ts, &mut emit);
             }
         }
-        self.cells.clear();
-        self.bytes.clear();
+        self.timestamps.clear();
     }
 }
 
-fn append(bytes: &mut Vec<u8>, part: &[u8]) -> Range<usize> {
-    let from = bytes.len();
-    bytes.extend_from_slice(part);
-    from..bytes.len()
+/// A timestamp, a qualifier and a value.
+type Cell<'a> = (i64, (&'a [u8], &'a [u8]));
+
+/// Calls `emit` with a timestamp, a header and a body. The cells are sorted by timestamp.
+fn emit_time_block(cells: &[Cell<'_>], commit_ts: CommitTs, emit: &mut impl FnMut(i64, &[u8], &[u8])) {
+    let points = || cells.chunk_by(|a, b| a.0 == b.0);
+    if points().count() >= PACKED_POINTS_MIN {
+        let mut column_set = ColumnSet::new();
+        for &(timestamp, (qualifier, value)) in cells {
+            column_set.push(qualifier, Point { timestamp, commit_ts }, value);
+        }
+        column_set.normalize();
+        let block = Merger::new().encode(&column_set);
+        return emit(cells[0].0, &block[..1], &block[1..]);
+    }
+    let (mut builder, mut header) = (PointBuilder::default(), Vec::new());
+    for cells in points() {
+        builder.restart(cells[0].0, commit_ts);
+        cells.iter().for_each(|(_, (name, value))| builder.push(name, value));
+        let point = builder.encode(&mut header);
+        emit(cells[0].0, &header, point);
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::block::{self, BLOCK};
 use super::merge_operator::for_each_value;
-use super::point::{POINT, PointRef};
+use super::point::Points;
 use hashbrown::HashMap;
 use tidemark_base::codec::{Malformed, same_name};
 
@@ -64,18 +64,27 @@ impl ColumnList {
         self.index.get(qualifier).copied()
     }
 
-    /// Adds the columns of one part of the time block that begins at `start`, without decoding values.
-    pub(super) fn add_part(&mut self, part: &[u8], start: i64) -> Result<(), Malformed> {
-        for_each_value(part, |value| match value.first() {
-            Some(&POINT) => PointRef::parse(value)?.for_each(|qualifier, _| self.add(qualifier, start, start)),
-            Some(&BLOCK) => block::for_each_segment(value, |segment| {
-                for column in segment.columns() {
-                    self.add(column.qualifier(), start, start);
+    /// Adds the columns of some parts of the time block that begins at `start`, without decoding values.
+    pub(super) fn add_parts<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>, start: i64) -> Result<(), Malformed> {
+        let mut listed = None;
+        let mut add = |value: &'a [u8]| {
+            if value.first() == Some(&BLOCK) {
+                return block::for_each_segment(value, |segment| {
+                    for column in segment.columns() {
+                        self.add(column.qualifier(), start, start);
+                    }
+                    Ok(())
+                });
+            }
+            let points = Points::parse(value)?;
+            if listed.replace(points.shape) != Some(points.shape) {
+                for column in points.columns() {
+                    self.add(column?.0, start, start);
                 }
-                Ok(())
-            }),
-            _ => Err(Malformed("value is neither a point nor a block")),
-        })
+            }
+            Ok(())
+        };
+        parts.into_iter().try_for_each(|part| for_each_value(part, &mut add))
     }
 
     /// Sorts the columns by qualifier and drops those for which `keep` returns false.

@@ -15,8 +15,8 @@
 use super::block::{self, BLOCK};
 use super::encoding::values::DecodeScratch;
 use super::inline_value::{Arena, InlineValue};
-use super::merge_operator::{for_each_value, values_estimate};
-use super::point::{POINT, PointRef};
+use super::merge_operator::for_each_value;
+use super::point::{Points, RawPoint};
 use super::regular::RegularPoints;
 use super::segment::{ColumnRef, Segment};
 use hashbrown::HashMap;
@@ -52,8 +52,6 @@ pub struct ColumnSet {
     columns: Vec<Column>,
     index: HashMap<Vec<u8>, u32>,
     arena: Arena,
-    /// The estimated number of entries that the current input adds to each column.
-    expected: usize,
     /// Emptied columns, kept to reuse their allocations.
     spare: Vec<Column>,
     /// Cached result of [`ColumnSet::is_plain`].
@@ -63,8 +61,6 @@ pub struct ColumnSet {
 /// Clearing a set with more entries or arena bytes than this frees its memory.
 const REUSED_ENTRIES_MAX: usize = 32 << 10;
 const REUSED_ARENA_BYTES_MAX: usize = 1 << 20;
-/// The most entries to reserve for concatenated values before decoding them.
-const EXPECTED_MAX: usize = 512;
 /// The most column allocations to reuse.
 const SPARE_MAX: usize = 64;
 
@@ -160,10 +156,6 @@ impl ColumnSet {
         let at = self.columns.len();
         self.index.insert(qualifier.to_vec(), at as u32);
         let mut column = self.spare.pop().unwrap_or_default();
-        // Do not reserve in wide rows, where each column tends to have few cells.
-        let capacity = if at < SPARE_MAX { self.expected } else { 0 };
-        column.points.reserve(capacity);
-        column.values.reserve(capacity);
         column.qualifier.extend_from_slice(qualifier);
         self.columns.push(column);
         at
@@ -195,18 +187,15 @@ impl ColumnSet {
         only: &impl Fn(&[u8]) -> bool,
         scratch: &mut DecodeScratch,
     ) -> Result<(), Malformed> {
-        self.expected = values_estimate(value).min(EXPECTED_MAX);
-        self.points.reserve(self.expected);
         for_each_value(value, |value| match value.first() {
-            Some(&POINT) => self.add_point(PointRef::parse(value)?, only),
             Some(&BLOCK) => block::for_each_segment(value, |segment| self.add_segment(&segment, only, scratch)),
-            _ => Err(Malformed("value is neither a point nor a block")),
+            _ => self.add_points(Points::parse(value)?, only),
         })
     }
 
     /// Fills an empty set with regular points, which must strictly increase. The result is normalised.
     pub(super) fn fill(&mut self, regular: &RegularPoints<'_, '_>) {
-        self.points.extend(regular.points.iter().map(|raw| raw.point));
+        self.points.extend(regular.points.iter().map(|raw| raw.point()));
         for (qualifier, offsets) in &regular.columns {
             let mut column = self.spare.pop().unwrap_or_default();
             column.qualifier.extend_from_slice(qualifier);
@@ -225,24 +214,23 @@ impl ColumnSet {
             .ok()
     }
 
-    fn add_point(&mut self, point: PointRef<'_>, only: &impl Fn(&[u8]) -> bool) -> Result<(), Malformed> {
+    fn add_points(&mut self, points: Points<'_>, only: &impl Fn(&[u8]) -> bool) -> Result<(), Malformed> {
         // Never share the row of an equal previous point: it may come from another input with the same entries.
-        self.points.push(Point {
-            timestamp: point.timestamp,
-            commit_ts: point.commit_ts,
-        });
-        let at = self.points.len() as u32 - 1;
+        let base = self.points.len() as u32;
+        self.points.extend(points.iter().map(RawPoint::point));
         let mut next = 0;
-        point.for_each(|qualifier, value| {
-            if !only(qualifier) {
-                return;
+        for column in points.columns() {
+            let (qualifier, offsets) = column?;
+            if only(qualifier) {
+                let at = self.column(qualifier, next);
+                next = at + 1;
+                let column = &mut self.columns[at];
+                column.points.extend(base..self.points.len() as u32);
+                let values = points.iter().map(|raw| self.arena.store(&raw.bytes[offsets.clone()]));
+                column.values.extend(values);
             }
-            let inline = self.arena.store(value);
-            let column = self.column(qualifier, next);
-            next = column + 1;
-            self.columns[column].points.push(at);
-            self.columns[column].values.push(inline);
-        })
+        }
+        Ok(())
     }
 
     fn add_segment(
@@ -359,6 +347,23 @@ impl ColumnSet {
             self.normalize();
         }
         changed
+    }
+
+    /// Removes the overwritten entries of a normalised set. Fails with the qualifier and point of a conflict (R5).
+    pub(crate) fn retain_winners(&mut self) -> Result<(), (Vec<u8>, Point)> {
+        let mut is_winner = Vec::new();
+        for column in self.columns.iter().filter(|_| !self.plain) {
+            let point = |at: usize| column.points.get(at).map(|point| self.points[*point as usize]);
+            for (current, next) in (0..).map_while(|at| Some((point(at)?, point(at + 1)))) {
+                if next == Some(current) {
+                    return Err((column.qualifier.clone(), current));
+                }
+                is_winner.push(next.is_none_or(|next| next.timestamp != current.timestamp));
+            }
+        }
+        let mut is_winner = is_winner.into_iter();
+        self.retain(|_, _, _, _| is_winner.next().unwrap_or(true));
+        Ok(())
     }
 
     fn remove_unused_points(&mut self) {

@@ -36,8 +36,52 @@ pub(crate) trait GroupCursor: Send {
         tier: Tier,
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<i64>, EngineError>;
+    /// Allows [`GroupCursor::time_block`] to pass over time blocks whose commit timestamps are all below this HLC.
+    fn skip_below(&mut self, _hlc: u64) -> Result<(), EngineError> {
+        Ok(())
+    }
+    /// A timestamp from which [`GroupCursor::skip_below`] with this HLC passes over nothing.
+    fn unskipped_from(&mut self, _hlc: u64) -> Result<i64, EngineError> {
+        Ok(i64::MIN)
+    }
     /// Builds an error for malformed data that names the underlying storage.
     fn corruption(&self, message: String) -> EngineError;
+}
+
+/// Lends a cursor to an iterator.
+impl<G: GroupCursor> GroupCursor for &mut G {
+    fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        G::seek(self, key)
+    }
+
+    fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError> {
+        G::seek_before(self, key)
+    }
+
+    fn next_group(&mut self) -> Result<(), EngineError> {
+        G::next_group(self)
+    }
+
+    fn group(&self) -> Option<&[u8]> {
+        G::group(self)
+    }
+
+    fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
+        G::directory(self)
+    }
+
+    fn time_block(
+        &mut self,
+        starts: RangeInclusive<i64>,
+        tier: Tier,
+        each: &mut dyn FnMut(&[u8]),
+    ) -> Result<Option<i64>, EngineError> {
+        G::time_block(self, starts, tier, each)
+    }
+
+    fn corruption(&self, message: String) -> EngineError {
+        G::corruption(self, message)
+    }
 }
 
 /// The cursor of an engine without series data.

@@ -1,17 +1,22 @@
 //! The directory entry of a group: which partitions hold its sealed blocks, and where each column was last seen.
 //!
 //! ```text
-//! entry  := partition length varint | newest start i64 | run count varint | run* | (0x00 | 0x01 column*)
+//! entry  := partition length varint | newest start i64 | n varint, n x run | n varint, n x count
+//!           | (0x00 | 0x01 column*)
+//! count  := newest partition index, less that of the count, varint | points varint
 //! run    := first partition index, as a difference from the end of the previous run, varint | extra indexes varint
 //! column := qualifier slice | newest start of the entry, less that of the column, varint
 //! ```
 //! Entries merge by union. An entry may list data that has since been deleted, but never omits a stored block (INV-68).
 //! Readers therefore use it only to skip work. `0x00` stands for more columns than an entry lists.
+//!
+//! The counts bound the versions of a column, which shows that a version limit is not reached. A point is counted at or
+//! after its partition. Old counts are moved up and added, by at most half of their age, so an entry has about 15.
 
 use super::block::{for_each_segment, is_block};
 use super::limits::QUALIFIER_BYTES_MAX;
 use super::merge_operator::for_each_value;
-use super::point::PointRef;
+use super::point::Points;
 use std::ops::Range;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
@@ -25,9 +30,13 @@ pub(crate) struct DirectoryEntry {
     newest_start: Option<i64>,
     /// Inclusive ranges of partition indexes, ascending.
     runs: Vec<(i64, i64)>,
+    /// Partition indexes and numbers of points.
+    counts: Vec<(i64, u64)>,
     names: Vec<u8>,
     /// A range of `names`, and the column's newest start.
     columns: Vec<(Range<usize>, i64)>,
+    /// The index in `columns` that is tried first.
+    next_column: usize,
     is_too_wide: bool,
 }
 
@@ -38,8 +47,10 @@ impl DirectoryEntry {
             partition_micros: 0,
             newest_start: None,
             runs: Vec::new(),
+            counts: Vec::new(),
             names: Vec::new(),
             columns: Vec::new(),
+            next_column: 0,
             is_too_wide: false,
         }
     }
@@ -47,9 +58,10 @@ impl DirectoryEntry {
     pub(crate) fn clear(&mut self) {
         self.newest_start = None;
         self.runs.clear();
+        self.counts.clear();
         self.names.clear();
         self.columns.clear();
-        self.is_too_wide = false;
+        (self.next_column, self.is_too_wide) = (0, false);
     }
 
     /// The qualifiers in order, each with the start of the newest sealed block that may hold it. `None` if the group
@@ -77,6 +89,13 @@ impl DirectoryEntry {
         start.saturating_add(self.partition_micros - 1)
     }
 
+    /// An upper bound on the sealed points at or after `timestamp`.
+    pub(crate) fn points_from(&self, timestamp: i64) -> u64 {
+        let index = timestamp.div_euclid(self.partition_micros.max(1));
+        let counts = self.counts.iter().filter(|(at, _)| *at >= index);
+        counts.fold(0, |sum, (_, points)| sum.saturating_add(*points))
+    }
+
     /// Lists a part of the time block at `start`.
     pub(crate) fn add_part(&mut self, start: i64, partition_micros: i64, part: &[u8]) -> Result<(), Malformed> {
         let index = start.div_euclid(partition_micros);
@@ -85,18 +104,34 @@ impl DirectoryEntry {
         if self.runs.last() != Some(&(index, index)) {
             self.runs.push((index, index));
         }
-        for_each_value(part, |value| match is_block(value) {
-            true => for_each_segment(value, |segment| {
+        let mut points = 0;
+        for_each_value(part, |value| {
+            if !is_block(value) {
+                let raw = Points::parse(value)?;
+                points += raw.len();
+                return (raw.columns()).try_for_each(|column| column.map(|(name, _)| self.add_column(name, start)));
+            }
+            for_each_segment(value, |segment| {
+                points += segment.points_len();
                 for column in segment.columns() {
                     self.add_column(column.qualifier(), start);
                 }
                 Ok(())
-            }),
-            false => PointRef::parse(value)?.for_each(|qualifier, _| self.add_column(qualifier, start)),
-        })
+            })
+        })?;
+        self.counts.push((index, points as u64));
+        Ok(())
     }
 
     fn add_column(&mut self, qualifier: &[u8], start: i64) {
+        // The blocks of a row tend to repeat their columns.
+        if let Some((name, newest)) = self.columns.get_mut(self.next_column)
+            && self.names[name.clone()] == *qualifier
+        {
+            *newest = start.max(*newest);
+            self.next_column = (self.next_column + 1) % self.columns.len();
+            return;
+        }
         if self.columns.len() >= 4 * COLUMNS_MAX {
             self.normalize_columns();
         }
@@ -123,6 +158,10 @@ impl DirectoryEntry {
             last = first.wrapping_add(r.varint()? as i64);
             self.runs.push((first, last));
         }
+        for _ in 0..r.length(bytes.len(), "too many counts")? {
+            let index = newest.div_euclid(length).wrapping_sub(r.varint()? as i64);
+            self.counts.push((index, r.varint()?));
+        }
         self.is_too_wide |= r.u8()? == 0;
         while !r.is_empty() {
             let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
@@ -141,7 +180,24 @@ impl DirectoryEntry {
             }
             touches
         });
+        self.normalize_counts();
         self.normalize_columns();
+    }
+
+    fn newest_index(&self) -> i64 {
+        self.newest_start.unwrap_or(0).div_euclid(self.partition_micros.max(1))
+    }
+
+    fn normalize_counts(&mut self) {
+        let newest = self.newest_index();
+        for (index, _) in &mut self.counts {
+            *index |= (1 << (newest.abs_diff(*index) / 2).checked_ilog2().unwrap_or(0)) - 1;
+        }
+        self.counts.sort_unstable();
+        self.counts.dedup_by(|next, kept| {
+            kept.1 = kept.1.saturating_add(if next.0 == kept.0 { next.1 } else { 0 });
+            next.0 == kept.0
+        });
     }
 
     fn normalize_columns(&mut self) {
@@ -166,6 +222,11 @@ impl DirectoryEntry {
             put_varint(out, first.wrapping_sub(previous) as u64);
             put_varint(out, last.wrapping_sub(*first) as u64);
             previous = *last;
+        }
+        put_varint(out, self.counts.len() as u64);
+        for (index, points) in &self.counts {
+            put_varint(out, self.newest_index().wrapping_sub(*index) as u64);
+            put_varint(out, *points);
         }
         out.push(u8::from(!self.is_too_wide));
         for (qualifier, start) in self.columns().into_iter().flatten() {
@@ -194,7 +255,7 @@ mod tests {
     use tidemark_base::CommitTs;
 
     fn encoded(start: i64, qualifiers: impl IntoIterator<Item = String>) -> Vec<u8> {
-        let mut point = PointBuilder::new(Vec::new(), start, CommitTs::MIN);
+        let mut point = PointBuilder::new(start, CommitTs::MIN);
         qualifiers
             .into_iter()
             .for_each(|name| point.push(name.as_bytes(), b"v"));
@@ -213,9 +274,9 @@ mod tests {
 
     #[test]
     fn golden() {
-        let expected = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 1, b't', 0];
+        let expected = [100, 250, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, 0, 1, 1, 1, b't', 0];
         assert_eq!(encoded(250, ["t".to_owned()]), expected);
-        for length in 0..13 {
+        for length in 0..16 {
             assert!(DirectoryEntry::new().add_encoded(&expected[..length]).is_err());
         }
     }

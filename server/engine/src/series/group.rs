@@ -7,16 +7,19 @@
 //! A column is searched from the newest time block that may hold it, so the cost of its latest cell does not depend on
 //! the length of the history (INV-75). Time blocks are decoded whole while memory allows, otherwise one column at a
 //! time. Encoded parts are buffered up to a limit and read again beyond it, so a row with years of data costs time but
-//! not memory.
+//! not memory. A read of latest cells first takes the newest raw point alone, which usually has them all.
 
-use super::block::unite;
+use super::block::{fill_regular, unite};
 use super::column_list::{ColumnList, ListedColumn};
 use super::columns::{Column, ColumnSet, digest};
 use super::cursor::{GroupCursor, Tier};
 use super::encoding::values::DecodeScratch;
+use super::merge_operator::count_points;
+use super::parts::{Parts, newest_points};
 use super::record_key::group_family;
 use super::summary;
 use crate::api::EngineError;
+use crate::range_entry::RangeEntries;
 use crate::read::plan;
 use crate::read::selection::Selection;
 use crate::read::values::Comparison;
@@ -29,6 +32,8 @@ use tidemark_base::{FamilyId, TimestampRange};
 const REUSED_SETS_MAX: usize = 16;
 /// The index of the set that holds one column of a time block that is not decoded whole.
 const SINGLE_COLUMN: usize = 0;
+/// The index of the set that holds the newest point.
+const NEWEST_POINT: usize = 1;
 
 /// Limits on what the iterator buffers for one group.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +67,28 @@ pub(crate) struct TimeWindow {
     pub(crate) timestamps: TimestampRange,
     /// Length of the family's time blocks.
     pub(crate) length: i64,
+}
+
+impl TimeWindow {
+    /// The window for a read of `timestamps`. Under a version limit (R11), newer cells count too.
+    pub(crate) fn new(family: FamilyId, length: i64, timestamps: TimestampRange, ranges: &RangeEntries) -> TimeWindow {
+        let to = if ranges.is_limited(family) {
+            i64::MAX
+        } else {
+            timestamps.to
+        };
+        TimeWindow {
+            family,
+            timestamps: TimestampRange { to, ..timestamps },
+            length,
+        }
+    }
+
+    /// Its timestamps in the time block at `start`.
+    pub(crate) fn of_block(&self, start: i64) -> TimestampRange {
+        let (from, to) = (start, start.saturating_add(self.length - 1));
+        self.timestamps.intersect(TimestampRange { from, to })
+    }
 }
 
 /// Why a group could not be read.
@@ -104,7 +131,11 @@ pub(super) struct GroupReader<G> {
     /// No time block starts at or before this.
     empty_through: Option<i64>,
     parts: Parts,
-    /// [`SINGLE_COLUMN`], then `whole_sets` decoded time blocks, then spare sets.
+    /// Bytes read from the cursor, buffered or not.
+    read_bytes: usize,
+    /// The timestamp of [`NEWEST_POINT`], if that has all cells of the group from there on.
+    newest_point: Option<i64>,
+    /// [`SINGLE_COLUMN`], [`NEWEST_POINT`], then `whole_sets` decoded time blocks, then spare sets.
     sets: Vec<ColumnSet>,
     whole_sets: usize,
     decoded_cells: usize,
@@ -120,15 +151,6 @@ struct TimeBlock {
     parts: Option<[Range<usize>; 2]>,
     /// The index of its set, if it is decoded whole.
     set: Option<usize>,
-}
-
-/// The buffered parts of a group.
-#[derive(Default)]
-struct Parts {
-    bytes: Vec<u8>,
-    ranges: Vec<Range<usize>>,
-    /// Bytes read from the cursor, buffered or not.
-    read_bytes: usize,
 }
 
 /// One column of one time block, in entry key order.
@@ -160,7 +182,9 @@ impl<G: GroupCursor> GroupReader<G> {
             blocks: Vec::new(),
             empty_through: None,
             parts: Parts::default(),
-            sets: vec![ColumnSet::new()],
+            read_bytes: 0,
+            newest_point: None,
+            sets: vec![ColumnSet::new(), ColumnSet::new()],
             whole_sets: 0,
             decoded_cells: 0,
             open: OpenColumn::default(),
@@ -201,11 +225,11 @@ impl<G: GroupCursor> GroupReader<G> {
         self.head.clear();
         self.blocks.clear();
         self.empty_through = None;
-        self.parts.bytes.clear();
-        self.parts.ranges.clear();
-        self.parts.read_bytes = 0;
+        self.parts.clear();
+        (self.read_bytes, self.newest_point) = (0, None);
         // Spare sets keep their memory, so only those that the last group needed are kept.
-        self.sets.truncate(1 + self.whole_sets.min(REUSED_SETS_MAX));
+        self.sets
+            .truncate(NEWEST_POINT + 1 + self.whole_sets.min(REUSED_SETS_MAX));
         (self.whole_sets, self.decoded_cells) = (0, 0);
     }
 
@@ -262,6 +286,7 @@ impl<G: GroupCursor> GroupReader<G> {
             let is_newest = self.head.len() == 1 && self.cursor.directory()?.newest_start() <= Some(start);
             if is_newest
                 && let Some(block) = self.find_block(start)?
+                && !self.take_newest_point(block)?
                 && let Some(set) = self.decode_whole(block)?
             {
                 for column in self.sets[set].columns() {
@@ -274,32 +299,57 @@ impl<G: GroupCursor> GroupReader<G> {
         Ok(())
     }
 
+    /// Sets [`NEWEST_POINT`] from the newest time block and returns true, if that is likely to save decoding the rest.
+    fn take_newest_point(&mut self, block: usize) -> Result<bool, Failure> {
+        let is_latest = self.selection.as_ref().is_some_and(|selection| selection.is_latest);
+        let Some([sealed, head]) = self.blocks[block].parts.clone().filter(|_| is_latest) else {
+            return Ok(false);
+        };
+        let mut points = newest_points(self.parts.get(sealed).chain(self.parts.get(head)))?;
+        self.sets[NEWEST_POINT].clear();
+        if fill_regular(&mut self.sets[NEWEST_POINT], &mut points)? {
+            self.newest_point = points.first().map(|raw| raw.timestamp());
+        }
+        Ok(self.newest_point.is_some())
+    }
+
+    /// An upper bound on the versions of any column within the read's window and above it.
+    pub(super) fn versions_max(&mut self) -> Result<u64, Failure> {
+        let mut points = self.cursor.directory()?.points_from(self.oldest);
+        for (_, parts) in &self.head {
+            let Some(parts) = parts else { return Ok(u64::MAX) };
+            for part in self.parts.get(parts.clone()) {
+                points = points.saturating_add(count_points(part)?);
+            }
+        }
+        Ok(points)
+    }
+
     fn list_parts(&mut self, start: i64, parts: Option<Range<usize>>, tier: Tier) -> Result<(), Failure> {
-        let mut list = |part: &[u8]| self.columns.add_part(part, start);
         match parts {
-            Some(parts) => Ok(self.parts.get(parts).try_for_each(&mut list)?),
-            None => read_again(&mut self.cursor, start, tier, &mut list),
+            Some(parts) => Ok(self.columns.add_parts(self.parts.get(parts), start)?),
+            None => read_again(&mut self.cursor, start, tier, |part| {
+                self.columns.add_parts([part].into_iter(), start)
+            }),
         }
     }
 
     /// Reads the newest time block in `starts` from one tier.
     fn fetch(&mut self, starts: RangeInclusive<i64>, tier: Tier) -> Result<Fetched, Failure> {
         let (parts, bytes_max) = (&mut self.parts, self.limits.bytes_max);
-        let (first, mut fits) = (parts.ranges.len(), true);
+        let (first, mut fits) = (parts.len(), true);
         let start = self.cursor.time_block(starts, tier, &mut |part| {
-            parts.read_bytes = parts.read_bytes.saturating_add(part.len());
-            let range = parts.bytes.len()..parts.bytes.len() + part.len();
-            fits &= range.end <= bytes_max;
+            self.read_bytes = self.read_bytes.saturating_add(part.len());
+            fits &= parts.bytes() + part.len() <= bytes_max;
             if fits {
-                parts.bytes.extend_from_slice(part);
-                parts.ranges.push(range);
+                parts.push(part);
             }
         })?;
-        if parts.read_bytes > self.limits.read_bytes_max {
+        if self.read_bytes > self.limits.read_bytes_max {
             let why = "the row is too large for an in-memory read".to_owned();
             return Err(EngineError::NotInMemory(why).into());
         }
-        let added = first..parts.ranges.len();
+        let added = first..parts.len();
         if !fits {
             parts.discard(Some(added.clone()));
         }
@@ -348,7 +398,7 @@ impl<G: GroupCursor> GroupReader<G> {
     fn decode_whole(&mut self, block: usize) -> Result<Option<usize>, Failure> {
         if self.blocks[block].set.is_none() && self.decoded_cells < self.limits.cells_max {
             self.whole_sets += 1;
-            let set = self.whole_sets;
+            let set = NEWEST_POINT + self.whole_sets;
             if set == self.sets.len() {
                 self.sets.push(ColumnSet::new());
             }
@@ -382,7 +432,14 @@ impl<G: GroupCursor> GroupReader<G> {
     }
 
     /// Opens the newest time block that has cells of `column` and starts at or before `through`. Returns its start.
+    /// The newest point counts as a time block of its own.
     pub(super) fn open(&mut self, column: usize, through: i64) -> Result<Option<i64>, Failure> {
+        if self.newest_point.is_some_and(|timestamp| timestamp <= through)
+            && let Some(found) = self.sets[NEWEST_POINT].find(&self.columns()[column].qualifier)
+        {
+            self.open.reset(&self.sets[NEWEST_POINT], NEWEST_POINT, found);
+            return Ok(self.newest_point);
+        }
         let ListedColumn { oldest, newest, .. } = self.columns()[column];
         let mut through = Some(through.min(newest).min(self.newest));
         while let Some(newest) = through.filter(|newest| *newest >= oldest) {
@@ -396,7 +453,9 @@ impl<G: GroupCursor> GroupReader<G> {
             let start = self.blocks[block].start;
             if let Some(found) = self.sets[set].find(&self.columns()[column].qualifier) {
                 self.open.reset(&self.sets[set], set, found);
-                return Ok(Some(start));
+                if self.open.leave_out(&self.sets[set], self.newest_point) {
+                    return Ok(Some(start));
+                }
             }
             through = start.checked_sub(1);
         }
@@ -483,21 +542,17 @@ fn read_again(
     Ok(result?)
 }
 
-impl Parts {
-    fn get(&self, parts: Range<usize>) -> impl Iterator<Item = &[u8]> {
-        self.ranges[parts].iter().map(|range| &self.bytes[range.clone()])
-    }
-
-    /// Frees the parts that were added last.
-    fn discard(&mut self, parts: Option<Range<usize>>) {
-        if let Some(parts) = parts {
-            self.ranges.truncate(parts.start);
-            self.bytes.truncate(self.ranges.last().map_or(0, |range| range.end));
-        }
-    }
-}
-
 impl OpenColumn {
+    /// Leaves out the cell at the timestamp of the newest point. Returns false if no other remains.
+    fn leave_out(&mut self, column_set: &ColumnSet, newest_point: Option<i64>) -> bool {
+        let last = column_set.columns()[self.column].points.last();
+        if last.is_some_and(|at| Some(column_set.points()[*at as usize].timestamp) == newest_point) {
+            self.cells -= 1;
+            self.order.drain(..self.order.len().min(1));
+        }
+        self.cells > 0
+    }
+
     /// Orders a column's cells like their keys: by descending timestamp, descending commit timestamp, then digest.
     fn reset(&mut self, column_set: &ColumnSet, set: usize, column: usize) {
         let Column { points, values, .. } = &column_set.columns()[column];

@@ -36,7 +36,7 @@ impl Store {
     }
 
     fn put(&mut self, tier: Tier, row: &str, of: &str, timestamp: i64, qualifiers: &[&str]) {
-        let mut point = PointBuilder::new(Vec::new(), timestamp, CommitTs::MIN);
+        let mut point = PointBuilder::new(timestamp, CommitTs::MIN);
         qualifiers.iter().for_each(|name| point.push(name.as_bytes(), b"v"));
         let mut part = point.finish();
         if tier == Tier::Sealed {

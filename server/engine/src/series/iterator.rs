@@ -265,6 +265,11 @@ impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
         );
     }
 
+    fn versions_max(&mut self) -> u64 {
+        // The read fails anyway when it reaches what is malformed.
+        self.group.versions_max().unwrap_or(u64::MAX)
+    }
+
     fn skip_column(&mut self) {
         if let Some(at) = self.at {
             self.attempt(|iter| iter.move_to(at.column + 1, i64::MAX));

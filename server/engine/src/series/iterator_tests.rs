@@ -129,7 +129,7 @@ fn both(writes: &[Write]) -> (Map, Map) {
     let mut merger = Merger::new();
     for (number, write) in writes.iter().enumerate() {
         let family = family(write.family);
-        let mut point = PointBuilder::new(Vec::new(), write.timestamp, write.commit_ts);
+        let mut point = PointBuilder::new(write.timestamp, write.commit_ts);
         for (qualifier, value) in &write.cells {
             point.push(qualifier, value);
             let key = key::cell_key(&write.row, family, qualifier, write.timestamp, write.commit_ts, value);
@@ -510,7 +510,9 @@ proptest! {
         puts in proptest::collection::vec((any_write(), proptest::collection::vec(0i64..40, 1..5)), 1..12),
     ) {
         let (mut cells, mut records, mut builder) = (Map::new(), Map::new(), RecordBuilder::default());
-        let merge = |records: &mut Map, key: &[u8], value: &[u8]| {
+        let merge = |records: &mut Map, write: crate::series::journal::Write<'_>| {
+            let key = &[write.row, &crate::series::record_key::record_tail(write.family, write.start)].concat()[..];
+            let value = &[write.header, write.body].concat()[..];
             let there = records.get(key).cloned();
             let values = there.iter().map(|v| &v[..]).chain([value]);
             let value = merge_values(values.clone()).filter(|_| values.count() > 1).unwrap_or_else(|| value.to_vec());
@@ -526,13 +528,13 @@ proptest! {
                     let key = key::cell_key(cell.row, cell.family, qualifier, cell.timestamp, cell.commit_ts, value);
                     cells.insert(key, [&[VALUE_LIVE], &value[..]].concat());
                     if !builder.accepts(&cell) {
-                        builder.emit(LENGTH, |key, value| merge(&mut records, key, value));
+                        builder.emit(LENGTH, |write| merge(&mut records, write));
                     }
                     builder.push(&cell);
                 }
             }
         }
-        builder.emit(LENGTH, |key, value| merge(&mut records, key, value));
+        builder.emit(LENGTH, |write| merge(&mut records, write));
         let mut series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
         let mut plain = MapIterator::new(&cells);
         plain.seek(&[]);
@@ -629,7 +631,7 @@ fn corruption_is_reported() {
     }]);
     let (key, intact) = records.first_key_value().unwrap();
     let mut damaged = intact.clone();
-    damaged[4] ^= 1;
+    damaged[1] ^= 1;
     for tier in [Tier::Head, Tier::Sealed] {
         let mut groups = MapGroups::default();
         // The intact part makes the directory list the column.

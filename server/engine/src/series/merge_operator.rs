@@ -1,17 +1,16 @@
 //! The merge operator of the head. It concatenates, and never decodes a block.
 //!
 //! ```text
-//! joined := 0x03 | (length u32 | point or block)*
+//! joined := 0x03 | (length u32 | points or block)*
 //! ```
-//! A write batch also joins its records for one key into a single operand. A joined value needs no checksum: each part
-//! has its own, and RocksDB checksums the enclosing block.
+//! Consecutive points with the same header share it.
 //!
-//! A flush or compaction packs the raw points of a record into a block once there are many, so that frequent writers do
-//! not fill the head. A read never packs, which would cost five times as much as the read itself. RocksDB calls the
-//! operator on the reading thread, so a thread-local flag selects the mode.
+//! A spill, flush or compaction packs the raw points of a record into a block once there are many, so that frequent
+//! writers do not fill the head. A read never packs, which would cost five times as much as the read itself. RocksDB
+//! calls the operator on the reading thread, so a thread-local flag selects the mode.
 
 use super::block::Merger;
-use super::point::POINT;
+use super::point::{POINT, Points};
 use std::cell::{Cell, RefCell};
 use tidemark_base::codec::{Malformed, Reader};
 
@@ -52,14 +51,9 @@ impl Drop for ReadModeGuard {
 /// Merges stored values in any order. Returns `None` if one is corrupt; RocksDB then keeps them and reports an error.
 pub(crate) fn merge_values<'a>(values: impl Iterator<Item = &'a [u8]> + Clone) -> Option<Vec<u8>> {
     let mut rest = values.clone();
-    let bytes: usize = values.clone().map(|value| value.len() + 4).sum();
     let joined = match (rest.next(), rest.next()) {
         (Some(only), None) => only.to_vec(),
-        _ => {
-            let mut out = Vec::with_capacity(bytes + 1);
-            join(&mut out, values);
-            out
-        }
+        _ => join(values).ok()?,
     };
     match READERS.get() {
         0 => pack(joined).ok(),
@@ -67,65 +61,80 @@ pub(crate) fn merge_values<'a>(values: impl Iterator<Item = &'a [u8]> + Clone) -
     }
 }
 
-/// Replaces the points of a joined value with one block, if there are enough of them.
+/// Replaces the points of a value with one block, if there are enough of them.
 fn pack(joined: Vec<u8>) -> Result<Vec<u8>, Malformed> {
-    let mut count = 0;
-    for_each_value(&joined, |value| {
-        count += usize::from(is_point(value));
-        Ok(())
-    })?;
-    if count < PACKED_POINTS_MIN {
+    if raw_points(&joined)? < PACKED_POINTS_MIN {
         return Ok(joined);
     }
-    let (mut points, mut blocks) = (Vec::with_capacity(count), Vec::new());
+    let (mut points, mut blocks) = (Vec::new(), Vec::new());
     for_each_value(&joined, |value| {
-        if is_point(value) { &mut points } else { &mut blocks }.push(value);
+        if is_points(value) { &mut points } else { &mut blocks }.push(value);
         Ok(())
     })?;
     let packed = MERGER.with_borrow_mut(|merger| merger.merge(points))?;
-    if blocks.is_empty() {
-        return Ok(packed);
+    match blocks.is_empty() {
+        true => Ok(packed),
+        false => join(blocks.into_iter().chain([&packed[..]])),
     }
-    let mut out = Vec::new();
-    join(&mut out, blocks.into_iter().chain([&packed[..]]));
+}
+
+/// The values as one joined value. Each is below 4 GiB, like all RocksDB values.
+fn join<'a>(values: impl Iterator<Item = &'a [u8]> + Clone) -> Result<Vec<u8>, Malformed> {
+    let mut out = Vec::with_capacity(1 + values.clone().map(|value| value.len() + 4).sum::<usize>());
+    out.push(JOINED);
+    let (mut last_header, mut last_at) = (None, 0);
+    for value in values {
+        for_each_value(value, |value| {
+            let points = is_points(value).then(|| Points::parse(value)).transpose()?;
+            match points.filter(|points| Some(points.header) == last_header) {
+                Some(points) => out.extend_from_slice(points.body),
+                None => {
+                    (last_header, last_at) = (points.map(|points| points.header), out.len());
+                    out.extend([0; 4]);
+                    out.extend_from_slice(value);
+                }
+            }
+            let length = (out.len() - last_at - 4) as u32;
+            out[last_at..last_at + 4].copy_from_slice(&length.to_le_bytes());
+            Ok(())
+        })?;
+    }
     Ok(out)
 }
 
-/// Appends the values as one joined value. Each is below 4 GiB, like all RocksDB values.
-pub(super) fn join<'a>(out: &mut Vec<u8>, values: impl Iterator<Item = &'a [u8]>) {
-    out.push(JOINED);
-    for value in values {
-        // Flatten values that are already joined.
-        if let Some((&JOINED, inner)) = value.split_first() {
-            out.extend_from_slice(inner);
-            continue;
-        }
-        out.extend_from_slice(&(value.len() as u32).to_le_bytes());
-        out.extend_from_slice(value);
-    }
-}
-
-/// True if the value is a concatenation of points and blocks.
-pub(crate) fn is_joined(value: &[u8]) -> bool {
-    value.first() == Some(&JOINED)
-}
-
-/// True if the value is a single point.
-pub(crate) fn is_point(value: &[u8]) -> bool {
+/// True if the value is raw points with one header.
+pub(crate) fn is_points(value: &[u8]) -> bool {
     value.first() == Some(&POINT)
 }
 
-/// Estimates the number of joined values from the length of the first, for preallocation; 1 if not joined.
-pub(super) fn values_estimate(value: &[u8]) -> usize {
-    match value.split_first() {
-        Some((&JOINED, joined)) => Reader::new(joined)
-            .u32()
-            .map_or(0, |first| joined.len() / (first as usize + 4)),
-        _ => 1,
-    }
+/// The number of points in a value that are not in a block.
+pub(crate) fn raw_points(value: &[u8]) -> Result<usize, Malformed> {
+    let mut count = 0;
+    for_each_value(value, |value| {
+        count += if is_points(value) {
+            Points::parse(value)?.len()
+        } else {
+            0
+        };
+        Ok(())
+    })?;
+    Ok(count)
 }
 
-/// Calls `each` for every point and block in a value, which may be joined.
+/// The number of points in a value. It decodes none.
+pub(crate) fn count_points(value: &[u8]) -> Result<u64, Malformed> {
+    let mut count = raw_points(value)?;
+    for_each_value(value, |value| match is_points(value) {
+        true => Ok(()),
+        false => super::for_each_segment(value, |segment| {
+            count += segment.points_len();
+            Ok(())
+        }),
+    })?;
+    Ok(count as u64)
+}
+
+/// Calls `each` for the blocks and the runs of points in a value, which may be joined.
 pub(crate) fn for_each_value<'a>(
     value: &'a [u8],
     mut each: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
@@ -160,23 +169,23 @@ mod tests {
     #[test]
     fn only_a_flush_of_many_points_packs_them() {
         let point = |timestamp: usize| {
-            let mut point = PointBuilder::new(Vec::new(), timestamp as i64, CommitTs::MIN);
+            let mut point = PointBuilder::new(timestamp as i64, CommitTs::MIN);
             point.push(b"q", b"v");
             point.finish()
         };
         let mut points: Vec<_> = (0..PACKED_POINTS_MIN).map(point).collect();
         let merge = |values: &[Vec<u8>]| merge_values(values.iter().map(Vec::as_slice));
         let few = merge(&points[1..]).unwrap();
-        assert_eq!(parts(&few), points[1..]);
+        assert_eq!((parts(&few).len(), raw_points(&few)), (1, Ok(PACKED_POINTS_MIN - 1)));
         let read = {
             let _read_mode = ReadModeGuard::begin();
             merge(&[points[0].clone(), few.clone()]).unwrap()
         };
-        assert_eq!(parts(&read), points);
+        assert_eq!(raw_points(&read), Ok(PACKED_POINTS_MIN));
         let block = Merger::new().merge([&read[..]]).unwrap();
         assert_eq!(merge(&[few, points[0].clone()]).unwrap(), block, "read mode has ended");
         assert_eq!(parts(&merge(&[block.clone(), read]).unwrap()), [block.clone(), block]);
-        points[0][3] ^= 1;
+        points[0][1] ^= 1;
         assert_eq!(merge(&points), None);
         assert!(for_each_value(&[JOINED, 9, 0, 0, 0, 1], |_| Ok(())).is_err());
     }

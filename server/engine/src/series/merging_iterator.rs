@@ -1,5 +1,6 @@
 //! A two-way merging iterator that combines cell records and series records in key order.
 
+use super::record_key::group_len;
 use crate::api::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, Placement};
@@ -207,6 +208,15 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B>
             At::B => self.b.skip_column(),
         }
         self.select(true);
+    }
+
+    fn versions_max(&mut self) -> u64 {
+        let group = self.b.entry().and_then(|(key, _)| key.get(..group_len(key).ok()?));
+        let is_alone = group.is_some_and(|group| !self.a.entry().is_some_and(|(key, _)| key.starts_with(group)));
+        match self.at == At::B && is_alone && !self.needs_reseek {
+            true => self.b.versions_max(),
+            false => u64::MAX,
+        }
     }
 
     fn placement(&self) -> Placement {

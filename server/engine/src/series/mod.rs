@@ -21,8 +21,9 @@
 //!           inline_value      a value in 16 bytes
 //!           regular           raw points with the same columns, read by column
 //! write     builder           turns a row mutation's cells into records
-//!           operands          one merge operand per key and batch
-//!           merge_operator    RocksDB's merge operator for the head
+//!           journal           the series writes of one commit
+//!           head/             recent writes in memory
+//!           merge_operator    RocksDB's merge operator for the part of the head that has been spilled
 //!           seal_policy       decides when the head is sealed
 //!           gc                rewrites records for the GC sweep
 //!           overwrites        detects overwritten cells in a time block
@@ -30,6 +31,7 @@
 //!           directory         the partitions and columns of a row's sealed blocks
 //!           iterator          presents records as ordinary cell entries
 //!           group             loads the time blocks of one row and family on demand
+//!           parts             a buffer for stored values
 //!           column_list       the qualifiers of one row and family
 //!           merging_iterator  combines cell records and series records
 //!           aggregate         aggregates a time block by column; decoded holds the numbers
@@ -66,13 +68,15 @@ pub(crate) mod directory;
 mod encoding;
 pub(crate) mod gc;
 pub(crate) mod group;
+pub(crate) mod head;
 mod inline_value;
 pub(crate) mod iterator;
+pub(crate) mod journal;
 pub mod limits;
 pub(crate) mod merge_operator;
 pub(crate) mod merging_iterator;
-pub(crate) mod operands;
 pub(crate) mod overwrites;
+pub(crate) mod parts;
 mod point;
 pub(crate) mod record_key;
 mod regular;
@@ -83,11 +87,11 @@ mod summary;
 mod tests;
 pub(crate) mod transfer;
 
-pub(crate) use block::segments_as_blocks;
 pub use block::{Encoder, Merger, for_each_segment};
+pub(crate) use block::{is_block, segments_as_blocks};
 pub use columns::{Column, ColumnSet, Point, digest};
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;
 pub use inline_value::{Arena, InlineValue};
-pub use point::{PointBuilder, PointRef};
+pub use point::{PointBuilder, Points};
 pub use segment::{ColumnRef, Segment};

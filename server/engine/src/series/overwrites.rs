@@ -2,7 +2,7 @@
 
 use super::block::{Merger, for_each_segment, is_block};
 use super::merge_operator::for_each_value;
-use super::point::PointRef;
+use super::point::{Points, RawPoint};
 use tidemark_base::TimestampRange;
 use tidemark_base::codec::Malformed;
 
@@ -35,7 +35,7 @@ impl OverwriteDetector {
                 self.timestamps.extend_from_slice(&self.segment_timestamps);
                 Ok(())
             }),
-            false => PointRef::parse(value).map(|point| self.timestamps.push(point.timestamp)),
+            false => Points::parse(value).map(|points| self.timestamps.extend(points.iter().map(RawPoint::timestamp))),
         })
     }
 
@@ -78,7 +78,7 @@ mod tests {
     use tidemark_base::CommitTs;
 
     fn point(qualifier: &[u8], timestamp: i64, hlc: u64) -> Vec<u8> {
-        let mut builder = PointBuilder::new(Vec::new(), timestamp, CommitTs { hlc, ..CommitTs::MIN });
+        let mut builder = PointBuilder::new(timestamp, CommitTs { hlc, ..CommitTs::MIN });
         builder.push(qualifier, b"v");
         builder.finish()
     }

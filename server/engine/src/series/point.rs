@@ -1,103 +1,172 @@
-//! Point encoding: the cells that one row mutation writes to one family at one timestamp.
+//! Raw points. A point is the cells that one row mutation writes to one family at one timestamp.
 //!
 //! ```text
-//! point := 0x01 | timestamp i64 | commit_ts (14) | cell+ | crc32c u32 over all preceding bytes
-//! cell  := qualifier slice | value slice
+//! points := header | point+
+//! header := 0x01 | width of a point varint | shape slice
+//! shape  := (qualifier slice | value length varint)+
+//! point  := timestamp i64 | commit_ts (14) | values
 //! ```
-//! Every row mutation writes a point, which lives only until a flush or compaction packs it into a block. The format
-//! therefore favours write speed and repeats the qualifiers.
+//! A device nearly always sends the same columns, with values of a fixed length. Its points then share one header, a
+//! further one is added by appending it, and a column is at the same offset in each. Points never leave a tablet, so
+//! they rely on RocksDB's checksums.
 
+use super::columns::Point;
 use super::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
+use std::ops::Range;
 use tidemark_base::CommitTs;
-use tidemark_base::codec::{Malformed, Reader, put_slice};
+use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 
-/// First byte of a point.
+/// First byte of raw points.
 pub(super) const POINT: u8 = 1;
-pub(super) const CHECKSUM_BYTES: usize = 4;
+/// The bytes of a point before its values.
+const TIMES_BYTES: usize = 8 + COMMIT_TS_BYTES;
 
 /// Encodes one point.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PointBuilder {
-    out: Vec<u8>,
+    shape: Vec<u8>,
+    point: Vec<u8>,
 }
 
 impl PointBuilder {
-    /// Starts an empty point, reusing the allocation of `out`.
-    pub fn new(mut out: Vec<u8>, timestamp: i64, commit_ts: CommitTs) -> PointBuilder {
-        out.clear();
-        out.push(POINT);
-        out.extend_from_slice(&timestamp.to_le_bytes());
-        out.extend_from_slice(&commit_ts.encode());
-        PointBuilder { out }
+    /// Starts an empty point.
+    pub fn new(timestamp: i64, commit_ts: CommitTs) -> PointBuilder {
+        let mut builder = PointBuilder::default();
+        builder.restart(timestamp, commit_ts);
+        builder
     }
 
-    /// Adds a cell. Qualifiers must be unique: a normalised row mutation has at most one put per coordinate.
+    /// Like [`PointBuilder::new`], keeping the allocations.
+    pub(super) fn restart(&mut self, timestamp: i64, commit_ts: CommitTs) {
+        self.shape.clear();
+        self.point.clear();
+        self.point.extend_from_slice(&timestamp.to_le_bytes());
+        self.point.extend_from_slice(&commit_ts.encode());
+    }
+
+    /// Adds a cell. Qualifiers should be unique: a normalised row mutation has at most one put per coordinate.
     #[inline]
     pub fn push(&mut self, qualifier: &[u8], value: &[u8]) {
-        put_slice(&mut self.out, qualifier);
-        put_slice(&mut self.out, value);
-    }
-
-    /// Appends the checksum and returns the encoded point.
-    pub fn finish(mut self) -> Vec<u8> {
-        append_checksum(&mut self.out, 0);
-        self.out
-    }
-}
-
-/// Appends the checksum of `out[from..]`.
-pub(super) fn append_checksum(out: &mut Vec<u8>, from: usize) {
-    let sum = crc32c::crc32c(&out[from..]);
-    out.extend_from_slice(&sum.to_le_bytes());
-}
-
-/// Verifies the trailing checksum and returns the bytes before it.
-pub(super) fn verify_checksum(bytes: &[u8]) -> Result<&[u8], Malformed> {
-    let (content, sum) = bytes
-        .len()
-        .checked_sub(CHECKSUM_BYTES)
-        .map(|at| bytes.split_at(at))
-        .ok_or(Malformed("series record is shorter than its checksum"))?;
-    if crc32c::crc32c(content).to_le_bytes() != sum {
-        return Err(Malformed("series record checksum mismatch"));
-    }
-    Ok(content)
-}
-
-/// A parsed point whose cells are still encoded.
-#[derive(Clone, Copy, Debug)]
-pub struct PointRef<'a> {
-    /// The timestamp of all its cells.
-    pub timestamp: i64,
-    /// The commit timestamp of all its cells.
-    pub commit_ts: CommitTs,
-    cells: Reader<'a>,
-}
-
-impl<'a> PointRef<'a> {
-    /// Verifies the checksum and parses the header written by [`PointBuilder`].
-    pub fn parse(bytes: &'a [u8]) -> Result<PointRef<'a>, Malformed> {
-        let mut r = Reader::new(verify_checksum(bytes)?);
-        if r.u8()? != POINT {
-            return Err(Malformed("not a point of format 1"));
+        put_slice(&mut self.shape, qualifier);
+        put_varint(&mut self.shape, value.len() as u64);
+        match <&[u8; 8]>::try_from(value) {
+            // A copy of constant length needs no call.
+            Ok(number) => self.point.extend_from_slice(number),
+            Err(_) => self.point.extend_from_slice(value),
         }
-        Ok(PointRef {
-            timestamp: r.i64()?,
-            commit_ts: CommitTs::decode(&r.array::<COMMIT_TS_BYTES>()?),
-            cells: r,
+    }
+
+    /// Replaces `header` with that of the point, and returns the point.
+    pub(super) fn encode(&self, header: &mut Vec<u8>) -> &[u8] {
+        header.clear();
+        header.push(POINT);
+        put_varint(header, self.point.len() as u64);
+        put_slice(header, &self.shape);
+        &self.point
+    }
+
+    /// The qualifier and value of each cell so far.
+    pub(super) fn cells(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let columns = columns(&self.shape, self.point.len()).map_while(Result::ok);
+        columns.map(|(qualifier, value)| (qualifier, &self.point[value]))
+    }
+
+    /// The point with its header.
+    pub fn finish(self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let point = self.encode(&mut out);
+        out.extend_from_slice(point);
+        out
+    }
+}
+
+/// Points with a common header.
+#[derive(Clone, Copy, Debug)]
+pub struct Points<'a> {
+    pub(super) header: &'a [u8],
+    pub(super) shape: &'a [u8],
+    width: usize,
+    pub(super) body: &'a [u8],
+}
+
+/// One of them.
+#[derive(Clone, Copy)]
+pub(super) struct RawPoint<'a> {
+    pub(super) shape: &'a [u8],
+    pub(super) bytes: &'a [u8],
+}
+
+impl<'a> Points<'a> {
+    /// Parses the header, except its shape.
+    pub fn parse(bytes: &'a [u8]) -> Result<Points<'a>, Malformed> {
+        let mut r = Reader::new(bytes);
+        if r.u8()? != POINT {
+            return Err(Malformed("value is neither points nor a block"));
+        }
+        let width = r.length(bytes.len(), "point too long")?;
+        let shape = r.slice(bytes.len(), "shape too long")?;
+        let (header, body) = bytes.split_at(r.position());
+        if width < TIMES_BYTES || body.is_empty() || body.len() % width != 0 {
+            return Err(Malformed("points do not have their stated width"));
+        }
+        Ok(Points {
+            header,
+            shape,
+            width,
+            body,
         })
     }
 
-    /// Calls `each` with every cell's qualifier and value.
-    #[inline]
-    pub fn for_each(mut self, mut each: impl FnMut(&'a [u8], &'a [u8])) -> Result<(), Malformed> {
-        while !self.cells.is_empty() {
-            let qualifier = self.cells.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
-            each(qualifier, self.cells.slice(VALUE_BYTES_MAX, "value too long")?);
-        }
-        Ok(())
+    pub(super) fn len(self) -> usize {
+        self.body.len() / self.width
     }
+
+    pub(super) fn iter(self) -> impl ExactSizeIterator<Item = RawPoint<'a>> {
+        let shape = self.shape;
+        let points = self.body.chunks_exact(self.width);
+        points.map(move |bytes| RawPoint { shape, bytes })
+    }
+
+    /// Each qualifier, with the offsets of its value in a point.
+    pub fn columns(self) -> impl Iterator<Item = Result<(&'a [u8], Range<usize>), Malformed>> {
+        columns(self.shape, self.width)
+    }
+}
+
+impl<'a> RawPoint<'a> {
+    #[inline]
+    pub(super) fn timestamp(self) -> i64 {
+        i64::from_le_bytes(self.bytes.first_chunk().copied().unwrap_or_default())
+    }
+
+    #[inline]
+    pub(super) fn point(self) -> Point {
+        let commit_ts = self.bytes[8..].first_chunk().copied().unwrap_or_default();
+        Point {
+            timestamp: self.timestamp(),
+            commit_ts: CommitTs::decode(&commit_ts),
+        }
+    }
+
+    /// See [`Points::columns`].
+    pub(super) fn columns(self) -> impl Iterator<Item = Result<(&'a [u8], Range<usize>), Malformed>> {
+        columns(self.shape, self.bytes.len())
+    }
+}
+
+fn columns(shape: &[u8], width: usize) -> impl Iterator<Item = Result<(&[u8], Range<usize>), Malformed>> {
+    let (mut r, mut at) = (Reader::new(shape), TIMES_BYTES);
+    let mut next = move || {
+        if r.is_empty() {
+            return (at == width).then_some(None).ok_or(Malformed("a point is too long"));
+        }
+        let qualifier = r.slice(QUALIFIER_BYTES_MAX, "qualifier too long")?;
+        let from = at;
+        at += r.length(VALUE_BYTES_MAX.min(width - at), "value too long")?;
+        Ok(Some((qualifier, from..at)))
+    };
+    std::iter::from_fn(move || next().transpose())
 }
 
 #[cfg(test)]
@@ -113,27 +182,25 @@ mod tests {
             hlc: 2 << 16 | 3,
             region: RegionId(1),
         };
-        let mut point = PointBuilder::new(Vec::new(), 5, commit_ts);
+        let mut point = PointBuilder::new(5, commit_ts);
         point.push(b"t", b"20.5");
-        let bytes = point.finish();
-        let expected: &[u8] = &[
-            1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0, 1, 1, b't', 4, b'2', b'0', b'.', b'5',
-        ];
-        assert_eq!(&bytes[..bytes.len() - CHECKSUM_BYTES], expected);
-        let mut cells = Vec::new();
-        let point = PointRef::parse(&bytes).unwrap();
-        point.for_each(|q, v| cells.push((q.to_vec(), v.to_vec()))).unwrap();
-        assert_eq!((point.timestamp, point.commit_ts), (5, commit_ts));
-        assert_eq!(cells, [(b"t".to_vec(), b"20.5".to_vec())]);
+        let mut bytes = point.finish();
+        let times = [5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0, 1];
+        assert_eq!(bytes, [&[1, 26, 3, 1, b't', 4][..], &times, b"20.5"].concat());
+        bytes.extend_from_within(6..);
+        let points = Points::parse(&bytes).unwrap();
+        assert_eq!(Vec::from_iter(points.columns()), [Ok((&b"t"[..], 22..26))]);
+        let timestamp = 5;
+        let found = Vec::from_iter(points.iter().map(RawPoint::point));
+        assert_eq!(found, [Point { timestamp, commit_ts }; 2]);
+        assert!(Points::parse(&bytes[..bytes.len() - 1]).is_err());
     }
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
-            let _ = PointRef::parse(&bytes);
-            bytes.insert(0, POINT);
-            append_checksum(&mut bytes, 0);
-            let _ = PointRef::parse(&bytes).and_then(|point| point.for_each(|_, _| {}));
+        fn arbitrary_bytes_never_panic(shape in proptest::collection::vec(0..4u8, 0..8), width in 20..26u8) {
+            let bytes = [&[POINT, width, shape.len() as u8][..], &shape, &vec![0; width.into()]].concat();
+            let _ = super::super::Merger::new().union([&bytes[..]]);
         }
     }
 }

@@ -20,8 +20,10 @@ const KIND_SERIES: u8 = 2;
 pub(super) const KIND_COLUMN: u8 = 1;
 pub(super) const FAMILY_BYTES: usize = 4;
 const TIMESTAMP_BYTES: usize = 8;
-/// With the default time block of an hour, a partition is a day.
-const BLOCKS_PER_PARTITION: i64 = 24;
+/// A read of one time block of all rows reads its whole partition, and a row's history takes a seek per partition.
+const BLOCKS_PER_PARTITION: i64 = 4;
+/// The part of a record key that follows the row.
+pub(crate) const RECORD_TAIL_BYTES: usize = FAMILY_BYTES + 1 + TIMESTAMP_BYTES;
 pub(crate) const PARTITION_PREFIX_BYTES: usize = FAMILY_BYTES + TIMESTAMP_BYTES;
 /// The generation and part number at the end of a block key.
 pub(crate) const BLOCK_SUFFIX_BYTES: usize = 12;
@@ -47,11 +49,20 @@ impl RecordKey {
 }
 
 /// Replaces `out` with the record key of the time block that begins at `start`.
+#[cfg(test)]
 pub(crate) fn push_record_key(out: &mut Vec<u8>, row: &[u8], family: FamilyId, start: i64) {
     out.clear();
     key::push_escaped(out, row);
     out.extend_from_slice(&family.0.to_be_bytes());
     push_start(out, start);
+}
+
+/// The part of a record key that follows the row.
+pub(crate) fn record_tail(family: FamilyId, start: i64) -> [u8; RECORD_TAIL_BYTES] {
+    let mut tail = [KIND_SERIES; RECORD_TAIL_BYTES];
+    tail[..FAMILY_BYTES].copy_from_slice(&family.0.to_be_bytes());
+    tail[FAMILY_BYTES + 1..].copy_from_slice(&(!ordered(start)).to_be_bytes());
+    tail
 }
 
 /// The start of the time block of `length` that contains `timestamp`.

@@ -10,7 +10,7 @@
 //! A head holds one time block when its seal becomes due, and two if the seal takes until the next is due. Anything
 //! beyond that is the *backlog*: seals then stop yielding their core, and the node throttles writes (ADR 48).
 
-use super::merge_operator::{PACKED_POINTS_MIN, values_estimate};
+use super::merge_operator::PACKED_POINTS_MIN;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -133,17 +133,17 @@ impl HeadLoad {
         }
     }
 
-    /// Counts the points of a write if its record, which is in the time block at `start`, is among the sampled ones.
-    pub(crate) fn sample(&mut self, key: &[u8], start: i64, operand: &[u8]) {
+    /// Counts the raw points of a write if its record is among the sampled ones.
+    pub(crate) fn sample(&mut self, row: &[u8], family: FamilyId, start: i64, raw_points: usize) {
         if self.sampled_start < Some(start) {
             self.sampled_start = Some(start);
             self.sampled.clear();
         }
-        let hash = xxh3_64(key);
+        let hash = xxh3_64(row) ^ u64::from(family.0) ^ start.cast_unsigned();
         if let Some((_, points)) = self.sampled.iter_mut().find(|(known, _)| *known == hash) {
-            *points += values_estimate(operand);
+            *points += raw_points;
         } else if self.sampled.len() < SAMPLED_RECORDS && self.sampled_start == Some(start) {
-            self.sampled.push((hash, values_estimate(operand)));
+            self.sampled.push((hash, raw_points));
         }
     }
 
@@ -340,7 +340,7 @@ mod tests {
         let write_rows = |load: &mut HeadLoad, rows: u8| {
             for row in 0..rows {
                 load.record(FAMILY, HOUR, 0, 1_000);
-                load.sample(&[row], 0, b"point");
+                load.sample(&[row], FAMILY, 0, 1);
             }
         };
         (1..PACKED_POINTS_MIN).for_each(|_| write_rows(&mut load, 100));

@@ -96,6 +96,33 @@ fn encode_table(out: &mut Vec<u8>, points: &[Point], numbers: &mut Vec<i64>) {
     encode_runs(out, points.iter().map(|point| u32::from(point.commit_ts.region.0)));
 }
 
+/// Appends `segment` with `commit_ts` at every point. Its columns stay as they are.
+pub(super) fn with_commit_ts(
+    out: &mut Vec<u8>,
+    segment: &[u8],
+    commit_ts: CommitTs,
+    numbers: &mut Vec<i64>,
+) -> Result<(), Malformed> {
+    let mut r = Reader::new(segment);
+    let points = r.length(POINTS_MAX, "too many points")?;
+    r.varint()?;
+    out.extend_from_slice(&segment[..r.position()]);
+    let old = r.slice(segment.len(), "point table too long")?;
+    let mut timestamps = Reader::new(old);
+    ints::decode(&mut timestamps, points, numbers)?;
+    let mut table = Vec::with_capacity(timestamps.position() + 32);
+    table.extend_from_slice(&old[..timestamps.position()]);
+    table.push(0);
+    ints::encode_constant(&mut table, commit_ts.ms() as i64, points);
+    ints::encode_constant(&mut table, (commit_ts.hlc & mask(16)) as i64, points);
+    for value in [commit_ts.epoch, u32::from(commit_ts.region.0)] {
+        encode_runs(&mut table, std::iter::once(value));
+    }
+    put_slice(out, &table);
+    out.extend_from_slice(&segment[r.position()..]);
+    Ok(())
+}
+
 fn distance_ms(point: &Point) -> i64 {
     (point.commit_ts.ms() as i64).wrapping_sub(point.timestamp.div_euclid(1_000))
 }

@@ -35,7 +35,7 @@ fn merge(values: &[Vec<u8>]) -> Vec<u8> {
 
 /// Returns an encoded point and its entries.
 fn point(timestamp: i64, commit_ts: CommitTs, cells: &[(Vec<u8>, Vec<u8>)]) -> (Vec<u8>, Set) {
-    let mut builder = PointBuilder::new(Vec::new(), timestamp, commit_ts);
+    let mut builder = PointBuilder::new(timestamp, commit_ts);
     let mut set = Set::new();
     for (qualifier, value) in cells {
         builder.push(qualifier, value);
@@ -206,7 +206,7 @@ proptest! {
         let at = at.index(block.len() - 1) + 1;
         block[at] ^= flip;
         block.truncate(cut.index(block.len()).max(1).max(at));
-        point::append_checksum(&mut block, 0);
+        block::append_checksum(&mut block, 0);
         let _ = Merger::new().merge([&block[..]]);
         let mut scratch = DecodeScratch::default();
         let _ = for_each_segment(&block, |segment| {
@@ -223,7 +223,7 @@ proptest! {
     fn arbitrary_segments_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..120)) {
         let mut block = vec![block::BLOCK, bytes.len() as u8];
         block.append(&mut bytes);
-        point::append_checksum(&mut block, 0);
+        block::append_checksum(&mut block, 0);
         let _ = Merger::new().merge([&block[..]]);
     }
 }
@@ -339,7 +339,7 @@ fn golden() {
         .iter()
         .zip(0..)
         .map(|((timestamp, temperature, state), i)| {
-            let mut point = PointBuilder::new(Vec::new(), *timestamp, commit_ts((5_000 << 16) + i));
+            let mut point = PointBuilder::new(*timestamp, commit_ts((5_000 << 16) + i));
             point.push(b"s", state.as_bytes());
             point.push(b"t", &temperature.to_be_bytes());
             point.finish()

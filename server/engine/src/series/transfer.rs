@@ -1,9 +1,11 @@
 //! Series blocks in chunks: selects and slices them for an export, and checks, decodes and builds them for an import.
 
-use super::block::{Merger, for_each_segment, is_block, segments_as_blocks};
+use super::block::{Merger, for_each_segment, is_block, segments_as_blocks, with_commit_ts};
 use super::columns::{ColumnSet, Point};
 use super::encoding::values::DecodeScratch;
 use super::inline_value::{Arena, InlineValue};
+use super::merge_operator::for_each_value;
+use super::point::{Points, RawPoint};
 use super::record_key::time_block;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -31,14 +33,30 @@ impl Selection {
     }
 }
 
-/// What the point tables and directories of a block say about it.
+/// What the point tables and directories of a stored value say about it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Summary {
     pub(crate) cells: usize,
     /// The least and the greatest timestamp.
     pub(crate) first: i64,
     pub(crate) last: i64,
+    pub(crate) least_hlc: u64,
     pub(crate) greatest_hlc: u64,
+    pub(crate) greatest_commit_ts: CommitTs,
+    /// Each timestamp is greater than the one before.
+    pub(crate) increases: bool,
+}
+
+/// One decoded column of a segment.
+pub(crate) struct DecodedColumn<'a> {
+    pub(crate) qualifier: &'a [u8],
+    /// True for the first column of a segment. The others have the same points.
+    pub(crate) has_new_points: bool,
+    pub(crate) points: &'a [Point],
+    /// The index in `points` of each value.
+    pub(crate) indexes: &'a [u32],
+    pub(crate) values: &'a [InlineValue],
+    pub(crate) arena: &'a Arena,
 }
 
 /// Decodes blocks one column at a time, reusing its buffers.
@@ -52,44 +70,67 @@ pub(crate) struct BlockReader {
 }
 
 impl BlockReader {
-    /// Verifies the checksum and summarises the block without decoding a value.
-    pub(crate) fn summarize(&mut self, block: &[u8]) -> Result<Summary, Malformed> {
+    /// Verifies the checksums and summarises a stored value without decoding its cells.
+    pub(crate) fn summarize(&mut self, value: &[u8]) -> Result<Summary, Malformed> {
         let mut summary = Summary {
             cells: 0,
             first: i64::MAX,
             last: i64::MIN,
+            least_hlc: u64::MAX,
             greatest_hlc: 0,
+            greatest_commit_ts: CommitTs::MIN,
+            increases: true,
         };
-        for_each_segment(block, |segment| {
-            self.points.clear();
-            segment.points(&mut self.points, &mut self.scratch)?;
-            for point in &self.points {
-                summary.first = summary.first.min(point.timestamp);
-                summary.last = summary.last.max(point.timestamp);
-                summary.greatest_hlc = summary.greatest_hlc.max(point.commit_ts.hlc);
-            }
-            summary.cells += segment.columns().iter().map(|column| column.cells()).sum::<usize>();
-            Ok(())
+        summary.cells = self.for_each_point(value, |Point { timestamp, commit_ts }| {
+            summary.increases &= timestamp > summary.last;
+            summary.first = summary.first.min(timestamp);
+            summary.last = summary.last.max(timestamp);
+            summary.least_hlc = summary.least_hlc.min(commit_ts.hlc);
+            summary.greatest_hlc = summary.greatest_hlc.max(commit_ts.hlc);
+            summary.greatest_commit_ts = summary.greatest_commit_ts.max(commit_ts);
         })?;
         Ok(summary)
     }
 
-    /// Calls `each` with every point, without decoding a value.
-    pub(crate) fn for_each_point(&mut self, block: &[u8], mut each: impl FnMut(Point)) -> Result<(), Malformed> {
-        for_each_segment(block, |segment| {
-            self.points.clear();
-            segment.points(&mut self.points, &mut self.scratch)?;
-            self.points.iter().copied().for_each(&mut each);
-            Ok(())
-        })
+    /// Calls `each` with every point of a stored value, and returns the number of cells without decoding one.
+    pub(crate) fn for_each_point(&mut self, value: &[u8], mut each: impl FnMut(Point)) -> Result<usize, Malformed> {
+        let mut cells = 0;
+        for_each_value(value, |value| {
+            if !is_block(value) {
+                let points = Points::parse(value)?;
+                points.iter().map(RawPoint::point).for_each(&mut each);
+                return (points.columns()).try_for_each(|column| column.map(|_| cells += points.len()));
+            }
+            for_each_segment(value, |segment| {
+                self.points.clear();
+                segment.points(&mut self.points, &mut self.scratch)?;
+                self.points.iter().copied().for_each(&mut each);
+                cells += segment.columns().iter().map(|column| column.cells()).sum::<usize>();
+                Ok(())
+            })
+        })?;
+        Ok(cells)
     }
 
-    /// Calls `each` with the qualifier, point and value of every cell. Fails unless the block is normalised, which
-    /// aggregations rely on.
+    /// Calls `each` with the qualifier, point and value of every cell of a block.
     pub(crate) fn for_each_cell(
         &mut self,
         block: &[u8],
         mut each: impl FnMut(&[u8], Point, &[u8]),
+    ) -> Result<(), Malformed> {
+        self.for_each_column(block, |column| {
+            for (index, value) in column.indexes.iter().zip(column.values) {
+                let point = column.points[*index as usize];
+                value.with_bytes(column.arena, |value| each(column.qualifier, point, value));
+            }
+        })
+    }
+
+    /// Decodes every column of every segment. Fails unless the block is normalised, which aggregations rely on.
+    pub(crate) fn for_each_column(
+        &mut self,
+        block: &[u8],
+        mut each: impl FnMut(DecodedColumn<'_>),
     ) -> Result<(), Malformed> {
         let mut previous = None;
         for_each_segment(block, |segment| {
@@ -105,7 +146,7 @@ impl BlockReader {
                 return Err(Malformed("series block is not normalised"));
             }
             previous = self.points.last().copied();
-            for column in columns {
+            for (at, column) in columns.iter().enumerate() {
                 self.indexes.clear();
                 self.values.clear();
                 self.arena.clear();
@@ -116,10 +157,14 @@ impl BlockReader {
                     &mut self.arena,
                     &mut self.scratch,
                 )?;
-                for (index, value) in self.indexes.iter().zip(&self.values) {
-                    let point = self.points[*index as usize];
-                    value.with_bytes(&self.arena, |value| each(column.qualifier(), point, value));
-                }
+                each(DecodedColumn {
+                    qualifier: column.qualifier(),
+                    has_new_points: at == 0,
+                    points: &self.points,
+                    indexes: &self.indexes,
+                    values: &self.values,
+                    arena: &self.arena,
+                });
             }
             Ok(())
         })?;
@@ -194,8 +239,8 @@ impl Slice {
 /// Turns stored series records into the blocks of an export.
 #[derive(Default)]
 pub(crate) struct BlockCutter {
-    reader: BlockReader,
-    merger: Merger,
+    pub(crate) reader: BlockReader,
+    pub(crate) merger: Merger,
 }
 
 impl BlockCutter {
@@ -210,19 +255,44 @@ impl BlockCutter {
         }
     }
 
-    /// A block with the selected cells of a record, if there are any. It may include cells below the least HLC: a
-    /// stored block is decoded only if the time range or the greatest HLC cuts it.
+    /// A block with the cells of `block` within `times`, all with `commit_ts`; `None` if there are none. Values are
+    /// decoded only if `times` cuts the block or a timestamp repeats. Fails if two cells have one coordinate.
+    pub(crate) fn restamp(
+        &mut self,
+        block: &[u8],
+        summary: Summary,
+        (times, commit_ts): (TimestampRange, CommitTs),
+    ) -> Result<Option<Vec<u8>>, Malformed> {
+        if summary.increases && times.contains(summary.first) && times.contains(summary.last) {
+            return with_commit_ts(block, commit_ts, &mut self.reader.scratch.numbers).map(Some);
+        }
+        let mut cells = ColumnSet::new();
+        self.reader
+            .for_each_cell(block, |qualifier, Point { timestamp, .. }, value| {
+                if times.contains(timestamp) {
+                    cells.push(qualifier, Point { timestamp, commit_ts }, value);
+                }
+            })?;
+        cells.normalize();
+        match cells.is_plain() {
+            true => Ok((!cells.is_empty()).then(|| self.merger.encode(&cells))),
+            false => Err(Malformed("a block has two values at one coordinate")),
+        }
+    }
+
+    /// A block with the selected cells of a record, if there are any. A stored block is decoded only if the selection
+    /// cuts it.
     pub(crate) fn select(&mut self, value: &[u8], wanted: Selection) -> Result<Option<(Vec<u8>, Summary)>, Malformed> {
-        let block = self.pack(value)?;
-        let summary = self.summarize(&block)?;
+        let summary = self.summarize(value)?;
         if summary.cells == 0 || wanted.excludes(summary) {
             return Ok(None);
         }
         let is_in_range = wanted.times.contains(summary.first) && wanted.times.contains(summary.last);
-        if is_in_range && summary.greatest_hlc <= wanted.greatest_hlc {
-            return Ok(Some((block.into_owned(), summary)));
+        let is_whole = wanted.least_hlc <= summary.least_hlc && summary.greatest_hlc <= wanted.greatest_hlc;
+        if is_in_range && is_whole && is_block(value) {
+            return Ok(Some((value.to_vec(), summary)));
         }
-        let mut cells = self.merger.union([&block[..]])?;
+        let mut cells = self.merger.union([value])?;
         cells.retain(|_, point, _, _| wanted.contains(point.timestamp, point.commit_ts));
         if cells.is_empty() {
             return Ok(None);

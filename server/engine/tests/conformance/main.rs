@@ -12,6 +12,7 @@
 //! ties         commit timestamps that differ only in their region
 //! copy         export and import between all layouts
 //! settle       settling, lowering the purge horizon, the GC of large tablets, reads as of a commit timestamp
+//! blocks       reads of blocks, fingerprints and loading a backup
 //! narrow       removing the other rows after a split
 //! disk         crash consistency, corruption, checkpoints, compression
 //! metamorphic  one list of operations gives identical results under many options and schedules
@@ -19,6 +20,7 @@
 
 #![allow(clippy::unwrap_used)] // Everything here is a test, helpers included.
 
+mod blocks;
 mod contract;
 mod copy;
 mod disk;

@@ -1,5 +1,5 @@
 //! O1, O2, O15 and INV-10: every engine matches the oracle, which never drops anything, under any write order and any
-//! schedule of flushes, seals, compactions, expiry, GCs, crashes and schema changes.
+//! schedule of flushes, spills, seals, compactions, expiry, GCs, crashes and schema changes.
 
 use crate::world::{
     self, LATEST_NOW, NOW, World, any_entry, any_entry_of_one_column, commit_ts, read_engine, write_engine,
@@ -22,6 +22,7 @@ enum Step {
     CollectAsLarge(u64),
     /// True: the whole head. False: one more record of an unfinished seal.
     Seal(bool),
+    Spill,
     Expire,
     /// Flushes, runs the steps and loses whatever they have not flushed.
     Crash(Vec<Step>),
@@ -43,7 +44,7 @@ fn any_step(entry: BoxedStrategy<RowEntry>, families: std::ops::Range<usize>) ->
     let ttl = prop_oneof![Just(None), (0i64..5).prop_map(Some)];
     let compression = prop_oneof![Just(Compression::None), Just(Compression::Lz4), Just(Compression::Zstd)];
     let entry = entry.prop_map(span_partitions);
-    let background = || prop_oneof![1 => Just(Step::Seal(true)), 2 => Just(Step::Seal(false)), 1 => Just(Step::Expire)];
+    let background = || prop_oneof![1 => Just(Step::Seal(true)), 2 => Just(Step::Seal(false)), 1 => Just(Step::Spill), 1 => Just(Step::Expire)];
     prop_oneof![
         8 => background(),
         3 => (0u64..40).prop_map(Step::CollectAsLarge),
@@ -132,6 +133,7 @@ impl Run {
             }
             Step::Seal(true) => self.world.seal(),
             Step::Seal(false) => _ = self.world.rocks_engine().map(|engine| engine.seal_partly().unwrap()),
+            Step::Spill => _ = self.world.rocks_engine().map(|engine| engine.spill_all().unwrap()),
             Step::Expire => _ = self.world.engine().drop_expired(LATEST_NOW).unwrap(),
             Step::Crash(steps) => {
                 self.world.engine().flush().unwrap();
@@ -174,6 +176,9 @@ impl Run {
     fn check(&self, after: &Step) -> Result<(), TestCaseError> {
         let shown = read_engine(self.world.engine(), &ReadSpec::default(), NOW).unwrap();
         prop_assert_eq!(&shown, &self.oracle.visible(&self.schema, NOW), "after {:?}", after);
+        if matches!(self.world, World::Rocks { series: true, .. }) {
+            crate::blocks::check(&self.world, CommitTs::MAX, &shown);
+        }
         self.check_row_cache(&shown, after)
     }
 

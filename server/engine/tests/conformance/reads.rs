@@ -371,6 +371,7 @@ fn an_in_memory_read_fails_when_it_needs_the_disk() {
         )
         .unwrap();
         assert_eq!(seen.len(), 60, "what was just written is in memory");
+        world.seal();
         world.engine().flush().unwrap();
         world.crash();
         let cold = walk(

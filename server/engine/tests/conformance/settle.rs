@@ -123,6 +123,8 @@ proptest! {
                 prop_assert_eq!(&cells, &expected);
                 let digest = engine.digest(&RowRange::all(), times, commit_ts(cut), NOW, &|| true).unwrap();
                 prop_assert_eq!((digest.cells, digest.commit_ts_hash), (expected.len() as u64, hash));
+                let all = earlier.read(&ReadSpec::default(), &world::schema(), NOW);
+                crate::blocks::check(&world, commit_ts(cut), &all);
             }
         }
     }

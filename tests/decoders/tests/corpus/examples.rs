@@ -178,7 +178,7 @@ fn schema() -> Vec<u8> {
 /// A point, a block with float, text and sparse columns, and a point concatenated with a block.
 fn series_records() -> Vec<Example> {
     let point = |timestamp: i64, text: &str| {
-        let mut point = PointBuilder::new(Vec::new(), timestamp, commit_ts(timestamp as u64));
+        let mut point = PointBuilder::new(timestamp, commit_ts(timestamp as u64));
         point.push(b"f", &(timestamp as f64 / 10.0).to_be_bytes());
         point.push(b"text", text.as_bytes());
         if timestamp % 3 == 0 {
@@ -196,7 +196,7 @@ fn series_records() -> Vec<Example> {
     vec![
         ("series-record", "point", point(5_000, "20.5")),
         ("series-record", "block-2", block),
-        ("series-record", "joined-2", joined),
+        ("series-record", "joined", joined),
     ]
 }
 

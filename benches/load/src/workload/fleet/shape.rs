@@ -1,6 +1,6 @@
 //! The three shapes of a fleet run, and the lengths of time that follow from one.
 //!
-//! A time block stands for an hour and a partition of 24 blocks for a *day*. The rate and the number of devices decide
+//! A time block stands for an hour and 24 blocks for a *day*. The rate and the number of devices decide
 //! how long a block really takes, so block, partition and TTL are scaled together.
 
 use super::FleetRun;
@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// Time blocks per partition.
+/// Time blocks per day.
 const DAY_BLOCKS: i64 = 24;
 /// 2 million devices with ten metrics once a minute, in samples per second.
 const FLEET_RATE: f64 = 2_000_000.0 * METRICS as f64 / 60.0;
@@ -71,7 +71,7 @@ impl Plan {
         })
     }
 
-    /// The length of a partition.
+    /// The length of a day.
     pub(super) fn day(&self) -> i64 {
         DAY_BLOCKS * self.block
     }

@@ -351,6 +351,9 @@ impl<S: EntryIterator> Scanner<S> {
     fn enter_family(&mut self, at: usize) {
         self.row.family = Some(at);
         self.visibility.enter_family(&self.row.row, self.plan.families[at].id);
+        if self.visibility.is_limited() {
+            self.visibility.set_versions_max(self.iter.versions_max());
+        }
         self.column.escaped.clear();
         self.column.done = false;
     }

@@ -1,5 +1,6 @@
 //! Writes the edits of a GC sweep. An edit of a series entry rewrites every part that holds it.
 
+use super::blocks::partition_key;
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::read::iterator::Placement;
@@ -22,7 +23,7 @@ const EDITS_MAX: usize = 64 << 10;
 /// Bytes of edits to cell records that are buffered.
 const EDIT_BYTES_MAX: usize = 1 << 20;
 
-/// Time blocks rewritten per acquisition of the writer lock: a few milliseconds of work.
+/// Time blocks rewritten per acquisition of the editing lock: a few milliseconds of work.
 const REWRITES_PER_LOCK: usize = 64;
 
 /// Consecutive edits of a sweep. They are written atomically, so only a prefix of the sweep is ever visible (INV-14).
@@ -81,12 +82,18 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Writes buffered edits. Records are read again while seals and commits are excluded,
+    /// Writes buffered edits. Records are read again while seals, spills and imports are excluded,
     /// so points written since the sweep read them are preserved. Later points are merged on top of the new value.
-    pub(in crate::rocks) fn write_edit_batch(&self, mut edits: EditBatch) -> Result<(), EngineError> {
+    ///
+    /// Heads in memory cannot be edited. Those that the sweep has read, with journal entries before `seen`, are spilled
+    /// if they matter.
+    pub(in crate::rocks) fn write_edit_batch(&self, mut edits: EditBatch, seen: u64) -> Result<(), EngineError> {
+        let is_unpurged = |family| !self.series.purged.lock().contains(family);
+        if edits.dropped.iter().any(is_unpurged) || self.is_in_memory(edits.series.prefixes(), seen)? {
+            self.spill(true)?;
+        }
         let _editing = self.series.editing.lock();
         edits.dropped.iter().try_for_each(|family| self.purge_family(*family))?;
-        let _writer = (edits.series_edits > 0).then(|| self.lock_writer()).transpose()?;
         let mut merger = Merger::new();
         for record in edits.series.prefixes() {
             self.for_each_part(record, |cf, key, value| {
@@ -134,8 +141,9 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Deletes the series data of a dropped family without decoding it. The caller holds the editing lock.
-    pub(in crate::rocks) fn purge_family(&self, family: FamilyId) -> Result<(), EngineError> {
+    /// Deletes the series data of a dropped family without decoding it. The caller has spilled, and holds the
+    /// editing lock.
+    fn purge_family(&self, family: FamilyId) -> Result<(), EngineError> {
         // A dropped family receives no more series writes.
         if self.series.purged.lock().contains(&family) {
             return Ok(());
@@ -143,6 +151,11 @@ impl RocksEngine {
         let mut batch = rocksdb::WriteBatch::default();
         let from = family.0.to_be_bytes();
         batch.delete_range_cf(self.blocks_cf(), &from[..], &[&from[..], &[u8::MAX; 9]].concat()[..]);
+        batch.delete_range_cf(
+            self.state_cf(),
+            partition_key(family, i64::MIN),
+            partition_key(family, i64::MAX),
+        );
         let view = ReadView::all(ReadMode::Bulk);
         let heads = self.series.generations();
         let heads = heads.map(|n| (self.head_cf(), n.to_be_bytes().to_vec(), self.head_keys(n, &view)));

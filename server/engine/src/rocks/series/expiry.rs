@@ -1,5 +1,6 @@
 //! Works on whole partitions for GC: drops expired ones, finds overwrites in one, and prunes the directory (ADR 44).
 
+use super::blocks::partition_key;
 use crate::api::EngineError;
 use crate::gc::policy::OFFSET_MICROS;
 use crate::key;
@@ -113,12 +114,16 @@ impl RocksEngine {
     }
 
     fn drop_partitions(&self, family: FamilyId, from: i64, to: i64) -> Result<(), EngineError> {
+        let records = [i64::MIN, to].map(|start| partition_key(family, start));
         let [from, to] = [from, to].map(|start| partition_prefix(family, start));
         // The files go first, because deleting them can uncover older keys. The range deletion covers those, and the
         // files that RocksDB skips: those in level 0 or in a compaction.
         let deleted = self.db.delete_file_in_range_cf(self.blocks_cf(), from, to);
         deleted.map_err(|e| self.on_write_error(&e))?;
-        self.write(|batch| batch.delete_range_cf(self.blocks_cf(), from, to))?;
+        self.write(|batch| {
+            batch.delete_range_cf(self.blocks_cf(), from, to);
+            batch.delete_range_cf(self.state_cf(), &records[0], &records[1]);
+        })?;
         self.request_flush();
         mark(CoverageMark::PartitionDropped);
         Ok(())

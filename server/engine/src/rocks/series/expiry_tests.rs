@@ -8,7 +8,7 @@ use tidemark_base::schema::Layout;
 use tidemark_base::{CellRef, CommitTs, FamilySettings, RegionId, Scope, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
-/// Of time blocks of 10 µs.
+/// Of time blocks of 60 µs.
 const PARTITION: i64 = 240;
 
 fn family() -> FamilyId {
@@ -18,7 +18,7 @@ fn family() -> FamilyId {
 fn schema(ttl_micros: Option<i64>) -> Arc<TableSchema> {
     let mut schema = TableSchema::new(RegionId(1));
     schema.families = vec![FamilySettings {
-        layout: Layout::Series { block_micros: 10 },
+        layout: Layout::Series { block_micros: 60 },
         ttl_micros,
         ..FamilySettings::new("s", 0)
     }];

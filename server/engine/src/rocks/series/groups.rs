@@ -4,6 +4,8 @@
 //! iterator per partition, and each of those only moves forward. All iterators are created up front, because one that
 //! was created later could miss files that have expired in between.
 
+use super::blocks::{PartitionRecord, PartitionRecords};
+use super::head::{Head, memory_cursor};
 use super::keys::Keys;
 use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
@@ -11,26 +13,31 @@ use crate::rocks::read::ReadView;
 use crate::series::cursor::{GroupCursor, Tier};
 use crate::series::directory::DirectoryEntry;
 use crate::series::record_key::{
-    BLOCK_SUFFIX_BYTES, block_start, group_family, group_len, parse_partition, push_block_prefix, push_start,
-    record_start,
+    BLOCK_SUFFIX_BYTES, block_start, group_family, group_len, parse_partition, partition_micros, push_block_prefix,
+    push_start, record_start,
 };
+use hashbrown::HashMap;
 use std::ops::RangeInclusive;
-use tidemark_base::FamilyId;
 use tidemark_base::codec::Malformed;
-
-/// The most iterators over blocks in one read. Further partitions share the last one.
-const BLOCK_ITERATORS_MAX: usize = 64;
+use tidemark_base::{FamilyId, TimestampRange};
 
 /// The series data of one snapshot.
 pub(in crate::rocks) struct RocksGroups<'a> {
     engine: &'a RocksEngine,
     pub(super) should_continue: CancelCheck<'a>,
-    /// One per live generation.
-    heads: Vec<Keys<'a>>,
+    /// One per live generation and per head in memory.
+    heads: Vec<Head<'a>>,
     directory: Keys<'a>,
+    /// One per partition that the read is expected to need. Further partitions share the last.
     blocks: Vec<Keys<'a>>,
     /// The family and partition that each of `blocks` is used for.
-    assigned: Vec<(FamilyId, i64)>,
+    assigned: HashMap<(FamilyId, i64), usize>,
+    /// See [`GroupCursor::skip_below`].
+    least_hlc: u64,
+    /// The partition records, read after the snapshot was taken; `None` until they are needed.
+    records: Option<PartitionRecords>,
+    /// [`GroupCursor::skip_below`] also passes over partitions in which no timestamp repeats.
+    pub(in crate::rocks) wants_only_repeats: bool,
     /// The oldest stored partition of the families for which it has been looked up.
     oldest: Vec<(FamilyId, i64)>,
     /// Empty at the end.
@@ -42,19 +49,30 @@ pub(in crate::rocks) struct RocksGroups<'a> {
 
 impl RocksEngine {
     /// Opens a cursor. The caller holds the snapshot guard; see [`RocksEngine::ranges`].
-    pub(in crate::rocks) fn groups(&self, view: &ReadView<'_>) -> RocksGroups<'_> {
-        let iterators = match view.is_one_row() {
-            true => 1,
-            false => self.series.partitions.load().len().clamp(1, BLOCK_ITERATORS_MAX),
+    pub(in crate::rocks) fn groups(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksGroups<'_> {
+        let is_needed = |(_, start): &&(FamilyId, i64)| (times.from..=times.to).contains(start);
+        let iterators = match view.only_row() {
+            Some(_) => 1,
+            None => 1 + self.series.partitions.load().iter().filter(is_needed).count(),
         };
-        let heads = self.series.generations();
+        let on_disk = self
+            .series
+            .generations()
+            .map(|generation| Head::Disk(self.head_keys(generation, view)));
+        let in_memory = self.series.heads.load();
+        let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);
         RocksGroups {
             engine: self,
             should_continue: &|| true,
-            heads: heads.map(|generation| self.head_keys(generation, view)).collect(),
+            heads: on_disk
+                .chain(in_memory.map(|(head, _)| memory_cursor(head, view)))
+                .collect(),
             directory: self.directory_keys(view),
             blocks: (0..iterators).map(|_| self.block_keys(view.mode)).collect(),
-            assigned: Vec::new(),
+            assigned: HashMap::new(),
+            least_hlc: 0,
+            records: None,
+            wants_only_repeats: false,
             oldest: Vec::new(),
             group: Vec::new(),
             entry: DirectoryEntry::new(),
@@ -64,14 +82,26 @@ impl RocksEngine {
     }
 }
 
-impl<'a> RocksGroups<'a> {
-    fn lists(&mut self) -> impl Iterator<Item = &mut Keys<'a>> {
-        self.heads.iter_mut().chain([&mut self.directory])
+impl RocksGroups<'_> {
+    fn seek_lists(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        self.heads.iter_mut().try_for_each(|head| head.seek(key))?;
+        self.directory.seek(key)
+    }
+
+    /// The newest partition at or before `partition` that [`GroupCursor::skip_below`] does not pass over.
+    fn changed_partition(&self, family: FamilyId, partition: i64) -> Option<i64> {
+        let through = self.records.as_ref()?.range((family, i64::MIN)..=(family, partition));
+        let is_wanted = |record: &PartitionRecord| {
+            record.greatest_hlc >= self.least_hlc && (record.may_repeat || !self.wants_only_repeats)
+        };
+        through
+            .rev()
+            .find_map(|((_, start), record)| is_wanted(record).then_some(*start))
     }
 
     /// Enters the group of the least or the greatest current key.
     fn enter(&mut self, is_greatest: bool) -> Result<(), EngineError> {
-        let keys = self.heads.iter().chain([&self.directory]).filter_map(Keys::key);
+        let keys = self.heads.iter().filter_map(Head::key).chain(self.directory.key());
         let key = if is_greatest { keys.max() } else { keys.min() };
         self.group.clear();
         self.is_entry_current = false;
@@ -91,7 +121,7 @@ impl<'a> RocksGroups<'a> {
     }
 
     /// The start of the time block that a head iterator is at, if that belongs to the current group.
-    fn head_start(&self, head: &Keys<'_>) -> Result<Option<i64>, EngineError> {
+    fn head_start(&self, head: &Head<'_>) -> Result<Option<i64>, EngineError> {
         let tail = head.key().and_then(|key| key.strip_prefix(&self.group[..]));
         tail.map(record_start).transpose().map_err(|e| self.malformed(e))
     }
@@ -108,8 +138,10 @@ impl<'a> RocksGroups<'a> {
         Ok(newest)
     }
 
-    /// Finds the newest sealed time block in `first..=last`. Returns its start and the iterator that is at it.
-    fn find_sealed(&mut self, first: i64, last: i64) -> Result<Option<(i64, usize)>, EngineError> {
+    /// Finds the newest sealed time block in `starts` that is not older than the one `in_head`. Returns its start and
+    /// the iterator that is at it.
+    fn find_sealed(&mut self, starts: (i64, i64), in_head: Option<i64>) -> Result<Option<(i64, usize)>, EngineError> {
+        let (first, last) = (in_head.unwrap_or(starts.0), starts.1);
         let Some(newest) = self.directory()?.newest_start() else {
             return Ok(None);
         };
@@ -123,6 +155,17 @@ impl<'a> RocksGroups<'a> {
             // The directory still lists expired partitions, of which there can be thousands.
             if misses > 1 && partition < self.oldest_partition(family)? {
                 break;
+            }
+            // A time block that is in the head needs its sealed parts in any case.
+            let is_kept = |start: i64| (partition..=self.entry.partition_end(partition)).contains(&start);
+            if self.least_hlc > 0 && !in_head.is_some_and(is_kept) {
+                let changed = self.changed_partition(family, partition);
+                if changed != Some(partition) {
+                    let next = changed.map(|changed| self.entry.partition_end(changed)).max(in_head);
+                    let Some(next) = next else { break };
+                    last = next;
+                    continue;
+                }
             }
             let at = self.iterator_for(family, partition);
             push_block_prefix(&mut self.target, &self.group, partition, last);
@@ -140,13 +183,11 @@ impl<'a> RocksGroups<'a> {
     }
 
     fn iterator_for(&mut self, family: FamilyId, partition: i64) -> usize {
-        if let Some(at) = self.assigned.iter().position(|of| *of == (family, partition)) {
-            return at;
+        let next = self.assigned.len();
+        match next + 1 < self.blocks.len() {
+            true => *self.assigned.entry((family, partition)).or_insert(next),
+            false => self.assigned.get(&(family, partition)).copied().unwrap_or(next),
         }
-        if self.assigned.len() < self.blocks.len() {
-            self.assigned.push((family, partition));
-        }
-        self.assigned.len() - 1
     }
 
     fn oldest_partition(&mut self, family: FamilyId) -> Result<i64, EngineError> {
@@ -185,14 +226,15 @@ impl GroupCursor for RocksGroups<'_> {
             Ok(length) if length < key.len() => target.extend(key[..length].iter().chain(&[u8::MAX])),
             _ => target.extend_from_slice(key),
         }
-        self.lists().try_for_each(|keys| keys.seek(&target))?;
+        self.seek_lists(&target)?;
         self.target = target;
         self.enter(false)
     }
 
     fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError> {
         self.check_cancelled()?;
-        self.lists().try_for_each(|keys| keys.seek_before(key))?;
+        self.heads.iter_mut().try_for_each(|head| head.seek_before(key))?;
+        self.directory.seek_before(key)?;
         self.enter(true)
     }
 
@@ -203,7 +245,7 @@ impl GroupCursor for RocksGroups<'_> {
         self.check_cancelled()?;
         let mut after = std::mem::take(&mut self.group);
         after.push(u8::MAX);
-        self.lists().try_for_each(|keys| keys.seek(&after))?;
+        self.seek_lists(&after)?;
         self.group = after;
         self.enter(false)
     }
@@ -242,20 +284,39 @@ impl GroupCursor for RocksGroups<'_> {
         };
         let sealed = match tier {
             Tier::Head => None,
-            Tier::Sealed | Tier::All => self.find_sealed(in_head.unwrap_or(first), last)?,
+            Tier::Sealed | Tier::All => self.find_sealed((first, last), in_head)?,
         };
         let newest = in_head.max(sealed.map(|(start, _)| start));
         if let Some((_, at)) = sealed {
             self.visit_sealed(at, each)?;
         }
-        for head in self.heads.iter().filter(|_| in_head.is_some() && in_head == newest) {
-            if let Some((_, part)) = head.entry()
-                && self.head_start(head)? == newest
-            {
-                each(part);
+        for at in (0..self.heads.len()).filter(|_| in_head.is_some() && in_head == newest) {
+            if self.head_start(&self.heads[at])? == newest {
+                self.heads[at].for_each_part(each);
             }
         }
         Ok(newest)
+    }
+
+    fn skip_below(&mut self, hlc: u64) -> Result<(), EngineError> {
+        if hlc > 0 && self.records.is_none() {
+            self.records = Some(self.engine.partition_records()?);
+        }
+        self.least_hlc = hlc;
+        Ok(())
+    }
+
+    fn unskipped_from(&mut self, hlc: u64) -> Result<i64, EngineError> {
+        self.skip_below(hlc)?;
+        let skipped = self
+            .records
+            .iter()
+            .flatten()
+            .filter(|(_, record)| record.greatest_hlc < hlc);
+        let end = |((family, start), _): (&(FamilyId, i64), _)| {
+            Some(start.saturating_add(partition_micros(self.engine.block_micros_of(*family)?)))
+        };
+        Ok(skipped.filter_map(end).max().unwrap_or(i64::MIN))
     }
 
     fn corruption(&self, message: String) -> EngineError {

@@ -1,21 +1,25 @@
-//! The storage of series families: a raw head that is sealed once into partitioned blocks (ADR 43).
+//! The storage of series families: a raw head that is sealed once into partitioned blocks (ADRs 43 and 67).
 //!
 //! ```text
-//! write --> head        by generation, row and time block; blind merges that concatenate
+//! write --> journal     one entry per commit
+//!       --> head        in memory; spilled to disk by generation, row and time block if memory is short
 //!            | seal
 //!            +--> blocks      by family, partition, row and time block; encoded, immutable
 //!            +--> directory   by row and family: the partitions and columns of its blocks
 //!
 //! options          merge operators and compaction filters      groups     the cursor that all reads use
-//! seal             closes, copies and deletes a generation     keys       the iterator below that cursor
+//! head             the journal, freezing and spilling          keys       the iterator below that cursor
+//! seal             closes, copies and deletes a generation     blocks     adds blocks and what describes them
 //! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
 //! expiry           drops and examines whole partitions
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
+mod blocks;
 mod edits;
 mod expiry;
 mod groups;
+mod head;
 mod keys;
 mod options;
 mod seal;
@@ -33,7 +37,7 @@ use super::read::{ReadMode, ReadView};
 use super::shared::SERIES_CF_INDEX;
 use crate::api::EngineError;
 use crate::series::record_key::{head_key, parse_partition, partition_prefix};
-use crate::series::seal_policy::{HeadLoad, SealPlan};
+use crate::series::seal_policy::HeadLoad;
 use arc_swap::ArcSwap;
 use keys::Keys;
 use parking_lot::Mutex;
@@ -46,25 +50,36 @@ use tidemark_base::FamilyId;
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
 // The names are persisted.
+const JOURNAL: &str = "series.journal";
 const HEAD: &str = "series.head";
 const BLOCKS: &str = "series.blocks";
 const DIRECTORY: &str = "series.directory";
 
 /// The most partitions that are remembered for size estimates.
-const PARTITIONS_CACHED_MAX: usize = 128;
+const PARTITIONS_CACHED_MAX: usize = 256;
 
 /// The in-memory state of a tablet's series data.
 #[derive(Default)]
 pub(super) struct SeriesState {
     /// The oldest live generation. It changes under the snapshot guard and `editing`.
     oldest: AtomicU64,
-    /// The generation that takes writes: `oldest`, or the next during a seal. It changes under the writer lock.
+    /// The generation that takes spills: `oldest`, or the next during a seal. It changes under `editing`.
     open: AtomicU64,
+    /// The heads in memory, oldest first. The last one is open. They change under the writer lock and snapshot guard.
+    heads: ArcSwap<Vec<head::Journaled>>,
+    /// The key of the next journal entry. It changes under the writer lock.
+    journal_end: AtomicU64,
+    /// The heads whose journal entries start before this belong to the closed generation.
+    sealed_journal_end: AtomicU64,
+    /// Serialises spills. Taken before `editing`.
+    spilling: Mutex<()>,
     pub(super) load: Mutex<HeadLoad>,
-    /// Serialises seals, and holds the plan of the last. Taken before all other locks.
-    sealing: Mutex<SealPlan>,
-    /// Held from reading stored parts to writing what follows from them: by a slice of a seal, a batch of GC edits or
-    /// expiry. Taken after `sealing` and `sweeping`, and before the writer lock.
+    /// Serialises seals. Taken before all other locks.
+    sealing: Mutex<()>,
+    /// Counts the commits that may have added blocks. It changes under `editing`.
+    imports: AtomicU64,
+    /// Held from reading stored parts to writing what follows from them: by a slice of a seal or spill, an import, a
+    /// batch of GC edits or expiry. Taken after `sealing` and `sweeping`, and before the writer lock.
     pub(super) editing: Mutex<()>,
     /// See [`crate::Engine::next_expiry_micros`].
     next_expiry_micros: AtomicI64,
@@ -103,10 +118,12 @@ impl RocksEngine {
             let bytes = self.bytes_in(self.head_cf(), &open.to_be_bytes(), &(open + 1).to_be_bytes());
             self.series.load.lock().inherit(bytes.max(1));
         }
-        if head.key().is_some() || open > 0 {
+        self.replay_journal()?;
+        self.refresh_partitions()?;
+        if head.key().is_some() || open > 0 || self.journal_end() > 0 || !self.series.partitions.load().is_empty() {
             self.cf_mask.fetch_or(1 << SERIES_CF_INDEX, Ordering::Release);
         }
-        self.refresh_partitions()
+        Ok(())
     }
 
     /// False if the tablet has never held series data.
@@ -220,6 +237,10 @@ impl RocksEngine {
 
     pub(super) fn series_cfs(&self) -> [&ColumnFamily; 3] {
         [self.head_cf(), self.blocks_cf(), self.directory_cf()]
+    }
+
+    pub(super) fn journal_cf(&self) -> &ColumnFamily {
+        self.db.cf_handle(JOURNAL).expect("opened with this column family")
     }
 
     pub(super) fn head_cf(&self) -> &ColumnFamily {

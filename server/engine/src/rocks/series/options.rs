@@ -1,6 +1,6 @@
-//! The options, merge operators and compaction filters of the three series column families.
+//! The options, merge operators and compaction filters of the series column families.
 
-use super::{BLOCKS, DIRECTORY, HEAD};
+use super::{BLOCKS, DIRECTORY, HEAD, JOURNAL};
 use crate::rocks::filter::FilterState;
 use crate::series::Merger;
 use crate::series::directory::merge_entries;
@@ -26,13 +26,16 @@ const HEAD_OPTIONS: &str = "compaction_style=kCompactionStyleUniversal;level0_fi
 /// Late data makes a new file span old partitions. A small first level limits what merging that file rewrites.
 const BLOCKS_OPTIONS: &str = "max_bytes_for_level_base=33554432;target_file_size_base=33554432";
 
+/// Files move to the only other level without being rewritten, and a deletion reaches them at once.
+const JOURNAL_OPTIONS: &str = "num_levels=2;level0_file_num_compaction_trigger=1";
+
 const DIRECTORY_OPTIONS: &str = "level0_file_num_compaction_trigger=2";
 
 /// Describes the column families. `base` gives the common options for a compression and an optional SST block size.
 pub(in crate::rocks) fn column_families(
     base: impl Fn(Compression, Option<usize>) -> Options,
     filter: &Arc<FilterState>,
-) -> Result<[ColumnFamilyDescriptor; 3], rocksdb::Error> {
+) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     // Files end at a generation or partition, so that those can be dropped without a compaction.
     let cut_at = |options: &str, bytes: usize| {
         format!("{options};sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={bytes}}}")
@@ -61,13 +64,16 @@ pub(in crate::rocks) fn column_families(
     let mut directory = point_reads().get_options_from_string(DIRECTORY_OPTIONS)?;
     directory.set_merge_operator_associative("tidemark.directory", merge_directory);
 
-    Ok(
-        [(HEAD, head), (BLOCKS, blocks), (DIRECTORY, directory)].map(|(name, mut options)| {
-            let state = filter.clone();
-            options.set_compaction_filter_factory(SeriesFilterFactory { name, state });
-            ColumnFamilyDescriptor::new(name, options)
-        }),
-    )
+    let journal = base(Compression::None, None).get_options_from_string(JOURNAL_OPTIONS)?;
+    let filtered = [(HEAD, head), (BLOCKS, blocks), (DIRECTORY, directory)].map(|(name, mut options)| {
+        let state = filter.clone();
+        options.set_compaction_filter_factory(SeriesFilterFactory { name, state });
+        ColumnFamilyDescriptor::new(name, options)
+    });
+    Ok(filtered
+        .into_iter()
+        .chain([ColumnFamilyDescriptor::new(JOURNAL, journal)])
+        .collect())
 }
 
 fn merge_directory(_key: &[u8], existing: Option<&[u8]>, operands: &MergeOperands) -> Option<Vec<u8>> {

@@ -1,28 +1,27 @@
 //! Sealing: turns a generation of the head into encoded blocks and directory entries.
 //!
 //! ```text
-//! close     new writes go to the next generation
-//! slices    each record of the closed one -> blocks and a directory entry, or -> the next generation
-//! retire    the closed generation is deleted; its files go after the next flush
+//! close     new writes go to the next head in memory, and spills to the next generation
+//! slices    each record of the closed ones -> blocks and a directory entry, or -> the next generation
+//! retire    the closed generation and its heads are deleted; their files go after the next flush
 //! ```
 //! INV-69: every step is an ordinary write, and flushes are atomic, so a crash keeps a prefix of the steps. A slice
 //! only copies entries, and readers take the union of all parts. No prefix can therefore change what a read returns. A
 //! sweep edits all copies of an entry, and a slice excludes it from reading to writing, so a slice revives nothing.
 
+use super::blocks::{BlockWriter, PartitionRecords, Place};
+use super::head::{Head, memory_cursor, take_record};
 use super::keys::Keys;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::GENERATIONS_KEY;
 use crate::rocks::read::{ReadMode, ReadView};
-use crate::series::directory::DirectoryEntry;
 use crate::series::limits::BLOCK_BYTES_TARGET;
-use crate::series::merge_operator::{is_joined, is_point};
-use crate::series::record_key::{
-    BLOCK_SUFFIX_BYTES, RecordKey, group_len, head_key, partition_micros, partition_start, push_block_prefix,
-};
+use crate::series::merge_operator::{is_points, merge_values, raw_points};
+use crate::series::parts::Parts;
+use crate::series::record_key::{BLOCK_SUFFIX_BYTES, RecordKey, group_len, head_key, partition_micros};
 use crate::series::seal_policy::SealPlan;
-use crate::series::{Merger, segments_as_blocks};
-use std::borrow::Cow;
+use crate::series::{Merger, is_block};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -46,20 +45,28 @@ const RECORDS_BEFORE_FAILPOINT: usize = 3;
 impl RocksEngine {
     /// Implements [`crate::Engine::seal_head`].
     pub(in crate::rocks) fn seal_if_due(&self, now: Duration) -> Result<bool, EngineError> {
+        if self.is_head_oversized() {
+            self.spill(false)?;
+        }
         if !failpoint::is_armed("seal") {
             return self.seal(|| self.due_seal(now), usize::MAX);
         }
         let finished = self.seal(|| self.due_seal(now), RECORDS_BEFORE_FAILPOINT)?;
         if self.series.generations().count() > 1 {
             // Without a flush, a crash would simply undo the whole seal.
-            crate::Engine::flush(self)?;
+            self.flush_memtables()?;
             mark(CoverageMark::SealSuspended);
         }
         Ok(finished)
     }
 
+    /// Implements [`crate::Engine::needs_sealing`].
+    pub(in crate::rocks) fn is_seal_due(&self, now: Duration) -> bool {
+        self.is_head_oversized() || self.due_seal(now).is_some()
+    }
+
     /// The plan for the next seal, if one is due. An unfinished seal is always due.
-    pub(in crate::rocks) fn due_seal(&self, now: Duration) -> Option<SealPlan> {
+    fn due_seal(&self, now: Duration) -> Option<SealPlan> {
         let (oldest, open) = self.series.generations().into_inner();
         match oldest < open || self.filter.oversized_below.load(Ordering::Relaxed) > open {
             true => Some(SealPlan::default()),
@@ -83,12 +90,14 @@ impl RocksEngine {
     /// Seals the oldest generation if `plan` gives a plan. Stops after `records_max` records. Returns true if it
     /// finished.
     fn seal(&self, plan: impl FnOnce() -> Option<SealPlan>, records_max: usize) -> Result<bool, EngineError> {
-        let mut previous = self.series.sealing.lock();
+        let _one = self.series.sealing.lock();
         let Some(plan) = plan().filter(|_| self.uses_series()) else {
             return Ok(false);
         };
+        let is_resumed = self.series.generations().count() > 1;
         let generation = self.close_generation()?;
-        let mut sealer = Sealer::new(self, generation, &plan, &previous, records_max);
+        let mut sealer = Sealer::new(self, generation, &plan, records_max)?;
+        sealer.is_resumed = is_resumed;
         let mut from = Some(Vec::new());
         while let Some(key) = from {
             if self.cancelled.load(Ordering::Relaxed) {
@@ -101,10 +110,11 @@ impl RocksEngine {
             }
         }
         self.retire_generation(generation)?;
-        *previous = plan;
         self.refresh_partitions()?;
-        if self.bytes_in(self.head_cf(), &[], &(generation + 1).to_be_bytes()) >= RETIRED_BYTES_MIN {
-            crate::Engine::flush(self)?;
+        let retired = self.bytes_in(self.head_cf(), &[], &(generation + 1).to_be_bytes())
+            + self.bytes_in(self.journal_cf(), &[], &self.journal_start().to_be_bytes());
+        if retired >= RETIRED_BYTES_MIN {
+            self.flush_memtables()?;
         }
         Ok(true)
     }
@@ -114,9 +124,13 @@ impl RocksEngine {
         let (oldest, open) = self.series.generations().into_inner();
         if oldest == open {
             self.check()?;
+            let _editing = self.series.editing.lock();
             let _writer = self.lock_writer()?;
             self.write(|batch| batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(oldest, open + 1)))?;
             self.series.open.store(open + 1, Ordering::Release);
+            self.series
+                .sealed_journal_end
+                .store(self.freeze_head(), Ordering::Release);
             let closed = self.series.load.lock().close();
             self.series.closed_bytes.store(closed, Ordering::Relaxed);
         }
@@ -129,25 +143,26 @@ impl RocksEngine {
         // From the first generation on, because deleting files can uncover older keys.
         batch.delete_range_cf(self.head_cf(), 0u64.to_be_bytes(), next.to_be_bytes());
         batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(next, next));
-        let bytes = batch.size_in_bytes() as u64;
         let _editing = self.series.editing.lock();
-        let _writer = self.lock_writer()?;
-        let _snapshot_guard = self.ranges.write();
-        self.write_raw(batch)?;
-        self.series.oldest.store(next, Ordering::Release);
+        let sealed = 0..self.series.sealed_journal_end.load(Ordering::Acquire);
+        self.drop_heads(sealed, batch, || self.series.oldest.store(next, Ordering::Release))?;
         self.series.closed_bytes.store(0, Ordering::Relaxed);
-        self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Deletes the files of the generations before `oldest`, whose retirement must have been flushed.
-    pub(in crate::rocks) fn delete_retired_files(&self, oldest: u64) -> Result<(), EngineError> {
-        let end = oldest.to_be_bytes();
-        if oldest == 0 || self.bytes_in(self.head_cf(), &[], &end) == 0 {
-            return Ok(());
+    /// Deletes the files before a generation and a journal key, whose deletion must have been flushed.
+    pub(in crate::rocks) fn delete_retired_files(&self, (generation, key): (u64, u64)) -> Result<(), EngineError> {
+        // The end of the range is inclusive, and a head key is longer than its generation.
+        let ends = [(self.head_cf(), generation), (self.journal_cf(), key.saturating_sub(1))];
+        for (cf, end) in ends.into_iter().filter(|(_, end)| *end > 0) {
+            if self.bytes_in(cf, &[], &end.to_be_bytes()) > 0 {
+                let deleted = self
+                    .db
+                    .delete_file_in_range_cf(cf, 0u64.to_be_bytes(), end.to_be_bytes());
+                deleted.map_err(|e| self.on_write_error(&e))?;
+            }
         }
-        let deleted = self.db.delete_file_in_range_cf(self.head_cf(), 0u64.to_be_bytes(), end);
-        deleted.map_err(|e| self.on_write_error(&e))
+        Ok(())
     }
 
     /// Bytes of the open generation that should have been sealed by now.
@@ -171,8 +186,10 @@ struct Sealer<'a> {
     engine: &'a RocksEngine,
     generation: u64,
     plan: &'a SealPlan,
-    /// The plan of the previous seal. The time blocks that it carried, and later ones, have no sealed parts to merge.
-    previous: &'a SealPlan,
+    /// The count of imports and the partition records before the seal. Time blocks beyond those have no sealed parts.
+    before: (u64, PartitionRecords),
+    /// The first attempt may have had other parts, and has left blocks that only a merge keeps.
+    is_resumed: bool,
     records_left: usize,
     /// The applied schema, and the flushed one, which decides what may be dropped.
     schemas: [Option<Arc<TableSchema>>; 2],
@@ -180,9 +197,7 @@ struct Sealer<'a> {
     carried_bytes: u64,
     merger: Merger,
     yielder: Yielder,
-    /// The group that `entry` describes.
-    group: Vec<u8>,
-    entry: DirectoryEntry,
+    writer: BlockWriter<'a>,
     key: Vec<u8>,
 }
 
@@ -191,49 +206,62 @@ impl<'a> Sealer<'a> {
         engine: &'a RocksEngine,
         generation: u64,
         plan: &'a SealPlan,
-        previous: &'a SealPlan,
         records_max: usize,
-    ) -> Sealer<'a> {
-        Sealer {
+    ) -> Result<Sealer<'a>, EngineError> {
+        let before = {
+            let _editing = engine.series.editing.lock();
+            (
+                engine.series.imports.load(Ordering::Relaxed),
+                engine.partition_records()?,
+            )
+        };
+        Ok(Sealer {
             engine,
             generation,
             plan,
-            previous,
+            before,
+            is_resumed: false,
             records_left: records_max,
             schemas: [engine.schema.load_full(), engine.filter.schema()],
             batch: rocksdb::WriteBatch::default(),
             carried_bytes: 0,
             merger: Merger::new(),
             yielder: Yielder::default(),
-            group: Vec::new(),
-            entry: DirectoryEntry::new(),
+            writer: BlockWriter::new(engine),
             key: Vec::new(),
-        }
+        })
     }
 
     /// Copies records from the key `from` on, in one atomic write. Returns the next key, unless it reached the end.
     fn slice(&mut self, from: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let engine = self.engine;
         let _editing = engine.series.editing.lock();
-        let mut head = engine.head_keys(self.generation, &ReadView::all(ReadMode::Bulk));
+        let (view, end) = (
+            ReadView::all(ReadMode::Bulk),
+            engine.series.sealed_journal_end.load(Ordering::Acquire),
+        );
+        let mut heads = vec![Head::Disk(engine.head_keys(self.generation, &view))];
+        let in_memory = engine.series.heads.load_full();
+        let closed = in_memory.iter().filter(|(_, keys)| keys.start < end);
+        heads.extend(closed.map(|(head, _)| memory_cursor(head, &view)));
+        heads.iter_mut().try_for_each(|head| head.seek(from))?;
         let mut blocks = engine.block_keys(ReadMode::Bulk);
-        let mut read = 0;
+        let (mut read, mut key, mut parts) = (0, Vec::new(), Parts::default());
         // On saturated cores a seal that yields gets a fifth of one, which may never catch up.
         let may_yield = !self.plan.is_overdue && engine.sealing_backlog_bytes() == 0;
-        head.seek(from)?;
-        while let Some((key, value)) = head.entry() {
-            if read >= SLICE_READ_BYTES || self.batch.size_in_bytes() >= SLICE_WRITE_BYTES || self.records_left == 0 {
-                break;
-            }
-            self.record(key, value, &mut blocks)?;
-            read += key.len() + value.len();
+        while read < SLICE_READ_BYTES
+            && self.batch.size_in_bytes() < SLICE_WRITE_BYTES
+            && self.records_left > 0
+            && take_record(&mut heads, &mut key, &mut parts)?
+        {
+            read += key.len() + parts.bytes();
+            self.record(&key, &mut parts, &mut blocks)?;
             self.records_left -= 1;
             if may_yield {
                 self.yielder.yield_if_due();
             }
-            head.next()?;
         }
-        self.finish_group();
+        self.writer.finish(&mut self.batch)?;
         let bytes = self.batch.size_in_bytes() as u64;
         engine.write_raw(std::mem::take(&mut self.batch))?;
         engine.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -244,10 +272,10 @@ impl<'a> Sealer<'a> {
             .store(left.saturating_sub(read as u64), Ordering::Relaxed);
         let carried = std::mem::take(&mut self.carried_bytes);
         engine.series.load.lock().inherit(carried);
-        Ok(head.key().map(<[u8]>::to_vec))
+        Ok(heads.iter().filter_map(Head::key).min().map(<[u8]>::to_vec))
     }
 
-    fn record(&mut self, key: &[u8], value: &[u8], blocks: &mut Keys<'_>) -> Result<(), EngineError> {
+    fn record(&mut self, key: &[u8], parts: &mut Parts, blocks: &mut Keys<'_>) -> Result<(), EngineError> {
         let engine = self.engine;
         let malformed = |e: Malformed| engine.corruption(format!("{e}: series record {key:02x?}"));
         let RecordKey { family, start } = RecordKey::parse(key).map_err(malformed)?;
@@ -259,36 +287,51 @@ impl<'a> Sealer<'a> {
             .as_ref()
             .and_then(|schema| schema.family(family)?.layout.block_micros());
         let carried = self.plan.carried.get(&family);
-        let is_carried = value.len() <= CARRIED_BYTES_MAX && carried.is_some_and(|starts| starts.contains(&start));
+        let is_carried = parts.bytes() <= CARRIED_BYTES_MAX && carried.is_some_and(|starts| starts.contains(&start));
+        let group = &key[..group_len(key).map_err(malformed)?];
         // Without the family's settings, the partition is unknown.
-        let Some(length) = block_micros.filter(|_| !is_carried).map(partition_micros) else {
+        let Some(length) = block_micros.filter(|_| !is_carried) else {
             mutant!(SealLosesOpenBlock => return Ok(()));
+            let value = merge_values(parts.iter()).ok_or_else(|| malformed(Malformed("malformed parts")))?;
             self.carried_bytes += value.len() as u64;
-            engine.series.load.lock().sample(key, start, value);
-            self.batch
-                .merge_cf(engine.head_cf(), head_key(self.generation + 1, key), value);
+            let (row, points) = (&group[..group.len() - size_of::<u32>()], raw_points(&value));
+            engine
+                .series
+                .load
+                .lock()
+                .sample(row, family, start, points.map_err(malformed)?);
+            (self.batch).merge_cf(engine.head_cf(), head_key(self.generation + 1, key), value);
             return Ok(());
         };
-        let group = &key[..group_len(key).map_err(malformed)?];
-        if *group != self.group[..] {
-            self.finish_group();
-            self.group.extend_from_slice(group);
-        }
-        push_block_prefix(&mut self.key, group, partition_start(start, length), start);
-        // A single late point is not worth reading and encoding its block again.
-        let carried_before = self.previous.carried.get(&family);
-        let is_new = carried_before.is_some_and(|starts| start >= *starts.start());
-        let older = match is_new || is_point(value) {
-            true => Vec::new(),
-            false => self.take_sealed_parts(blocks)?,
+        let mut place = Place {
+            group,
+            start,
+            partition_micros: partition_micros(length),
+            generation: self.generation,
+            may_be_shared: engine.series.imports.load(Ordering::Relaxed) != self.before.0,
         };
-        self.put_parts(start, length, value, &older).map_err(malformed)
+        let sealed = self.before.1.get(&(family, place.partition()));
+        place.may_be_shared |= sealed.is_some_and(|sealed| start <= sealed.newest_start);
+        // A single late point is not worth reading and encoding its block again.
+        let is_point = |part: &[u8]| is_points(part) && raw_points(part) == Ok(1);
+        if self.is_resumed || place.may_be_shared && !only(parts).is_some_and(is_point) {
+            place.push_prefix(&mut self.key);
+            place.may_be_shared = self.take_sealed_parts(blocks, parts)?;
+        }
+        // An encoded value is not encoded again.
+        let written = match only(parts).filter(|part| is_block(part) || is_point(part)) {
+            Some(part) => self.writer.put(&mut self.batch, (place, 0), part),
+            None => {
+                (self.merger.merge(parts.iter())).and_then(|block| self.writer.put(&mut self.batch, (place, 0), &block))
+            }
+        };
+        written.map_err(malformed)
     }
 
-    /// Deletes and returns the small sealed parts of the time block at `self.key`. Otherwise a repeated import or a
-    /// replay would store a time block twice.
-    fn take_sealed_parts(&mut self, blocks: &mut Keys<'_>) -> Result<Vec<Vec<u8>>, EngineError> {
-        let (mut parts, mut bytes) = (Vec::new(), 0);
+    /// Deletes the small sealed parts of the time block at `self.key`, and adds them to `parts`. Otherwise a repeated
+    /// import or a replay would store a time block twice. Returns true if it has left any.
+    fn take_sealed_parts(&mut self, blocks: &mut Keys<'_>, parts: &mut Parts) -> Result<bool, EngineError> {
+        let (mut bytes, mut has_left) = (0, false);
         blocks.seek(&self.key)?;
         while let Some((key, part)) = blocks.entry().filter(|(key, _)| key.starts_with(&self.key)) {
             // An interrupted seal has left this part, which may hold older entries and is about to be overwritten.
@@ -296,46 +339,17 @@ impl<'a> Sealer<'a> {
             let is_own = suffix.is_some_and(|suffix| suffix.starts_with(&self.generation.to_be_bytes()));
             if is_own || bytes + part.len() <= BLOCK_BYTES_TARGET / 2 {
                 bytes += part.len();
-                parts.push(part.to_vec());
+                parts.push(part);
                 self.batch.delete_cf(self.engine.blocks_cf(), key);
+            } else {
+                has_left = true;
             }
             blocks.next()?;
         }
-        Ok(parts)
+        Ok(has_left)
     }
+}
 
-    /// Writes the union of `value` and `older` below the prefix `self.key`. Encoded values are not encoded again.
-    fn put_parts(&mut self, start: i64, length: i64, value: &[u8], older: &[Vec<u8>]) -> Result<(), Malformed> {
-        let block = match is_joined(value) || !older.is_empty() {
-            true => Cow::Owned(self.merger.merge(older.iter().map(Vec::as_slice).chain([value]))?),
-            false => Cow::Borrowed(value),
-        };
-        self.entry.add_part(start, length, &block)?;
-        self.key.extend_from_slice(&self.generation.to_be_bytes());
-        let mut put = |number: u32, part: &[u8]| {
-            self.key.extend_from_slice(&number.to_be_bytes());
-            self.batch.put_cf(self.engine.blocks_cf(), &self.key, part);
-            self.key.truncate(self.key.len() - size_of::<u32>());
-        };
-        match block.len() <= BLOCK_BYTES_TARGET || is_point(&block) {
-            true => put(0, &block),
-            false => (0..)
-                .zip(segments_as_blocks(&block)?)
-                .for_each(|(n, part)| put(n, &part)),
-        }
-        Ok(())
-    }
-
-    /// INV-68: a directory entry is in the same write as its blocks.
-    fn finish_group(&mut self) {
-        let mut value = std::mem::take(&mut self.key);
-        value.clear();
-        self.entry.encode(&mut value);
-        if !value.is_empty() && !mutant!(SealSkipsDirectory) {
-            self.batch.merge_cf(self.engine.directory_cf(), &self.group, &value);
-        }
-        self.key = value;
-        self.entry.clear();
-        self.group.clear();
-    }
+fn only(parts: &Parts) -> Option<&[u8]> {
+    parts.iter().next().filter(|_| parts.len() == 1)
 }

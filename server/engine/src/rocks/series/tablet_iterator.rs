@@ -93,6 +93,10 @@ impl EntryIterator for TabletIterator<'_> {
         on!(self, iter => iter.skip_column())
     }
 
+    fn versions_max(&mut self) -> u64 {
+        on!(self, iter => iter.versions_max())
+    }
+
     fn misplaced(&self, family: FamilyId) -> bool {
         on!(self, iter => iter.misplaced(family))
     }

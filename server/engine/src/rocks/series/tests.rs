@@ -15,7 +15,7 @@ use tidemark_runtime::ManualClock;
 
 const BLOCK_MICROS: i64 = 100;
 
-fn schema() -> TableSchema {
+pub(super) fn schema() -> TableSchema {
     let mut schema = TableSchema::new(RegionId(1));
     schema.families = vec![FamilySettings {
         layout: Layout::Series {
@@ -26,26 +26,26 @@ fn schema() -> TableSchema {
     schema
 }
 
-fn open(dir: &Path) -> RocksEngine {
+pub(super) fn open(dir: &Path) -> RocksEngine {
     let shared = RocksShared::new(RocksSettings::default()).unwrap();
     let engine = RocksEngine::open(dir, &shared, ManualClock::new(1_000).shared()).unwrap();
     engine.set_schema(Arc::new(schema()));
     engine
 }
 
-fn commit_ts(n: u64) -> CommitTs {
+pub(super) fn commit_ts(n: u64) -> CommitTs {
     CommitTs {
         hlc: n << 16,
         ..CommitTs::MIN
     }
 }
 
-fn put(engine: &RocksEngine, timestamps: std::ops::Range<i64>, n: u64) {
+pub(super) fn put(engine: &RocksEngine, timestamps: std::ops::Range<i64>, n: u64) {
     put_rows(engine, timestamps.map(|timestamp| (b"r".to_vec(), timestamp)), n, 8);
 }
 
 /// Writes one incompressible cell of `bytes` for each row and timestamp.
-fn put_rows(engine: &RocksEngine, cells: impl Iterator<Item = (Vec<u8>, i64)>, n: u64, bytes: u64) {
+pub(super) fn put_rows(engine: &RocksEngine, cells: impl Iterator<Item = (Vec<u8>, i64)>, n: u64, bytes: u64) {
     let mut batch = engine.write_batch();
     for (row, timestamp) in cells {
         let noise = |word| xxhash_rust::xxh3::xxh3_64_with_seed(&row, (timestamp as u64) << 16 | word).to_le_bytes();
@@ -61,11 +61,11 @@ fn put_rows(engine: &RocksEngine, cells: impl Iterator<Item = (Vec<u8>, i64)>, n
     batch.commit().unwrap();
 }
 
-fn devices(count: usize, timestamp: i64) -> impl Iterator<Item = (Vec<u8>, i64)> {
+pub(super) fn devices(count: usize, timestamp: i64) -> impl Iterator<Item = (Vec<u8>, i64)> {
     (0..count).map(move |n| (format!("device-{n:05}").into_bytes(), timestamp))
 }
 
-fn visible(engine: &RocksEngine, now_micros: i64) -> Vec<i64> {
+pub(super) fn visible(engine: &RocksEngine, now_micros: i64) -> Vec<i64> {
     let mut cursor = engine.read(&ReadSpec::default(), now_micros).unwrap();
     let mut found = Vec::new();
     while cursor.advance().unwrap() {
@@ -80,8 +80,9 @@ fn sizes(engine: &RocksEngine, cf: &rocksdb::ColumnFamily) -> Vec<usize> {
     entries.map(|entry| entry.unwrap().1.len()).collect()
 }
 
-/// The records in the head and the sealed parts.
-fn records(engine: &RocksEngine) -> (usize, usize) {
+/// The records in the head, after spilling it, and the sealed parts.
+pub(super) fn records(engine: &RocksEngine) -> (usize, usize) {
+    engine.spill_all().unwrap();
     let count = |cf| sizes(engine, cf).len();
     (count(engine.head_cf()), count(engine.blocks_cf()))
 }
@@ -181,7 +182,7 @@ fn a_replayed_block_is_stored_once_and_a_late_point_rewrites_nothing() {
 
 #[test]
 fn reads_and_splits_cover_more_partitions_than_are_cached() {
-    const PARTITIONS: usize = 150;
+    const PARTITIONS: usize = 280;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     for partition in 0..PARTITIONS as i64 {
@@ -215,6 +216,7 @@ fn the_files_of_a_retired_generation_go_without_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     put_rows(&engine, devices(3_000, 0), 1, 4_096);
+    engine.spill_all().unwrap();
     engine.compact();
     let head_bytes = || engine.property(engine.head_cf(), c"rocksdb.live-sst-files-size");
     assert!(head_bytes() > 10 << 20);

@@ -235,18 +235,15 @@ pub(crate) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
     let Some(&base) = xs.first() else {
         return;
     };
-    if let Some(step) = constant_step(xs) {
-        match step {
-            0 => out.push(Kind::Level as u8),
-            _ => out.push(Kind::Delta as u8),
-        }
-        put_varint(out, zigzag(base));
-        if step != 0 {
+    match constant_step(xs) {
+        Some(0) => return encode_constant(out, base, xs.len()),
+        Some(step) => {
+            out.push(Kind::Delta as u8);
+            put_varint(out, zigzag(base));
             put_varint(out, zigzag(step));
+            return out.resize(out.len() + (xs.len() - 1).div_ceil(CHUNK), 0);
         }
-        let residuals = xs.len() - usize::from(step != 0);
-        out.resize(out.len() + residuals.div_ceil(CHUNK), 0);
-        return;
+        None => {}
     }
     match unit(xs) {
         1 => encode_as(out, xs, 0, &[]),
@@ -257,6 +254,15 @@ pub(crate) fn encode(out: &mut Vec<u8>, xs: &[i64]) {
             let scaled: Vec<i64> = xs.iter().map(|x| (x - base) / unit).collect();
             encode_as(out, &scaled, UNIT, &head);
         }
+    }
+}
+
+/// Appends a sequence of `n` equal values.
+pub(crate) fn encode_constant(out: &mut Vec<u8>, value: i64, n: usize) {
+    if n > 0 {
+        out.push(Kind::Level as u8);
+        put_varint(out, zigzag(value));
+        out.resize(out.len() + n.div_ceil(CHUNK), 0);
     }
 }
 

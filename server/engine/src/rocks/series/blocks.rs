@@ -1,0 +1,253 @@
+//! Adds blocks, for a seal or an import, together with what describes them: directory entries and partition records.
+//!
+//! ```text
+//! partition record := greatest HLC u64 | start of the newest time block i64 | a timestamp may repeat u8
+//! ```
+//! A record covers every block that was ever added to its partition (INV-108). A backup or a copy that needs only later
+//! cells does not read the partition, and neither does a search for overwritten cells if no timestamp repeats.
+
+use crate::api::EngineError;
+use crate::rocks::RocksEngine;
+use crate::rocks::db::PARTITION_PREFIX;
+use crate::rocks::read::ReadMode;
+use crate::series::directory::DirectoryEntry;
+use crate::series::journal::{Write, Writes, for_each_write};
+use crate::series::limits::BLOCK_BYTES_TARGET;
+use crate::series::record_key::{
+    group_family, group_prefix, parse_partition, partition_micros, partition_prefix, partition_start, push_block_prefix,
+};
+use crate::series::transfer::BlockReader;
+use crate::series::{is_block, segments_as_blocks};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use tidemark_base::FamilyId;
+use tidemark_base::codec::{Malformed, Reader};
+use tidemark_runtime::mutant;
+
+/// The first part number of an imported block. A seal of the same generation numbers its own from 0.
+const IMPORTED_PART: u32 = 1 << 31;
+
+/// The key of a partition's record in the state keyspace.
+pub(super) fn partition_key(family: FamilyId, start: i64) -> Vec<u8> {
+    [&[PARTITION_PREFIX][..], &partition_prefix(family, start)].concat()
+}
+
+/// What is known about a partition without reading it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PartitionRecord {
+    pub(super) greatest_hlc: u64,
+    pub(super) newest_start: i64,
+    /// False if no row has two points with one timestamp.
+    pub(super) may_repeat: bool,
+}
+
+/// The records by family and start.
+pub(super) type PartitionRecords = BTreeMap<(FamilyId, i64), PartitionRecord>;
+
+impl PartitionRecord {
+    fn union(self, other: PartitionRecord) -> PartitionRecord {
+        PartitionRecord {
+            greatest_hlc: self.greatest_hlc.max(other.greatest_hlc),
+            newest_start: self.newest_start.max(other.newest_start),
+            may_repeat: self.may_repeat || other.may_repeat,
+        }
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let words = [self.greatest_hlc.to_le_bytes(), self.newest_start.to_le_bytes()];
+        [words.as_flattened(), &[u8::from(self.may_repeat)]].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Result<PartitionRecord, Malformed> {
+        let mut r = Reader::new(bytes);
+        Ok(PartitionRecord {
+            greatest_hlc: r.u64()?,
+            newest_start: r.i64()?,
+            may_repeat: r.u8()? != 0,
+        })
+    }
+}
+
+/// Where a block belongs.
+#[derive(Clone, Copy)]
+pub(super) struct Place<'a> {
+    pub(super) group: &'a [u8],
+    pub(super) start: i64,
+    pub(super) partition_micros: i64,
+    pub(super) generation: u64,
+    /// False if the time block has no other sealed part.
+    pub(super) may_be_shared: bool,
+}
+
+impl Place<'_> {
+    /// Replaces `out` with the common prefix of the time block's keys.
+    pub(super) fn push_prefix(&self, out: &mut Vec<u8>) {
+        push_block_prefix(out, self.group, self.partition(), self.start);
+    }
+
+    pub(super) fn partition(&self) -> i64 {
+        partition_start(self.start, self.partition_micros)
+    }
+}
+
+/// Adds blocks to batches. Its user holds the editing lock from the first block of a batch until that is written.
+pub(super) struct BlockWriter<'a> {
+    engine: &'a RocksEngine,
+    /// The group that `entry` describes.
+    group: Vec<u8>,
+    entry: DirectoryEntry,
+    records: PartitionRecords,
+    reader: BlockReader,
+    buffer: Vec<u8>,
+}
+
+impl<'a> BlockWriter<'a> {
+    pub(super) fn new(engine: &'a RocksEngine) -> BlockWriter<'a> {
+        BlockWriter {
+            engine,
+            group: Vec::new(),
+            entry: DirectoryEntry::new(),
+            records: BTreeMap::new(),
+            reader: BlockReader::default(),
+            buffer: Vec::new(),
+        }
+    }
+
+    /// Adds a block or a point, as one part or, if it is large, as several from `first_part` on.
+    pub(super) fn put(
+        &mut self,
+        batch: &mut rocksdb::WriteBatch,
+        (place, first_part): (Place<'_>, u32),
+        value: &[u8],
+    ) -> Result<(), Malformed> {
+        if *place.group != self.group[..] {
+            self.finish_group(batch);
+            self.group.extend_from_slice(place.group);
+        }
+        self.entry.add_part(place.start, place.partition_micros, value)?;
+        let summary = self.reader.summarize(value)?;
+        let added = PartitionRecord {
+            greatest_hlc: summary.greatest_hlc,
+            newest_start: place.start,
+            may_repeat: place.may_be_shared || !summary.increases,
+        };
+        let record = self.records.entry((group_family(place.group), place.partition()));
+        record
+            .and_modify(|record| *record = record.union(added))
+            .or_insert(added);
+        let key = &mut self.buffer;
+        place.push_prefix(key);
+        key.extend_from_slice(&place.generation.to_be_bytes());
+        let mut put = |number: u32, part: &[u8]| {
+            key.extend_from_slice(&number.to_be_bytes());
+            batch.put_cf(self.engine.blocks_cf(), &key, part);
+            key.truncate(key.len() - size_of::<u32>());
+        };
+        match value.len() <= BLOCK_BYTES_TARGET || !is_block(value) {
+            true => put(first_part, value),
+            false => (first_part..)
+                .zip(segments_as_blocks(value)?)
+                .for_each(|(n, part)| put(n, &part)),
+        }
+        Ok(())
+    }
+
+    /// Completes a batch. Returns true if it starts a partition.
+    pub(super) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) -> Result<bool, EngineError> {
+        self.finish_group(batch);
+        let (engine, mut has_new) = (self.engine, false);
+        for ((family, start), added) in std::mem::take(&mut self.records) {
+            let key = partition_key(family, start);
+            let stored = engine
+                .db
+                .get_cf(engine.state_cf(), &key)
+                .map_err(|e| engine.error(&e))?;
+            let stored = stored.map(|bytes| PartitionRecord::decode(&bytes)).transpose();
+            let stored = stored.map_err(|e| engine.corruption(format!("{e}: partition record {key:02x?}")))?;
+            // The record outlives the blocks that a sweep has deleted.
+            has_new |= stored.is_none() || !engine.series.partitions.load().contains(&(family, start));
+            let record = stored.map_or(
+                added,
+                |stored| mutant!(PartitionRecordKept => stored, else stored.union(added)),
+            );
+            if stored != Some(record) {
+                batch.put_cf(engine.state_cf(), key, record.encode());
+            }
+        }
+        Ok(has_new)
+    }
+
+    /// INV-68: a directory entry is in the same write as its blocks.
+    fn finish_group(&mut self, batch: &mut rocksdb::WriteBatch) {
+        self.buffer.clear();
+        self.entry.encode(&mut self.buffer);
+        if !self.buffer.is_empty() && !mutant!(SealSkipsDirectory) {
+            batch.merge_cf(self.engine.directory_cf(), &self.group, &self.buffer);
+        }
+        self.entry.clear();
+        self.group.clear();
+    }
+}
+
+impl RocksEngine {
+    pub(super) fn partition_records(&self) -> Result<PartitionRecords, EngineError> {
+        let records = self.scan_state(&[PARTITION_PREFIX], &[], usize::MAX)?;
+        let parse = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
+            Ok((parse_partition(&key[1..])?, PartitionRecord::decode(value)?))
+        };
+        let records = records.iter().map(parse).collect::<Result<_, Malformed>>();
+        records.map_err(|e| self.corruption(format!("{e}: a partition record")))
+    }
+
+    /// Adds imported blocks to `batch` as sealed parts. One whose time block has a sealed part goes to `head` instead,
+    /// so that a seal merges the two. Returns true if it starts a partition. The caller holds the editing lock.
+    pub(in crate::rocks) fn place_blocks(
+        &self,
+        imported: &Writes,
+        batch: &mut rocksdb::WriteBatch,
+        head: &mut Writes,
+    ) -> Result<bool, EngineError> {
+        self.series.imports.fetch_add(1, Ordering::Relaxed);
+        let mut writes = Vec::new();
+        let malformed = |e: Malformed| EngineError::Invalid(format!("invalid chunk: {e}"));
+        for_each_write(imported.bytes(), |write| writes.push(write)).map_err(malformed)?;
+        let (mut writer, mut blocks) = (BlockWriter::new(self), self.block_keys(ReadMode::Normal));
+        let (mut placed, mut prefix, mut block) = (BTreeSet::new(), Vec::new(), Vec::new());
+        for of_group in writes.chunk_by(|a, b| (a.row, a.family) == (b.row, b.family)) {
+            let group = group_prefix(of_group[0].row, of_group[0].family);
+            let listed = self.directory_entry(&group)?;
+            for write @ &Write { start, family, .. } in of_group {
+                let length = self.block_micros_of(family);
+                let place = Place {
+                    group: &group,
+                    start,
+                    partition_micros: partition_micros(length.unwrap_or(1)),
+                    generation: *self.series.generations().end(),
+                    may_be_shared: false,
+                };
+                place.push_prefix(&mut prefix);
+                let may_exist = listed.partition_at_or_before(start) == Some(place.partition());
+                may_exist.then(|| blocks.seek(&prefix)).transpose()?;
+                let exists = may_exist && blocks.key().is_some_and(|key| key.starts_with(&prefix));
+                if exists || length.is_none() || !placed.insert((write.row, family, start)) {
+                    head.push(*write);
+                    continue;
+                }
+                write.header.clone_into(&mut block);
+                block.extend_from_slice(write.body);
+                writer.put(batch, (place, IMPORTED_PART), &block).map_err(malformed)?;
+            }
+        }
+        writer.finish(batch)
+    }
+
+    fn directory_entry(&self, group: &[u8]) -> Result<DirectoryEntry, EngineError> {
+        let mut entry = DirectoryEntry::new();
+        let stored = self.db.get_pinned_cf(self.directory_cf(), group);
+        if let Some(stored) = stored.map_err(|e| self.error(&e))? {
+            let added = entry.add_encoded(&stored);
+            added.map_err(|e| self.corruption(format!("{e}: directory entry {group:02x?}")))?;
+        }
+        Ok(entry)
+    }
+}

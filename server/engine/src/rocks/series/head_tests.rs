@@ -1,0 +1,147 @@
+//! Tests of the head in memory: the journal, spills under memory pressure, and what bypasses it.
+
+use crate::rocks::series::tests::{commit_ts, devices, open, put, put_rows, records, schema, visible};
+use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
+use crate::{Engine, ExportSpec};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tidemark_base::{RowRange, TimestampRange};
+use tidemark_runtime::ManualClock;
+
+fn open_with(dir: &Path, memtables_bytes: usize) -> RocksEngine {
+    let settings = RocksSettings {
+        memtables_bytes,
+        ..RocksSettings::default()
+    };
+    let engine = RocksEngine::open(dir, &RocksShared::new(settings).unwrap(), ManualClock::new(1).shared()).unwrap();
+    engine.set_schema(Arc::new(schema()));
+    engine
+}
+
+fn journal_entries(engine: &RocksEngine) -> usize {
+    engine
+        .db
+        .iterator_cf(engine.journal_cf(), rocksdb::IteratorMode::Start)
+        .count()
+}
+
+/// INV-106.
+#[test]
+fn a_restart_rebuilds_the_head_from_the_journal() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = open(dir.path());
+    for (round, spills) in [(1, false), (2, true), (3, false), (4, false)] {
+        put(&engine, round * 10..round * 10 + 10, 1);
+        spills.then(|| engine.spill_all().unwrap());
+        engine
+            .db
+            .flush_cfs_opt(&engine.all_cfs(), &rocksdb::FlushOptions::default())
+            .unwrap();
+        put(&engine, 90..95, 1);
+        drop(engine);
+        engine = open(dir.path());
+        assert_eq!(
+            visible(&engine, 0).len() as i64,
+            round * 10,
+            "cells after a flush of RocksDB's own"
+        );
+    }
+    assert_eq!(journal_entries(&engine), 2);
+    engine.seal_all().unwrap();
+    assert_eq!((journal_entries(&engine), engine.measure_heads()), (0, (0, 0)));
+}
+
+#[test]
+fn a_head_spills_when_memory_is_short_and_also_during_a_restart() {
+    const DEVICES: usize = 2_000;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open_with(dir.path(), 256 << 20);
+    for timestamp in 0..30 {
+        put_rows(&engine, devices(DEVICES, timestamp), 1, 512);
+    }
+    engine.flush().unwrap();
+    assert!(engine.measure_heads().0 > 30 << 20, "it was spilled without need");
+    drop(engine);
+    let engine = open_with(dir.path(), 8 << 20);
+    for timestamp in 30..60 {
+        assert!(engine.measure_heads().1 < 10 << 20, "{:?}", engine.measure_heads());
+        put_rows(&engine, devices(DEVICES, timestamp), 1, 512);
+        engine.flush().unwrap();
+    }
+    assert_eq!(visible(&engine, 0).len(), 60 * DEVICES);
+}
+
+/// INV-69, INV-106: readers see every commit whole, while heads are frozen, spilled and sealed.
+#[test]
+fn reads_miss_nothing_during_spills_and_seals() {
+    const DEVICES: usize = 50;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, is_done) = (open(dir.path()), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for work in [RocksEngine::spill_all, RocksEngine::seal_all] {
+            let (engine, is_done) = (&engine, &is_done);
+            scope.spawn(move || {
+                (0..5_000)
+                    .take_while(|_| !is_done.load(Ordering::Relaxed))
+                    .try_for_each(|_| work(engine))
+                    .unwrap()
+            });
+        }
+        for timestamp in 0..60 {
+            put_rows(&engine, devices(DEVICES, timestamp * 7), 1, 8);
+            assert_eq!(visible(&engine, 0).len(), (timestamp as usize + 1) * DEVICES);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    engine.flush().unwrap();
+    drop(engine);
+    assert_eq!(visible(&open(dir.path()), 0).len(), 60 * DEVICES);
+}
+
+fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: u64) {
+    let spec = ExportSpec {
+        rows: RowRange::all(),
+        times: TimestampRange::ALL,
+        after_hlc,
+        whole_row: &|_| false,
+        through_hlc: u64::MAX,
+        bytes_target: 1 << 20,
+        bytes_max: 1 << 20,
+    };
+    let mut batch = to.write_batch();
+    batch.import(&from.export(&spec, &[], &|| true).unwrap().chunk);
+    batch.commit().unwrap();
+}
+
+/// INV-108.
+#[test]
+fn a_copy_reads_a_partition_only_after_a_change() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (source, mut target) = (open(dirs[0].path()), open(dirs[1].path()));
+    put(&source, 0..50, 1);
+    put(&source, 1_000..1_050, 2);
+    source.seal_all().unwrap();
+    copy(&source, &target, 0);
+    target.flush().unwrap();
+    drop(target);
+    target = open(dirs[1].path());
+    assert_eq!(
+        (records(&target), visible(&target, 0).len()),
+        ((0, 2), 100),
+        "blocks bypass the head"
+    );
+
+    put(&source, 60..62, 3);
+    source.seal_all().unwrap();
+    // A read of this partition would fail.
+    let last = source
+        .db
+        .iterator_cf(source.blocks_cf(), rocksdb::IteratorMode::End)
+        .next();
+    (source.write(|batch| batch.put_cf(source.blocks_cf(), last.unwrap().unwrap().0, b"damaged"))).unwrap();
+    copy(&source, &target, commit_ts(2).hlc);
+    assert_eq!(visible(&target, 0).len(), 102, "a changed partition was passed over");
+    target.seal_all().unwrap();
+    assert_eq!(records(&target), (0, 2));
+}

@@ -1,0 +1,164 @@
+//! [`HeadCursor`]: visits one snapshot of a [`MemoryHead`] in the order of record keys.
+
+use super::{Content, MemoryHead};
+use crate::api::EngineError;
+use crate::series::record_key::{RECORD_TAIL_BYTES, record_tail};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// A cursor over the records between two keys.
+pub(crate) struct HeadCursor {
+    head: Arc<MemoryHead>,
+    commits: u32,
+    lower: Vec<u8>,
+    upper: Option<Vec<u8>>,
+    /// The length of the row in `lower`, if the bounds hold no other.
+    only_row: Option<usize>,
+    may_wait: bool,
+    /// `None` before the first move.
+    order: Option<Arc<Vec<u32>>>,
+    row: LoadedRow,
+    /// The current one of `row.records`; `None` at the end.
+    at: Option<usize>,
+    stack: Vec<u32>,
+}
+
+#[derive(Default)]
+struct LoadedRow {
+    /// In the order.
+    position: usize,
+    /// The row, followed by the tail of the current record's key.
+    key: Vec<u8>,
+    len: usize,
+    /// Sorted by tail, which can repeat.
+    records: Vec<([u8; RECORD_TAIL_BYTES], u32)>,
+}
+
+impl LoadedRow {
+    fn load(&mut self, content: &Content, order: &[u32], position: usize, commits: u32) {
+        let row = order[position];
+        if self.len > 0 && self.position == position {
+            return;
+        }
+        content.key(row).clone_into(&mut self.key);
+        (self.position, self.len) = (position, self.key.len());
+        let visible = content.records_of(row).filter(|(_, record)| record.commit < commits);
+        self.records.clear();
+        (self.records).extend(visible.map(|(at, record)| (record_tail(record.family, record.start), at)));
+        self.records.sort_unstable();
+    }
+
+    /// The number of records before `target`.
+    fn before(&self, target: &[u8]) -> usize {
+        match target.strip_prefix(&self.key[..self.len]) {
+            Some(rest) => self.records.partition_point(|(tail, _)| tail[..] < *rest),
+            None if self.key[..self.len] < *target => self.records.len(),
+            None => 0,
+        }
+    }
+
+    /// The position of the first row that can have a record at or after `target`.
+    fn locate(&self, content: &Content, order: &[u32], target: &[u8]) -> usize {
+        let precedes = |row: &u32| content.key(*row) < target && !target.starts_with(content.key(*row));
+        let is_first = |at: &usize| {
+            at.checked_sub(1)
+                .is_none_or(|before| order.get(before).is_some_and(precedes))
+                && !order.get(*at).is_some_and(precedes)
+        };
+        let near = [self.position, self.position.saturating_sub(1), self.position + 1];
+        let near = near.into_iter().find(is_first);
+        near.unwrap_or_else(|| order.partition_point(precedes))
+    }
+}
+
+impl HeadCursor {
+    /// Takes a snapshot. `only_row` is the length of the row that `lower` starts with, if `upper` admits no other. A
+    /// cursor that may not wait fails with [`EngineError::NotInMemory`] instead of sorting many rows.
+    pub(crate) fn new(
+        head: Arc<MemoryHead>,
+        (lower, upper): (Option<&[u8]>, Option<&[u8]>),
+        only_row: Option<usize>,
+        may_wait: bool,
+    ) -> HeadCursor {
+        HeadCursor {
+            commits: head.commits.load(Ordering::Acquire),
+            head,
+            lower: lower.unwrap_or_default().to_vec(),
+            upper: upper.map(<[u8]>::to_vec),
+            only_row,
+            may_wait,
+            order: None,
+            row: LoadedRow::default(),
+            at: None,
+            stack: Vec::new(),
+        }
+    }
+
+    /// The key of the current record; `None` at the end.
+    pub(crate) fn key(&self) -> Option<&[u8]> {
+        self.at.map(|_| &self.row.key[..])
+    }
+
+    /// Calls `each` with every part of the current record. The writer waits meanwhile.
+    pub(crate) fn for_each_part(&mut self, each: &mut dyn FnMut(&[u8])) {
+        let Some(at) = self.at else { return };
+        let (content, records) = (self.head.content.read(), &self.row.records[at..]);
+        for (_, record) in records.iter().take_while(|(tail, _)| *tail == records[0].0) {
+            content.for_each_part(*record, self.commits, &mut self.stack, each);
+        }
+    }
+
+    /// Moves to the first record at or after `target`.
+    pub(crate) fn seek(&mut self, target: &[u8]) -> Result<(), EngineError> {
+        self.find_order()?;
+        let (target, order) = (
+            target.max(&self.lower),
+            self.order.as_deref().map_or(&[][..], Vec::as_slice),
+        );
+        let content = self.head.content.read();
+        let found = (self.row.locate(&content, order, target)..order.len()).find_map(|position| {
+            self.row.load(&content, order, position, self.commits);
+            Some(self.row.before(target)).filter(|at| *at < self.row.records.len())
+        });
+        drop(content);
+        self.arrive(found);
+        Ok(())
+    }
+
+    /// Moves to the last record before `target`, or to the last of all.
+    pub(crate) fn seek_before(&mut self, target: Option<&[u8]>) -> Result<(), EngineError> {
+        self.find_order()?;
+        let target = target.into_iter().chain(self.upper.as_deref()).min();
+        let order = self.order.as_deref().map_or(&[][..], Vec::as_slice);
+        let content = self.head.content.read();
+        let end = target.map_or(usize::MAX, |target| self.row.locate(&content, order, target) + 1);
+        let found = (0..end.min(order.len())).rev().find_map(|position| {
+            self.row.load(&content, order, position, self.commits);
+            let before = target.map_or(self.row.records.len(), |target| self.row.before(target));
+            let (last, _) = self.row.records[before.checked_sub(1)?];
+            self.row.records.iter().position(|(tail, _)| *tail == last)
+        });
+        drop(content);
+        self.arrive(found);
+        Ok(())
+    }
+
+    fn arrive(&mut self, found: Option<usize>) {
+        let row = &mut self.row;
+        self.at = found.filter(|at| {
+            row.key.truncate(row.len);
+            row.key.extend_from_slice(&row.records[*at].0);
+            row.key >= self.lower && self.upper.as_ref().is_none_or(|upper| row.key < *upper)
+        });
+    }
+
+    fn find_order(&mut self) -> Result<(), EngineError> {
+        if self.order.is_none() {
+            let only = |len: usize| Vec::from_iter(self.head.content.read().find_row(&self.lower[..len]));
+            let order = self.only_row.map(only).map(Arc::new);
+            let order = order.or_else(|| self.head.sorted_rows(self.may_wait));
+            self.order = Some(order.ok_or_else(|| EngineError::NotInMemory("the head is unsorted".to_owned()))?);
+        }
+        Ok(())
+    }
+}

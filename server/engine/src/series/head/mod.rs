@@ -1,0 +1,317 @@
+//! [`MemoryHead`]: recent series writes in memory, by row and time block (ADR 67).
+//!
+//! ```text
+//! index -> row -> record -> record …       one for each family and time block of the row
+//!                   |
+//!                 chunk -> chunk …         newest first; each has room for more points than the one before
+//!
+//! chunk := commit number u32 of each point | header | points
+//! ```
+//! A write appends to a chunk, so it costs a hash lookup and a copy. A chunk's header and any prefix of its points are
+//! a valid part, so a reader sees a snapshot by ignoring the points of later commits. Rows are sorted only for scans.
+
+mod cursor;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use cursor::HeadCursor;
+
+use super::journal::{Write, for_each_write};
+use super::limits::HEAD_RECORD_BYTES_TARGET;
+use hashbrown::{DefaultHashBuilder, HashTable};
+use parking_lot::{Mutex, RwLock};
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use tidemark_base::FamilyId;
+use tidemark_base::codec::Malformed;
+
+const NONE: u32 = u32::MAX;
+const COMMIT_BYTES: usize = size_of::<u32>();
+/// A page takes a quarter of what the head has, within these bounds, so that idle tablets stay small.
+const PAGE_BYTES: (usize, usize) = (4 << 10, 1 << 20);
+/// Chunks double up to this many points, and then grow with their record up to this size.
+const CHUNK_POINTS: usize = 16;
+const CHUNK_BYTES_MAX: usize = 64 << 10;
+/// A write searches this many of its row's newest records, and otherwise starts another. Readers unite them.
+const SEARCHED_RECORDS_MAX: usize = 16;
+/// Rows sorted per acquisition of the lock that the writer needs: a few milliseconds of work.
+const SORTED_ROWS_PER_LOCK: usize = 8 << 10;
+
+/// Where some bytes are.
+#[derive(Clone, Copy)]
+struct Span {
+    page: u32,
+    at: u32,
+    len: u32,
+}
+
+struct Row {
+    key: Span,
+    hash: u32,
+    /// The newest.
+    record: u32,
+}
+
+struct Record {
+    start: i64,
+    family: FamilyId,
+    previous: u32,
+    /// The commit that created it.
+    commit: u32,
+    /// The newest.
+    chunk: u32,
+    bytes: u32,
+}
+
+struct Chunk {
+    /// Its length is that of the header.
+    data: Span,
+    previous: u32,
+    width: u32,
+    points: u16,
+    capacity: u16,
+}
+
+#[derive(Default)]
+struct Content {
+    pages: Vec<Vec<u8>>,
+    page_bytes: usize,
+    hasher: DefaultHashBuilder,
+    index: HashTable<u32>,
+    rows: Vec<Row>,
+    records: Vec<Record>,
+    chunks: Vec<Chunk>,
+}
+
+/// Writes since a point in the journal. It has one writer and any number of readers.
+pub(crate) struct MemoryHead {
+    content: RwLock<Content>,
+    commits: AtomicU32,
+    /// The first rows, in key order.
+    order: Mutex<Arc<Vec<u32>>>,
+    is_oversized: AtomicBool,
+    bytes: AtomicU64,
+    /// The memory of all heads of the node.
+    total_bytes: Arc<AtomicU64>,
+}
+
+impl MemoryHead {
+    pub(crate) fn new(total_bytes: Arc<AtomicU64>) -> MemoryHead {
+        MemoryHead {
+            content: RwLock::default(),
+            commits: AtomicU32::new(0),
+            order: Mutex::default(),
+            is_oversized: AtomicBool::new(false),
+            bytes: AtomicU64::new(0),
+            total_bytes,
+        }
+    }
+
+    /// Adds the encoded writes of one commit, and calls `each` for every one.
+    pub(crate) fn append(&self, writes: &[u8], mut each: impl FnMut(&Write<'_>)) -> Result<(), Malformed> {
+        let mut content = self.content.write();
+        let commit = self.commits.load(Ordering::Relaxed);
+        let appended = for_each_write(writes, |write| {
+            if content.append(&write, commit) > HEAD_RECORD_BYTES_TARGET {
+                self.is_oversized.store(true, Ordering::Relaxed);
+            }
+            each(&write);
+        });
+        self.commits.store(commit + 1, Ordering::Release);
+        let bytes = content.bytes();
+        let added = bytes - self.bytes.swap(bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_add(added, Ordering::Relaxed);
+        appended
+    }
+
+    /// The memory that it takes; 0 if it is empty.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// True if a record has become too large for a reader to copy.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.is_oversized.load(Ordering::Relaxed)
+    }
+
+    /// All rows in key order. `None` if `may_wait` is false and more than a moment's work is needed.
+    fn sorted_rows(&self, may_wait: bool) -> Option<Arc<Vec<u32>>> {
+        let mut order = if may_wait {
+            self.order.lock()
+        } else {
+            self.order.try_lock()?
+        };
+        let rows = self.content.read().rows.len();
+        if !may_wait && rows - order.len() > SORTED_ROWS_PER_LOCK / 8 {
+            return None;
+        }
+        while order.len() < rows {
+            let added = order.len() as u32..rows.min(order.len() + SORTED_ROWS_PER_LOCK) as u32;
+            *order = Arc::new(self.content.read().merge_rows(&order, added.collect()));
+        }
+        Some(order.clone())
+    }
+}
+
+impl Drop for MemoryHead {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
+}
+
+/// The table takes its positions from the low bits of a hash, and its tags from the high ones.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}
+
+impl Content {
+    fn bytes(&self) -> u64 {
+        // A row also takes a slot of the index and a place in the order.
+        let rows = self.rows.capacity() * (size_of::<Row>() + 12);
+        let lists = self.records.capacity() * size_of::<Record>() + self.chunks.capacity() * size_of::<Chunk>();
+        (self.page_bytes + rows + lists) as u64
+    }
+
+    fn key(&self, row: u32) -> &[u8] {
+        let Span { page, at, len } = self.rows[row as usize].key;
+        &self.pages[page as usize][at as usize..][..len as usize]
+    }
+
+    fn find_row(&self, key: &[u8]) -> Result<u32, u32> {
+        let hash = self.hasher.hash_one(key) as u32;
+        let found = self.index.find(widen(hash), |row| self.key(*row) == key);
+        found.copied().ok_or(hash)
+    }
+
+    /// The records of a row, newest first.
+    fn records_of(&self, row: u32) -> impl Iterator<Item = (u32, &Record)> {
+        let get = |at: u32| Some((at, self.records.get(at as usize)?));
+        std::iter::successors(get(self.rows[row as usize].record), move |(_, last)| get(last.previous))
+    }
+
+    /// Reserves `before + bytes.len() + after` bytes, and copies `bytes` into them.
+    fn allocate(&mut self, before: usize, bytes: &[u8], after: usize) -> Span {
+        let needed = before + bytes.len() + after;
+        if (self.pages.last()).is_none_or(|page| page.capacity() - page.len() < needed) {
+            let size = (self.page_bytes / 4).clamp(PAGE_BYTES.0, PAGE_BYTES.1).max(needed);
+            self.pages.push(Vec::with_capacity(size));
+            self.page_bytes += size;
+        }
+        let page = self.pages.len() - 1;
+        let out = &mut self.pages[page];
+        let at = out.len();
+        out.resize(at + needed, 0);
+        out[at + before..][..bytes.len()].copy_from_slice(bytes);
+        Span {
+            page: page as u32,
+            at: at as u32,
+            len: bytes.len() as u32,
+        }
+    }
+
+    /// Finds or creates the record for a write.
+    fn record_for(&mut self, write: &Write<'_>, commit: u32) -> usize {
+        let row = self.find_row(write.row).unwrap_or_else(|hash| {
+            let (key, row, record) = (self.allocate(0, write.row, 0), self.rows.len() as u32, NONE);
+            self.rows.push(Row { key, hash, record });
+            let rehash = |row: &u32| widen(self.rows[*row as usize].hash);
+            self.index.insert_unique(widen(hash), row, rehash);
+            row
+        });
+        let is_it = |(_, record): &(u32, &Record)| (record.family, record.start) == (write.family, write.start);
+        if let Some((at, _)) = self.records_of(row).take(SEARCHED_RECORDS_MAX).find(is_it) {
+            return at as usize;
+        }
+        let at = self.records.len();
+        self.records.push(Record {
+            start: write.start,
+            family: write.family,
+            previous: std::mem::replace(&mut self.rows[row as usize].record, at as u32),
+            commit,
+            chunk: NONE,
+            bytes: 0,
+        });
+        at
+    }
+
+    /// Returns the size of the record.
+    fn append(&mut self, write: &Write<'_>, commit: u32) -> usize {
+        let (at, width) = (self.record_for(write, commit), write.body.len());
+        let Record { chunk, bytes, .. } = self.records[at];
+        let is_alike =
+            |chunk: &&Chunk| write.is_point() && chunk.width as usize == width && self.part(chunk, 0) == write.header;
+        let last = self.chunks.get(chunk as usize).filter(is_alike);
+        if last.is_none_or(|last| last.points == last.capacity) {
+            let room =
+                (bytes as usize / 4).clamp(CHUNK_POINTS.saturating_mul(width).min(CHUNK_BYTES_MAX), CHUNK_BYTES_MAX);
+            let doubled = last.map_or(1, |last| 2 * usize::from(last.capacity));
+            let capacity = doubled.min(room / width.max(1)).max(1);
+            let data = self.allocate(capacity * COMMIT_BYTES, write.header, capacity * width);
+            self.records[at].chunk = self.chunks.len() as u32;
+            self.chunks.push(Chunk {
+                data,
+                previous: chunk,
+                width: width as u32,
+                points: 0,
+                capacity: capacity as u16,
+            });
+        }
+        let record = &mut self.records[at];
+        let chunk = &mut self.chunks[record.chunk as usize];
+        let data = &mut self.pages[chunk.data.page as usize][chunk.data.at as usize..];
+        let (points, first) = (usize::from(chunk.points), chunk.header_at() + chunk.data.len as usize);
+        data[points * COMMIT_BYTES..][..COMMIT_BYTES].copy_from_slice(&commit.to_le_bytes());
+        data[first + points * width..][..width].copy_from_slice(write.body);
+        chunk.points += 1;
+        record.bytes = record.bytes.saturating_add(width as u32);
+        record.bytes as usize
+    }
+
+    /// A chunk's header and its first points.
+    fn part(&self, chunk: &Chunk, points: usize) -> &[u8] {
+        let data = &self.pages[chunk.data.page as usize][chunk.data.at as usize..];
+        &data[chunk.header_at()..][..chunk.data.len as usize + points * chunk.width as usize]
+    }
+
+    /// Calls `each` with what the first `commits` commits wrote to a record, oldest first.
+    fn for_each_part(&self, record: u32, commits: u32, stack: &mut Vec<u32>, each: &mut dyn FnMut(&[u8])) {
+        let mut at = self.records[record as usize].chunk;
+        while let Some(chunk) = self.chunks.get(at as usize) {
+            stack.push(std::mem::replace(&mut at, chunk.previous));
+        }
+        while let Some(chunk) = stack.pop().map(|at| &self.chunks[at as usize]) {
+            let data = &self.pages[chunk.data.page as usize][chunk.data.at as usize..];
+            let (numbers, _) = data[..usize::from(chunk.points) * COMMIT_BYTES].as_chunks();
+            let newest = numbers.iter().rposition(|commit| u32::from_le_bytes(*commit) < commits);
+            if let Some(newest) = newest {
+                each(self.part(chunk, newest + 1));
+            }
+        }
+    }
+
+    /// Sorts `added` into `sorted`.
+    fn merge_rows(&self, mut sorted: &[u32], mut added: Vec<u32>) -> Vec<u32> {
+        added.sort_by(|a, b| self.key(*a).cmp(self.key(*b)));
+        let mut merged = Vec::with_capacity(sorted.len() + added.len());
+        for row in added {
+            let precedes = |other: &u32| self.key(*other) < self.key(row);
+            // Galloping, because the next place is usually near.
+            let mut steps = std::iter::successors(Some(1), |step| Some(step * 2));
+            let reach = steps.find(|step| !sorted.get(step - 1).is_some_and(precedes));
+            let near = &sorted[..reach.unwrap_or(0).min(sorted.len())];
+            let (before, after) = sorted.split_at(near.partition_point(precedes));
+            merged.extend_from_slice(before);
+            merged.push(row);
+            sorted = after;
+        }
+        merged.extend_from_slice(sorted);
+        merged
+    }
+}
+
+impl Chunk {
+    fn header_at(&self) -> usize {
+        usize::from(self.capacity) * COMMIT_BYTES
+    }
+}
