@@ -37,7 +37,7 @@ pub struct ScrubSettings {
     pub interval: Duration,
     /// Bytes per second that the background scrub reads on a node, on average.
     pub bytes_per_second: u64,
-    /// The size of the cells that are compared at one log index.
+    /// The size of the cells that are compared at one log index, counting 64 bytes besides each value.
     pub slice_bytes: u64,
 }
 
@@ -46,7 +46,7 @@ impl Default for ScrubSettings {
         ScrubSettings {
             interval: Duration::from_secs(7 * 86_400),
             bytes_per_second: 16 << 20,
-            slice_bytes: 4 << 20,
+            slice_bytes: 128 << 20,
         }
     }
 }
@@ -69,7 +69,7 @@ pub enum ScrubCall {
 /// The result of a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubReply {
-    /// Bytes of files or cells covered.
+    /// Bytes of files covered, or an estimate of the stored size of the cells.
     pub bytes: u64,
     /// The cursor of the next step; empty after the last.
     pub next: Bytes,
@@ -182,7 +182,7 @@ impl Scrubber {
             ScrubCall::Compare(cursor) => return self.compare(&self.replica(id)?, &cursor).await,
             ScrubCall::Digest(index) => {
                 if let Some(slice) = self.replica(id)?.slice_digest(index).await? {
-                    (reply.bytes, reply.hash) = (slice.bytes, Some(slice.hash));
+                    (reply.bytes, reply.hash) = (slice.stored_bytes, Some(slice.hash.into()));
                     reply.next = slice.next.map(|next| next.encode()).unwrap_or_default();
                 }
             }

@@ -15,8 +15,10 @@ use tidemark_base::{CommitTs, FamilyId, TimestampRange};
 pub(super) const PIECES: u64 = 16;
 /// The smallest piece and the shortest list: about 400 small cells.
 const PIECE_BYTES_MIN: u64 = 32 << 10;
-/// The largest piece: about 100,000 small cells.
-pub(super) const PIECE_BYTES_MAX: u64 = PIECE_BYTES_MIN * PIECES * PIECES;
+/// The largest piece that is cut in the order of a scan: about 100,000 small cells.
+pub(super) const SCANNED_BYTES_MAX: u64 = PIECE_BYTES_MIN * PIECES * PIECES;
+/// The largest piece. It consists of whole rows, whose series data is read by block.
+pub(super) const PIECE_BYTES_MAX: u64 = SCANNED_BYTES_MAX * PIECES;
 /// The longest list, not counting its last cell.
 pub(super) const LIST_BYTES_MAX: u64 = 1 << 20;
 

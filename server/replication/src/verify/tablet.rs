@@ -1,17 +1,18 @@
 //! A tablet leader's part of a verification: holding the purge horizon, waiting for the cut, reading and repairing.
 
-use super::compare::{LIST_BYTES_MAX, PIECE_BYTES_MAX, PIECES};
+use super::compare::{LIST_BYTES_MAX, PIECE_BYTES_MAX, PIECES, SCANNED_BYTES_MAX};
 use super::messages::{Cell, Cut, Held, Piece, Position, Repair, Rows, Scan, Scanned, Step, Task, Waiting};
 use crate::call::{TabletMethod, from_body, to_body, unsupported};
 use crate::status::covers;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::resume::CellPosition;
-use tidemark_base::{CellRef, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
+use tidemark_base::resume::{CellPosition, ResumeToken};
+use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
 use tidemark_runtime::hlc_ms;
 use tidemark_tablet::{
-    CellCursor, Chunk, EngineError, ReplicationState, StreamState, Tablet, cell_hashes, engine_error, spawn_scan,
+    CancelCheck, Chunk, Engine, EngineError, FingerprintCursor, ReplicationState, StreamState, Tablet, cell_hashes,
+    engine_error, spawn_scan,
 };
 
 /// The pauses of one call that waits for the cut. The coordinator calls again.
@@ -20,6 +21,8 @@ const WAIT_PAUSES_MS: [u64; 8] = [2, 5, 10, 20, 50, 100, 200, 400];
 const SCAN_MICROS_MAX: u64 = 2_000_000;
 /// What a listed cell takes besides its row, qualifier and value.
 const CELL_OVERHEAD_BYTES: usize = 64;
+/// As the family of a position: after the whole row, because it sorts after every name.
+const ROW_END: &str = "\u{10ffff}";
 
 /// Serves [`TabletMethod::Verify`].
 pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
@@ -40,12 +43,8 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
         })),
         Some(Step::Close(())) => Ok(to_body(&wait(tablet, &task, schema.region, &[]).await?)),
         Some(Step::Await(())) => Ok(to_body(&wait(tablet, &task, schema.region, &schema.peers).await?)),
-        Some(Step::Digest(scan)) => Ok(to_body(
-            &read(tablet, &task, schema, scan, |at, cells| at.digest(cells)).await?,
-        )),
-        Some(Step::List(scan)) => Ok(to_body(
-            &read(tablet, &task, schema, scan, |at, cells| at.list(cells)).await?,
-        )),
+        Some(Step::Digest(scan)) => Ok(to_body(&read(tablet, &task, schema, scan, |at| at.digest()).await?)),
+        Some(Step::List(scan)) => Ok(to_body(&read(tablet, &task, schema, scan, |at| at.list()).await?)),
         Some(Step::Splits(_)) | None => Err(unsupported(TabletMethod::Verify.code())),
     }
 }
@@ -121,7 +120,7 @@ fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
     state.greatest_epoch <= cut.epoch && state.purge_horizon < cut.read_ts() && hlc_ms(state.hlc_max) < cut.expiry_ms()
 }
 
-type Reduce = fn(&mut Reading<'_>, &mut dyn CellCursor) -> std::result::Result<(), EngineError>;
+type Reduce = fn(&mut Reading<'_>) -> std::result::Result<(), EngineError>;
 
 /// Reads as of the cut. INV-52: the result counts only if the rows were complete before the read and intact after it.
 async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Scan, reduce: Reduce) -> Result<Scanned> {
@@ -134,16 +133,19 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
     let scanned = spawn_scan((), move |should_continue| {
         let engine = replica.engine().map_err(engine_error)?;
         let started = replica.now_micros();
+        let now_micros = i64::try_from(cut.expiry_ms() * 1_000).unwrap_or(i64::MAX);
         let mut reading = Reading {
+            engine: &*engine,
             schema: &schema,
+            spec: &spec,
+            moment: (cut.read_ts(), now_micros),
+            should_continue,
             scan: &scan,
             has_time: &|| replica.now_micros().abs_diff(started) < SCAN_MICROS_MAX,
             buffer: Vec::new(),
             out: Scanned::default(),
         };
-        let now_micros = i64::try_from(cut.expiry_ms() * 1_000).unwrap_or(i64::MAX);
-        let cursor = engine.read_as_of(&spec, cut.read_ts(), now_micros, should_continue);
-        match cursor.and_then(|mut cursor| reduce(&mut reading, &mut *cursor)) {
+        match reduce(&mut reading) {
             Ok(()) => {}
             Err(EngineError::Inconsistent(text)) => {
                 reading.out.unreadable = Some(format!("{}: {text}", replica.descriptor()));
@@ -197,7 +199,12 @@ fn read_spec(tablet: &RowRange, rows: &[Rows], scan: &Scan) -> Result<ReadSpec> 
 
 /// A scan in progress. After an error, `out` has what was read before it.
 struct Reading<'a> {
-    schema: &'a TableSchema,
+    engine: &'a dyn Engine,
+    schema: &'a Arc<TableSchema>,
+    spec: &'a ReadSpec,
+    /// The cut, and the time at which TTLs are evaluated.
+    moment: (CommitTs, i64),
+    should_continue: CancelCheck<'a>,
     scan: &'a Scan,
     has_time: &'a dyn Fn() -> bool,
     buffer: Vec<u8>,
@@ -205,8 +212,48 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    fn digest(&mut self, cursor: &mut dyn CellCursor) -> std::result::Result<(), EngineError> {
-        let bytes_max = self.scan.bytes.clamp(1, PIECE_BYTES_MAX);
+    fn digest_rows(&mut self) -> std::result::Result<(), EngineError> {
+        let mut after = self.spec.resume_after.clone().map(|(row, cell)| ResumeToken {
+            request: 0,
+            rows: 1,
+            row,
+            inside: (cell.family != ROW_END).then_some(cell),
+        });
+        while !self.out.is_last && (self.out.pieces.len() as u64) < PIECES {
+            let (source, rows) = ((self.engine, self.schema.clone()), (&self.spec.ranges[0], after));
+            let cursor = FingerprintCursor::open(source, rows, self.moment, self.should_continue)?;
+            let piece = cursor
+                .map(|cursor| cursor.read(PIECE_BYTES_MAX))
+                .transpose()?
+                .unwrap_or_default();
+            after = piece.next;
+            let last = after.clone().map(|ResumeToken { row, inside, .. }| Position {
+                row,
+                family: inside.as_ref().map_or(ROW_END, |cell| &cell.family).to_owned(),
+                qualifier: inside.as_ref().map(|cell| cell.qualifier.clone()).unwrap_or_default(),
+                timestamp: inside.map_or(0, |cell| cell.timestamp),
+            });
+            self.out.is_last = last.is_none();
+            self.out.pieces.push(Piece {
+                digest: Bytes::copy_from_slice(&piece.hash.to_le_bytes()),
+                cells: piece.cells,
+                last: last.unwrap_or_default(),
+            });
+            if !(self.has_time)() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn digest(&mut self) -> std::result::Result<(), EngineError> {
+        if self.scan.bytes > SCANNED_BYTES_MAX {
+            return self.digest_rows();
+        }
+        let (bytes_max, (cut, now_micros)) = (self.scan.bytes.max(1), self.moment);
+        let mut cursor = self
+            .engine
+            .read_as_of(self.spec, cut, now_micros, self.should_continue)?;
         // Reused for every cell, because the last cell of the rows is known only after the cursor has left it.
         let (mut row, mut qualifier) = (Vec::new(), Vec::new());
         loop {
@@ -239,7 +286,11 @@ impl Reading<'_> {
         }
     }
 
-    fn list(&mut self, cursor: &mut dyn CellCursor) -> std::result::Result<(), EngineError> {
+    fn list(&mut self) -> std::result::Result<(), EngineError> {
+        let (cut, now_micros) = self.moment;
+        let mut cursor = self
+            .engine
+            .read_as_of(self.spec, cut, now_micros, self.should_continue)?;
         let (mut bytes, bytes_max) = (0, self.scan.bytes.clamp(1, LIST_BYTES_MAX));
         while bytes < bytes_max && cursor.advance()? {
             let cell = cursor.cell();

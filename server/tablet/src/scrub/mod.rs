@@ -12,5 +12,4 @@ mod slice;
 
 pub(crate) use feed::FeedDisputes;
 pub use files::{FileCursor, FilesVerified};
-pub use slice::SliceDigest;
 pub(crate) use slice::Slices;

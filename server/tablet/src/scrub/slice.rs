@@ -13,7 +13,6 @@ use crate::command::response;
 use crate::error::{self, engine_error};
 use crate::propose::proposal::Proposal;
 use crate::tablet::Tablet;
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -22,11 +21,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tidemark_base::codec::Reader;
-use tidemark_base::resume::{CellPosition, ResumeToken};
-use tidemark_base::{CommitTs, Error, ReadSpec, Result, RowRange, TableSchema};
+use tidemark_base::resume::ResumeToken;
+use tidemark_base::{CommitTs, Error, Result, RowRange, TableSchema};
 use tidemark_consensus::GroupStatus;
-use tidemark_engine::read::digest::cell_hashes;
-use tidemark_engine::{CellCursor, Engine, EngineError};
+use tidemark_engine::{Engine, EngineError, Fingerprint, FingerprintCursor};
 
 /// Open cursors per replica. A periodic and a requested scrub may run at the same time.
 const SLICES_MAX: usize = 4;
@@ -34,23 +32,10 @@ const SLICES_MAX: usize = 4;
 const SLICE_LIFETIME: Duration = Duration::from_secs(20);
 /// How long a replica may take to apply the compare command.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a cell counts for in addition to its row, qualifier and value.
-const CELL_BYTES: usize = 8;
-
-/// The digest of one slice.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SliceDigest {
-    /// Covers each cell with its commit timestamp.
-    pub hash: u128,
-    /// The size of the cells.
-    pub bytes: u64,
-    /// The slice's last cell; `None` at the end of the tablet.
-    pub next: Option<ResumeToken>,
-}
 
 /// A future only because it must own both the engine and a cursor that borrows it. Its first poll opens the cursor,
 /// and its second one blocks until it has the digest.
-type Suspended = BoxFuture<'static, std::result::Result<SliceDigest, EngineError>>;
+type Suspended = BoxFuture<'static, std::result::Result<Fingerprint, EngineError>>;
 
 /// The cursors that apply has opened: the log index, the monotonic time and the digest.
 #[derive(Default)]
@@ -65,13 +50,20 @@ impl Slices {
         (range, schema): (&RowRange, Option<Arc<TableSchema>>),
         (log_micros, now): (i64, Duration),
     ) {
-        let spec = remaining(range, command.after);
+        let range = range.clone();
         let mut digesting: Suspended = Box::pin(async move {
-            let cursor = spec.map(|spec| engine.read_as_of(&spec, CommitTs::MAX, log_micros, &|| true));
+            let yielder = std::sync::OnceLock::new();
+            let should_continue = || {
+                yielder.get_or_init(tidemark_runtime::Yielder::for_scan).yield_if_due();
+                true
+            };
+            let (rows, moment) = ((&range, command.after), (CommitTs::MAX, log_micros));
+            let cursor =
+                schema.map(|schema| FingerprintCursor::open((&*engine, schema), rows, moment, &should_continue));
             suspend_once().await;
-            match cursor.zip(schema) {
-                Some((cursor, schema)) => digest(&mut *cursor?, &schema, command.bytes_max),
-                None => Ok(SliceDigest::default()),
+            match cursor.transpose()?.flatten() {
+                Some(cursor) => cursor.read(command.bytes_max),
+                None => Ok(Fingerprint::default()),
             }
         });
         let _suspended = (&mut digesting).now_or_never();
@@ -102,52 +94,6 @@ async fn suspend_once() {
     std::future::poll_fn(|_| polls.next().unwrap_or(Poll::Ready(()))).await;
 }
 
-/// The read of the cells of `range` after `after`; `None` if there can be none.
-fn remaining(range: &RowRange, after: Option<ResumeToken>) -> Option<ReadSpec> {
-    let rest = after
-        .as_ref()
-        .map_or_else(RowRange::all, |after| after.remaining(false));
-    let rest = Some(rest.intersect(range)).filter(|rest| !rest.is_empty())?;
-    let after = after.filter(|after| after.row == rest.start);
-    Some(ReadSpec {
-        ranges: vec![rest],
-        resume_after: after.and_then(|after| Some((after.row, after.inside?))),
-        ..ReadSpec::default()
-    })
-}
-
-fn digest(
-    cursor: &mut dyn CellCursor,
-    schema: &TableSchema,
-    bytes_max: u64,
-) -> std::result::Result<SliceDigest, EngineError> {
-    let (mut slice, mut buffer) = (SliceDigest::default(), Vec::new());
-    while slice.next.is_none() && cursor.advance()? {
-        let cell = cursor.cell();
-        slice.hash = slice.hash.wrapping_add(cell_hashes(&cell, &mut buffer).1);
-        let row_bytes = if cursor.is_row_start() { cell.row.len() } else { 0 };
-        slice.bytes += (CELL_BYTES + row_bytes + cell.qualifier.len() + cell.value.len()) as u64;
-        // A row may be far larger than a slice, so a slice can end inside one.
-        if slice.bytes >= bytes_max
-            && let Some(family) = schema.family(cell.family)
-        {
-            slice.next = Some(ResumeToken {
-                request: 0,
-                rows: 1,
-                row: Bytes::copy_from_slice(cell.row),
-                inside: Some(CellPosition {
-                    family: family.name.clone(),
-                    qualifier: Bytes::copy_from_slice(cell.qualifier),
-                    timestamp: cell.timestamp,
-                    versions: cursor.column_versions(),
-                    cells: 1,
-                }),
-            });
-        }
-    }
-    Ok(slice)
-}
-
 impl Tablet {
     /// Makes every replica take a snapshot of about `bytes_max` bytes of cells after `after`. Returns the log index for
     /// [`Tablet::slice_digest`]. Leader only.
@@ -158,7 +104,7 @@ impl Tablet {
     }
 
     /// Digests this replica's snapshot, once. `None` if it has none, because it lags or has restarted.
-    pub async fn slice_digest(&self, index: u64) -> Result<Option<SliceDigest>> {
+    pub async fn slice_digest(&self, index: u64) -> Result<Option<Fingerprint>> {
         let has_applied = |status: &GroupStatus| status.applied_index >= Some(index) || status.fault.is_some();
         let applied = self.group().wait(APPLY_TIMEOUT, "to apply a comparison", has_applied);
         let Some(digesting) = applied.await.ok().and_then(|_| self.shared().slices.take(index)) else {

@@ -1,7 +1,7 @@
 //! INV-60 on one tablet: slices cover every cell once, and a replica that has lost its files does not start.
 
-use crate::support::{Cluster, EAST, NOW, TABLET, put, schema, until};
-use tidemark_base::{NodeId, Reason, RowRange};
+use crate::support::{Cluster, EAST, TABLET, put, schema, until};
+use tidemark_base::{NodeId, Reason};
 use tidemark_tablet::EngineFactory;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -11,8 +11,9 @@ async fn slices_are_snapshots_that_add_up_to_the_tablet() {
     for n in 0..12 {
         leader.write(put(["b", "c"][n % 2], n as i64, "v"), 0).await.unwrap();
     }
-    let whole = leader.digest(RowRange::all(), NOW, ()).await.unwrap();
-    let (mut after, mut hash, mut slices) = (None, 0u128, 0);
+    let index = leader.begin_comparison(None, u64::MAX).await.unwrap();
+    let whole = leader.slice_digest(index).await.unwrap().unwrap();
+    let (mut after, mut hash, mut slices) = (None, 0u64, 0);
     loop {
         let index = leader.begin_comparison(after, 45).await.unwrap();
         // Before the rows of later slices, and after the snapshot of the first.
@@ -26,7 +27,9 @@ async fn slices_are_snapshots_that_add_up_to_the_tablet() {
             break;
         }
     }
-    assert_eq!((slices, hash), (3, whole.commit_ts_hash));
+    // A cell counts for more than 45 bytes, so each is a slice, and so is the end of each row.
+    assert_eq!((slices, hash), (14, whole.hash));
+    assert_eq!(whole.cells, 12);
     cluster.stop().await;
 }
 
