@@ -7,7 +7,7 @@ use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, drain, hold, import,
-    record_copy, record_export, remote, seal, set_schema, write,
+    load, record_copy, record_export, remote, seal, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
@@ -42,6 +42,7 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "import", |b| command(b, import::KIND)),
     ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
     ("tablet-command", "record export", |b| command(b, record_export::KIND)),
+    ("tablet-command", "load", |b| command(b, load::KIND)),
     ("tablet-command", "hold", |b| command(b, hold::KIND)),
     ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
     ("tablet-command", "clear late", |b| command(b, clear_late::KIND)),

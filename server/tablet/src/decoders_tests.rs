@@ -148,7 +148,20 @@ fn commands() {
         command("acknowledge", acknowledge_feed::encode(&acknowledged)),
         command("import", import::encode(&imported)),
         command("record-copy", record_copy::encode(&copied)),
-        command("record-export", record_export::encode(3)),
+        command(
+            "record-export",
+            record_export::encode(record_export::RecordExport {
+                export: 3,
+                begins: true,
+            }),
+        ),
+        command(
+            "load",
+            load::encode(&load::Load {
+                commit_ts: FIRST,
+                cells: imported.entries.clone(),
+            }),
+        ),
         command("hold", hold::encode(held)),
         command("clear-salvage", clear_salvage::encode()),
         command("clear-late", clear_late::encode(3)),
@@ -222,6 +235,7 @@ fn state_records() {
         rows_applied: 8,
         purge_horizon: FIRST,
         entries: Default::default(),
+        unexported: crate::apply::unexported::Unexported::NONE,
     };
     let ack = Ack {
         seq: 1,

@@ -100,7 +100,7 @@ pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
 pub use peer::write_token::{ConditionalToken, WriteToken};
 pub use read::{ReadEnd, spawn_scan};
-pub use scrub::{FileCursor, FilesVerified, SliceDigest};
+pub use scrub::{FileCursor, FilesVerified};
 pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
@@ -114,4 +114,6 @@ pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
 pub use tidemark_engine::chunk::Chunk;
 pub use tidemark_engine::read::digest::cell_hashes;
 pub use tidemark_engine::read::pattern::Pattern;
-pub use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, RangeDigest};
+pub use tidemark_engine::{
+    CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, Fingerprint, FingerprintCursor, RangeDigest,
+};

@@ -133,6 +133,7 @@ mod tests {
                 last_rows_seq: 5,
                 rows_applied: 1,
                 purge_horizon: horizon,
+                unexported: crate::apply::unexported::Unexported::NONE,
                 entries: Default::default(),
             },
         };

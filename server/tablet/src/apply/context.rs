@@ -21,7 +21,7 @@ use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
 use crate::peer::write_token::{ConditionalToken, WriteToken};
 use crate::sync::deletes::Part;
-use crate::sync::state::{KEY_BACKDATED, KEY_PURGED, KEY_SYNC, SyncState, store_recent};
+use crate::sync::state::{KEY_PURGED, KEY_SYNC, SyncState, store_recent};
 use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -151,11 +151,13 @@ impl<'a> ApplyContext<'a> {
     }
 
     fn summarize_limit(&mut self, limit: &VersionLimit) {
+        self.state.note_limit(limit);
         let part = self.state.recent_deletes.add_limit(limit);
         store_recent(&mut *self.batch, &self.state.recent_deletes, part);
     }
 
     fn summarize_tombstone(&mut self, tombstone: &TombstoneRef<'_>) {
+        self.state.note_delete(tombstone.commit_ts);
         let part = self.state.recent_deletes.add_tombstone(tombstone);
         store_recent(&mut *self.batch, &self.state.recent_deletes, part);
     }
@@ -202,10 +204,11 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Writes entries that keep their commit timestamps. The caller has called [`ApplyContext::settle_before`].
-    pub(crate) fn import(&mut self, chunk: &Chunk) {
+    pub(crate) fn import(&mut self, chunk: &Chunk) -> Result<(), StateMachineFault> {
         if chunk.is_empty() {
-            return;
+            return Ok(());
         }
+        self.state.note_chunk(chunk).map_err(fault)?;
         self.batch.import(chunk);
         // Any of the entries may be of an earlier epoch.
         self.state.record_entry(CommitTs {
@@ -219,13 +222,7 @@ impl<'a> ApplyContext<'a> {
             store_recent(&mut *self.batch, recent, part);
         }
         self.state.apply_state.rows_applied += 1;
-        self.record_backdated(self.state.schema.as_ref().map_or(0, |schema| schema.revision));
-    }
-
-    /// Records that entries may arrive below an earlier GC safe point, which invalidates the marks of backups.
-    pub(crate) fn record_backdated(&mut self, revision: u64) {
-        let words = [self.state.apply_state.rows_applied, revision].map(u64::to_le_bytes);
-        self.batch.put_state(KEY_BACKDATED, words.as_flattened());
+        Ok(())
     }
 
     /// Stores a stream's report, unless a later one has arrived.
@@ -432,6 +429,7 @@ impl<'a> ApplyContext<'a> {
     fn put_row(&mut self, row: &RowRef<'_>, commit_ts: CommitTs, dropped: &[FamilyId], is_late: bool) {
         match row {
             RowRef::Mutation { row, mutations } => {
+                self.state.note_cells(commit_ts);
                 for mutation in mutations.clone() {
                     if !dropped.is_empty() && family_of(mutation).is_some_and(|f| dropped.binary_search(&f).is_ok()) {
                         continue;

@@ -11,3 +11,4 @@ pub(crate) mod inherit;
 pub(crate) mod log_clock;
 pub(crate) mod machine;
 pub(crate) mod state;
+pub(crate) mod unexported;

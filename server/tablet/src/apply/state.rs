@@ -13,11 +13,11 @@
 //! 'l'                  rows that are counted by other tablets, after a split (inherit.rs)
 //! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
 //!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64 | purge_horizon(14)
-//!                                     | entries: epoch u32 | hlc u64 | older_hlc u64
+//!                                     | entries: epoch u32 | hlc u64 | older_hlc u64 | unexported (unexported.rs)
 //! 'q' …                quarantine entries (peer/quarantine.rs)
 //! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
 //! 's'                  schema (tidemark_base::schema)
-//! 'o', 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
+//! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
 //! 't' …                idempotency tokens (idempotency.rs)
 //! 'u' …, 'w'           late writes (peer/late.rs)
 //! 'z'                  the seal of a tablet that has split (command/operation/seal.rs)
@@ -27,6 +27,7 @@ use crate::apply::batch_tokens::{self, BatchTokens, WrittenInterval};
 use crate::apply::epochs::EntryBounds;
 use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
 use crate::apply::inherit::KEY_ROWS_ELSEWHERE;
+use crate::apply::unexported::Unexported;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
 use crate::command::operation::seal::{KEY_SEAL, Seal};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
@@ -82,6 +83,8 @@ pub(crate) struct ApplyState {
     /// The greatest GC safe point since the last freeze (R12).
     pub(crate) purge_horizon: CommitTs,
     pub(crate) entries: EntryBounds,
+    /// What has arrived since the last record of an export.
+    pub(crate) unexported: Unexported,
 }
 
 impl ApplyState {
@@ -96,6 +99,7 @@ impl ApplyState {
             rows_applied: 0,
             purge_horizon: CommitTs::MIN,
             entries: EntryBounds::default(),
+            unexported: Unexported::NONE,
         }
     }
 
@@ -116,6 +120,7 @@ impl ApplyState {
         out.extend_from_slice(&self.entries.epoch.to_le_bytes());
         out.extend_from_slice(&self.entries.hlc.to_le_bytes());
         out.extend_from_slice(&self.entries.older_hlc.to_le_bytes());
+        self.unexported.put(&mut out);
         out
     }
 
@@ -138,6 +143,7 @@ impl ApplyState {
                 hlc: r.u64()?,
                 older_hlc: r.u64()?,
             },
+            unexported: Unexported::read(&mut r)?,
         };
         expect_end(&r)?;
         Ok(apply_state)
@@ -457,6 +463,12 @@ mod tests {
                 hlc: 11,
                 older_hlc: 12,
             },
+            unexported: Unexported {
+                row_hlc: 13,
+                delete_hlc: 14,
+                is_late: true,
+                changes_limit: false,
+            },
         };
         let mut golden = vec![1, 1, 0, 0, 0, 0, 0, 0, 0];
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 3]);
@@ -465,6 +477,7 @@ mod tests {
         }
         golden.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0]);
         golden.extend_from_slice(&[10, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0]);
+        golden.extend_from_slice(&[13, 0, 0, 0, 0, 0, 0, 0, 14, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
         assert_eq!(apply_state.encode(), golden);
         assert_eq!(ApplyState::decode(&golden).unwrap(), apply_state);
     }

@@ -5,7 +5,7 @@
 //! command := kind u8 | body
 //!            1 write · 2 conditional · 4 remote · 5 set schema · 6 closed timestamp
 //!            7 acknowledge feed · 8 drain · 9 discard · 11 import · 12 record copy · 13 hold · 14 clear salvage
-//!            15 seal · 16 compare · 17 clear late · 18 record export
+//!            15 seal · 16 compare · 17 clear late · 18 record export · 20 load
 //! ```
 //! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`].
 //!
@@ -22,7 +22,7 @@ use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
     acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, drain, hold, import,
-    record_copy, record_export, remote, seal, set_schema, write,
+    load, record_copy, record_export, remote, seal, set_schema, write,
 };
 use crate::peer::late;
 use bytes::Bytes;
@@ -42,7 +42,8 @@ pub(crate) enum Command {
     Discard(discard::Discard),
     Import(import::Import),
     RecordCopy(record_copy::RecordCopy),
-    RecordExport(u64),
+    RecordExport(record_export::RecordExport),
+    Load(load::Load),
     Hold(hold::Hold),
     ClearSalvage,
     ClearLate(u64),
@@ -66,7 +67,8 @@ impl Command {
             discard::KIND => Command::Discard(discard::decode(&mut r)?),
             import::KIND => Command::Import(import::decode(bytes, &mut r)?),
             record_copy::KIND => Command::RecordCopy(record_copy::decode(&mut r)?),
-            record_export::KIND => Command::RecordExport(r.u64()?),
+            record_export::KIND => Command::RecordExport(record_export::decode(&mut r)?),
+            load::KIND => Command::Load(load::decode(bytes, &mut r)?),
             hold::KIND => Command::Hold(hold::decode(&mut r)?),
             clear_salvage::KIND => Command::ClearSalvage,
             clear_late::KIND => Command::ClearLate(r.u64()?),
@@ -105,6 +107,7 @@ impl Command {
             Command::Import(command) => import::apply(command, ctx),
             Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
             Command::RecordExport(export) => record_export::apply(export, ctx),
+            Command::Load(command) => load::apply(command, ctx),
             Command::Hold(command) => hold::apply(command, ctx),
             Command::ClearSalvage => Ok(clear_salvage::apply(ctx)),
             Command::ClearLate(expected) => Ok(clear_late::apply(expected, ctx)),

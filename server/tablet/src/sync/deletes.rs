@@ -235,6 +235,39 @@ impl Deletes {
         self.buckets.contains_key(&bucket_of(row)) || self.ranges.iter().any(|item| item.rows.contains(row))
     }
 
+    /// True if a tombstone within one row, with an hlc above this one, may be in the row.
+    pub(crate) fn has_row_delete_above(&self, row: &[u8], hlc: u64) -> bool {
+        self.buckets
+            .get(&bucket_of(row))
+            .is_some_and(|extent| extent.last_hlc > hlc)
+    }
+
+    /// True if the summary certainly has this entry.
+    pub(crate) fn has_limit(&self, limit: &VersionLimit) -> bool {
+        let extent = Extent::new(limit.commit_ts, TimestampRange::ALL, u64::MAX);
+        let is_it =
+            |item: &&RangeItem| (item.kind, item.family, item.extent) == (Kind::Limit, Some(limit.family), extent);
+        limit
+            .rows
+            .is_covered_by(self.ranges.iter().filter(is_it).map(|item| &item.rows))
+    }
+
+    /// True if it has no tombstone, and at most one limit entry for each family.
+    pub(crate) fn has_only_first_limits(&self) -> bool {
+        let is_first = |(at, item): (usize, &RangeItem)| {
+            item.kind == Kind::Limit && !self.ranges[..at].iter().any(|other| other.family == item.family)
+        };
+        self.buckets.is_empty() && self.ranges.iter().enumerate().all(is_first)
+    }
+
+    /// Keeps the deletes whose hlc may be at least what `least_hlc` gives for their kind and family.
+    pub(crate) fn retain_from(&mut self, least_hlc: impl Fn(Kind, Option<FamilyId>) -> u64) {
+        let in_rows = least_hlc(Kind::Delete, None);
+        self.buckets.retain(|_, extent| extent.last_hlc >= in_rows);
+        self.ranges
+            .retain(|item| item.extent.last_hlc >= least_hlc(item.kind, item.family));
+    }
+
     /// The parts of `rows` that entries over row ranges may affect.
     pub(crate) fn ranges_within(&self, rows: &RowRange) -> Vec<RowRange> {
         let clipped = self.ranges.iter().map(|item| item.rows.intersect(rows));

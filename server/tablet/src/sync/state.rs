@@ -8,7 +8,6 @@
 //!      peer       := region u16 | common_hlc u64 | received_hlc u64 | copied_hlc u64 | feed_start u64
 //!      round      := id u64 | frozen_hlc u64 | had_rows u8 | n varint, n x (region u16 | progress)
 //!      progress   := cursor slice | bytes u64 | fraction_ppm u32 | done u8
-//! 'o'  backdated := rows_applied u64 | schema revision u64      at the last freeze or import
 //! 'p'  the deletes that were at or below the purge horizon at a freeze (sync/deletes.rs)
 //! 'x'  the ranges of the other deletes;  'x' | bucket u16 be: the extent of one of their buckets
 //! 'v' | number u64 be    a chunk of salvaged cells
@@ -26,7 +25,6 @@ use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
 use tidemark_engine::WriteBatch;
 
 pub(crate) const KEY_SYNC: &[u8] = b"y";
-pub(crate) const KEY_BACKDATED: &[u8] = b"o";
 pub(crate) const KEY_PURGED: &[u8] = b"p";
 pub(crate) const PREFIX_RECENT: &[u8] = b"x";
 pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
@@ -321,7 +319,6 @@ fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
 /// Prepares the tablet for entries of any age (R18).
 fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, schema: &TableSchema) {
     let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
-    ctx.record_backdated(schema.revision);
     let was_in_step = match sync.round {
         None => schema.peers.iter().all(|peer| sync.peer(*peer).common_hlc == IN_STEP),
         Some(_) => sync.was_in_step && !schema.has_new_link(old),

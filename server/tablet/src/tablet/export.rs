@@ -1,36 +1,42 @@
-//! Reads pages of visible cells for backups, in full or as the changes since a mark (ADR 54).
+//! Reads pages of visible cells for backups, in full or as the changes since a mark, and loads them (ADRs 54 and 68).
 //!
 //! INV-83: applying a page to the rows as an earlier export saw them gives the rows as they are now.
 //!
 //! ```text
 //! the tablet lacks the mark's record (INV-92)       all rows are replaced
-//! the generation differs, or the clock went back    all rows are replaced
-//! a delete since the mark may have touched the row  the row is replaced (sync/deletes.rs, which outlives tombstones)
-//! otherwise                                         only cells that were committed after the mark
+//! a version limit changed, or the clock went back   all rows are replaced
+//! a delete may have changed the row since the mark  the row is replaced (sync/deletes.rs, which outlives tombstones)
+//! otherwise                                         only the blocks and cells that may have arrived since the mark
 //! ```
-//! In the last case, a cell can only have been overwritten, evicted or expired, which the reader repeats.
+//! In the last case, a cell can only have been overwritten, evicted or expired, which a restore repeats.
 
 use super::Tablet;
-use crate::apply::state::for_each;
-use crate::command::operation::record_export::{self, ExportRecord, Exports, KEY_EXPORTS};
+use crate::apply::state::{ApplyState, KEY_APPLY_STATE, for_each};
+use crate::apply::unexported::Unexported;
+use crate::command::operation::load::{self, Load};
+use crate::command::operation::record_export::{self, ExportRecord, Exports, KEY_EXPORTS, RecordExport};
 use crate::error;
-use crate::propose::proposal::Proposal;
+use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
-use crate::sync::deletes::Deletes;
-use crate::sync::state::{KEY_BACKDATED, KEY_PURGED, PREFIX_RECENT, load_recent};
+use crate::sync::deletes::{Deletes, Kind};
+use crate::sync::state::{KEY_PURGED, PREFIX_RECENT, load_recent};
 use bytes::Bytes;
 use std::sync::Arc;
+use tidemark_base::blocks::{BlocksBuilder, PackedBlock, for_each_block};
 use tidemark_base::cells::{CellsBuilder, PackedCell, for_each_cell};
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::resume::CellPosition;
-use tidemark_base::{CellRef, CommitTs, Error, ErrorKind, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
-use tidemark_engine::{CancelCheck, CellCursor, Engine, EngineError};
-use xxhash_rust::xxh3::xxh3_64;
+use tidemark_base::{
+    CellRef, CommitTs, Error, ErrorKind, FamilyId, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
+};
+use tidemark_engine::{BlockRead, BlockSink, CancelCheck, Chunk, Engine, EngineError, VisibleBlock};
 
-/// A page ends with the row in which it reaches this size, or has visited this much storage.
+/// A page ends with the row in which it reaches this size, or has examined this many cells of blocks.
 const PAGE_BYTES: usize = 2 << 20;
-const VISITED_BYTES: u64 = 128 << 20;
-/// A row that takes the page beyond this size gets pages of its own.
+const PAGE_WORK: u64 = 16 << 20;
+/// What a row and a single cell count for.
+const ROW_WORK: u64 = 256;
+const CELL_WORK: u64 = 16;
+/// A row that takes the page beyond this size, or beyond twice the work for cells that it returns, gets its own pages.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 /// How long garbage collection is held for such a row.
 const HOLD_HLC: u64 = (10 * 60 * 1_000) << 16;
@@ -40,14 +46,8 @@ const HOLD_HLC: u64 = (10 * 60 * 1_000) << 16;
 pub struct ExportMark {
     /// A tablet that has this record has everything that the export saw.
     pub record: ExportRecord,
-    /// Changes with every event after which the two bounds prove nothing. 0 if they never did.
-    pub generation: u64,
     /// The export lacks the cells that had expired at this time.
     pub now_micros: i64,
-    /// The export has seen this region's writes through this hlc.
-    pub local_hlc: u64,
-    /// The export has seen every region's writes through this hlc, of any epoch.
-    pub settled_hlc: u64,
 }
 
 /// The progress through a row that exceeds a page.
@@ -57,8 +57,8 @@ pub struct ExportPosition {
     pub cut: CommitTs,
     /// Whether the row is replaced. Its first page decides that.
     pub replaced: bool,
-    /// The last cell returned; `None` before the first page.
-    pub after: Option<CellPosition>,
+    /// Opaque; `None` before the first page.
+    pub after: Option<Bytes>,
 }
 
 /// What [`Tablet::export_page`] reads.
@@ -91,12 +91,16 @@ pub struct ExportPage {
     pub rows: RowRange,
     /// Packed cells.
     pub cells: Bytes,
+    /// Packed blocks. They may repeat cells that have not changed.
+    pub blocks: Bytes,
     /// The page has all cells of the rows in these ranges.
     pub replaced_ranges: Vec<RowRange>,
     /// The page has all cells of its rows whose XXH3-64 modulo 16,384 is listed here, ascending.
     pub replaced_buckets: Vec<u16>,
-    /// How many cells the rows have, including those that the page leaves out as unchanged.
+    /// How many cells the rows have from `counted_from` on, including those that the page leaves out as unchanged.
     pub visible_cells: u64,
+    /// The timestamp below which unchanged partitions were not read.
+    pub counted_from: i64,
     /// The tablet lacks the record of `since`, so it may have lost writes that the earlier export saw.
     pub diverged: bool,
     /// Covers this page, and the preceding ones with the same export ID. `None` if it could not be recorded.
@@ -119,8 +123,19 @@ impl Tablet {
         };
         let (start, cut) = (request.rows.start.clone(), request.inside.as_ref().map(|at| at.cut));
         let (tablet, previous) = (self.clone(), request.previous);
+        // Only the mark of its first page is older than the cut of a large row.
+        if !previous.is_some_and(|mark| self.has_record(mark.record)) {
+            let (export, now_micros) = (request.export, 0);
+            let begun = cut
+                .is_none()
+                .then(|| self.record_export(RecordExport { export, begins: true }));
+            let record = futures::future::OptionFuture::from(begun).await.flatten();
+            request.previous = record.map(|record| ExportMark { record, now_micros });
+        }
         let read = move |should_continue: CancelCheck<'_>| {
-            let page = tablet.read_page(schema, &request, should_continue);
+            let read =
+                |engine: Arc<dyn Engine>| read_page(&*engine, (schema, tablet.now_micros()), &request, should_continue);
+            let page = tablet.engine().and_then(read);
             page.map_err(|e| error::engine(tablet.descriptor(), e))
         };
         let mut page = spawn_scan(guard, read).await?;
@@ -137,7 +152,7 @@ impl Tablet {
             let now_hlc = (page.now_micros.unsigned_abs() / 1_000) << 16;
             let until_hlc = now_hlc.max(state.hlc_max).saturating_add(HOLD_HLC);
             let cut = CommitTs {
-                epoch: page.schema.epoch,
+                epoch: page.schema.epoch.max(state.greatest_epoch),
                 hlc: self.hold_purge_horizon(until_hlc).await?,
                 region: RegionId(u16::MAX),
             };
@@ -150,243 +165,292 @@ impl Tablet {
             });
         }
         if let Some(mark) = page.mark {
-            page.mark = self.record_export(mark).await;
+            let (export, begins) = (mark.record.export, false);
+            let record = self.record_export(RecordExport { export, begins }).await;
+            page.mark = record.map(|record| ExportMark { record, ..mark });
         }
         Ok(page)
+    }
+
+    /// Stores the packed cells and packed blocks that lie in this tablet, and returns the number of their cells. At
+    /// each coordinate the greatest `layer` wins, and any write beats them all, so loads may be repeated and reordered.
+    /// Leader only. Fails once the table has had a peer or a delete.
+    pub async fn load(&self, layer: u16, cells: Bytes, blocks: Bytes, guard: impl Send + 'static) -> Result<u64> {
+        let (schema, rows) = (
+            self.schema().ok_or_else(error::schema_pending)?,
+            self.descriptor().range.clone(),
+        );
+        let check = move |_: CancelCheck<'_>| {
+            let checked = Chunk::from_backup((&cells, &blocks), layer, &rows, &schema);
+            checked.map_err(|e| Error::invalid(Reason::RequestInvalid, format!("cannot load the page: {}", e.0)))
+        };
+        let (cells, count) = spawn_scan(guard, check).await?;
+        if cells.is_empty() {
+            return Ok(0);
+        }
+        let foreign = Foreign {
+            greatest_hlc: cells.greatest_hlc(),
+            expanded_bytes: self.expanded_bytes(0, [&cells].into_iter())?,
+        };
+        let bytes = cells.bytes().len();
+        let encode = Box::new(move |commit_ts| load::encode(&Load { commit_ts, cells }));
+        let proposed = self.propose_and_wait(bytes, |responder| Proposal::Timed(foreign, encode, responder));
+        proposed.await.map(|_| count)
+    }
+
+    fn has_record(&self, record: ExportRecord) -> bool {
+        let found = self.engine().and_then(|engine| unexported_since(&*engine, record));
+        found.is_ok_and(|found| found.is_some())
     }
 
     /// A failure only makes the next export larger, so it is no error: a tablet with a full disk can be backed up.
-    async fn record_export(&self, mut mark: ExportMark) -> Option<ExportMark> {
-        let command = record_export::encode(mark.record.export);
+    async fn record_export(&self, command: RecordExport) -> Option<ExportRecord> {
+        let (export, command) = (command.export, record_export::encode(command));
         let proposed = self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder));
-        mark.record.index = Reader::new(&proposed.await.ok()?).u64().ok()?;
-        Some(mark)
-    }
-
-    /// Blocks. The page has no rows if the first one is too large for it. Its mark is not recorded yet.
-    fn read_page(
-        &self,
-        schema: Arc<TableSchema>,
-        request: &ExportRequest,
-        should_continue: CancelCheck<'_>,
-    ) -> std::result::Result<ExportPage, EngineError> {
-        // The mark is taken before the snapshot and the deletes are read after it, so both err towards copying more.
-        let engine = self.engine()?;
-        let exports = Exports::decode(&engine.state(KEY_EXPORTS)?.unwrap_or_default()).map_err(inconsistent)?;
-        let [since, previous] =
-            [request.since, request.previous].map(|mark| mark.filter(|mark| exports.contains(mark.record)));
-        let inside = request.inside.as_ref();
-        let mark = match (previous, inside) {
-            // Older bounds hold for later pages too. Only they are older than the cut of a large row.
-            (Some(previous), _) => Some(previous),
-            (None, Some(_)) => None,
-            (None, None) => Some(self.export_mark(&*engine, &schema, request.export)?),
-        };
-        let after = inside.and_then(|at| at.after.clone());
-        let spec = ReadSpec {
-            ranges: vec![request.rows.clone()],
-            resume_after: after.map(|cell| (request.rows.start.clone(), cell)),
-            ..ReadSpec::default()
-        };
-        let (cut, now_micros) = (inside.map_or(CommitTs::MAX, |at| at.cut), self.now_micros());
-        let mut cursor = engine.read_as_of(&spec, cut, now_micros, should_continue)?;
-        let usable = since.filter(|since| !request.full && since.now_micros <= now_micros);
-        let changes = Changes::load(&*engine, &schema, usable)?;
-        let mut page = ExportPage {
-            schema,
-            now_micros,
-            rows: request.rows.clone(),
-            cells: Bytes::new(),
-            replaced_ranges: Vec::new(),
-            replaced_buckets: Vec::new(),
-            visible_cells: 0,
-            diverged: since != request.since,
-            mark: mark.map(|mark| ExportMark {
-                now_micros: mark.now_micros.max(now_micros),
-                ..mark
-            }),
-            inside: None,
-        };
-        match inside {
-            Some(at) => read_inside(&mut *cursor, &changes, at, &mut page)?,
-            None => read_rows(&mut *cursor, &changes, &mut page)?,
-        }
-        Ok(page)
-    }
-
-    fn export_mark(
-        &self,
-        engine: &dyn Engine,
-        schema: &TableSchema,
-        export: u64,
-    ) -> std::result::Result<ExportMark, EngineError> {
-        let generation = generation(engine, schema)?;
-        let state = self.replication_state();
-        let safe_point = state.gc_safe_point(schema, &self.descriptor().range);
-        // A late write of an earlier epoch can evict a version and itself be hidden by a delete from before the mark.
-        let may_evict_unseen = safe_point.epoch < schema.epoch && !engine.limits().is_empty();
-        let has_bounds = schema.sync.is_none() && !may_evict_unseen;
-        Ok(ExportMark {
-            record: ExportRecord { export, index: 0 },
-            generation: if has_bounds { generation } else { 0 },
-            now_micros: 0,
-            local_hlc: state.hlc_max,
-            settled_hlc: safe_point.hlc,
-        })
+        let index = Reader::new(&proposed.await.ok()?).u64().ok()?;
+        Some(ExportRecord { export, index })
     }
 }
 
-/// Never 0.
-fn generation(engine: &dyn Engine, schema: &TableSchema) -> std::result::Result<u64, EngineError> {
-    let mut bytes = schema.epoch.to_le_bytes().to_vec();
-    bytes.extend_from_slice(&engine.state(KEY_BACKDATED)?.unwrap_or_default());
-    Ok(xxh3_64(&bytes) | 1)
+/// Blocks. The page has no rows if the first one is too large for it. Its mark is that of the request, whose export
+/// has begun.
+pub(crate) fn read_page(
+    engine: &dyn Engine,
+    (schema, now_micros): (Arc<TableSchema>, i64),
+    request: &ExportRequest,
+    should_continue: CancelCheck<'_>,
+) -> std::result::Result<ExportPage, EngineError> {
+    let inside = request.inside.as_ref();
+    let read = BlockRead {
+        rows: request.rows.clone(),
+        inside: inside.and_then(|at| at.after.clone()),
+        cut: inside.map_or(CommitTs::MAX, |at| at.cut),
+        now_micros,
+    };
+    let mut cursor = engine.read_blocks(&read, should_continue)?;
+    // Read after the snapshot was taken, so it errs towards copying more.
+    let unexported = request.since.map(|since| unexported_since(engine, since.record));
+    let unexported = unexported.transpose()?.flatten();
+    let is_usable = !request.full && request.since.is_some_and(|since| since.now_micros <= now_micros);
+    let changes = Changes::load(engine, unexported.filter(|_| is_usable))?;
+    let replaces_first = || changes.least_hlc(&request.rows.start) == 0;
+    let replaced = inside.map(|at| at.after.as_ref().map_or_else(replaces_first, |_| at.replaced));
+    let counted_from = cursor.complete_from(changes.row_hlc.filter(|_| replaced != Some(true)).unwrap_or(0))?;
+    let mut writer = PageWriter::new(&changes, replaced, counted_from);
+    let stopped = cursor.read(&mut writer)?;
+    let mut page = ExportPage {
+        schema,
+        now_micros,
+        rows: request.rows.clone(),
+        cells: writer.cells.finish(),
+        blocks: writer.blocks.finish(),
+        replaced_ranges: Vec::from_iter((replaced == Some(true)).then(|| request.rows.clone())),
+        replaced_buckets: Vec::new(),
+        visible_cells: writer.visible_cells,
+        counted_from,
+        diverged: request.since.is_some() && unexported.is_none(),
+        mark: request.previous.map(|mark| ExportMark {
+            now_micros: mark.now_micros.max(now_micros),
+            ..mark
+        }),
+        inside: None,
+    };
+    if let Some((at, replaced)) = inside.zip(replaced) {
+        let (cut, after) = (at.cut, stopped.and_then(|position| position.inside));
+        page.inside = after.is_some().then_some(ExportPosition { cut, replaced, after });
+        return Ok(page);
+    }
+    if let Some(position) = stopped {
+        if position.inside.is_some() {
+            page.remove_row(&position.row).map_err(inconsistent)?;
+            page.visible_cells = writer.cells_before_row;
+        }
+        page.rows.end = Some(position.row);
+    }
+    page.replaced_ranges = match changes.row_hlc {
+        Some(_) => changes.deletes.ranges_within(&page.rows),
+        None => vec![page.rows.clone()],
+    };
+    page.replaced_buckets = changes.deletes.buckets.keys().copied().collect();
+    Ok(page)
+}
+
+impl ExportPage {
+    fn remove_row(&mut self, row: &[u8]) -> std::result::Result<(), Malformed> {
+        let (mut cells, mut blocks) = (CellsBuilder::new(), BlocksBuilder::default());
+        for_each_cell(&self.cells, |cell| _ = (cell.row != row).then(|| cells.push(cell)))?;
+        for_each_block(&self.blocks, |block| _ = (block.row != row).then(|| blocks.push(block)))?;
+        (self.cells, self.blocks) = (cells.finish(), blocks.finish());
+        Ok(())
+    }
 }
 
 fn inconsistent(error: Malformed) -> EngineError {
     EngineError::Inconsistent(format!("export: {}", error.0))
 }
 
+/// What has arrived since an export began; `None` if the tablet lacks its record. Reads from the engine, because the
+/// published state can be behind a snapshot.
+fn unexported_since(engine: &dyn Engine, record: ExportRecord) -> std::result::Result<Option<Unexported>, EngineError> {
+    // In this order, because a command moves the bounds from the first record to the second.
+    let state = engine.state(KEY_APPLY_STATE)?.map(|bytes| ApplyState::decode(&bytes));
+    let latest = state.transpose().map_err(inconsistent)?.map(|state| state.unexported);
+    let exports = Exports::decode(&engine.state(KEY_EXPORTS)?.unwrap_or_default()).map_err(inconsistent)?;
+    Ok(exports.get(record).zip(latest).map(|(mut unexported, latest)| {
+        unexported.add(latest);
+        unexported
+    }))
+}
+
 /// Decides which cells a page needs.
 struct Changes {
-    region: RegionId,
-    /// `None` if all rows are replaced.
-    since: Option<ExportMark>,
+    /// Cells with a smaller hlc are unchanged. `None` if all rows are replaced.
+    row_hlc: Option<u64>,
+    /// The rows that they may touch are replaced.
     deletes: Deletes,
 }
 
 impl Changes {
-    /// Reads from the engine, because the published state can be behind the snapshot.
-    fn load(
-        engine: &dyn Engine,
-        schema: &TableSchema,
-        since: Option<ExportMark>,
-    ) -> std::result::Result<Changes, EngineError> {
-        let generation = generation(engine, schema)?;
-        let since = since.filter(|since| since.generation == generation);
-        let mut deletes = Deletes::default();
-        if let Some(since) = since {
+    fn load(engine: &dyn Engine, unexported: Option<Unexported>) -> std::result::Result<Changes, EngineError> {
+        let (unexported, mut deletes) = (unexported.filter(|since| !since.changes_limit), Deletes::default());
+        if let Some(unexported) = unexported {
             // In this order, because a freeze moves deletes from the first record to the second.
-            for_each(engine, PREFIX_RECENT, 1_024, |key, value| {
+            let recent = for_each(engine, PREFIX_RECENT, 1_024, |key, value| {
                 load_recent(&mut deletes, key, value)
-            })
-            .map_err(|fault| EngineError::Inconsistent(fault.0))?;
-            deletes = deletes.split(since.settled_hlc).1;
+            });
+            recent.map_err(|fault| EngineError::Inconsistent(fault.0))?;
             if let Some(bytes) = engine.state(KEY_PURGED)? {
-                let purged = Deletes::read(&mut Reader::new(&bytes)).map_err(inconsistent)?;
-                deletes.add_all(purged.split(since.settled_hlc).1);
+                deletes.add_all(Deletes::read(&mut Reader::new(&bytes)).map_err(inconsistent)?);
             }
+            let limits = engine.limits();
+            deletes.retain_from(|kind, family| least_relevant_hlc(unexported, &limits, kind, family));
         }
-        Ok(Changes {
-            region: schema.region,
-            since,
-            deletes,
-        })
+        let row_hlc = unexported.map(|unexported| unexported.row_hlc);
+        Ok(Changes { row_hlc, deletes })
     }
 
-    fn replaces(&self, row: &[u8]) -> bool {
-        self.since.is_none() || self.deletes.may_touch(row)
-    }
-
-    fn is_new(&self, commit_ts: CommitTs) -> bool {
-        self.since.is_none_or(|since| match commit_ts.region == self.region {
-            true => commit_ts.hlc > since.local_hlc,
-            false => commit_ts.hlc > since.settled_hlc,
-        })
+    /// The least hlc of the cells to return of a row.
+    fn least_hlc(&self, row: &[u8]) -> u64 {
+        self.row_hlc
+            .filter(|_| !self.deletes.may_touch(row))
+            .map_or(0, |hlc| hlc.max(1))
     }
 }
 
-fn packed<'a>(cell: &CellRef<'a>) -> PackedCell<'a> {
-    PackedCell {
-        row: cell.row,
-        family: cell.family,
-        qualifier: cell.qualifier,
-        timestamp: cell.timestamp,
-        value: cell.value,
+/// From which hlc on deletes of a kind may have changed a row in a way that a restore does not repeat.
+///
+/// Under a version limit that includes old deletes. With a limit of 1, a late put at timestamp 9 evicts the cell at 5,
+/// although a delete that was committed after it, and that an earlier export has seen, hides the put itself. A limit
+/// that was raised acts in the same way. One that never was only keeps the newest versions, as a restore does.
+fn least_relevant_hlc(unexported: Unexported, limits: &[VersionLimit], kind: Kind, family: Option<FamilyId>) -> u64 {
+    let of_family = || {
+        limits
+            .iter()
+            .filter(|limit| family.is_none_or(|family| family == limit.family))
+    };
+    let slots = |limit: &VersionLimit| limit.max_versions.unwrap_or(u32::MAX);
+    let raises =
+        |a: &VersionLimit, b: &VersionLimit| a.family == b.family && a.commit_ts < b.commit_ts && slots(a) < slots(b);
+    let reordered = if unexported.is_late {
+        0
+    } else {
+        unexported.row_hlc.min(unexported.delete_hlc)
+    };
+    match kind {
+        Kind::Limit if of_family().any(|a| of_family().any(|b| raises(a, b))) => reordered,
+        Kind::Limit => u64::MAX,
+        Kind::Delete | Kind::Expiry if of_family().any(|limit| limit.max_versions.is_some()) => reordered,
+        Kind::Delete | Kind::Expiry => unexported.delete_hlc,
     }
 }
 
-/// Fills the page with whole rows.
-fn read_rows(
-    cursor: &mut dyn CellCursor,
-    changes: &Changes,
-    page: &mut ExportPage,
-) -> std::result::Result<(), EngineError> {
-    let (mut cells, mut replaced, mut rows) = (CellsBuilder::new(), false, 0u64);
-    let mut row_cells = 0;
-    while cursor.advance()? {
-        let cell = cursor.cell();
-        if cursor.is_row_start() {
-            if rows > 0 && (cells.bytes_len() >= PAGE_BYTES || cursor.visited_bytes() >= VISITED_BYTES) {
-                page.rows.end = Some(Bytes::copy_from_slice(cell.row));
-                break;
-            }
-            (replaced, rows) = (changes.replaces(cell.row), rows + 1);
-            row_cells = 0;
+/// Fills a page with whole rows, or with the next part of one.
+struct PageWriter<'a> {
+    changes: &'a Changes,
+    /// Set for a part of one row.
+    replaced: Option<bool>,
+    counted_from: i64,
+    cells: CellsBuilder,
+    blocks: BlocksBuilder,
+    /// Of the current row.
+    least_hlc: u64,
+    visible_cells: u64,
+    cells_before_row: u64,
+    /// For all that was examined, and for what the page holds.
+    work: u64,
+    returned_work: u64,
+}
+
+impl PageWriter<'_> {
+    fn new(changes: &Changes, replaced: Option<bool>, counted_from: i64) -> PageWriter<'_> {
+        PageWriter {
+            changes,
+            replaced,
+            counted_from,
+            cells: CellsBuilder::new(),
+            blocks: BlocksBuilder::default(),
+            least_hlc: 0,
+            visible_cells: 0,
+            cells_before_row: 0,
+            work: 0,
+            returned_work: 0,
         }
-        (page.visible_cells, row_cells) = (page.visible_cells + 1, row_cells + 1);
-        if !replaced && !changes.is_new(cell.commit_ts) {
-            continue;
+    }
+
+    fn bytes(&self) -> usize {
+        self.cells.bytes_len() + self.blocks.bytes_len()
+    }
+
+    fn has_room_in_row(&self) -> bool {
+        match self.replaced {
+            Some(_) => self.bytes() < PAGE_BYTES && self.returned_work < PAGE_WORK,
+            None => self.bytes() < PAGE_BYTES_MAX && self.returned_work < 2 * PAGE_WORK,
         }
-        if cells.bytes_len() >= PAGE_BYTES_MAX {
-            let all = cells.finish();
-            let keep_other_rows = for_each_cell(&all, |earlier| {
-                if earlier.row != cell.row {
-                    cells.push(earlier);
-                }
+    }
+}
+
+impl BlockSink for PageWriter<'_> {
+    fn row(&mut self, row: &[u8]) -> Option<u64> {
+        self.least_hlc = match self.replaced {
+            Some(true) => 0,
+            Some(false) => self.changes.row_hlc.unwrap_or(0),
+            None => self.changes.least_hlc(row),
+        };
+        let has_room = self.bytes() < PAGE_BYTES && self.work < PAGE_WORK;
+        (self.cells_before_row, self.work) = (self.visible_cells, self.work + ROW_WORK);
+        has_room.then_some(self.least_hlc)
+    }
+
+    fn block(&mut self, block: &mut VisibleBlock<'_>) -> std::result::Result<bool, Malformed> {
+        let cells = block.cells_from(i64::MIN)?;
+        self.visible_cells += block.cells_from(self.counted_from)?;
+        self.work += cells;
+        if block.greatest_hlc() >= self.least_hlc {
+            let data = block.without_commit_ts()?;
+            self.returned_work += cells;
+            self.blocks.push(PackedBlock {
+                row: block.row,
+                family: block.family,
+                timestamps: block.timestamps(),
+                cells,
+                data: &data,
             });
-            keep_other_rows.map_err(inconsistent)?;
-            page.visible_cells -= row_cells;
-            page.rows.end = Some(Bytes::copy_from_slice(cell.row));
-            break;
         }
-        cells.push(packed(&cell));
+        Ok(self.has_room_in_row())
     }
-    page.cells = cells.finish();
-    page.replaced_ranges = match changes.since {
-        Some(_) => changes.deletes.ranges_within(&page.rows),
-        None => vec![page.rows.clone()],
-    };
-    page.replaced_buckets = changes.deletes.buckets.keys().copied().collect();
-    Ok(())
-}
 
-/// Fills the page with the next part of one row.
-fn read_inside(
-    cursor: &mut dyn CellCursor,
-    changes: &Changes,
-    at: &ExportPosition,
-    page: &mut ExportPage,
-) -> std::result::Result<(), EngineError> {
-    let replaced = match at.after {
-        Some(_) => at.replaced,
-        None => changes.replaces(&page.rows.start),
-    };
-    let mut cells = CellsBuilder::new();
-    while cursor.advance()? {
-        let cell = cursor.cell();
-        page.visible_cells += 1;
-        if replaced || changes.is_new(cell.commit_ts) {
-            cells.push(packed(&cell));
-        }
-        if cells.bytes_len() >= PAGE_BYTES
-            && let Some(family) = page.schema.family(cell.family)
-        {
-            let after = CellPosition {
-                family: family.name.clone(),
-                qualifier: Bytes::copy_from_slice(cell.qualifier),
+    fn cell(&mut self, cell: &CellRef<'_>) -> bool {
+        self.visible_cells += u64::from(cell.timestamp >= self.counted_from);
+        self.work += CELL_WORK;
+        if cell.commit_ts.hlc >= self.least_hlc {
+            self.cells.push(PackedCell {
+                row: cell.row,
+                family: cell.family,
+                qualifier: cell.qualifier,
                 timestamp: cell.timestamp,
-                ..CellPosition::default()
-            };
-            page.inside = Some(ExportPosition {
-                cut: at.cut,
-                replaced,
-                after: Some(after),
+                value: cell.value,
             });
-            break;
         }
+        self.has_room_in_row()
     }
-    page.cells = cells.finish();
-    page.replaced_ranges.extend(replaced.then(|| page.rows.clone()));
-    Ok(())
 }

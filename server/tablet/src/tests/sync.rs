@@ -1,5 +1,6 @@
 //! Sync rounds between two tablets: the freeze (INV-48), the differential copy, and salvage (INV-51).
 
+mod backups;
 mod epochs;
 mod healthy;
 

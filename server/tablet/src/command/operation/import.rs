@@ -88,7 +88,7 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         ctx.feed_closed_timestamp(command.commit_ts);
         return Ok(response::failed(&error));
     }
-    ctx.import(&command.entries);
+    ctx.import(&command.entries)?;
     if matches!(command.source, Source::Copy { .. }) {
         late::add_copied(ctx, &command.entries)?;
     }

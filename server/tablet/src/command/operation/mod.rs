@@ -15,6 +15,7 @@ pub(crate) mod discard;
 pub(crate) mod drain;
 pub(crate) mod hold;
 pub(crate) mod import;
+pub(crate) mod load;
 pub(crate) mod record_copy;
 pub(crate) mod record_export;
 pub(crate) mod remote;

@@ -96,7 +96,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     // INV-59: a record that the origin has inherited may have rows of its sibling too.
     let shared_rows = batch.range.intersect(&ctx.state.range);
     for (_, chunk) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
-        ctx.import(&chunk.clip(&shared_rows));
+        ctx.import(&chunk.clip(&shared_rows))?;
     }
     let mut rows = 0;
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {

@@ -1,0 +1,56 @@
+//! The load command: stores cells of a backup (ADR 68).
+//!
+//! ```text
+//! load := 0x14 | commit_ts(14) | chunk slice
+//! ```
+//! The cells are below the purge horizon. R12 still holds in effect while the tablet has never had a tombstone or a
+//! peer: garbage collection has then dropped only overwritten and evicted cells, which no cell can make visible again.
+
+use crate::apply::context::ApplyContext;
+use crate::command::codec::{get_chunk, get_commit_ts, put_commit_ts};
+use crate::command::response;
+use bytes::Bytes;
+use tidemark_base::codec::{Malformed, Reader, put_slice};
+use tidemark_base::{CommitTs, Error, ErrorKind, Reason};
+use tidemark_consensus::StateMachineFault;
+use tidemark_engine::chunk::Chunk;
+
+pub(crate) const KIND: u8 = 20;
+
+/// The decoded command.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Load {
+    pub(crate) commit_ts: CommitTs,
+    pub(crate) cells: Chunk,
+}
+
+pub(crate) fn encode(command: &Load) -> Bytes {
+    let mut out = Vec::with_capacity(command.cells.bytes().len() + 24);
+    out.push(KIND);
+    put_commit_ts(&mut out, command.commit_ts);
+    put_slice(&mut out, command.cells.bytes());
+    out.into()
+}
+
+pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Load, Malformed> {
+    Ok(Load {
+        commit_ts: get_commit_ts(r)?,
+        cells: get_chunk(whole, r)?,
+    })
+}
+
+pub(crate) fn apply(command: Load, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+    ctx.record_local_commit_ts(command.commit_ts, 1)?;
+    let state = &ctx.state;
+    let was_linked = state.has_peers() || !state.sync.peers.is_empty() || state.epoch() > 0;
+    if was_linked || !state.recent_deletes.has_only_first_limits() {
+        ctx.feed_closed_timestamp(command.commit_ts);
+        let message = "a backup can only be loaded into a table that has had no peer, delete or change of retention";
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::RequestInvalid, message);
+        return Ok(response::failed(
+            &error.action("drop the table, and restore into a new one"),
+        ));
+    }
+    ctx.import(&command.cells)?;
+    Ok(response::ok(&[]))
+}
