@@ -12,11 +12,10 @@ pub const FAMILY: &str = "m";
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The storage layout of a family.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Layout {
     /// One record per cell
-    #[default]
     Cells,
     /// One record per point, packed into one block per hour
     Series,

@@ -161,7 +161,7 @@ def test_the_long_form_and_binary_keys(create):
 
 
 def test_a_default_family_applies_to_reads_and_writes(node, create):
-    name = create("--family", "m:type=float64,layout=series", "--family", "n:type=int64").name
+    name = create("--family", "m:type=float64", "--family", "n:type=int64,layout=cells").name
     table = tidemark.connect(node.address).table(name, family="m")
     table.write(pa.table({"row": ["a"], "timestamp": [START], "t": [1.5], "n:i": [2]}))
     assert table.scan(where=[("t", ">", 1)]).to_arrow().column_names[2:] == ["t"]

@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use tidemark_base::TabletId;
+use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{ColumnTypes, NodeId, TableId};
+use tidemark_base::{ColumnTypes, NodeId, TableId, ValueType};
 use tidemark_runtime::RngSource;
 
 /// Identifies one request through all its retries.
@@ -82,7 +83,7 @@ pub struct FamilySpec {
     /// Storage compression.
     #[serde(with = "serde_adapter")]
     pub compression: Compression,
-    /// Physical layout; `None` means cells. A time block is between
+    /// Physical layout; see [`FamilySpec::resolved_layout`] for `None`. A time block is between
     /// [`SERIES_BLOCK_MICROS_MIN`](crate::limits::SERIES_BLOCK_MICROS_MIN) and
     /// [`SERIES_BLOCK_MICROS_MAX`](crate::limits::SERIES_BLOCK_MICROS_MAX) long.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_adapter")]
@@ -99,6 +100,22 @@ impl FamilySpec {
             max_versions: None,
             compression: Compression::default(),
             layout: None,
+        }
+    }
+
+    /// The given layout, or else the default. Clients never choose one, so that they all agree.
+    ///
+    /// Numbers are readings, and get the series layout. A family that keeps one version holds current values or
+    /// counters instead: a block would have nothing to compress, and each read would pass over the evicted points.
+    pub fn resolved_layout(&self) -> Layout {
+        let default_type = self.types.as_ref().map(|types| types.default);
+        let is_numeric = matches!(default_type, Some(ValueType::Float64 | ValueType::Int64));
+        match self.layout {
+            Some(layout) => layout,
+            None if is_numeric && self.max_versions != Some(1) => Layout::Series {
+                block_micros: SERIES_BLOCK_MICROS_DEFAULT,
+            },
+            None => Layout::Cells,
         }
     }
 }

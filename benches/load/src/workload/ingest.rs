@@ -37,7 +37,7 @@ pub struct Ingest {
     #[arg(long)]
     pub fresh: bool,
     /// Storage layout of a new table
-    #[arg(long, value_enum, default_value_t = Layout::Cells)]
+    #[arg(long, value_enum, default_value_t = Layout::Series)]
     pub layout: Layout,
     /// Number of tablets of a new table
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1_000))]

@@ -41,7 +41,7 @@ pub struct Lag {
     #[arg(long, default_value = "lag")]
     pub table: String,
     /// Storage layout of a new table
-    #[arg(long, value_enum, default_value_t = Layout::Cells)]
+    #[arg(long, value_enum, default_value_t = Layout::Series)]
     pub layout: Layout,
     /// Number of tablets of a new table
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1_000))]

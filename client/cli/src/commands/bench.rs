@@ -19,7 +19,7 @@ Examples:
   tidemark bench fleet --shape deep --server-pids $(pgrep -d, -x tidemarkd)
   tidemark bench fleet --shape wide --seconds 1200 --peer --region-addresses west-1:7311
   tidemark bench ingest --fresh --devices 2000 --points 100
-  tidemark bench ingest --fresh --layout series --api both --devices 1000 --seconds 10
+  tidemark bench ingest --fresh --api both --devices 1000 --seconds 10
   tidemark bench latest --devices 2000 --points 100 --rate 5000 --seconds 30
   tidemark bench ycsb --mix a --server-pids $(pidof -s tidemarkd) --json a.json")]
 pub(crate) struct Bench {

@@ -61,12 +61,10 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
             }
         }
     }
-    match &mut family.layout {
-        Some(Layout::Series { block: length }) => *length = block,
-        _ if block.is_some() => {
-            return Err(invalid(text, "block requires layout=series"));
-        }
-        _ => {}
+    match family.layout {
+        _ if block.is_none() => {}
+        Some(Layout::Cells) => return Err(invalid(text, "block requires layout=series")),
+        _ => family.layout = Some(Layout::Series { block }),
     }
     Ok(family)
 }
@@ -131,10 +129,16 @@ pub(crate) fn format(family: &Family) -> String {
         Compression::None => settings.push("compression=none".to_owned()),
         Compression::Zstd => settings.push("compression=zstd".to_owned()),
     }
-    // Omit the default layout.
-    if let Some(Layout::Series { block }) = family.layout {
-        settings.push("layout=series".to_owned());
-        settings.extend(block.map(|block| format!("block={}", format_duration(block))));
+    match family.layout {
+        Some(Layout::Series { block }) => {
+            settings.push("layout=series".to_owned());
+            settings.extend(block.map(|block| format!("block={}", format_duration(block))));
+        }
+        // For other types it goes without saying.
+        Some(Layout::Cells) if matches!(family.types.default, ValueType::Float64 | ValueType::Int64) => {
+            settings.push("layout=cells".to_owned());
+        }
+        _ => {}
     }
     if settings.is_empty() {
         family.name.clone()
@@ -145,7 +149,7 @@ pub(crate) fn format(family: &Family) -> String {
 
 fn invalid(text: &str, why: &str) -> Failure {
     Failure::usage(format!("family {text:?}: {why}"))
-        .hint("for example: --family m:type=float64,type.status=string,ttl=30d,layout=series")
+        .hint("for example: --family m:type=float64,type.status=string,ttl=30d")
 }
 
 #[cfg(test)]
@@ -183,6 +187,8 @@ mod tests {
             "m:ttl=90s",
             "m:ttl=1h30m,compression=none",
             "m:layout=series",
+            "m:type=int64,layout=cells",
+            "m:type=float64,block=6h",
             "m:type=float64,type.status=string,type.a\\x2cb\\x3d:c=bytes",
             "m:ttl=30d,layout=series,block=6h",
         ] {
@@ -204,7 +210,6 @@ mod tests {
             "m:type=float",
             "m:type.a=bool,type.a=int64",
             "m:layout=rows",
-            "m:block=1h",
             "m:layout=cells,block=1h",
             "a b",
         ] {

@@ -59,7 +59,7 @@ pub enum Compression {
 /// The storage layout of a column family. It affects performance and size, never query results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// One record per cell. The default.
+    /// One record per cell.
     Cells,
     /// Columnar blocks, one per row and time interval. Intended for time series.
     Series {
@@ -79,7 +79,8 @@ pub struct Family {
     pub max_versions: Option<u32>,
     /// The on-disk compression.
     pub compression: Compression,
-    /// The storage layout, fixed at creation. `None` means [`Layout::Cells`].
+    /// The storage layout, fixed at creation. With `None` the server chooses: [`Layout::Series`] if the default type is
+    /// `float64` or `int64` and `max_versions` is not 1, and otherwise [`Layout::Cells`].
     pub layout: Option<Layout>,
     /// The types of the columns, fixed at creation. The default means untyped.
     pub types: ColumnTypes,

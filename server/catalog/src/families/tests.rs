@@ -96,7 +96,11 @@ fn step() -> impl Strategy<Value = Step> {
         ttl_micros,
         max_versions,
         compression,
-        layout: is_series.then_some(Layout::Series { block_micros: HOUR }),
+        layout: Some(if is_series {
+            Layout::Series { block_micros: HOUR }
+        } else {
+            Layout::Cells
+        }),
     });
     let set = (
         name(),

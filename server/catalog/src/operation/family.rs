@@ -90,7 +90,7 @@ pub(crate) fn add(families: &mut TableFamilies, table: &str, spec: &FamilySpec) 
         ttl_micros: spec.ttl_micros,
         max_versions: spec.max_versions,
         compression: spec.compression,
-        layout: spec.layout.unwrap_or_default(),
+        layout: spec.resolved_layout(),
         ..FamilySettings::typed(&spec.name, generation, spec.types.clone().unwrap_or_default())
     };
     let stamps = Stamps::default();
@@ -140,7 +140,7 @@ pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec]) -> bool {
                     && family.settings.max_versions == spec.max_versions
                     && family.settings.compression == spec.compression
                     && family.settings.types == spec.types.clone().unwrap_or_default().normalized()
-                    && family.settings.layout == spec.layout.unwrap_or_default()
+                    && family.settings.layout == spec.resolved_layout()
             })
         })
 }

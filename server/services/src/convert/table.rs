@@ -129,7 +129,7 @@ fn compression(code: i32) -> Result<Compression> {
     }
 }
 
-/// The requested layout. `None` selects the cells layout.
+/// The requested layout. A time block implies the series layout, and `None` leaves the choice to the catalog.
 fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     let unknown = || {
         Error::invalid(
@@ -145,10 +145,10 @@ fn layout(family: &v1::Family) -> Result<Option<Layout>> {
         Some(ms) => i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
     };
     match v1::Layout::try_from(family.layout).map_err(|_| unknown())? {
-        v1::Layout::Series => Ok(Some(Layout::Series { block_micros })),
-        _ if family.block_ms.is_some() => Err(unknown()),
+        v1::Layout::Unspecified if family.block_ms.is_none() => Ok(None),
+        v1::Layout::Unspecified | v1::Layout::Series => Ok(Some(Layout::Series { block_micros })),
+        v1::Layout::Cells if family.block_ms.is_some() => Err(unknown()),
         v1::Layout::Cells => Ok(Some(Layout::Cells)),
-        v1::Layout::Unspecified => Ok(None),
     }
 }
 
@@ -279,7 +279,8 @@ mod tests {
         assert_eq!(with(|f| f.ttl_ms = Some(u64::MAX)), Reason::TtlInvalid);
         assert_eq!(with(|f| f.compression = 9), Reason::CompressionUnsupported);
         assert_eq!(with(|f| f.layout = 9), Reason::LayoutUnsupported);
-        assert_eq!(with(|f| f.block_ms = Some(60_000)), Reason::LayoutUnsupported);
+        let cells_with_block = with(|f| (f.layout, f.block_ms) = (v1::Layout::Cells as i32, Some(60_000)));
+        assert_eq!(cells_with_block, Reason::LayoutUnsupported);
         let many = vec![v1::Family::default(); limits::FAMILIES_MAX + 1];
         assert_eq!(family_specs(&many).unwrap_err().reason(), Reason::FamiliesTooMany);
     }

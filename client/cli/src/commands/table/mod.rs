@@ -50,13 +50,15 @@ pub(crate) enum Command {
     override_usage = "tidemark table create [OPTIONS] --family <NAME[:SETTINGS]> <TABLE>",
     before_help = "\
 Examples:
-  tidemark table create telemetry --family m:type=float64,layout=series,ttl=90d --family meta:type=string
+  tidemark table create telemetry --family m:type=float64,ttl=90d --family meta:type=string
   tidemark table create telemetry --family m:type=float64,type.status=string,type.starts=int64
   tidemark table create telemetry --family m --splits 8 --split-prefix device- --split-format decimal
   tidemark table create telemetry --family m --split-at device-5 --split-at sensor-",
     after_help = "\
 Without --splits or --split-at, the table starts with one tablet, which splits by itself when it is large or busy. \
-Tablets are never merged."
+Tablets are never merged.
+
+A float64 or int64 family gets layout=series unless it has max-versions=1. Other families get layout=cells."
 )]
 pub(crate) struct Create {
     /// Table name: a letter or _, followed by letters, digits, _ . or -

@@ -3,7 +3,8 @@
 use super::{Alter, Create, Fixture, drop_family};
 use crate::command::{Command, FamilySpec};
 use crate::record::TableRecord;
-use tidemark_base::limits::{TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX};
+use tidemark_base::limits::{SERIES_BLOCK_MICROS_DEFAULT, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX};
+use tidemark_base::schema::Layout;
 use tidemark_base::{ColumnTypes, FamilyId, Reason, RegionId, ValueType};
 
 fn typed(name: &str, types: ColumnTypes) -> FamilySpec {
@@ -40,6 +41,49 @@ fn types_are_stored_and_never_change() {
     fixture.run(set.command("t")).unwrap();
     let stored: TableRecord = serde_json::from_str(&serde_json::to_string(fixture.table("t")).unwrap()).unwrap();
     assert_eq!(stored.families[0].settings.types, floats());
+}
+
+#[test]
+fn a_numeric_family_gets_the_series_layout_unless_it_names_one_or_keeps_one_version() {
+    let series = Layout::Series {
+        block_micros: SERIES_BLOCK_MICROS_DEFAULT,
+    };
+    let integers = || ColumnTypes::all(ValueType::Int64);
+    let cases = [
+        (floats(), None, None, series),
+        (integers(), Some(2), None, series),
+        (integers(), Some(1), None, Layout::Cells),
+        (integers(), Some(1), Some(series), series),
+        (floats(), None, Some(Layout::Cells), Layout::Cells),
+        (
+            ColumnTypes::default().with("n", ValueType::Int64),
+            None,
+            None,
+            Layout::Cells,
+        ),
+    ];
+    for (types, max_versions, layout, expected) in cases {
+        let spec = |name, layout| FamilySpec {
+            max_versions,
+            layout,
+            ..typed(name, types.clone())
+        };
+        let mut fixture = Fixture::ready();
+        for layout in [layout, layout, Some(expected)] {
+            fixture.run(create("t", vec![spec("m", layout)])).unwrap();
+        }
+        let other = if expected == series { Layout::Cells } else { series };
+        fixture.rejected(create("t", vec![spec("m", Some(other))]), Reason::TableMismatch);
+        let add = Alter {
+            add: vec![spec("n", layout)],
+            ..Alter::default()
+        };
+        fixture.run(add.command("t")).unwrap();
+        // Peers get these records, and must not apply the default again.
+        let stored: TableRecord = serde_json::from_str(&serde_json::to_string(fixture.table("t")).unwrap()).unwrap();
+        let layouts: Vec<_> = stored.families.iter().map(|family| family.spec().layout).collect();
+        assert_eq!(layouts, [Some(expected); 2]);
+    }
 }
 
 #[test]

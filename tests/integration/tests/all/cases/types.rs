@@ -26,7 +26,7 @@ async fn a_numeric_filter_compares_numbers() {
     run_test(async {
         let fixture = Fixture::start().await?;
         let file = fixture.file("oven.csv", OVEN)?;
-        let families = ["m:layout=series", "m", "m:type=float64,layout=series", "m:type=float64"];
+        let families = ["m:layout=series", "m", "m:type=float64", "m:type=float64,layout=cells"];
         for (n, family) in families.into_iter().enumerate() {
             fixture.ok(&format!("table create t{n} --family {family}")).await?;
             fixture.ok(&format!("import {file} --table t{n} --family m")).await?;

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Family, Filter, RowMutation, Table, TableChange, ValueType, now_micros};
+use tidemark_client::{Client, Family, Filter, Layout, RowMutation, Table, TableChange, ValueType, now_micros};
 use tokio::task::JoinHandle;
 
 /// It stays in the table, because dropping a family makes garbage collection rewrite all tablets.
@@ -58,6 +58,8 @@ impl Probes {
         if info.families.iter().all(|family| family.name != FAMILY) {
             let family = Family {
                 ttl: Some(TTL),
+                // Each increment reads its counter, which takes longer as a time block fills.
+                layout: Some(Layout::Cells),
                 ..Family::typed(FAMILY, ValueType::Int64)
             };
             let change = TableChange {
