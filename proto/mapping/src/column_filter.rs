@@ -19,16 +19,19 @@ impl ColumnFilter {
 
     /// Removes the readings of other columns.
     pub fn apply(&mut self, record: &mut Record) {
-        if self.names.is_empty() {
-            return;
+        if !self.names.is_empty() {
+            record.retain(|reading| self.selects(&reading));
         }
-        record.retain(|reading| {
-            let mut is_selected = false;
-            for (_, has_matched) in self.names.iter_mut().filter(|(name, _)| matches(name, &reading)) {
-                (*has_matched, is_selected) = (true, true);
-            }
-            is_selected
-        });
+    }
+
+    /// Whether the reading's column is kept.
+    #[inline]
+    pub(crate) fn selects(&mut self, reading: &Reading<'_>) -> bool {
+        let mut is_selected = self.names.is_empty();
+        for (_, has_matched) in self.names.iter_mut().filter(|(name, _)| matches(name, reading)) {
+            (*has_matched, is_selected) = (true, true);
+        }
+        is_selected
     }
 
     /// The names that have not matched a reading so far.

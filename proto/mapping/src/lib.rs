@@ -5,9 +5,11 @@
 //!          │                         │
 //!    time, row_key                 number
 //! ```
-//! [`Mapper`] runs these stages on one message at a time. `tidemark import` combines them itself, because it detects
+//! [`Mapper`] runs these stages on one message at a time. It converts line protocol where it lies in the message,
+//! and `column_cache` resolves each name once. `tidemark import` combines the stages itself, because it detects
 //! notations from the start of a file and has further formats.
 
+mod column_cache;
 mod column_filter;
 mod error;
 pub mod export;

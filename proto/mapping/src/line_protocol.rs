@@ -2,7 +2,7 @@
 
 use crate::error::{MappingError, excerpt, invalid};
 use crate::number::take_number;
-use crate::record::{Notation, Record};
+use crate::record::{Notation, Reading, Record};
 use crate::row_key::{Template, series_key};
 use crate::time::{Time, TimeReader};
 use influxdb_line_protocol::split_lines;
@@ -14,7 +14,7 @@ const STRING_LINES_MAX: usize = 1_000;
 
 /// One point of line protocol. InfluxDB's parser is not used for it, because that rounds numbers before the column's
 /// type is known, and has no limit on fields. A property test compares the two.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ParsedPoint<'a> {
     pub(crate) measurement: Cow<'a, str>,
     pub(crate) tags: Vec<(Cow<'a, str>, Cow<'a, str>)>,
@@ -33,17 +33,20 @@ pub(crate) struct Field<'a> {
 impl<'a> ParsedPoint<'a> {
     /// Parses text that is exactly one point.
     pub fn parse(text: &'a str) -> Option<ParsedPoint<'a>> {
-        ParsedPoint::parse_first(text, usize::MAX)
+        let mut point = ParsedPoint::default();
+        point.read(text, usize::MAX).map(|()| point)
     }
 
-    /// Like [`ParsedPoint::parse`], but keeps only the first `kept` tags and fields.
-    pub(crate) fn parse_first(text: &'a str, kept: usize) -> Option<ParsedPoint<'a>> {
+    /// Replaces this point with that of `text`, reusing its memory. Keeps only the first `kept` tags and fields.
+    pub(crate) fn read(&mut self, text: &'a str, kept: usize) -> Option<()> {
         let text = text.trim_end().trim_start_matches([' ', '\t', '\n']);
         if text.starts_with('#') {
             return None;
         }
         let (measurement, mut rest) = take_name(text, b',', b", \\").filter(|(name, _)| !name.contains('\0'))?;
-        let (mut tags, mut fields) = (Vec::new(), Vec::with_capacity(16));
+        let (tags, fields) = (&mut self.tags, &mut self.fields);
+        tags.clear();
+        fields.clear();
         while let Some(tag) = rest.strip_prefix(',') {
             let (name, after) = take_name(tag, b'=', ESCAPED)?;
             let (value, after) = take_name(after.strip_prefix('=')?, b',', ESCAPED)?;
@@ -61,18 +64,24 @@ impl<'a> ParsedPoint<'a> {
             }
             (rest, next) = (after, after.strip_prefix(','));
         }
-        let timestamp = match rest {
+        self.measurement = measurement;
+        self.timestamp = match rest {
             "" => None,
             _ => {
                 let number = rest.strip_prefix(' ')?.trim_start_matches(' ');
                 Some(number.parse().ok().filter(|_| !number.starts_with('+'))?)
             }
         };
-        Some(ParsedPoint {
-            measurement,
-            tags,
-            fields,
-            timestamp,
+        Some(())
+    }
+
+    /// The fields, in their order.
+    pub(crate) fn readings(&self) -> impl Iterator<Item = Reading<'_>> {
+        self.fields.iter().map(|field| Reading {
+            family: "",
+            name: field.name.as_bytes(),
+            text: &field.text,
+            notation: Notation::Declared(field.declared),
         })
     }
 }
@@ -84,7 +93,13 @@ const ESCAPED: &[u8] = b",= \\";
 #[inline]
 fn take_escaped<'a>(text: &'a str, is_end: impl Fn(u8) -> bool, escaped: &[u8]) -> (Cow<'a, str>, &'a str) {
     let bytes = text.as_bytes();
-    let (mut unescaped, mut copied, mut at) = (String::new(), 0, 0);
+    let plain = bytes.iter().position(|byte| is_end(*byte) || *byte == b'\\');
+    let mut at = plain.unwrap_or(bytes.len());
+    if bytes.get(at) != Some(&b'\\') {
+        let (taken, rest) = text.split_at(at);
+        return (Cow::Borrowed(taken), rest);
+    }
+    let (mut unescaped, mut copied) = (String::new(), 0);
     while at < bytes.len() && !is_end(bytes[at]) {
         if bytes[at] == b'\\' && at + 1 < bytes.len() {
             if escaped.contains(&bytes[at + 1]) {
@@ -193,21 +208,32 @@ impl PointReader {
     /// Puts a point into the empty `record`. `default_time` is called if it has no timestamp.
     pub fn fill<E: From<MappingError>>(
         &mut self,
-        point: &ParsedPoint<'_>,
+        point: &mut ParsedPoint<'_>,
         times: &mut TimeReader,
         default_time: impl FnOnce() -> Result<Time, E>,
         record: &mut Record,
     ) -> Result<(), E> {
-        let mut tags: Vec<(&str, &str)> = point.tags.iter().map(|(name, value)| (&**name, &**value)).collect();
-        series_key(record, self.row.as_ref(), &point.measurement, &mut tags)?;
+        self.locate(point, times, default_time, record)?;
+        for reading in point.readings() {
+            record.push(reading.family, reading.name, reading.text, reading.notation);
+        }
+        Ok(())
+    }
+
+    /// Like [`PointReader::fill`], but sets only the row key and the time. The readings stay in the point.
+    pub(crate) fn locate<E: From<MappingError>>(
+        &self,
+        point: &mut ParsedPoint<'_>,
+        times: &mut TimeReader,
+        default_time: impl FnOnce() -> Result<Time, E>,
+        record: &mut Record,
+    ) -> Result<(), E> {
+        series_key(record, self.row.as_ref(), &point.measurement, &mut point.tags)?;
         record.has_default_time = point.timestamp.is_none();
         record.time = match point.timestamp {
             Some(number) => times.read_number(number)?,
             None => default_time()?,
         };
-        for Field { name, text, declared } in &point.fields {
-            record.push("", name.as_bytes(), text, Notation::Declared(*declared));
-        }
         Ok(())
     }
 }

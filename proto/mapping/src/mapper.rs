@@ -1,13 +1,14 @@
 //! Maps messages to cells, each message on its own.
 
+use crate::column_cache::ColumnCache;
 use crate::column_filter::ColumnFilter;
 use crate::error::{MappingError, Result, excerpt, invalid};
 use crate::json::{Object, Roles};
-use crate::line_protocol::PointReader;
+use crate::line_protocol::{ParsedPoint, PointReader};
 use crate::number::Numbers;
 use crate::options::{Options, split_lists};
 use crate::payload;
-use crate::record::Record;
+use crate::record::{Reading, Record};
 use crate::row_key::Template;
 use crate::schema::{Cell, Schema};
 use crate::time::{Time, TimeReader, named_time_columns};
@@ -117,6 +118,8 @@ impl Mapper {
                 schema,
                 numbers: Numbers::new(&options.missing, None, None),
                 columns: ColumnFilter::new(&options.columns),
+                cache: ColumnCache::default(),
+                cells: Vec::new(),
                 untimed: HashMap::new(),
             },
             record: Record::default(),
@@ -180,22 +183,11 @@ impl Mapper {
         converter.untimed.shrink_to(256);
         let default_time = defaults.time_micros.filter(|micros| *micros >= 0);
         let default_time = default_time.map(|micros| Time { micros, nanos: 0 });
-        let untimed = std::cell::Cell::new(0);
+        let held = std::cell::Cell::new(converter.memory_bytes());
         let mut admit = |length: usize| {
             // The shortest value is `a=1,`.
             let values = (length / 4).min(payload::VALUES_MAX);
-            admit(values * VALUE_BYTES + length * TEXT_COPIES + untimed.get() * CELL_BYTES)
-        };
-        let mut finish = |line: u64, filled: Result<()>, record: &mut Record| {
-            record.line = line;
-            if let Err(error) = filled.and_then(|()| converter.convert(record, |point| each(Ok(point)))) {
-                // The next step is omitted: it names flags, which the sender of a message does not have.
-                each(Err(Rejected {
-                    line,
-                    cause: error.message,
-                }));
-            }
-            untimed.set(converter.untimed.len());
+            admit(values * VALUE_BYTES + length * TEXT_COPIES + held.get())
         };
         match parser {
             Parser::Json(reader) => payload::objects(payload, |line, object| {
@@ -203,16 +195,20 @@ impl Mapper {
                     return ControlFlow::Break(line);
                 }
                 record.clear();
+                record.line = line;
                 let filled =
                     object.and_then(|object| reader.roles(&object)?.fill(&object, times, default_time, record));
-                finish(line, filled, record);
+                converter.report(record, filled.map(|()| record.readings()), &mut each);
+                held.set(converter.memory_bytes());
                 ControlFlow::Continue(())
             }),
             Parser::LineProtocol(reader) => payload::points(payload, admit, |line, point| {
                 record.clear();
+                record.line = line;
                 let time = || default_time.ok_or_else(|| invalid("the point has no timestamp"));
-                let filled = point.and_then(|point| reader.fill(&point, times, time, record));
-                finish(line, filled, record);
+                let located = point.and_then(|point| reader.locate(point, times, time, record).map(|()| &*point));
+                converter.report(record, located.map(ParsedPoint::readings), &mut each);
+                held.set(converter.memory_bytes());
             }),
         }
     }
@@ -264,24 +260,53 @@ struct Converter {
     schema: Schema,
     numbers: Numbers,
     columns: ColumnFilter,
+    cache: ColumnCache,
+    /// Always empty. It keeps the memory for a point's cells.
+    cells: Vec<Cell<'static>>,
     /// The hashes of the message's values that have the default time, by two hashes of their row and column.
     untimed: HashMap<[u64; 2], u64>,
 }
 
 impl Converter {
+    /// The memory that grows from record to record.
+    fn memory_bytes(&self) -> usize {
+        self.untimed.len() * CELL_BYTES + self.cache.memory_bytes()
+    }
+
+    /// Calls `each` with the point and the rejection of readings that have the line, row key and time of `record`.
+    fn report<'a>(
+        &mut self,
+        record: &Record,
+        readings: Result<impl Iterator<Item = Reading<'a>>>,
+        each: &mut impl FnMut(std::result::Result<Point<'_>, Rejected>),
+    ) {
+        if let Err(error) = readings.and_then(|readings| self.convert(record, readings, |point| each(Ok(point)))) {
+            // The next step is omitted: it names flags, which the sender of a message does not have.
+            each(Err(Rejected {
+                line: record.line,
+                cause: error.message,
+            }));
+        }
+    }
+
     /// Passes the valid readings to `emit`, if there are any. Fails if there are others.
-    fn convert(&mut self, record: &mut Record, emit: impl FnOnce(Point<'_>)) -> Result<()> {
+    fn convert<'a>(
+        &mut self,
+        record: &Record,
+        readings: impl Iterator<Item = Reading<'a>>,
+        emit: impl FnOnce(Point<'_>),
+    ) -> Result<()> {
         if !(1..=ROW_BYTES_MAX).contains(&record.row.len()) {
             let length = record.row.len();
             return Err(invalid(format!(
                 "the row key has {length} bytes, but must have 1 to {ROW_BYTES_MAX}"
             )));
         }
-        self.columns.apply(record);
-        let mut cells = Vec::with_capacity(record.readings().len());
+        let mut cells: Vec<Cell<'_>> = std::mem::take(&mut self.cells);
         let (mut first_error, mut errors): (Option<MappingError>, usize) = (None, 0);
-        for reading in record.readings() {
-            let error = match self.schema.cell(&reading, &self.numbers) {
+        for reading in readings.filter(|reading| self.columns.selects(reading)) {
+            let column = || self.cache.column(&self.schema, &reading);
+            let error = match self.schema.cell_in(column, &reading, &self.numbers) {
                 Ok(Some(cell)) if record.has_default_time && collides(&mut self.untimed, &record.row, &cell) => {
                     invalid("the message has an earlier, different value for this row, and neither has a time")
                         .context(&reading.place())
@@ -309,6 +334,8 @@ impl Converter {
                 cells: &cells,
             });
         }
+        // Collecting in place ends the borrows and keeps the allocation.
+        self.cells = cells.into_iter().map_while(|_| None).collect();
         match first_error {
             None => Ok(()),
             Some(error) if errors == 1 => Err(error),

@@ -82,7 +82,12 @@ impl Numbers {
     }
 
     /// Whether `text` is one of the `--missing` markers.
+    #[inline]
     pub fn is_missing(&self, text: &str) -> bool {
+        !self.missing.is_empty() && self.matches_marker(text)
+    }
+
+    fn matches_marker(&self, text: &str) -> bool {
         let is_missing_number =
             |text: Cow<str>| text.parse().is_ok_and(|number| self.missing_numbers.contains(&number));
         self.is_marker(text) || (!self.missing_numbers.is_empty() && self.normalize(text).is_ok_and(is_missing_number))
@@ -184,4 +189,29 @@ pub(crate) fn take_number(text: &str) -> Option<(&str, &str)> {
         end = digits(end + 1 + usize::from(matches!(bytes.get(end + 1), Some(b'+' | b'-'))))?;
     }
     Some(text.split_at(end))
+}
+
+/// Parses a decimal of at most 15 characters without an exponent, exactly as `str::parse` does: its digits and its
+/// power of ten are both exact in an `f64`, so their quotient is rounded correctly.
+#[inline]
+pub(crate) fn short_decimal(text: &str) -> Option<f64> {
+    const POWERS: [f64; 15] = [
+        1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14,
+    ];
+    let (sign, bytes) = match text.as_bytes() {
+        [b'-', rest @ ..] => (-1.0, rest),
+        bytes => (1.0, bytes),
+    };
+    if bytes.len() > POWERS.len() || !bytes.first()?.is_ascii_digit() {
+        return None;
+    }
+    let (mut digits, mut decimals) = (0, None);
+    for (at, byte) in bytes.iter().enumerate() {
+        match byte {
+            b'0'..=b'9' => digits = digits * 10 + i64::from(byte - b'0'),
+            b'.' if decimals.is_none() => decimals = Some(bytes.len() - at - 1),
+            _ => return None,
+        }
+    }
+    Some(sign * digits as f64 / POWERS[decimals.unwrap_or(0)])
 }

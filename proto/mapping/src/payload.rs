@@ -137,11 +137,12 @@ fn elements(
 pub(crate) fn points(
     payload: &[u8],
     mut admit: impl FnMut(usize) -> bool,
-    mut each: impl FnMut(u64, Result<ParsedPoint<'_>>),
+    mut each: impl FnMut(u64, Result<&mut ParsedPoint<'_>>),
 ) -> ControlFlow<u64> {
     let mut lines = Lines::new(payload);
     // The last line that was searched in vain for the end of a string. Searching again would take quadratic time.
     let mut searched = 0;
+    let mut point = ParsedPoint::default();
     loop {
         let start = lines.rest;
         let Some(line) = lines.read() else { return Continue(()) };
@@ -159,8 +160,8 @@ pub(crate) fn points(
                 continue;
             }
         };
-        let mut point = ParsedPoint::parse_first(text, KEPT);
-        if point.is_none() && number >= searched && text.contains('"') {
+        let mut parsed = point.read(text, KEPT);
+        if parsed.is_none() && number >= searched && text.contains('"') {
             let (mut continuation, mut ahead) = (Continuation::after(text), lines);
             while continuation.needs_line()
                 && let Some(line) = ahead.read()
@@ -171,17 +172,17 @@ pub(crate) fn points(
             if !admit(joined.len()) {
                 return Break(number);
             }
-            point = utf8(joined).ok().and_then(|text| ParsedPoint::parse_first(text, KEPT));
-            match point {
-                Some(_) => lines = ahead,
+            parsed = utf8(joined).ok().and_then(|text| point.read(text, KEPT));
+            match parsed {
+                Some(()) => lines = ahead,
                 None => searched = ahead.number,
             }
         }
-        let point = match point {
-            Some(point) if point.tags.len() + point.fields.len() > VALUES_MAX => Err(too_many("tags and fields")),
-            Some(point) => Ok(point),
+        let result = match parsed {
+            Some(()) if point.tags.len() + point.fields.len() > VALUES_MAX => Err(too_many("tags and fields")),
+            Some(()) => Ok(&mut point),
             None => Err(malformed(text)),
         };
-        each(number, point);
+        each(number, result);
     }
 }

@@ -101,33 +101,39 @@ impl Template {
 
 /// Sets the row key of a record of an InfluxDB series. Without a template it is the series key of line protocol:
 /// `measurement,tag=value,...`, with the tags in name order.
-pub fn series_key(
+pub fn series_key<T: AsRef<str> + Ord>(
     record: &mut Record,
     template: Option<&Template>,
     measurement: &str,
-    tags: &mut [(&str, &str)],
+    tags: &mut [(T, T)],
 ) -> Result<()> {
     if let Some(template) = template {
         return template.render(record, false, |name| {
-            let tag = tags.iter().find(|(tag, _)| *tag == name).map(|(_, value)| *value);
+            let tag = tags
+                .iter()
+                .find(|(tag, _)| tag.as_ref() == name)
+                .map(|(_, value)| value.as_ref());
             tag.or(matches!(name, "measurement" | "_measurement" | "name").then_some(measurement))
         });
     }
     let key = &mut record.row;
-    let mut push = |prefix: &[u8], text: &str, special: &[u8]| {
-        key.extend_from_slice(prefix);
-        for byte in text.bytes() {
-            if special.contains(&byte) {
-                key.push(b'\\');
-            }
-            key.push(byte);
-        }
-    };
-    push(b"", measurement, b", ");
+    push_escaped(key, measurement, |byte| matches!(byte, b',' | b' '));
     tags.sort_unstable();
-    for (name, value) in tags.iter().filter(|(_, value)| !value.is_empty()) {
-        push(b",", name, b",= ");
-        push(b"=", value, b",= ");
+    for (name, value) in tags.iter().filter(|(_, value)| !value.as_ref().is_empty()) {
+        for (separator, text) in [(b',', name), (b'=', value)] {
+            key.push(separator);
+            push_escaped(key, text.as_ref(), |byte| matches!(byte, b',' | b'=' | b' '));
+        }
     }
     Ok(())
+}
+
+fn push_escaped(key: &mut Vec<u8>, text: &str, is_special: impl Fn(u8) -> bool) {
+    let mut rest = text.as_bytes();
+    while let Some(at) = rest.iter().position(|byte| is_special(*byte)) {
+        key.extend_from_slice(&rest[..at]);
+        key.extend_from_slice(&[b'\\', rest[at]]);
+        rest = &rest[at + 1..];
+    }
+    key.extend_from_slice(rest);
 }

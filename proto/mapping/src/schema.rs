@@ -2,7 +2,7 @@
 
 use crate::error::{MappingError, Result, ask, excerpt, invalid, quote};
 use crate::export::unescape_field;
-use crate::number::Numbers;
+use crate::number::{Numbers, short_decimal};
 use crate::record::{Notation, Reading};
 use std::borrow::Cow;
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
@@ -19,10 +19,21 @@ const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
 pub struct Cell<'a> {
     /// A family of the table.
     pub family: &'a str,
+    /// The family's position among those that the [`Schema`] was made of.
+    pub family_index: usize,
     /// The column within the family.
     pub qualifier: &'a [u8],
     /// A value of the column's type.
     pub value: Value,
+}
+
+/// Where the readings of one name go.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Column {
+    family_index: usize,
+    /// Where the qualifier starts in the reading's name.
+    qualifier_start: usize,
+    value_type: ValueType,
 }
 
 /// The families of the table.
@@ -73,6 +84,10 @@ impl Schema {
 
     /// The name and types of a family, or of the default family for `None`. Fails if the table has no such family.
     pub fn family(&self, name: Option<&str>) -> Result<&(String, ColumnTypes)> {
+        Ok(&self.families[self.family_index(name)?])
+    }
+
+    fn family_index(&self, name: Option<&str>) -> Result<usize> {
         let names = || self.families.iter().map(|(name, _)| name.as_str());
         let name =
             name.or(self.default.as_deref())
@@ -84,7 +99,7 @@ impl Schema {
                     None => MappingError::usage("the table has only internal families")
                         .hint("add one with `tidemark table alter --add-family`"),
                 })?;
-        self.families.iter().find(|(other, _)| other == name).ok_or_else(|| {
+        names().position(|other| other == name).ok_or_else(|| {
             let names = names().collect::<Vec<_>>().join(", ");
             invalid(format!("the table has no family {}, only {names}", excerpt(name)))
                 .hint("choose one with --family, or add it with `tidemark table alter --add-family`")
@@ -93,35 +108,59 @@ impl Schema {
 
     /// Converts a reading. Returns `None` if it is marked as missing.
     pub fn cell<'a>(&'a self, reading: &Reading<'a>, numbers: &Numbers) -> Result<Option<Cell<'a>>> {
-        let convert = || {
-            if numbers.is_missing(reading.text) {
-                return Ok(None);
-            }
-            let is_family = |name: &str| self.families.iter().any(|(other, _)| other == name);
-            let (family, qualifier) = split_column(reading, self.given.is_some(), is_family);
-            let (family, types) = self.family(family)?;
-            let value_type = types.of(qualifier);
-            let value = match plain_float(reading, value_type) {
-                Some(number) => Value::Float64(number),
-                None => match value(reading, value_type, numbers)? {
-                    Some(value) => value,
-                    None => return Ok(None),
-                },
-            };
-            // The server would reject the reading's neighbors with it.
-            if qualifier.len() > QUALIFIER_BYTES_MAX || value.with_stored(<[u8]>::len) > VALUE_BYTES_MAX {
-                let (name, value) = (QUALIFIER_BYTES_MAX >> 10, VALUE_BYTES_MAX >> 20);
-                return Err(invalid(format!(
-                    "the name exceeds {name} KiB, or the value {value} MiB"
-                )));
-            }
-            Ok(Some(Cell {
-                family,
-                qualifier,
-                value,
-            }))
+        self.cell_in(|| self.column(reading), reading, numbers)
+    }
+
+    /// Finds a reading's column, which depends only on the reading's family and name.
+    pub(crate) fn column(&self, reading: &Reading<'_>) -> Result<Column> {
+        let is_family = |name: &str| self.families.iter().any(|(other, _)| other == name);
+        let (family, qualifier) = split_column(reading, self.given.is_some(), is_family);
+        let family_index = self.family_index(family)?;
+        Ok(Column {
+            family_index,
+            qualifier_start: reading.name.len() - qualifier.len(),
+            value_type: self.families[family_index].1.of(qualifier),
+        })
+    }
+
+    /// Like [`Schema::cell`], for a caller that may remember the column. A missing reading needs none.
+    #[inline]
+    pub(crate) fn cell_in<'a>(
+        &'a self,
+        column: impl FnOnce() -> Result<Column>,
+        reading: &Reading<'a>,
+        numbers: &Numbers,
+    ) -> Result<Option<Cell<'a>>> {
+        if numbers.is_missing(reading.text) {
+            return Ok(None);
+        }
+        let in_place = |error: MappingError| error.context(&reading.place());
+        let Column {
+            family_index,
+            qualifier_start,
+            value_type,
+        } = column().map_err(in_place)?;
+        let qualifier = &reading.name[qualifier_start..];
+        let value = match plain_number(reading, value_type) {
+            Some(number) => number,
+            None => match value(reading, value_type, numbers).map_err(in_place)? {
+                Some(value) => value,
+                None => return Ok(None),
+            },
         };
-        convert().map_err(|error: MappingError| error.context(&reading.place()))
+        // The server would reject the reading's neighbors with it.
+        if qualifier.len() > QUALIFIER_BYTES_MAX || value.with_stored(<[u8]>::len) > VALUE_BYTES_MAX {
+            let (name, value) = (QUALIFIER_BYTES_MAX >> 10, VALUE_BYTES_MAX >> 20);
+            return Err(in_place(invalid(format!(
+                "the name exceeds {name} KiB, or the value {value} MiB"
+            ))));
+        }
+        Ok(Some(Cell {
+            family: &self.families[family_index].0,
+            family_index,
+            qualifier,
+            value,
+        }))
     }
 }
 
@@ -143,17 +182,23 @@ pub fn needs_int64(text: &str) -> bool {
     text.len() > 15 && text.len() <= 20 && text.parse::<i128>().is_ok_and(|exact| exact as f64 as i128 != exact)
 }
 
-/// A shortcut for the most common reading: an ordinary number for a `float64` column. [`value`] decides the others.
+/// A shortcut for the most common reading: an ordinary number for a numeric column. [`value`] decides the others.
 #[inline]
-fn plain_float(reading: &Reading<'_>, value_type: ValueType) -> Option<f64> {
-    let applies = value_type == ValueType::Float64
-        && match reading.notation {
-            Notation::Declared(ValueType::Float64) => true,
-            Notation::Plain | Notation::Declared(ValueType::Int64) => !needs_int64(reading.text),
-            _ => false,
-        };
-    let number: f64 = applies.then(|| reading.text.parse().ok())??;
-    number.is_normal().then_some(number)
+fn plain_number(reading: &Reading<'_>, value_type: ValueType) -> Option<Value> {
+    let may_round = match reading.notation {
+        Notation::Declared(ValueType::Float64) => true,
+        Notation::Plain | Notation::Declared(ValueType::Int64) => false,
+        _ => return None,
+    };
+    let text = reading.text;
+    match value_type {
+        ValueType::Int64 => text.parse().ok().map(Value::Int64),
+        ValueType::Float64 if may_round || !needs_int64(text) => {
+            let long = || text.parse().ok().filter(|number: &f64| number.is_normal());
+            short_decimal(text).or_else(long).map(Value::Float64)
+        }
+        _ => None,
+    }
 }
 
 fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {

@@ -13,7 +13,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_access::Permission;
-use tidemark_base::{Error, ErrorKind, FamilyId, Reason, TableSchema};
+use tidemark_base::{Error, ErrorKind, Reason, TableSchema};
 use tidemark_listener::Request;
 use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options, Point};
 use tidemark_runtime::spawn_blocking;
@@ -199,11 +199,9 @@ impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
     }
 
     fn push(&mut self, schema: &TableSchema, point: &Point<'_>) {
-        let cells = point.cells.iter().map(|cell| {
-            // The mapper knows only the families of this schema, and no family has the ID 0.
-            let family = schema.family_named(cell.family).map_or(FamilyId(0), |family| family.id);
-            (family, cell.qualifier, &cell.value)
-        });
+        // The mapper was made of this schema's families, in their order.
+        let cells = point.cells.iter();
+        let cells = cells.map(|cell| (schema.families[cell.family_index].id, cell.qualifier, &cell.value));
         match self.batcher.push(point.line, point.row, point.timestamp, cells) {
             Ok(None) => {}
             Ok(Some(full)) => self.keep(full),

@@ -263,7 +263,8 @@ fn a_record_has_a_limited_number_of_values() {
     assert!(map(&mut mapper(LineProtocol, &[]), &most, RECORD)[0].starts_with("1: t,x=y"));
     let (tags, fields) = (",x=y".repeat(20_000), "a=1,".repeat(20_000));
     for line in [format!("{most},a=1"), format!("t{tags} a=1"), format!("t {fields}a=1")] {
-        let point = crate::line_protocol::ParsedPoint::parse_first(&line, 5).unwrap();
+        let mut point = crate::line_protocol::ParsedPoint::default();
+        point.read(&line, 5).unwrap();
         assert_eq!(point.tags.len() + point.fields.len(), 5);
         check(LineProtocol, &[], line + "\nu a=1", &[too_many, "2: u @77 m:a=1.0"]);
     }
@@ -291,5 +292,25 @@ fn the_points_of_a_message_are_bounded() {
         });
         assert!((10_000..16_384).contains(&points), "{points}");
         assert_eq!(rejections, [points + 1]);
+    }
+}
+
+#[test]
+fn a_line_is_mapped_alike_whatever_names_came_before() {
+    let many: Vec<String> = (0..1_100).map(|n| format!("f{n}=-0")).collect();
+    let many = format!("t {},n=1i,late=2", many.join(","));
+    let lines = [
+        "t a=1,n=2i,s=\"x\"",
+        "t n=3,a=4",
+        "t m:n=5,_internal:n=6,x:n=7",
+        "t s=8",
+        &many,
+    ];
+    let mut used = mapper(LineProtocol, &[]);
+    for line in lines.iter().chain(lines.iter().rev()) {
+        assert_eq!(
+            map(&mut used, line, RECORD),
+            map(&mut mapper(LineProtocol, &[]), line, RECORD)
+        );
     }
 }

@@ -91,6 +91,13 @@ proptest! {
     }
 
     #[test]
+    fn short_decimals_are_parsed_as_by_the_standard_library(text in "-?[0-9]{0,16}\\.?[0-9.e]{0,9}") {
+        if let Some(number) = crate::number::short_decimal(&text) {
+            prop_assert_eq!(text.parse().map(f64::to_bits), Ok(number.to_bits()));
+        }
+    }
+
+    #[test]
     fn objects_are_parsed_as_by_serde(payload in payloads()) {
         let text = String::from_utf8_lossy(&payload);
         let text = text.trim_ascii();

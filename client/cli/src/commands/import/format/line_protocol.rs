@@ -68,7 +68,7 @@ fn join_string(first: &Line, lines: &mut Lines) -> Result<Option<String>> {
 }
 
 impl LineProtocol {
-    fn fill(&mut self, point: &ParsedPoint<'_>, times: &mut TimeReader, record: &mut Record) -> Result<()> {
+    fn fill(&mut self, point: &mut ParsedPoint<'_>, times: &mut TimeReader, record: &mut Record) -> Result<()> {
         let given = self.default_time;
         let default_time = || -> Result<Time> {
             let time = given.ok_or_else(|| {
@@ -90,15 +90,15 @@ impl Format for LineProtocol {
             }
             record.line = line.number;
             line.check_encoding()?;
-            if let Some(point) = ParsedPoint::parse(&line.text) {
-                return self.fill(&point, times, record).map(|()| true);
+            if let Some(mut point) = ParsedPoint::parse(&line.text) {
+                return self.fill(&mut point, times, record).map(|()| true);
             }
             let joined = join_string(&line, lines)?;
-            let point = joined
+            let mut point = joined
                 .as_deref()
                 .and_then(ParsedPoint::parse)
                 .ok_or_else(|| malformed(&line.text))?;
-            return self.fill(&point, times, record).map(|()| true);
+            return self.fill(&mut point, times, record).map(|()| true);
         }
         Ok(false)
     }

@@ -167,6 +167,7 @@ mod tests {
     fn add(collisions: &mut Collisions, line: u64, micros: i64, nanos: u16, value: i64) {
         let cell = Cell {
             family: "m",
+            family_index: 0,
             qualifier: b"v",
             value: Value::Int64(value),
         };
