@@ -89,7 +89,7 @@ Measure
   compare [--shape cpu-only|narrow|wide] [--store NAME,...] [--binary NAME=PATH] [--runs N] [--json FILE]
            load the same rows into Tidemark and other stores, and compare ingest, size and query times
   floors [NAME...] [--devices N] [--scale F] [--runs N] [--tidemarkd PATH] [--baseline DIR] [--json FILE]
-           measure how cost and latency change with devices, tablets, history and load; --help lists the NAMEs
+           measure how cost and latency change with devices, tablets, history, load and backups; --help lists the NAMEs
   kafka-rate [--devices N] [--points N]
            compare the ingest rate of tidemark-kafka, from a real broker, with that of the Rust client
 

@@ -19,7 +19,7 @@ pub const SECOND: i64 = 1_000_000;
 pub const HOUR: i64 = 3_600 * SECOND;
 
 /// 2025-10-09T08:53:20Z: fixed, so that runs are comparable, and in the past, so that no server rejects the timestamps.
-const START_MICROS: i64 = 1_760_000_000 * SECOND;
+pub const START_MICROS: i64 = 1_760_000_000 * SECOND;
 const MIDDLE: i32 = 50;
 const SCALES: [i32; 3] = [10, 100, 1_000];
 const STEPS: [i32; 4] = [1, 2, 4, 8];

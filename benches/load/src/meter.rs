@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 /// `USER_HZ`: fixed by the kernel's ABI, independent of its internal tick rate.
 const TICKS_PER_SECOND: u64 = 100;
+/// The fields of `/proc/PID/stat` with the user time of a process and of its children. The system time follows each.
+const OWN_TICKS_FIELD: usize = 14;
+const CHILDREN_TICKS_FIELD: usize = 16;
 /// Servers are idle if each uses less than this share of a core, on average, for `IDLE_POLLS` polls.
 const IDLE_CORES: f64 = 0.05;
 const IDLE_POLLS: usize = 12;
@@ -30,7 +33,7 @@ pub fn usage(pid: u32) -> io::Result<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("cannot parse /proc/{pid}"));
-    let ticks = cpu_ticks(&stat).ok_or_else(malformed)?;
+    let ticks = cpu_ticks(&stat, OWN_TICKS_FIELD).ok_or_else(malformed)?;
     Ok(Usage {
         cpu: Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND),
         rss_bytes: kilobytes(&status, "VmRSS:").ok_or_else(malformed)? << 10,
@@ -38,10 +41,17 @@ pub fn usage(pid: u32) -> io::Result<Usage> {
     })
 }
 
-/// Sums fields 14 and 15, counting from the end of the name, which may contain spaces and parentheses.
-fn cpu_ticks(stat: &str) -> Option<u64> {
+/// The CPU time of the child processes that have exited and were waited for.
+pub fn children_cpu() -> io::Result<Duration> {
+    let ticks = cpu_ticks(&std::fs::read_to_string("/proc/self/stat")?, CHILDREN_TICKS_FIELD);
+    let ticks = ticks.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "cannot parse /proc/self/stat"))?;
+    Ok(Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND))
+}
+
+/// Sums a field and the next, counting from the end of the name, which may contain spaces and parentheses.
+fn cpu_ticks(stat: &str, field: usize) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_ascii_whitespace().skip(11);
+    let mut fields = rest.split_ascii_whitespace().skip(field - 3);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
     Some(user + system)
@@ -135,9 +145,10 @@ mod tests {
 
     #[test]
     fn names_with_spaces_and_parentheses_do_not_shift_the_fields() {
-        let stat = "42 (a (b) c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 9 0 100 1000 200";
-        assert_eq!(cpu_ticks(stat), Some(300));
-        assert_eq!(cpu_ticks("nothing"), None);
+        let stat = "42 (a (b) c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 2 20 0 9 0 100 1000 200";
+        assert_eq!(cpu_ticks(stat, OWN_TICKS_FIELD), Some(300));
+        assert_eq!(cpu_ticks(stat, CHILDREN_TICKS_FIELD), Some(9));
+        assert_eq!(cpu_ticks("nothing", OWN_TICKS_FIELD), None);
         assert_eq!(kilobytes("Name:\tx\nVmRSS:\t  1234 kB\n", "VmRSS:"), Some(1234));
     }
 

@@ -1,15 +1,15 @@
-//! Starts a region on loopback, and runs `tidemark bench` against it.
+//! Starts a region on loopback, and runs `tidemark` against it.
 //!
 //! The configuration is written here and not by the test harness, so that it has only the settings that a measurement
 //! names, and suits the servers of other releases too.
 
 use crate::Options;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use tidemark_bench::meter::usage;
+use tidemark_bench::meter::{Meter, usage};
 use tidemark_compare::http_client::responds_ok;
 use tidemark_compare::process::Process;
 use tidemark_harness::LoopbackNet;
@@ -61,6 +61,23 @@ impl Setup {
         }
     }
 
+    /// The same with one node.
+    pub(crate) fn single(&self) -> Setup {
+        Setup {
+            nodes: 1,
+            ..self.clone()
+        }
+    }
+
+    /// The same with the programs of `--baseline`, if that is given.
+    pub(crate) fn baseline(&self, options: &Options) -> Option<Setup> {
+        options.baseline.as_ref().map(|dir| Setup {
+            tidemarkd: dir.join("tidemarkd"),
+            tidemark: dir.join("tidemark"),
+            ..self.clone()
+        })
+    }
+
     /// The same for a second region.
     pub(crate) fn peer(&self) -> Setup {
         Setup {
@@ -74,29 +91,21 @@ impl Setup {
         let dir = tempfile::Builder::new().prefix("floors-").tempdir_in(&self.parent)?;
         let net = LoopbackNet::claim()?;
         let hosts: Vec<String> = (1..=self.nodes).map(|id| net.ip(id + 1)).collect();
-        let mut nodes = Vec::new();
         for index in 0..hosts.len() {
-            let path = dir.path().join(format!("node-{}", index + 1));
-            let config = path.with_extension("toml");
-            std::fs::write(&config, self.config(&hosts, index, &path))?;
-            let arguments = ["--config".to_owned(), config.display().to_string()];
-            nodes.push(Process::start(
-                &self.tidemarkd,
-                &arguments,
-                &[],
-                &path.with_extension("log"),
-            )?);
+            let path = node_path(dir.path(), index);
+            std::fs::write(path.with_extension("toml"), self.config(&hosts, index, &path))?;
         }
-        for (node, host) in nodes.iter_mut().zip(&hosts) {
-            node.wait_ready(READY_TIMEOUT, || responds_ok(&format!("{host}:7312"), "/readyz"))?;
-        }
-        Ok(Cluster {
-            nodes,
+        let mut cluster = Cluster {
+            nodes: Vec::new(),
             hosts,
-            tidemark: self.tidemark.clone(),
-            _dir: dir,
+            tidemarkd: self.tidemarkd.clone(),
+            // Commands run in the cluster's directory.
+            tidemark: std::path::absolute(&self.tidemark)?,
+            dir,
             _net: net,
-        })
+        };
+        cluster.start_nodes()?;
+        Ok(cluster)
     }
 
     fn config(&self, hosts: &[String], index: usize, data: &Path) -> String {
@@ -114,18 +123,89 @@ impl Setup {
     }
 }
 
+/// A node's data directory. Its configuration and its log lie beside it.
+fn node_path(dir: &Path, index: usize) -> PathBuf {
+    dir.join(format!("node-{}", index + 1))
+}
+
 /// A running region. Dropping it kills the nodes and removes their data.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     // Fields drop in order, and the processes must exit before their directory is removed.
     nodes: Vec<Process>,
     hosts: Vec<String>,
+    tidemarkd: PathBuf,
     tidemark: PathBuf,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
     _net: LoopbackNet,
 }
 
 impl Cluster {
+    fn start_nodes(&mut self) -> Result<()> {
+        for index in 0..self.hosts.len() {
+            let path = node_path(self.dir.path(), index);
+            let arguments = ["--config".to_owned(), path.with_extension("toml").display().to_string()];
+            let log = path.with_extension("log");
+            self.nodes.push(Process::start(&self.tidemarkd, &arguments, &[], &log)?);
+        }
+        for (node, host) in self.nodes.iter_mut().zip(&self.hosts) {
+            node.wait_ready(READY_TIMEOUT, || responds_ok(&format!("{host}:7312"), "/readyz"))?;
+        }
+        Ok(())
+    }
+
+    /// Stops all nodes and starts them again. Call it from the main thread, like [`Process::start`].
+    pub(crate) fn restart(&mut self) -> Result<()> {
+        self.nodes.drain(..).try_for_each(Process::stop)?;
+        self.start_nodes()
+    }
+
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.nodes.iter().map(Process::pid).collect()
+    }
+
+    /// Waits for the nodes' background work to end.
+    pub(crate) fn wait_until_idle(&self) -> Result<()> {
+        Meter::start(&self.pids())?.cost_when_idle()?;
+        Ok(())
+    }
+
+    /// The bytes that the nodes have read from files, whether or not the page cache had them.
+    pub(crate) fn bytes_read(&self) -> Result<u64> {
+        let read = |pid: u32| {
+            let counters = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+            let bytes = counters
+                .lines()
+                .find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok());
+            bytes.with_context(|| format!("/proc/{pid}/io has no rchar"))
+        };
+        self.pids().into_iter().map(read).sum()
+    }
+
+    /// Creates a directory that [`Cluster::run`] can name, and that is removed with the cluster.
+    pub(crate) fn create_dir(&self, name: &str) -> Result<()> {
+        Ok(std::fs::create_dir(self.dir.path().join(name))?)
+    }
+
+    /// Runs `tidemark` with the words of `line`, in the cluster's directory.
+    pub(crate) fn run(&self, line: &str) -> Result<()> {
+        eprintln!("==> tidemark {line:.200}");
+        let output = Command::new(&self.tidemark)
+            .args(["--address", &self.addresses()])
+            .args(line.split_ascii_whitespace())
+            .current_dir(self.dir.path())
+            .output()
+            .with_context(|| format!("cannot run {}", self.tidemark.display()))?;
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        ensure!(
+            output.status.success(),
+            "`{line:.200}` ended with {}: {printed}",
+            output.status
+        );
+        Ok(())
+    }
+
     /// The nodes' gRPC addresses, separated by commas.
     pub(crate) fn addresses(&self) -> String {
         self.listeners(7311)
@@ -161,7 +241,7 @@ impl Cluster {
     /// Like [`Cluster::bench`], for a load that is meant to be too much.
     pub(crate) fn bench_despite_errors(&self, line: &str) -> Result<Figures> {
         eprintln!("==> tidemark bench {line}");
-        let pids: Vec<String> = self.nodes.iter().map(|node| node.pid().to_string()).collect();
+        let pids: Vec<String> = self.pids().iter().map(u32::to_string).collect();
         let output = Command::new(&self.tidemark)
             .args(["--address", &self.addresses(), "--output", "json", "bench"])
             .args(line.split_ascii_whitespace())

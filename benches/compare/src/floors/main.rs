@@ -1,17 +1,23 @@
 //! The `tidemark-floors` binary: measures the performance floors and prints a table of ratios.
 //!
-//! Each measurement starts its own clusters and runs `tidemark bench` against them. The commands are printed, so each
-//! can be repeated against a real cluster.
+//! Each measurement starts its own clusters, and prints the commands that it runs against them.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `cluster` | starts regions, and runs `tidemark bench` against them |
-//! | `measurements` | one function per floor |
+//! | `cluster` | starts regions, and runs `tidemark` against them |
+//! | `measurements` | the list of floors, and those that `tidemark bench` measures |
+//! | `whole_table`, `reads`, `writes` | the floors on a live table |
+//! | `live`, `cost` | that table and its continuing writes, and an operation's CPU without theirs |
 //! | `table` | the rows of the result, and their verdicts |
 
 mod cluster;
+mod cost;
+mod live;
 mod measurements;
+mod reads;
 mod table;
+mod whole_table;
+mod writes;
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
@@ -27,12 +33,14 @@ use tidemark_compare::spin::{Spinners, spin};
 Examples:
   ./x floors tablets history
   ./x floors --devices 200000 --scale 0.5
-  ./x floors small-operations --baseline ~/old-release/bin")]
+  ./x floors backup verify maintenance
+  ./x floors ingest single-rows device-month --baseline ~/old-release/bin")]
 struct Options {
     /// The floors to measure; by default all except `regions`
     #[arg(value_enum)]
     floors: Vec<Floor>,
-    /// Devices of the wide fleet, for `devices`, `backfill`, `latest` and `regions`; their duration is proportional
+    /// Devices of the wide fleet, for `devices`, `backfill`, `latest`, `ingest` and `regions`; their duration is
+    /// proportional
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
     devices: u64,
     /// Multiplies the amount of work of the other measurements, except `retention`
@@ -41,13 +49,15 @@ struct Options {
     /// Runs of each measurement; the run with the median ratio is reported
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=99))]
     runs: u64,
-    /// `node.memory` of each server, or `auto`; retention, history, stalls and memory use 256 MiB
+    /// `node.memory` of each server, or `auto`; retention, history, stalls, memory, older-hour and device-month use
+    /// 256 MiB
     #[arg(long, default_value = "2GiB")]
     memory: String,
     /// The server to measure, instead of this build's
     #[arg(long, value_name = "PATH")]
     tidemarkd: Option<PathBuf>,
-    /// A directory with the tidemarkd and tidemark of another release, for `small-operations`
+    /// A directory with the tidemarkd and tidemark of another release. Without it, the floors that compare with it
+    /// have no reference, which is not a miss
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// Directory for the servers' data; a temporary directory by default

@@ -1,4 +1,5 @@
-//! One function per floor. Each side of a ratio has a new cluster, and ingest counts CPU until the servers are idle.
+//! The list of floors, and those that `tidemark bench` measures. Each side of their ratios has a new cluster, and
+//! ingest counts CPU until the servers are idle.
 
 use crate::Options;
 use crate::cluster::{Figures, Setup};
@@ -39,6 +40,22 @@ pub(crate) enum Floor {
     SmallOperations,
     /// The origin's CPU with and without replication
     Replication,
+    /// CPU of an incremental backup against a full one, and of a full backup and a restore against ingest
+    Backup,
+    /// CPU of a second verify and of a resync of equal regions, against ingest
+    Verify,
+    /// Write p99 during a backup, a verify and a resync of 128 tablets
+    Maintenance,
+    /// Bytes read for an older hour of all devices, against its day
+    OlderHour,
+    /// Time to read 30 days of one device, against --baseline
+    DeviceMonth,
+    /// CPU for the latest values of all rows, minute 58 of a time block against its start
+    OpenBlock,
+    /// Server CPU per sample with three copies, 1,000 devices and the wide fleet, against --baseline
+    Ingest,
+    /// Single-row writes per second from 64 clients, against --baseline
+    SingleRows,
     /// The wide fleet, replicated for 20 minutes; fails unless lag and compaction debt are level
     Regions,
 }
@@ -62,18 +79,27 @@ impl Floor {
             Floor::Memory => run.memory(),
             Floor::SmallOperations => run.small_operations(),
             Floor::Replication => run.replication(),
+            Floor::Backup => run.backup(),
+            Floor::Verify => run.verify(),
+            Floor::Maintenance => run.maintenance(),
+            Floor::OlderHour => run.older_hour(),
+            Floor::DeviceMonth => run.device_month(),
+            Floor::OpenBlock => run.open_block(),
+            Floor::Ingest => run.ingest(),
+            Floor::SingleRows => run.single_rows(),
             Floor::Regions => run.regions(),
         }
     }
 }
 
-struct Run<'a> {
-    options: &'a Options,
-    setup: Setup,
+/// What every measurement starts from.
+pub(crate) struct Run<'a> {
+    pub(crate) options: &'a Options,
+    pub(crate) setup: Setup,
 }
 
 impl Run<'_> {
-    fn scaled(&self, amount: u32) -> u64 {
+    pub(crate) fn scaled(&self, amount: u32) -> u64 {
         (f64::from(amount) * self.options.scale).ceil() as u64
     }
 
@@ -82,7 +108,7 @@ impl Run<'_> {
     }
 
     /// Nodes with so little memory that a short run flushes and compacts.
-    fn scale_model(&self) -> Setup {
+    pub(crate) fn scale_model(&self) -> Setup {
         self.setup.with_memory(&format!("{SCALE_MODEL_MIB}MiB"))
     }
 
@@ -172,7 +198,7 @@ impl Run<'_> {
             reads.number("ops_per_s")
         };
         let name = format!("latest reads/s just after ingest, {wide} devices against 2000");
-        Ok(vec![Row::new(name, read(wide)?, read(2_000)?, required(0.4, 0.8))])
+        Ok(vec![Row::new(name, read(wide)?, read(2_000)?, required(0.5, 0.8))])
     }
 
     fn stalls(&self) -> Result<Vec<Row>> {
@@ -234,11 +260,11 @@ impl Run<'_> {
     fn small_operations(&self) -> Result<Vec<Row>> {
         let line = format!("ycsb --mix a --seconds {}", self.scaled(10));
         let cpu = |setup: &Setup| setup.start()?.bench(&line)?.number("cpu_us_per_op");
-        let baseline = self.options.baseline.as_ref().map(|dir| {
-            let mut setup = self.setup.with_memory("auto");
-            (setup.tidemarkd, setup.tidemark) = (dir.join("tidemarkd"), dir.join("tidemark"));
-            cpu(&setup)
-        });
+        let baseline = self
+            .setup
+            .with_memory("auto")
+            .baseline(self.options)
+            .map(|setup| cpu(&setup));
         let name = "CPU µs/operation of YCSB A, against the baseline";
         Ok(vec![Row::new(
             name,
@@ -264,8 +290,7 @@ impl Run<'_> {
     /// Each region has one node, so that two cores can carry both. Sealing costs mostly per row and block, so these
     /// blocks of four points seal 15 times as often as a real fleet's.
     fn regions(&self) -> Result<Vec<Row>> {
-        let mut setup = self.setup.clone();
-        setup.nodes = 1;
+        let setup = self.setup.single();
         let (origin, peer, devices) = (setup.start()?, setup.peer().start()?, self.options.devices);
         let (addresses, admin) = (
             peer.addresses(),

@@ -65,15 +65,15 @@ impl Row {
     }
 
     pub(crate) fn is_missed(&self) -> bool {
-        self.bounds.required.is_some_and(|required| !self.meets(required))
+        self.reference.is_some() && self.bounds.required.is_some_and(|required| !self.meets(required))
     }
 
     fn verdict(&self) -> &'static str {
         match self.bounds.required {
+            _ if self.reference.is_none() => "no reference",
             _ if self.meets(self.bounds.target) => "target met",
             _ if self.is_missed() => "MISSED",
             Some(_) => "met",
-            None if self.reference.is_none() => "no reference",
             None => "target missed",
         }
     }
@@ -108,6 +108,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
     ]);
     let number = |number: Option<f64>| match number {
         Some(number) if number >= 100.0 => format!("{number:.0}"),
+        Some(number) if number < 0.1 => format!("{number:.3}"),
         Some(number) => format!("{number:.2}"),
         None => String::new(),
     };
@@ -137,6 +138,8 @@ mod tests {
             expected
         );
         assert_eq!(verdict(12.0, target(1.15)), "target missed");
+        let alone = Row::new("r", 1.0, None, required(0.7, 0.4));
+        assert_eq!((alone.verdict(), alone.is_missed()), ("no reference", false));
     }
 
     #[test]
