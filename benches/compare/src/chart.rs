@@ -118,10 +118,17 @@ impl Chart {
             self.bars(report, label, better, |row| row.figure(figure));
         }
         if !report.queries.is_empty() {
-            self.heading(&format!("Queries, {}: median ms", dataset.shape.name()));
+            self.heading(&format!(
+                "Queries while writes arrive, {}: median ms",
+                dataset.shape.name()
+            ));
         }
         for (query, name) in report.queries.iter().enumerate() {
             self.bars(report, name, Better::Lower, |row| row.query_ms(query));
+        }
+        let mean = |row: &Row| Some(report.relative_query_time(row)?.0);
+        if report.stores.iter().any(|row| mean(row).is_some()) {
+            self.bars(report, "geometric mean against VictoriaMetrics", Better::Lower, mean);
         }
     }
 
@@ -160,7 +167,14 @@ mod tests {
         let saved = serde_json::to_string(&example()).unwrap();
         let mut report: Report = serde_json::from_str(&saved).unwrap();
         let chart = svg(std::slice::from_ref(&report)).unwrap();
-        for part in ["\"bold\">10.0<", "\">80.0<", ">c &lt; d<", ">1.2.3<", ">1 copy, fsync<"] {
+        for part in [
+            "\"bold\">10.0<",
+            "\">80.0<",
+            ">4.00<",
+            ">c &lt; d<",
+            ">1.2.3<",
+            ">1 copy, fsync<",
+        ] {
             assert!(chart.contains(part), "{part} in {chart}");
         }
         assert!(!chart.contains("\"bold\">80.0<"));

@@ -23,7 +23,10 @@ pub const CPU_METRICS: [&str; 10] = [
     "usage_guest",
     "usage_guest_nice",
 ];
-const CPU_POINTS_PER_HOUR: u64 = (HOUR / CPU_INTERVAL) as u64;
+/// Points of one host in an hour of `cpu-only`.
+pub const CPU_POINTS_PER_HOUR: u64 = (HOUR / CPU_INTERVAL) as u64;
+/// The last points of each host in `cpu-only`, five minutes, arrive while the queries run.
+pub const CPU_LIVE_POINTS: u64 = 30;
 /// Metrics per point, in every shape.
 const METRICS: u64 = CPU_METRICS.len() as u64;
 /// The standard deviation of the sum of four random bytes, whose mean is 510.
@@ -66,17 +69,21 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// The shape at its default size, except as given. `cpu-only` is rounded up to whole hours.
+    /// The shape at its default size, except as given. `cpu-only` is rounded up to whole hours, at least two.
     pub fn new(shape: Shape, devices: Option<u64>, points: Option<u64>) -> Dataset {
-        let (default_devices, default_points, multiple) = match shape {
-            Shape::CpuOnly => (1_000, 13 * CPU_POINTS_PER_HOUR, CPU_POINTS_PER_HOUR),
-            Shape::Narrow => (2_000, 500, 1),
-            Shape::Wide => (2_000_000, 5, 1),
+        let (default_devices, default_points) = match shape {
+            Shape::CpuOnly => (1_000, 13 * CPU_POINTS_PER_HOUR),
+            Shape::Narrow => (2_000, 500),
+            Shape::Wide => (2_000_000, 5),
         };
+        let points = points.unwrap_or(default_points);
         Dataset {
             shape,
             devices: devices.unwrap_or(default_devices),
-            points: points.unwrap_or(default_points).next_multiple_of(multiple),
+            points: match shape {
+                Shape::CpuOnly => points.div_ceil(CPU_POINTS_PER_HOUR).max(2) * CPU_POINTS_PER_HOUR,
+                Shape::Narrow | Shape::Wide => points,
+            },
             metrics: METRICS,
         }
     }
@@ -84,6 +91,11 @@ impl Dataset {
     /// Total number of values.
     pub fn samples(&self) -> u64 {
         self.devices * self.points * self.metrics
+    }
+
+    /// The first timestamp of `cpu-only` that arrives while the queries run.
+    pub fn live_start(&self) -> i64 {
+        CPU_START + (self.points - CPU_LIVE_POINTS) as i64 * CPU_INTERVAL
     }
 
     /// The names of the metrics, in the order of a point's values.

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //!  for each run, for each store:         (interleaved as A B C A B C, so background noise affects all alike)
-//!     start ─▶ load ─▶ wait until idle ─▶ queries, each checked ─▶ force a flush ─▶ measure disk ─▶ stop, remove
+//!     start ─▶ load ─▶ wait until idle ─▶ checked queries during writes ─▶ force a flush ─▶ measure disk ─▶ stop
 //!  then: the median of the runs, one row per store
 //! ```
 //!
@@ -18,6 +18,7 @@
 //! | [`dataset`] | the shapes of the data, and their generators |
 //! | [`query`], [`oracle`] | the twelve queries, and their correct answers |
 //! | [`load`] | clients that send batches and record latencies |
+//! | [`live`] | the writes that arrive while the queries run |
 //! | [`java_loader`] | Java client processes, for stores that only have a Java library |
 //! | [`package`] | downloading and unpacking packages |
 //! | [`process`], [`spin`] | child processes, and busy loops that keep virtual CPUs awake |
@@ -29,6 +30,7 @@ pub mod chart;
 pub mod dataset;
 pub mod http_client;
 pub mod java_loader;
+pub mod live;
 pub mod load;
 pub mod options;
 pub mod oracle;

@@ -2,7 +2,7 @@
 //!
 //! The clients take their batches from one source, like the consumers of a broker, so every batch mixes devices.
 
-use crate::dataset::{Dataset, Source};
+use crate::dataset::Source;
 use anyhow::{Context, Result, anyhow};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -38,17 +38,15 @@ pub trait Sender: Send {
 /// The measurements of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Loaded {
-    /// Values sent and acknowledged.
-    pub samples: u64,
     /// From the first batch to the last response.
     pub elapsed: Duration,
     /// Batch latency in milliseconds.
     pub latency: Summary,
 }
 
-/// Sends the whole dataset, with one thread per sender. Fails on the first error.
-pub fn run(dataset: &Dataset, points_per_batch: usize, senders: Vec<Box<dyn Sender>>) -> Result<Loaded> {
-    let source = &Mutex::new(dataset.source());
+/// Sends the source's next `points`, with one thread per sender. Fails on the first error.
+pub fn run(source: &mut Source, points: u64, points_per_batch: usize, senders: Vec<Box<dyn Sender>>) -> Result<Loaded> {
+    let source = &Mutex::new((source, points as usize));
     let started = Instant::now();
     let latencies = std::thread::scope(|scope| {
         let clients: Vec<_> = senders
@@ -62,19 +60,24 @@ pub fn run(dataset: &Dataset, points_per_batch: usize, senders: Vec<Box<dyn Send
         anyhow::Ok(all)
     })?;
     Ok(Loaded {
-        samples: dataset.samples(),
         elapsed: started.elapsed(),
         latency: latencies.summary(),
     })
 }
 
-fn send_all(mut sender: Box<dyn Sender>, source: &Mutex<Source>, points_per_batch: usize) -> Result<Latencies> {
+fn send_all(
+    mut sender: Box<dyn Sender>,
+    source: &Mutex<(&mut Source, usize)>,
+    points_per_batch: usize,
+) -> Result<Latencies> {
     let (mut batch, mut latencies) = (Batch::default(), Latencies::default());
     let mut sent = 0;
     loop {
-        let mut source = source.lock().map_err(|_| anyhow!("the generator panicked"))?;
-        source.fill(&mut batch, points_per_batch);
-        drop(source);
+        let mut guard = source.lock().map_err(|_| anyhow!("the generator panicked"))?;
+        let (source, left) = &mut *guard;
+        source.fill(&mut batch, points_per_batch.min(*left));
+        *left -= batch.points.len();
+        drop(guard);
         if batch.points.is_empty() {
             return Ok(latencies);
         }
@@ -104,9 +107,12 @@ mod tests {
 
     #[test]
     fn every_sample_is_sent_once() {
-        let dataset = Dataset::new(crate::dataset::Shape::Narrow, Some(7), Some(11));
+        let dataset = crate::dataset::Dataset::new(crate::dataset::Shape::Narrow, Some(7), Some(11));
         let senders: Vec<Box<dyn Sender>> = vec![Box::new(Counts), Box::new(Counts), Box::new(Counts)];
-        let loaded = run(&dataset, 10, senders).unwrap();
-        assert_eq!((loaded.samples, SENT.load(Ordering::Relaxed)), (770, 770));
+        let mut source = dataset.source();
+        run(&mut source, 45, 10, senders).unwrap();
+        assert_eq!(SENT.load(Ordering::Relaxed), 450);
+        run(&mut source, u64::MAX, 10, vec![Box::new(Counts)]).unwrap();
+        assert_eq!(SENT.load(Ordering::Relaxed), 770);
     }
 }

@@ -6,7 +6,7 @@ use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use std::path::PathBuf;
 
-/// Loads the same data into Tidemark and other stores, queries it, and prints the results
+/// Loads the same data into Tidemark and other stores, queries it while writes continue, and prints the results
 ///
 /// Examples:
 ///   ./x compare --runs 1

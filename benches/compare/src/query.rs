@@ -1,7 +1,7 @@
 //! The twelve queries on `cpu-only` data, independent of any store, and the loop that times and checks them.
 //!
 //! Each query is asked several times, with hosts and windows drawn from a fixed seed. Every store's answers are
-//! compared with those of the [`Oracle`], so they also agree with each other.
+//! compared with those of the [`Oracle`], as far as the points that are still arriving allow.
 
 use crate::dataset::{CPU_INTERVAL, CPU_START, Dataset};
 use crate::oracle::{Digest, Oracle};
@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 use tidemark_bench::fleet::{HOUR, SECOND};
 use tidemark_bench::rng::SplitMix64;
@@ -25,7 +26,7 @@ pub enum Kind {
     Mean(i64),
     /// The readings above a threshold.
     Above(f64),
-    /// The newest value per host and metric. The window is the end of the data, for a store that needs one.
+    /// The newest value per host and metric. The window ends with the data, for a store that needs one.
     Latest,
     /// All readings.
     Raw,
@@ -111,11 +112,12 @@ pub struct Trial {
     /// How many of the first variants are not timed.
     warm_up: usize,
     variants: Vec<(Query, Digest)>,
+    oracle: Rc<Oracle>,
 }
 
 /// Draws the variants of all queries, and computes their answers.
 pub fn trials(dataset: &Dataset) -> Vec<Trial> {
-    let oracle = Oracle::new(dataset);
+    let oracle = Rc::new(Oracle::new(dataset));
     let mut rng = SplitMix64::at(&[2]);
     let trial = |template: &Template| {
         let (name, _, _, hosts, length) = *template;
@@ -126,13 +128,14 @@ pub fn trials(dataset: &Dataset) -> Vec<Trial> {
         };
         let queries = (0..warm_up + timed).map(|_| draw(template, dataset, &mut rng));
         let variants = queries.map(|query| {
-            let digest = Digest::of(&oracle.answer(&query));
+            let digest = oracle.digest(&query, &oracle.answer(&query));
             (query, digest)
         });
         Trial {
             name,
             warm_up,
             variants: variants.collect(),
+            oracle: oracle.clone(),
         }
     };
     TEMPLATES.iter().map(trial).collect()
@@ -145,9 +148,14 @@ fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &
         Kind::Max(bucket) | Kind::Mean(bucket) => bucket,
         Kind::Above(_) | Kind::Latest | Kind::Raw => MINUTE,
     };
-    let offset = match kind {
-        Kind::Latest => span - length,
-        _ => rng.below(((span - length) / step + 1) as u64) as i64 * step,
+    // Every window starts before the live points, so that no correct answer is empty.
+    let loaded = dataset.live_start() - CPU_START;
+    let window = match kind {
+        Kind::Latest => loaded - length..span,
+        _ => {
+            let offset = rng.below(((span - length).min(loaded - 1) / step + 1) as u64) as i64 * step;
+            offset..offset + length
+        }
     };
     let hosts = hosts.map(|count| {
         let mut hosts = BTreeSet::new();
@@ -160,7 +168,7 @@ fn draw(&(_, kind, metrics, hosts, length): &Template, dataset: &Dataset, rng: &
         kind,
         metrics,
         hosts,
-        window: CPU_START + offset..CPU_START + offset + length,
+        window: CPU_START + window.start..CPU_START + window.end,
     }
 }
 
@@ -180,11 +188,13 @@ impl Trial {
             let Some(answer) = reader.ask(query).with_context(|| format!("{query:?}"))? else {
                 return Ok(None);
             };
-            let found = Digest::of(&answer.readings);
+            let found = self.oracle.digest(query, &answer.readings);
             ensure!(
                 found == *expected,
                 "wrong answer to {query:?}: {found:?}, expected {expected:?}"
             );
+            let checked = self.oracle.check_live(query, &answer.readings);
+            checked.with_context(|| format!("wrong answer to {query:?}"))?;
             times.push(answer.elapsed.as_secs_f64() * 1e3);
         }
         Ok(median(times.split_off(self.warm_up)))
@@ -218,7 +228,7 @@ mod tests {
         };
         assert_eq!(outcomes(|all| all.reverse()), vec![Outcome::MedianMs(1_000.0); 12]);
         let wrong: [fn(&mut Vec<Reading>); 5] = [
-            |all| all.truncate(all.len() - 1),
+            |all| *all = all.split_off(1),
             |all| all[0].value += 0.01,
             |all| all[0].host = Some(99),
             |all| all[0].metric += 1,

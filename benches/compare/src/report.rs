@@ -198,7 +198,8 @@ impl Report {
                  bytes: one copy per sample after a forced flush, without the log.\n\n";
         if !self.queries.is_empty() {
             text += &format!("{}\n\n", self.query_table());
-            text += "One client, no result caches. Each answer is checked against the generated data.\n\
+            text += "One client, no result caches, while the last five minutes of data arrive at their real rate.\n\
+                     Each answer is checked against the generated data.\n\
                      Tidemark's times include decoding in the client; the others end with the last byte.\n\n";
         }
         for row in &self.stores {
@@ -235,7 +236,7 @@ impl Report {
 
     fn query_table(&self) -> comfy_table::Table {
         let stores = self.measured().map(|(row, _)| row.store.as_str());
-        let mut table = table(["query, median ms"].into_iter().chain(stores));
+        let mut table = table(["live query, median ms"].into_iter().chain(stores));
         for (query, name) in self.queries.iter().enumerate() {
             let times = self.measured().map(|(row, _)| number(row.query_ms(query)));
             table.add_row([name.clone()].into_iter().chain(times));

@@ -1,10 +1,11 @@
 //! The main loop, which measures every store once per run.
 
-use crate::dataset::Shape;
+use crate::dataset::{CPU_POINTS_PER_HOUR, Shape};
+use crate::live;
 use crate::load::{self, Sender};
 use crate::options::Options;
 use crate::package::{PackageCache, log_progress};
-use crate::query::{self, Outcome, Trial};
+use crate::query::{self, Trial};
 use crate::report::{Figures, Report, Run};
 use crate::spin::Spinners;
 use crate::stores::{self, Store, StoreEnv};
@@ -85,54 +86,51 @@ fn binaries(options: &Options) -> Result<BTreeMap<String, PathBuf>> {
 
 fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options, trials: &[Trial]) -> Result<Run> {
     let senders: Vec<Box<dyn Sender>> = (0..options.clients).map(|_| store.sender()).collect::<Result<_>>()?;
+    let (dataset, mut source) = (&env.dataset, env.dataset.source());
+    // The last hour is kept for the queries.
+    let is_queried = !trials.is_empty() && store.reader()?.is_some();
+    let points = dataset.devices * (dataset.points - if is_queried { CPU_POINTS_PER_HOUR } else { 0 });
     let pids = store.pids();
     let meters = Meters {
         store: Meter::start(&pids)?,
         clients: Meter::start(&store.client_pids())?,
     };
-    let loaded = load::run(&env.dataset, env.batch as usize, senders)?;
+    let loaded = load::run(&mut source, points, env.batch as usize, senders)?;
     let acknowledged = meters.cost()?;
-    store.make_visible().context("waiting for the data to be visible")?;
+    store
+        .make_visible(points * dataset.metrics)
+        .context("waiting for the data to be visible")?;
     let idle = meters.cost_when_idle()?;
     let rss = match pids.is_empty() {
         true => usage(std::process::id())?.rss_bytes_max,
         false => idle.server_rss_bytes_max,
     };
-    // Queries see the store as the load left it, before any forced compaction.
-    let queries = run_queries(store, trials)?;
+    let queries = match is_queried {
+        true => live::query(store, env, &mut source, trials)?,
+        false => vec![query::Outcome::Unsupported; trials.len()],
+    };
     store.settle().context("flushing and compacting")?;
     if let Some(found) = store.samples().context("counting its samples")? {
         ensure!(
-            found == loaded.samples,
+            found == dataset.samples(),
             "the store reports {found} samples, but {} were sent",
-            loaded.samples
+            dataset.samples()
         );
     }
-    let (copies, samples) = (f64::from(store.info().copies), loaded.samples as f64);
+    let (copies, samples) = (f64::from(store.info().copies), (points * dataset.metrics) as f64);
     let log = store.log_bytes()? as f64;
     let ingest = Figures {
         samples_per_s: samples / loaded.elapsed.as_secs_f64(),
         cpu_us_per_sample: cpu_seconds(&idle) * 1e6 / samples,
         client_cpu_us_per_sample: idle.client_cpu_s * 1e6 / samples,
         background_cpu_us_per_sample: (cpu_seconds(&idle) - cpu_seconds(&acknowledged)) * 1e6 / samples,
-        bytes_per_sample: (store.disk_bytes()? as f64 - log) / copies / samples,
+        bytes_per_sample: (store.disk_bytes()? as f64 - log) / copies / dataset.samples() as f64,
         log_mb: log / copies / 1e6,
         batch_p50_ms: loaded.latency.p50,
         batch_p99_ms: loaded.latency.p99,
         rss_mb: rss as f64 / 1e6,
     };
     Ok(Run { ingest, queries })
-}
-
-fn run_queries(store: &dyn Store, trials: &[Trial]) -> Result<Vec<Outcome>> {
-    // A connection per query, so that a failed response cannot affect the next query.
-    let outcome = |trial: &Trial| -> Result<Outcome> {
-        Ok(match store.reader()? {
-            Some(mut reader) => trial.run(reader.as_mut()),
-            None => Outcome::Unsupported,
-        })
-    };
-    trials.iter().map(outcome).collect()
 }
 
 /// Meters for the store plus this process, and for the client's child processes.

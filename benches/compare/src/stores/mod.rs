@@ -129,8 +129,8 @@ pub trait Store {
     }
     /// Opens a connection. Called once per client.
     fn sender(&self) -> Result<Box<dyn Sender>>;
-    /// Returns once queries see every acknowledged batch.
-    fn make_visible(&mut self) -> Result<()> {
+    /// Returns once queries see the batches that were acknowledged before the call, which hold `samples` values.
+    fn make_visible(&mut self, _samples: u64) -> Result<()> {
         Ok(())
     }
     /// Opens a connection for queries; `None` if they are not implemented for this store.

@@ -93,9 +93,9 @@ impl Store for QuestDb {
         Ok(Box::new(sender))
     }
 
-    fn make_visible(&mut self) -> Result<()> {
+    fn make_visible(&mut self, samples: u64) -> Result<()> {
         let deadline = Instant::now() + APPLY_TIMEOUT;
-        while self.samples()? < Some(self.dataset.samples()) {
+        while self.samples()? < Some(samples) {
             ensure!(
                 Instant::now() < deadline,
                 "its log is not applied after {APPLY_TIMEOUT:?}"

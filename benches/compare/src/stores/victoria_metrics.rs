@@ -53,7 +53,7 @@ impl Store for VictoriaMetrics {
             is_synced: false,
             durability: "none: acknowledged from memory, on disk within seconds",
             how: "line protocol over HTTP; a series per device and metric; -retentionPeriod=100y; \
-                  its latest-value queries look back five minutes",
+                  its latest-value queries read five minutes and what has arrived since",
         }
     }
 
@@ -66,7 +66,7 @@ impl Store for VictoriaMetrics {
         Ok(Box::new(sender))
     }
 
-    fn make_visible(&mut self) -> Result<()> {
+    fn make_visible(&mut self, _samples: u64) -> Result<()> {
         Connection::open(&self.host)?.request("GET", "/internal/force_flush", b"")?;
         Ok(())
     }
