@@ -121,7 +121,7 @@ pub use secret::Secret;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 pub use table::count::Count;
 pub use table::digest::Digest;
-pub use table::export::{ExportMark, ExportOptions, ExportPage, ExportPosition};
+pub use table::export::{ExportMark, ExportOptions, ExportPage, ExportPosition, LoadBatch};
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};

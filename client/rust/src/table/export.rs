@@ -1,4 +1,4 @@
-//! Reads a table, or its changes since an earlier export, for a backup: [`Table::export`].
+//! Reads a table or its changes for a backup, and loads them for a restore: [`Table::export`], [`Table::load`].
 
 use crate::admin::{Family, TableInfo};
 use crate::error::Result;
@@ -13,7 +13,7 @@ use tidemark_proto::v1;
 
 /// Identifies the writes that an export has seen. Store the numbers as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExportMark(pub [u64; 6]);
+pub struct ExportMark(pub [u64; 3]);
 
 impl ExportMark {
     /// True if this mark also holds for the pages of `previous`, provided that their `mark_range` is the same.
@@ -22,26 +22,15 @@ impl ExportMark {
     }
 
     fn from_wire(wire: v1::ExportMark) -> ExportMark {
-        let now = wire.now_micros.cast_unsigned();
-        ExportMark([
-            wire.export,
-            wire.index,
-            wire.generation,
-            now,
-            wire.local_hlc,
-            wire.settled_hlc,
-        ])
+        ExportMark([wire.export, wire.index, wire.now_micros.cast_unsigned()])
     }
 
     fn to_wire(self) -> v1::ExportMark {
-        let [export, index, generation, now, local_hlc, settled_hlc] = self.0;
+        let [export, index, now] = self.0;
         v1::ExportMark {
             export,
             index,
-            generation,
             now_micros: now.cast_signed(),
-            local_hlc,
-            settled_hlc,
         }
     }
 }
@@ -66,20 +55,24 @@ pub struct ExportPosition(v1::ExportPosition);
 /// One page of an export. `backup.proto` describes how to apply it to an earlier export.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExportPage {
-    /// The families when the page was read, with the IDs that `cells` uses.
+    /// The families when the page was read, with the IDs that `cells` and `blocks` use.
     pub families: Vec<(u32, Family)>,
     /// The time at which TTLs were evaluated, in microseconds since the Unix epoch.
     pub now_micros: i64,
     /// The rows that the page covers.
     pub range: RowRange,
-    /// Packed cells, in the order of a scan.
+    /// Packed cells, in row order.
     pub cells: Bytes,
+    /// Packed blocks, in row order. They may repeat unchanged cells.
+    pub blocks: Bytes,
     /// The page has all cells of the rows in these ranges.
     pub replaced_ranges: Vec<RowRange>,
     /// The page has all cells of its rows whose XXH3-64 modulo 16,384 is listed here, ascending.
     pub replaced_buckets: Vec<u32>,
-    /// How many cells the rows have, including those that the page leaves out as unchanged.
+    /// How many cells the rows have at or after `counted_from`, including those that the page leaves out as unchanged.
     pub visible_cells: u64,
+    /// A timestamp. It is `i64::MIN` unless the tablet has skipped older, unchanged cells without reading them.
+    pub counted_from: i64,
     /// The tablet cannot prove that it has the writes that `since` has seen, as after a rollback.
     pub diverged: bool,
     /// The `since` for the next export of the page's rows.
@@ -88,6 +81,19 @@ pub struct ExportPage {
     pub mark_range: RowRange,
     /// Set if more pages of the page's only row follow. Pass it with the same range.
     pub inside: Option<ExportPosition>,
+}
+
+/// Exported cells for [`Table::load`], in row order, with the family IDs of the table that gets them. At most 16 MiB.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoadBatch {
+    /// At each coordinate the greatest layer wins, and any ordinary write wins over all layers.
+    pub layer: u16,
+    /// Contains all rows of the batch. Each tablet that overlaps it gets a request.
+    pub rows: RowRange,
+    /// Packed cells.
+    pub cells: Bytes,
+    /// Packed blocks.
+    pub blocks: Bytes,
 }
 
 impl Table {
@@ -115,6 +121,36 @@ impl Table {
         };
         self.shared.call(call, attempt).await.map(page)
     }
+
+    /// Stores a batch, one tablet after the other, and returns the number of cells stored. Batches can be repeated and
+    /// sent in any order. The table must never have had peers or deletes. Use a handle as for [`Table::export`].
+    pub async fn load(&self, table: &TableInfo, batch: LoadBatch) -> Result<u64> {
+        let mut request = v1::LoadRequest {
+            table: self.name.to_string(),
+            table_id: table.id,
+            row: batch.rows.start.clone(),
+            layer: batch.layer.into(),
+            cells: batch.cells,
+            blocks: batch.blocks,
+        };
+        let (options, mut cells) = (&self.shared.options, 0);
+        loop {
+            let call = Call {
+                timeout: options.request_timeout.max(options.retry.deadline / 2),
+                ..self.call(Some(&request.row[..]), Idempotency::Idempotent)
+            };
+            let attempt = |target: Target| {
+                let request = target.request(request.clone());
+                async move { Ok(target.data().load(request).await?.into_inner()) }
+            };
+            let response = self.shared.call(call, attempt).await?;
+            cells += response.cells;
+            match response.tablet_end.filter(|end| batch.rows.contains(end)) {
+                Some(end) => request.row = end,
+                None => return Ok(cells),
+            }
+        }
+    }
 }
 
 fn page(response: v1::ExportResponse) -> ExportPage {
@@ -128,9 +164,11 @@ fn page(response: v1::ExportResponse) -> ExportPage {
         now_micros: response.now_micros,
         range: range(response.range.unwrap_or_default()),
         cells: response.cells,
+        blocks: response.blocks,
         replaced_ranges: response.replaced_ranges.into_iter().map(range).collect(),
         replaced_buckets: response.replaced_buckets,
         visible_cells: response.visible_cells,
+        counted_from: response.counted_from,
         diverged: response.diverged,
         mark: response.mark.map(ExportMark::from_wire),
         mark_range: range(response.mark_range.unwrap_or_default()),

@@ -79,7 +79,7 @@ inspect! { m;
     v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
     v1::GetRoutingRequest | v1::ListQuarantineRequest | v1::ReadSalvageRequest => table(&m.table),
     v1::WaitForPeerRequest => table(&m.table),
-    v1::ExportRequest => table(&m.table),
+    v1::ExportRequest | v1::LoadRequest => table(&m.table),
     v1::GetTableRequest => table(&m.name),
     v1::ReplicationStatusRequest => if m.table.is_empty() { cluster() } else { table(&m.table) },
 

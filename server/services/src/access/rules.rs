@@ -82,6 +82,8 @@ rules! {
         Scan | Aggregate | Count | Digest | Export => watched(on_table(&[READ])),
         // Their responses reveal cells.
         CheckAndMutate | ReadModifyWrite => on_table(&[WRITE, READ]),
+        // It bypasses the checks of a write, such as those of timestamps.
+        Load => TABLE_ADMIN,
     }
     "tidemark.v1" Tables {
         ListTables => only(Need::AnyGrant),

@@ -6,7 +6,6 @@ use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
-use tidemark_base::resume::CellPosition;
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
@@ -24,15 +23,7 @@ pub async fn export(
     if rows.is_empty() {
         return Err(Error::invalid(Reason::RangeEmpty, "the range to export is empty").into());
     }
-    let resolve = |table: &TableView| -> Result<TableView, Failure> {
-        if table.id.0 == request.table_id {
-            return Ok(table.clone());
-        }
-        let message = format!("the name {} now belongs to another table", table.name);
-        let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
-        Err(error.action("start the backup again").into())
-    };
-    let mut table = context.with_table(&request.table, resolve).await?;
+    let mut table = table_with_id(context, &request.table, request.table_id).await?;
     loop {
         let first = table.view.overlapping(table.id, &rows).into_iter().next().cloned();
         let tablet = first.ok_or_else(|| Error::internal("no tablet holds the row"))?;
@@ -41,6 +32,19 @@ pub async fn export(
             Err(failure) => table = context.after_split(call, &table, tablet.id, failure)?,
         }
     }
+}
+
+/// Fails with `TABLE_NOT_FOUND` if the name now belongs to a table with another ID.
+pub(super) async fn table_with_id(context: &ServiceContext, name: &str, id: u64) -> Result<TableView, Failure> {
+    let resolve = |table: &TableView| -> Result<TableView, Failure> {
+        if table.id.0 == id {
+            return Ok(table.clone());
+        }
+        let message = format!("the name {} now belongs to another table", table.name);
+        let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
+        Err(error.action("start the backup or restore again").into())
+    };
+    context.with_table(name, resolve).await
 }
 
 async fn page(
@@ -81,10 +85,7 @@ fn mark(wire: &v1::ExportMark) -> ExportMark {
             export: wire.export,
             index: wire.index,
         },
-        generation: wire.generation,
         now_micros: wire.now_micros,
-        local_hlc: wire.local_hlc,
-        settled_hlc: wire.settled_hlc,
     }
 }
 
@@ -96,24 +97,16 @@ fn position(wire: &v1::ExportPosition) -> ExportPosition {
             region: RegionId(u16::MAX),
         },
         replaced: wire.replaced,
-        after: (!wire.family.is_empty()).then(|| CellPosition {
-            family: wire.family.clone(),
-            qualifier: wire.qualifier.clone(),
-            timestamp: wire.timestamp,
-            ..CellPosition::default()
-        }),
+        after: wire.after.clone(),
     }
 }
 
 fn wire_position(position: ExportPosition) -> v1::ExportPosition {
-    let after = position.after.unwrap_or_default();
     v1::ExportPosition {
         cut_epoch: position.cut.epoch,
         cut_hlc: position.cut.hlc,
         replaced: position.replaced,
-        family: after.family,
-        qualifier: after.qualifier,
-        timestamp: after.timestamp,
+        after: position.after,
     }
 }
 
@@ -123,17 +116,16 @@ fn wire_page(page: ExportPage, tablet: &RowRange) -> v1::ExportResponse {
         now_micros: page.now_micros,
         range: Some(wire_range(&page.rows)),
         cells: page.cells,
+        blocks: page.blocks,
         replaced_ranges: page.replaced_ranges.iter().map(wire_range).collect(),
         replaced_buckets: page.replaced_buckets.into_iter().map(u32::from).collect(),
         visible_cells: page.visible_cells,
+        counted_from: page.counted_from,
         diverged: page.diverged,
         mark: page.mark.map(|mark| v1::ExportMark {
             export: mark.record.export,
             index: mark.record.index,
-            generation: mark.generation,
             now_micros: mark.now_micros,
-            local_hlc: mark.local_hlc,
-            settled_hlc: mark.settled_hlc,
         }),
         mark_range: Some(wire_range(tablet)),
         inside: page.inside.map(wire_position),

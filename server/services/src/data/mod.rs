@@ -6,6 +6,7 @@ pub mod digest;
 pub mod export;
 pub mod ingest;
 pub mod inline_reads;
+pub mod load;
 pub mod partition;
 pub mod peer_wait;
 pub mod query;
@@ -116,6 +117,12 @@ impl Data for DataService {
         let work = |call| async move { export::export(&self.context, &call, message).await };
         let timeout = full_scan_timeout(&metadata);
         handle(&self.context, "Data.Export", &metadata, timeout, work).await
+    }
+
+    async fn load(&self, request: Request<v1::LoadRequest>) -> RpcResult<v1::LoadResponse> {
+        let (metadata, message) = authorize(request).await?;
+        let work = |call| async move { load::load(&self.context, &call, message).await };
+        handle(&self.context, "Data.Load", &metadata, DATA_TIMEOUT, work).await
     }
 
     async fn digest(&self, request: Request<v1::DigestRequest>) -> RpcResult<v1::DigestResponse> {

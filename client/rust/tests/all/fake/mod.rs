@@ -628,11 +628,15 @@ impl v1::data_server::Data for Node {
         Ok(Response::new(tokio_stream::iter(messages)))
     }
 
-    /// Uses a simpler hash than real servers, but also sums over cells.
     async fn export(&self, _: Request<v1::ExportRequest>) -> Result<Response<v1::ExportResponse>, Status> {
         Err(Status::unimplemented("export"))
     }
 
+    async fn load(&self, _: Request<v1::LoadRequest>) -> Result<Response<v1::LoadResponse>, Status> {
+        Err(Status::unimplemented("load"))
+    }
+
+    /// Uses a simpler hash than real servers, but also sums over cells.
     async fn digest(&self, request: Request<v1::DigestRequest>) -> Result<Response<v1::DigestResponse>, Status> {
         let ranges = row_ranges(&request.into_inner().ranges);
         let (mut rows, mut cells, mut sum) = (0, 0, 0_u128);

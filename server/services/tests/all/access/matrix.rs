@@ -54,6 +54,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
         &[ADMINS, &[TableAdmin, Writer, ReaderAndWriter]],
     ),
     ("Data", "Read Scan Aggregate Count Digest Export", READERS),
+    ("Data", "Load", TABLE_ADMINS),
     (
         "Data",
         "CheckAndMutate ReadModifyWrite",
@@ -307,7 +308,8 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
         .rpcs
         .iter()
         .filter(is_action)
-        .filter(|rpc| rpc.method != "ListAccess")
+        // Like a write, `Load` moves cells, and a restore sends it for every page.
+        .filter(|rpc| rpc.method != "ListAccess" && rpc.method != "Load")
     {
         let method = format!("{}.{}", rpc.service, rpc.method);
         audited(

@@ -109,13 +109,15 @@ async fn no_rpc_takes_a_small_node_down() {
         let (victim, table) = (Victim::of(&cluster)?, cluster.table(0));
         let bystander = Bystander { victim, table };
         wait_for("the node", TIMEOUT, || async { bystander.work().await.map(Some) }).await?;
-        let info = worst_cases::prepare(&cluster.clients[0]).await?;
+        let (info, family_id) = worst_cases::prepare(&cluster.clients[0]).await?;
 
         let descriptors = FileDescriptorSet::decode(tidemark_proto::DESCRIPTORS)?;
         let types = types(&descriptors);
         for (path, request) in methods(&descriptors) {
             let cases = match path.strip_prefix("/tidemark.v1.Data/") {
-                Some(name) => worst_cases::data(name, &info).with_context(|| format!("add a case for {path}"))?,
+                Some(name) => {
+                    worst_cases::data(name, &info, family_id).with_context(|| format!("add a case for {path}"))?
+                }
                 None => Vec::new(),
             };
             for case in cases {

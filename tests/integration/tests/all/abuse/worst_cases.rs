@@ -1,7 +1,7 @@
 //! The most expensive legal requests of the RPCs that read or write cells.
 
 use super::MIB;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use arrow_array::types::Int32Type;
 use arrow_array::{ArrayRef, DictionaryArray, Int32Array, RecordBatch, StringArray, TimestampMicrosecondArray};
 use arrow_flight::encode::{DictionaryHandling, FlightDataEncoderBuilder};
@@ -10,9 +10,10 @@ use futures::{FutureExt, TryStreamExt};
 use prost::Message;
 use serde_json::json;
 use std::sync::Arc;
-use tidemark_base::ValueType;
+use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::limits::*;
-use tidemark_client::{Client, Family, Layout, RowMutation, TableInfo, TableSpec, now_micros};
+use tidemark_base::{FamilyId, RowRange, ValueType};
+use tidemark_client::{Client, ExportOptions, Family, Layout, RowMutation, TableInfo, TableSpec, now_micros};
 use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_proto::v1;
 
@@ -23,8 +24,8 @@ const WIDE: &str = "wide";
 const COLUMNS: usize = 7_000;
 const VALUE_BYTES: usize = VALUE_BYTES_MAX - RESPONSE_ENVELOPE_BYTES;
 
-/// Creates the table and the rows that the reads need.
-pub async fn prepare(client: &Client) -> Result<TableInfo> {
+/// Creates the table and the rows that the reads need. Returns the table and the ID of its family `m`.
+pub async fn prepare(client: &Client) -> Result<(TableInfo, u32)> {
     let series = Family {
         layout: Some(Layout::Series { block: None }),
         ..Family::typed("n", ValueType::Float64)
@@ -53,7 +54,15 @@ pub async fn prepare(client: &Client) -> Result<TableInfo> {
         let add = |row: RowMutation, column: usize| row.put("n", column.to_string(), now, 1.5);
         table.mutate_row((0..COLUMNS).fold(row, add)).await?;
     }
-    Ok(info)
+    let page = table
+        .export(&info, &RowRange::row(b"a"), ExportOptions::default())
+        .await?;
+    let (id, _) = page
+        .families
+        .iter()
+        .find(|(_, family)| family.name == "m")
+        .context("no family m")?;
+    Ok((info, *id))
 }
 
 fn put(qualifier: usize, value_bytes: usize) -> v1::Mutation {
@@ -102,6 +111,22 @@ fn writes() -> Vec<v1::WriteRequest> {
     cases.map(request).into()
 }
 
+/// As many packed cells as may repeat the longest key.
+fn loaded_cells(family_id: u32) -> bytes::Bytes {
+    let ((key, mutations), mut cells) = (long_key(), CellsBuilder::new());
+    // Half of a write's, because the two count the overhead of a cell differently.
+    for column in 0..mutations.len() / 2 {
+        cells.push(PackedCell {
+            row: key.as_bytes(),
+            family: FamilyId(family_id),
+            qualifier: format!("{column:06}").as_bytes(),
+            timestamp: fixed_timestamp(),
+            value: &[],
+        });
+    }
+    cells.finish()
+}
+
 /// An expression whose automaton is near the limit, and which has to read every byte of a value.
 fn value_regex() -> Option<v1::Filter> {
     let filter = Some(v1::value_filter::Filter::Regex("(?s).*b.{1000}".into()));
@@ -129,7 +154,7 @@ macro_rules! request {
 }
 
 /// The requests for an RPC of the `Data` service; `None` if it is unknown.
-pub fn data(name: &str, table: &TableInfo) -> Option<Vec<Vec<u8>>> {
+pub fn data(name: &str, table: &TableInfo, family_id: u32) -> Option<Vec<Vec<u8>>> {
     let streamed = |write| v1::WriteStreamRequest {
         write: Some(write),
         ..Default::default()
@@ -208,6 +233,10 @@ pub fn data(name: &str, table: &TableInfo) -> Option<Vec<Vec<u8>>> {
             table_id: table.id,
             revision: table.revision,
             full: true
+        })],
+        "Load" => vec![request!(LoadRequest {
+            table_id: table.id,
+            cells: loaded_cells(family_id)
         })],
         // It only waits.
         "WaitForPeer" => Vec::new(),
