@@ -1,17 +1,21 @@
-//! Takes a backup: the lease first, then pages and an index for each tablet, and the manifest last (INV-83).
+//! Takes a backup: the lease first, then objects and an index for each tablet, and the manifest last (INV-83).
 
 use crate::coverage::{Coverage, StandbyLag};
 use crate::error::{BackupError, Result, blocking};
 use crate::id::BackupId;
+use crate::index::{Count, Piece};
 use crate::inventory::{Backup, State, list_at, origin};
-use crate::lease::{LEASE, Lease, RELEASE_TIMEOUT, RENEWAL};
-use crate::manifest::{FileRef, MANIFEST, Manifest, Part, Piece, Source, Span, StoredFamily, seal};
+use crate::lease::{LEASE, Lease, PartRows, RELEASE_TIMEOUT, RENEWAL};
+use crate::manifest::{MANIFEST, Manifest, Part, Source, Span, StoredFamily, seal};
 use crate::page::{PageWriter, Replaced};
+use crate::part::{Interrupted, OBJECT_BYTES, PartWriter};
 use crate::store::Store;
 use crate::{Meter, Progress, now_ms};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::cell::RefCell;
+use std::collections::BTreeSet;
+use tidemark_base::blocks::for_each_block;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{Reason, RowRange};
 use tidemark_client::{Admin, Client, ExportMark, ExportOptions, ExportPage, Table, TableInfo};
@@ -37,7 +41,7 @@ pub struct CreateOptions {
 pub struct Created {
     /// The new backup.
     pub manifest: Manifest,
-    /// Why more than the changes was copied, if that is unexpected.
+    /// Which backups it has resumed, and why more than the changes was copied, if that is unexpected.
     pub notes: Vec<String>,
     /// Set if the region was a standby with a large or unknown RPO when the backup started.
     pub lag: Option<StandbyLag>,
@@ -45,7 +49,7 @@ pub struct Created {
 
 /// Backs up a table of the client's first region. It fails once `cancel` completes, and if a family changes meanwhile.
 /// It fails with `COPY_INCOMPLETE` if the region's copy is incomplete at the start or the end, unless that is allowed.
-/// A failed backup leaves files, but no manifest.
+/// A failed backup leaves files, but no manifest. The next one with the same base resumes from those files.
 pub async fn create(
     client: &Client,
     name: &str,
@@ -70,25 +74,44 @@ pub async fn create(
     let of_history = backups
         .iter()
         .filter(|backup| backup.history() == Some(&source.history));
+    let previous = previous.and_then(|backup| backup.manifest.as_ref());
+    let chain = base.iter().flat_map(|base| base.chain.iter().chain([&base.id]));
+    let mut lease = Lease {
+        sequence: of_history.map(|backup| backup.sequence).max().unwrap_or(0) + 1,
+        chain: chain.cloned().collect(),
+        previous: previous.map(|manifest| manifest.id.clone()),
+        parts: if gap.is_some() { Vec::new() } else { tablets(&info) },
+        released: false,
+        source,
+    };
+    let interrupted = Interrupted::find(store, &backups, &lease).await;
+    if !interrupted.ids.is_empty() {
+        lease.parts = interrupted.parts;
+    }
+    let parts = if gap.is_some() {
+        tablets(&info)
+    } else {
+        lease.parts.clone()
+    };
     let job = Job {
         id: BackupId::new(name, now_ms()),
-        sequence: of_history.map(|backup| backup.sequence).max().unwrap_or(0) + 1,
-        previous: previous.and_then(|backup| backup.manifest.as_ref()),
         table: client.table(name).in_region_at(0)?,
-        meter: Meter::new(info.split_at.len() + 1, progress),
+        meter: Meter::new(parts.len(), progress),
         totals: RefCell::default(),
-        source,
+        interrupted: interrupted.ids,
+        lease,
         admin,
         info,
         store,
+        previous,
         base,
     };
     job.write_lease(false).await?;
     store.make_private(&job.id).await;
     let copied = tokio::select! {
-        manifest = job.copy(options, gap) => manifest,
+        manifest = job.copy(parts, options, gap) => manifest,
         error = job.renew_lease() => Err(error),
-        () = cancel => Err(BackupError::rejected("the backup was interrupted", "run it again")),
+        () = cancel => Err(BackupError::rejected("the backup was interrupted", "run it again to resume it")),
     };
     let manifest = match copied {
         Ok(manifest) => manifest,
@@ -98,20 +121,15 @@ pub async fn create(
         }
     };
     store.put(&job.id, MANIFEST, seal(&manifest)?).await?;
-    if let Some(previous) = job.previous.filter(|previous| previous.line != manifest.line) {
-        notes.push(format!(
-            "region {} may have lost writes that {} has, as after a rollback or a rebuild; the affected rows were \
-             copied in full, and prune keeps that backup until you name it with --backup",
-            job.source.region, previous.id
-        ));
-    } else if base.is_some() && job.totals.borrow().has_full {
-        notes.push(
-            "some key ranges were copied in full, because of a range delete, a change of a family's limits, a copy or \
-             repair between regions, or a new primary"
-                .to_owned(),
-        );
-    }
+    notes.extend(job.notes(&manifest));
     Ok(Created { manifest, notes, lag })
+}
+
+fn tablets(info: &TableInfo) -> Vec<PartRows> {
+    let keys = || info.split_at.iter().cloned().map(Bytes::from);
+    let starts = [Bytes::new()].into_iter().chain(keys());
+    let bounds = starts.zip(keys().map(Some).chain([None]));
+    bounds.map(|(start, end)| PartRows(RowRange { start, end })).collect()
 }
 
 /// The newest backup of the same history and region that has a manifest.
@@ -158,13 +176,13 @@ struct Totals {
     /// Some tablet has the record of the previous backup, and some tablet lacks it (INV-92).
     has_continued: bool,
     has_diverged: bool,
+    /// The backups from which objects were adopted.
+    resumed: BTreeSet<BackupId>,
 }
 
 /// What [`Job::copy_piece`] has read.
 struct Copied {
     piece: Piece,
-    table_cells: u64,
-    pages: usize,
     mark: Option<ExportMark>,
     /// The rows of the tablet that gave the mark.
     tablet: RowRange,
@@ -172,8 +190,9 @@ struct Copied {
 
 struct Job<'a> {
     id: BackupId,
-    source: Source,
-    sequence: u64,
+    lease: Lease,
+    /// The backups that it may resume, newest first.
+    interrupted: Vec<BackupId>,
     admin: Admin,
     table: Table,
     info: TableInfo,
@@ -187,17 +206,27 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    fn chain(&self) -> Vec<BackupId> {
-        let ids = self.base.iter().flat_map(|base| base.chain.iter().chain([&base.id]));
-        ids.cloned().collect()
+    fn notes(&self, manifest: &Manifest) -> Vec<String> {
+        let totals = self.totals.borrow();
+        let resumed = |id| format!("resumed the unfinished backup {id}, which prune can now remove");
+        let mut notes: Vec<String> = totals.resumed.iter().map(resumed).collect();
+        if let Some(previous) = self.previous.filter(|previous| previous.line != manifest.line) {
+            notes.push(format!(
+                "region {} may have lost writes that {} has, as after a rollback or a rebuild; the affected rows were \
+                 copied in full, and prune keeps that backup until you name it with --backup",
+                manifest.source.region, previous.id
+            ));
+        } else if self.base.is_some() && totals.has_full {
+            let note = "some key ranges were copied in full, as after a range delete or a change of a family's limits";
+            notes.push(note.to_owned());
+        }
+        notes
     }
 
     async fn write_lease(&self, released: bool) -> Result<()> {
         let lease = seal(&Lease {
-            source: self.source.clone(),
-            sequence: self.sequence,
-            chain: self.chain(),
             released,
+            ..self.lease.clone()
         })?;
         self.store.put(&self.id, LEASE, lease).await.map(drop)
     }
@@ -212,35 +241,35 @@ impl Job<'_> {
         }
     }
 
-    async fn copy(&self, options: CreateOptions, gap: Option<String>) -> Result<Manifest> {
-        let keys = || self.info.split_at.iter().cloned().map(Bytes::from);
-        let bounds = [Bytes::new()]
-            .into_iter()
-            .chain(keys())
-            .zip(keys().map(Some).chain([None]));
-        let copies = stream::iter(bounds.enumerate())
-            .map(|(number, (start, end))| self.copy_part(number, RowRange { start, end }));
+    async fn copy(&self, parts: Vec<PartRows>, options: CreateOptions, gap: Option<String>) -> Result<Manifest> {
+        let Lease {
+            source,
+            sequence,
+            chain,
+            ..
+        } = &self.lease;
+        let copies = stream::iter(parts.into_iter().enumerate()).map(|(number, rows)| self.copy_part(number, rows.0));
         let mut parts: Vec<Part> = copies.buffer_unordered(options.parallel.max(1)).try_collect().await?;
         // A family that is dropped while the last page is read has lost cells, although no page shows the change.
         let info = self.admin.get_table(&self.info.name).await?;
-        if info.history != self.source.history {
+        if info.history != source.history {
             let message = format!("table {} was replaced during the backup", info.name);
             return Err(BackupError::rejected(message, "run it again"));
         }
         if info.families != self.info.families {
             return Err(self.families_changed());
         }
-        let at_end = Coverage::check(&self.admin, &info, &self.source.region, options.allow_incomplete).await?;
+        let at_end = Coverage::check(&self.admin, &info, &source.region, options.allow_incomplete).await?;
         parts.sort_by(|a, b| a.rows.start.cmp(&b.rows.start));
         let manifest = {
             let totals = self.totals.borrow();
             let continued = self.previous.filter(|_| totals.has_continued && !totals.has_diverged);
             Manifest {
                 id: self.id.clone(),
-                source: self.source.clone(),
-                sequence: self.sequence,
-                line: continued.map_or(self.sequence, |previous| previous.line),
-                chain: if totals.needs_base { self.chain() } else { Vec::new() },
+                source: source.clone(),
+                sequence: *sequence,
+                line: continued.map_or(*sequence, |previous| previous.line),
+                chain: if totals.needs_base { chain.clone() } else { Vec::new() },
                 partial: gap.or(at_end.gap),
                 finished_ms: now_ms(),
                 cells: totals.cells,
@@ -261,111 +290,120 @@ impl Job<'_> {
     }
 
     async fn copy_part(&self, number: usize, rows: RowRange) -> Result<Part> {
-        let (mut pieces, mut spans) = (Vec::<Piece>::new(), Vec::<Span>::new());
-        let (mut rest, mut table_cells, mut is_lower_bound) = (rows.clone(), 0, false);
-        let (mut mark, mut tablet) = (None, RowRange::all());
+        let mut writer = PartWriter::new(self.store, &self.id, number, OBJECT_BYTES);
+        let resumed = writer.adopt(&self.interrupted).await?;
+        let (mut rest, mut mark, mut tablet) = (rows.clone(), None, RowRange::all());
         loop {
-            let name = format!("{number:05}-{:06}", pieces.len());
-            let copied = self
-                .copy_piece(&name, &rest, mark.filter(|_| tablet.contains(&rest.start)))
-                .await?;
+            let previous = mark.filter(|_| tablet.contains(&rest.start));
+            let copied = self.copy_piece(&mut writer, &rest, previous).await?;
             // Only a mark that was recorded after a page proves that a tablet has what the page saw (INV-92).
             let continues = match (copied.mark, mark) {
                 (Some(mark), Some(previous)) => mark.continues(&previous) && copied.tablet == tablet,
                 (mark, previous) => mark == previous,
             };
-            let (piece, extended) = (copied.piece, spans.pop_if(|_| continues));
             (mark, tablet) = (copied.mark, copied.tablet);
-            let mut covered = extended.map_or_else(|| piece.rows.clone(), |span| span.rows);
-            covered.end.clone_from(&piece.rows.end);
-            spans.push(Span {
-                rows: covered,
-                mark: mark.map(|mark| mark.0),
-            });
-            table_cells += copied.table_cells;
-            is_lower_bound |= copied.pages > 1 && !piece.full;
-            let next = piece.rows.end.clone().filter(|end| rest.contains(end));
-            pieces.push(piece);
+            let next = copied.piece.rows.end.clone().filter(|end| rest.contains(end));
+            writer.push_piece(copied.piece, mark, continues);
             match next {
                 Some(start) => rest.start = start,
                 None => break,
             }
         }
-        let name = format!("{number:05}.index");
-        let index = self.store.put(&self.id, &name, seal(&pieces)?).await?;
+        let (file, index) = writer.finish().await?;
         let mut totals = self.totals.borrow_mut();
-        for file in pieces.iter().flat_map(|piece| &piece.files).chain([&index]) {
-            totals.files += 1;
-            totals.bytes += file.bytes;
-        }
-        totals.has_full |= pieces.iter().any(|piece| piece.full);
-        totals.needs_base |= pieces.iter().any(|piece| !piece.full);
+        totals.files += index.objects.len() as u64 + 1;
+        totals.bytes += index.objects.values().sum::<u64>() + file.bytes;
+        totals.cells += index.pieces().map(|piece| piece.cells).sum::<u64>();
+        let full = || index.pieces().filter(|piece| piece.full).map(|piece| &piece.rows);
+        totals.has_full |= full().next().is_some();
+        totals.needs_base |= !rows.is_covered_by(full());
+        totals.has_continued |= index.has_continued;
+        totals.has_diverged |= index.has_diverged;
+        totals.resumed.extend(resumed.cloned());
         self.meter.add(1, 0);
         Ok(Part {
             rows,
-            index,
-            table_cells,
-            is_lower_bound,
-            spans,
+            index: file,
+            table_cells: index.table_cells(),
+            spans: index.spans,
         })
     }
 
-    /// Copies the first page of `rest`, or all pages of its first row if that is large.
-    async fn copy_piece(&self, name: &str, rest: &RowRange, previous: Option<ExportMark>) -> Result<Copied> {
-        let (rest, since) = self
-            .previous
-            .map_or_else(|| (rest.clone(), None), |backup| backup.mark(rest));
-        let first = ExportOptions {
-            since,
-            full: self.base.is_none(),
-            previous,
-            inside: None,
+    /// The first of `rest` that continue from one mark, and how to export them.
+    fn start_of(&self, adopted: &[Span], rest: &RowRange) -> (RowRange, ExportOptions) {
+        let of_previous = |rows: &RowRange, full| match self.previous {
+            Some(previous) => (previous.mark(rows), full),
+            None => ((rows.clone(), None), full),
         };
-        let (mut files, mut options, mut attempts) = (Vec::<FileRef>::new(), first.clone(), 1);
-        let (mut cells, mut table_cells, mut pages, mut expiry_micros) = (0, 0, 0, i64::MAX);
+        let ((rows, since), full) = match Span::find(adopted, rest) {
+            Some((rows, Some(mark))) => ((rows, Some(mark)), false),
+            Some((rows, None)) => of_previous(&rows, true),
+            None => of_previous(rest, self.base.is_none()),
+        };
+        let options = ExportOptions {
+            since,
+            full,
+            ..ExportOptions::default()
+        };
+        (rows, options)
+    }
+
+    /// Copies the first page of `rest`, or all pages of its first row if that is large.
+    async fn copy_piece(
+        &self,
+        writer: &mut PartWriter<'_>,
+        rest: &RowRange,
+        previous: Option<ExportMark>,
+    ) -> Result<Copied> {
+        let (rest, first) = self.start_of(&writer.index.spans, rest);
+        let first = ExportOptions { previous, ..first };
+        let empty = Piece {
+            rows: rest.clone(),
+            full: false,
+            expiry_micros: i64::MAX,
+            cells: 0,
+            count: Count {
+                from: i64::MAX,
+                cells: 0,
+                is_lower_bound: false,
+            },
+            pages: Vec::new(),
+        };
+        let (mut piece, mut options, mut attempts) = (empty.clone(), first.clone(), 1);
         loop {
             let mut page = match self.table.export(&self.info, &rest, options.clone()).await {
+                // The pages so far stay in their objects, where nothing refers to them.
                 Err(error) if error.reason() == Reason::HoldExpired && attempts < ROW_ATTEMPTS => {
-                    let names = files.drain(..).map(|file| file.name).collect();
-                    self.store.delete(&self.id, names).await?;
-                    (cells, table_cells, pages, expiry_micros) = (0, 0, 0, i64::MAX);
-                    (options, attempts) = (first.clone(), attempts + 1);
+                    (piece, options, attempts) = (empty.clone(), first.clone(), attempts + 1);
                     continue;
                 }
                 page => page?,
             };
-            self.check_page(&page, &rest, since.is_some())?;
-            (table_cells, pages) = (table_cells + page.visible_cells, pages + 1);
-            expiry_micros = expiry_micros.min(page.now_micros);
-            let (rows, full) = (page.range.clone(), page.range.is_covered_by(&page.replaced_ranges));
+            self.check_page(&page, &rest)?;
+            writer.index.has_continued |= first.since.is_some() && !page.diverged;
+            writer.index.has_diverged |= page.diverged;
+            let full = page.range.is_covered_by(&page.replaced_ranges);
+            (piece.rows, piece.full) = (page.range.clone(), full);
+            piece.expiry_micros = piece.expiry_micros.min(page.now_micros);
+            piece.count = Count {
+                from: piece.count.from.min(page.counted_from),
+                cells: piece.count.cells + page.visible_cells,
+                is_lower_bound: options.inside.is_some() && !full,
+            };
             let (mark, tablet) = (page.mark, page.mark_range.clone());
             (options.previous, options.inside) = (mark, page.inside.take());
-            if let Some((bytes, count)) = blocking(move || encode(page, full)).await?? {
-                let name = format!("{name}-{}.cells", files.len());
-                files.push(self.store.put(&self.id, &name, bytes).await?);
-                cells += count;
-                self.meter.add(0, count);
+            if let Some((bytes, cells)) = blocking(move || encode(page, full)).await?? {
+                piece.pages.push(writer.push_page(bytes).await?);
+                piece.cells += cells;
+                self.meter.add(0, cells);
             }
             if options.inside.is_none() {
-                self.totals.borrow_mut().cells += cells;
-                let piece = Piece {
-                    rows,
-                    full,
-                    expiry_micros,
-                    files,
-                };
-                return Ok(Copied {
-                    piece,
-                    table_cells,
-                    pages,
-                    mark,
-                    tablet,
-                });
+                return Ok(Copied { piece, mark, tablet });
             }
         }
     }
 
-    fn check_page(&self, page: &ExportPage, rest: &RowRange, has_since: bool) -> Result<()> {
+    fn check_page(&self, page: &ExportPage, rest: &RowRange) -> Result<()> {
         if page.range.start != rest.start || page.range.is_empty() || !rest.includes(&page.range) {
             let message = "the server returned other rows than were requested";
             return Err(BackupError::rejected(message, "report this as a bug"));
@@ -374,8 +412,6 @@ impl Job<'_> {
         let mut families: Vec<StoredFamily> = stored.collect();
         families.sort_by(|a, b| a.name.cmp(&b.name));
         let mut totals = self.totals.borrow_mut();
-        totals.has_continued |= has_since && !page.diverged;
-        totals.has_diverged |= page.diverged;
         if *totals.families.get_or_insert_with(|| families.clone()) != families {
             return Err(self.families_changed());
         }
@@ -388,11 +424,15 @@ impl Job<'_> {
     }
 }
 
-/// The data file for a page and the number of its cells; `None` if the index says everything. Blocks.
+/// The stored form of a page and the number of its cells; `None` if the index says everything. Blocks.
 fn encode(page: ExportPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
     let failed = |cause: String| BackupError::rejected(format!("cannot encode a page: {cause}"), "run it again");
     let mut writer = PageWriter::default();
-    for_each_cell(&page.cells, |cell| writer.push(cell)).map_err(|error| failed(error.to_string()))?;
+    if !page.cells.is_empty() {
+        for_each_cell(&page.cells, |cell| writer.push(cell)).map_err(|error| failed(error.to_string()))?;
+    }
+    let mut cells = writer.cells;
+    for_each_block(&page.blocks, |block| cells += block.cells).map_err(|error| failed(error.to_string()))?;
     let replaced = match full {
         true => Replaced::default(),
         false => Replaced {
@@ -400,10 +440,11 @@ fn encode(page: ExportPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
             buckets: page.replaced_buckets,
         },
     };
-    let cells = writer.cells;
     if cells == 0 && replaced.is_empty() {
         return Ok(None);
     }
-    let bytes = writer.finish(&replaced).map_err(|error| failed(error.to_string()))?;
+    let bytes = writer
+        .finish(&replaced, &page.blocks)
+        .map_err(|error| failed(error.to_string()))?;
     Ok(Some((bytes, cells)))
 }

@@ -1,9 +1,10 @@
 //! The decoders of backup files, for tests/decoders. Inputs get their checksum or compression here, so that changes to
 //! them reach the code behind it.
 
+use crate::index::Index;
 use crate::lease::Lease;
-use crate::manifest::{Manifest, Piece, open, seal_json};
-use crate::page::PageReader;
+use crate::manifest::{Manifest, open, seal_json};
+use crate::page::Page;
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid.
 pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
@@ -12,7 +13,7 @@ pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 pub const DECODERS: &[Decoder] = &[
     ("backup-metadata", "manifest", manifest),
     ("backup-metadata", "index", |json| {
-        open::<Vec<Piece>>(&seal_json(json)).is_ok()
+        open::<Index>(&seal_json(json)).is_ok()
     }),
     ("backup-metadata", "lease", |json| {
         open::<Lease>(&seal_json(json)).is_ok()
@@ -27,10 +28,10 @@ fn manifest(json: &[u8]) -> bool {
     };
     std::hint::black_box((manifest.table_cells(), manifest.id.to_string()));
     for part in &manifest.parts {
-        std::hint::black_box((manifest.mark(&part.rows), part.check_count(&manifest.id, 0)));
+        std::hint::black_box(manifest.mark(&part.rows));
     }
     let is_known = |family: &crate::manifest::StoredFamily| {
-        std::hint::black_box(family.is_expired(i64::MAX, i64::MIN));
+        std::hint::black_box(family.live_at(i64::MIN));
         family.settings().is_some()
     };
     manifest.families.iter().all(is_known)
@@ -38,12 +39,12 @@ fn manifest(json: &[u8]) -> bool {
 
 fn page(content: &[u8]) -> bool {
     let file = zstd::bulk::compress(content, 1).unwrap_or_default();
-    let Ok((replaced, mut reader)) = PageReader::open(&file) else {
+    let Ok(mut page) = Page::open(&file) else {
         return false;
     };
     loop {
-        match reader.advance() {
-            Ok(true) => std::hint::black_box(replaced.contains(&reader.row)),
+        match page.cells.advance() {
+            Ok(true) => std::hint::black_box(page.replaced.contains(&page.cells.row)),
             end => return end.is_ok(),
         };
     }

@@ -32,6 +32,14 @@ pub enum BackupError {
         /// The next step.
         action: String,
     },
+    /// A restore has stopped, and has kept its temporary table so that it can continue.
+    #[error("{cause}")]
+    Unfinished {
+        /// Why it stopped.
+        cause: Box<BackupError>,
+        /// How to continue, and how to give up.
+        action: String,
+    },
 }
 
 /// The result of a backup operation.
@@ -56,7 +64,7 @@ impl BackupError {
             BackupError::Store { .. } => {
                 "check the location, its free space, and the AWS_*, AZURE_* or GOOGLE_* environment variables"
             }
-            BackupError::Rejected { action, .. } => action,
+            BackupError::Rejected { action, .. } | BackupError::Unfinished { action, .. } => action,
         }
     }
 }

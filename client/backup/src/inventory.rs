@@ -264,11 +264,15 @@ fn ambiguous(url: &str, choices: &[&Backup]) -> BackupError {
         let details = match (&choice.manifest, &choice.state) {
             (Some(manifest), state) => {
                 let Source { region, history, .. } = &manifest.source;
-                format!(
-                    "{}, {} cells, region {region}, history {history}",
-                    state.name(),
-                    manifest.table_cells()
-                )
+                let cells = match manifest.table_cells() {
+                    Some(cells) => format!("{cells} cells"),
+                    None => format!(
+                        "{} cells on top of {} earlier backups",
+                        manifest.cells,
+                        manifest.chain.len()
+                    ),
+                };
+                format!("{}, {cells}, region {region}, history {history}", state.name())
             }
             (None, _) => "its manifest is unreadable".to_owned(),
         };

@@ -2,10 +2,11 @@
 
 use crate::error::Result;
 use crate::id::{BackupId, random_suffix};
-use crate::manifest::{Source, open};
+use crate::manifest::{Source, hex_range, open};
 use crate::store::Store;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tidemark_base::RowRange;
 
 pub(crate) const LEASE: &str = "lease";
 const RESTORE_PREFIX: &str = "restore-";
@@ -22,9 +23,16 @@ pub(crate) struct Lease {
     pub(crate) sequence: u64,
     /// The earlier backups that it builds on.
     pub(crate) chain: Vec<BackupId>,
+    /// The newest finished backup when it started, against which it judges its line.
+    pub(crate) previous: Option<BackupId>,
+    /// The bounds of its parts, for a backup that resumes it. Empty if it reads an incomplete copy of the table.
+    pub(crate) parts: Vec<PartRows>,
     /// The backup has failed and writes no more.
     pub(crate) released: bool,
 }
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PartRows(#[serde(with = "hex_range")] pub(crate) RowRange);
 
 impl Lease {
     /// The lease of a backup if it is readable, and whether it is held at `now_ms`.

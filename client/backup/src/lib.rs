@@ -1,33 +1,38 @@
 //! # tidemark-backup: backup and restore of tables
 //!
-//! Copies a table to a directory or an object store through the public API, and restores it as a new table (ADR 54).
-//! docs/internals/formats/backup.md describes the files.
+//! Copies a table to a directory or an object store through the public API, and restores it as a new table
+//! (ADR 54, ADR 68). docs/internals/formats/backup.md describes the files.
 //!
 //! **Must not depend on:** server internals.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `store` | the location: URLs, checksummed reads and writes |
-//! | `id`, `manifest`, `page` | the names and formats of the files |
+//! | `id`, `manifest`, `index`, `page` | the names and formats of the files |
 //! | `lease` | the files that protect a running backup or restore from `prune` |
 //! | `inventory` | which backups a location holds, their order and their state |
 //! | `coverage` | whether the region's copy of the table is complete |
 //! | `create` | full and incremental backups |
-//! | `merge` | turns a chain of backups into the table's cells |
-//! | `restore` | writes them to a temporary table, and renames it |
+//! | `part` | packs the pages of one part into objects, and adopts those of an interrupted backup |
+//! | `layers` | turns a chain of backups into batches for `Data.Load` |
+//! | `counts` | compares the loaded table with the counts in a backup |
+//! | `restore` | loads a temporary table, or continues to, and renames it |
 //! | `verify`, `prune` | checking and removing backups |
 
+mod counts;
 mod coverage;
 mod create;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod error;
 mod id;
+mod index;
 mod inventory;
+mod layers;
 mod lease;
 mod manifest;
-mod merge;
 mod page;
+mod part;
 mod prune;
 mod restore;
 mod store;

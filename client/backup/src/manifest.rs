@@ -4,17 +4,18 @@
 
 use crate::error::{BackupError, Result};
 use crate::id::BackupId;
+use crate::index::Index;
 use crate::store::{Store, checksum};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_base::{ColumnTypes, RowRange, ValueType};
+use tidemark_base::{ColumnTypes, RowRange, TimestampRange, ValueType};
 use tidemark_client::{Compression, ExportMark, Family, Layout};
 
 pub(crate) const MANIFEST: &str = "manifest";
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// The table that a backup was taken from. Only backups of one history and region form a chain.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -65,25 +66,12 @@ pub struct Manifest {
 pub(crate) struct Part {
     #[serde(with = "hex_range")]
     pub(crate) rows: RowRange,
-    /// A list of the [`Piece`]s that partition the rows.
+    /// An [`Index`].
     pub(crate) index: FileRef,
-    /// How many cells the tablet had in the rows. Merging the chain must give as many.
-    pub(crate) table_cells: u64,
-    /// The merge may give more: the changes of a large row were read over some time, during which cells can disappear.
-    pub(crate) is_lower_bound: bool,
+    /// How many cells the tablet had in the rows, if the backup has counted all of them.
+    pub(crate) table_cells: Option<u64>,
     /// They partition the rows. More than one if the tablet split during the backup, or a page got no mark.
     pub(crate) spans: Vec<Span>,
-}
-
-impl Part {
-    /// Describes the difference if a merge of the rows did not give as many cells as the table had.
-    pub(crate) fn check_count(&self, id: &BackupId, merged: u64) -> Option<String> {
-        let (expected, start) = (self.table_cells, self.rows.start.escape_ascii());
-        let agrees = merged == expected || (merged > expected && self.is_lower_bound);
-        let describe =
-            || format!("backup {id} gives {merged} cells for the tablet at \"{start}\", which had {expected}");
-        (!agrees).then(describe)
-    }
 }
 
 /// Where the next backup of some rows continues.
@@ -91,25 +79,27 @@ impl Part {
 pub(crate) struct Span {
     #[serde(with = "hex_range")]
     pub(crate) rows: RowRange,
-    pub(crate) mark: Option<[u64; 6]>,
+    pub(crate) mark: Option<[u64; 3]>,
 }
 
-/// Rows that were read at one point in time.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Piece {
-    #[serde(with = "hex_range")]
-    pub(crate) rows: RowRange,
-    /// The piece replaces all its rows, so earlier backups are not needed for them.
-    pub(crate) full: bool,
-    /// Cells that had expired at this time are not part of the backup, although earlier ones may hold them.
-    pub(crate) expiry_micros: i64,
-    /// Pages. Only a large row has more than one.
-    pub(crate) files: Vec<FileRef>,
+impl Span {
+    /// The first of `rows` that have one mark, and that mark. `None` if no span has the start of `rows`.
+    pub(crate) fn find<'a>(
+        spans: impl IntoIterator<Item = &'a Span>,
+        rows: &RowRange,
+    ) -> Option<(RowRange, Option<ExportMark>)> {
+        let span = spans.into_iter().find(|span| span.rows.contains(&rows.start))?;
+        Some((rows.intersect(&span.rows), span.mark.map(ExportMark)))
+    }
 }
 
+/// A whole file, or a page of an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileRef {
     pub(crate) name: String,
+    /// Present for a page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) offset: Option<u64>,
     pub(crate) bytes: u64,
     pub(crate) checksum: String,
 }
@@ -171,19 +161,21 @@ impl StoredFamily {
         })
     }
 
-    /// R10.
-    pub(crate) fn is_expired(&self, timestamp: i64, now_micros: i64) -> bool {
-        self.ttl_ms
-            .is_some_and(|ttl| i128::from(timestamp) + i128::from(ttl) * 1_000 <= i128::from(now_micros))
+    /// The timestamps that have not expired at this time (R10).
+    pub(crate) fn live_at(&self, now_micros: i64) -> TimestampRange {
+        let first = |ttl_ms: u64| i64::try_from(i128::from(now_micros) - i128::from(ttl_ms) * 1_000 + 1).ok();
+        TimestampRange {
+            from: self.ttl_ms.and_then(first).unwrap_or(i64::MIN),
+            to: i64::MAX,
+        }
     }
 }
 
 impl Manifest {
-    /// How many cells the table had.
-    pub fn table_cells(&self) -> u64 {
-        self.parts
-            .iter()
-            .fold(0, |sum, part| sum.saturating_add(part.table_cells))
+    /// How many cells the table had. `None` if the backup has skipped unchanged cells without counting them.
+    pub fn table_cells(&self) -> Option<u64> {
+        let mut counts = self.parts.iter().map(|part| part.table_cells);
+        counts.try_fold(0, |sum: u64, cells| sum.checked_add(cells?))
     }
 
     /// Equal for backups of which the later one supersedes the earlier: the history, the region and the line.
@@ -217,34 +209,33 @@ impl Manifest {
     }
 
     /// Reads the index of one of this backup's parts.
-    pub(crate) async fn pieces(&self, store: &Store, part: &Part) -> Result<Vec<Piece>> {
+    pub(crate) async fn index(&self, store: &Store, part: &Part) -> Result<Index> {
         let bytes = store.read(&self.id, &part.index).await?;
-        open(&bytes).map_err(|problem| store.damaged(&self.id, &part.index.name, problem))
+        let index: Index = open(&bytes).map_err(|problem| store.damaged(&self.id, &part.index.name, problem))?;
+        match part.rows.is_covered_by(index.newest().iter().map(|piece| &piece.rows)) {
+            true => Ok(index),
+            false => Err(store.damaged(&self.id, &part.index.name, "does not cover all rows of its tablet")),
+        }
     }
 
     /// Checks from a listing that this backup's own files exist, have their sizes, and are not known to be damaged.
     pub(crate) async fn check_files(&self, store: &Store, sizes: &BTreeMap<String, u64>) -> Result<()> {
-        store.check_noted(&self.id, sizes.keys()).await?;
-        let is_data = |name: &str| name.ends_with(".cells") || name.ends_with(".index");
+        let is_data = |name: &str| name.ends_with(".pages") || name.ends_with(".index");
         let data = sizes.iter().filter(|(name, _)| is_data(name));
-        if data.fold((0, 0), |(files, bytes), (_, size)| (files + 1, bytes + size)) == (self.files, self.bytes) {
-            return Ok(());
-        }
-        for part in &self.parts {
-            for file in self.pieces(store, part).await?.iter().flat_map(|piece| &piece.files) {
-                store.check_size(&self.id, file, sizes.get(&file.name).copied())?;
+        if data.fold((0, 0), |(files, bytes), (_, size)| (files + 1, bytes + size)) != (self.files, self.bytes) {
+            for part in &self.parts {
+                for (name, bytes) in &self.index(store, part).await?.objects {
+                    store.check_size(&self.id, name, *bytes, sizes.get(name).copied())?;
+                }
             }
         }
-        Ok(())
+        store.check_noted(&self.id, sizes.keys()).await
     }
 
     /// The first of `rows` that have one mark, and that mark, from which their next backup continues.
     pub(crate) fn mark(&self, rows: &RowRange) -> (RowRange, Option<ExportMark>) {
-        let mut spans = self.parts.iter().flat_map(|part| &part.spans);
-        match spans.find(|span| span.rows.contains(&rows.start)) {
-            Some(span) => (rows.intersect(&span.rows), span.mark.map(ExportMark)),
-            None => (rows.clone(), None),
-        }
+        let spans = self.parts.iter().flat_map(|part| &part.spans);
+        Span::find(spans, rows).unwrap_or_else(|| (rows.clone(), None))
     }
 }
 
@@ -290,17 +281,17 @@ fn unhex(text: &str) -> Option<Bytes> {
 }
 
 /// A row range as `[start, end]` in hexadecimal, with `null` for no end.
-mod hex_range {
+pub(crate) mod hex_range {
     use super::{hex, unhex};
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use tidemark_base::RowRange;
 
-    pub(super) fn serialize<S: Serializer>(range: &RowRange, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(range: &RowRange, serializer: S) -> Result<S::Ok, S::Error> {
         (hex(&range.start), range.end.as_deref().map(hex)).serialize(serializer)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RowRange, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RowRange, D::Error> {
         let (start, end) = <(String, Option<String>)>::deserialize(deserializer)?;
         let key = |text: String| unhex(&text).ok_or_else(|| D::Error::custom("a row key is not hexadecimal"));
         Ok(RowRange {

@@ -1,31 +1,39 @@
-//! Data files. Keys, timestamps and values are stored apart, because each compresses better among its like.
+//! Pages. Blocks are stored as the server sent them. The keys, timestamps and values of other cells are stored apart,
+//! because each compresses better among its like.
 //!
 //! ```text
-//! file       := zstd frame of: 'B' 0x01 | replaced | structure slice | timestamps slice | values slice
+//! page       := zstd frame of: 'B' 0x02 | replaced | structure slice | timestamps slice | values slice | blocks slice
 //! replaced   := n varint, n x (start slice | bounded u8 | [end slice]) | n varint, n x bucket varint, ascending
 //! structure  := per cell: flags u8 (1 new row, 2 new family, 4 new qualifier)
 //!               | [shared prefix varint, suffix slice] | [family u32] | [qualifier slice] | value length varint
 //! timestamps := per cell: the zigzag varint of the difference from the previous one
+//! blocks     := packed blocks (tidemark_base::blocks)
 //! ```
 
+use crate::error::{self, blocking};
+use crate::id::BackupId;
+use crate::manifest::FileRef;
+use crate::store::Store;
 use bytes::{Buf, Bytes};
+use std::collections::VecDeque;
 use std::io::Read;
-use tidemark_base::RowRange;
+use tidemark_base::blocks::{PackedBlock, for_each_block};
 use tidemark_base::cells::PackedCell;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
+use tidemark_base::{FamilyId, RowRange, TimestampRange};
 use xxhash_rust::xxh3::xxh3_64;
 
-const MAGIC: [u8; 2] = [b'B', 1];
+const MAGIC: [u8; 2] = [b'B', 2];
 const NEW_ROW: u8 = 1;
 const NEW_FAMILY: u8 = 2;
 const NEW_QUALIFIER: u8 = 4;
 const BUCKETS: usize = 1 << 14;
-const ZSTD_LEVEL: i32 = 3;
+const ZSTD_LEVEL: i32 = 1;
 /// Far above the largest page that a server sends.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The rows for which a page has all cells, so that those of earlier backups do not count.
+/// The rows for which a page has all cells, so that those of older layers do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Replaced {
     pub(crate) ranges: Vec<RowRange>,
@@ -43,7 +51,8 @@ impl Replaced {
     }
 
     pub(crate) fn contains(&self, row: &[u8]) -> bool {
-        self.ranges.iter().any(|range| range.contains(row)) || self.buckets.binary_search(&bucket_of(row)).is_ok()
+        self.ranges.iter().any(|range| range.contains(row))
+            || (!self.buckets.is_empty() && self.buckets.binary_search(&bucket_of(row)).is_ok())
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -79,7 +88,7 @@ impl Replaced {
     }
 }
 
-/// Builds a data file from cells in the order of a scan.
+/// Builds a page from cells in row order.
 #[derive(Default)]
 pub(crate) struct PageWriter {
     structure: Vec<u8>,
@@ -121,19 +130,37 @@ impl PageWriter {
         self.cells += 1;
     }
 
-    pub(crate) fn finish(self, replaced: &Replaced) -> std::io::Result<Vec<u8>> {
+    pub(crate) fn finish(self, replaced: &Replaced, blocks: &[u8]) -> std::io::Result<Vec<u8>> {
         let mut out = MAGIC.to_vec();
         replaced.put(&mut out);
-        for stream in [&self.structure, &self.timestamps, &self.values] {
+        for stream in [&self.structure[..], &self.timestamps, &self.values, blocks] {
             put_slice(&mut out, stream);
         }
         zstd::bulk::compress(&out, ZSTD_LEVEL)
     }
 }
 
-/// A cursor over a data file. The public fields are the current cell.
+/// A [`PackedBlock`] that shares the memory of its page.
+#[derive(Debug)]
+pub(crate) struct Block {
+    pub(crate) row: Bytes,
+    pub(crate) family: FamilyId,
+    pub(crate) timestamps: TimestampRange,
+    pub(crate) cells: u64,
+    pub(crate) data: Bytes,
+}
+
+/// A decompressed page.
 #[derive(Debug, Default)]
-pub(crate) struct PageReader {
+pub(crate) struct Page {
+    pub(crate) replaced: Replaced,
+    pub(crate) cells: CellReader,
+    pub(crate) blocks: VecDeque<Block>,
+}
+
+/// A cursor over the cells of a page that are not in blocks. The public fields are the current cell.
+#[derive(Debug, Default)]
+pub(crate) struct CellReader {
     structure: Bytes,
     timestamps: Bytes,
     values: Bytes,
@@ -144,9 +171,16 @@ pub(crate) struct PageReader {
     pub(crate) value: Bytes,
 }
 
-impl PageReader {
-    /// Decompresses a file. The cursor is before the first cell.
-    pub(crate) fn open(file: &[u8]) -> Result<(Replaced, PageReader), Malformed> {
+impl Page {
+    /// Reads, checks and decompresses a page.
+    pub(crate) async fn read(store: &Store, id: &BackupId, page: &FileRef) -> error::Result<Page> {
+        let bytes = store.read(id, page).await?;
+        let opened = blocking(move || Page::open(&bytes)).await?;
+        opened.map_err(|error| store.damaged(id, &page.name, format!("has {error}")))
+    }
+
+    /// Decompresses a page. The cursor is before the first cell.
+    pub(crate) fn open(file: &[u8]) -> Result<Page, Malformed> {
         let mut bytes = Vec::new();
         let decoder = zstd::stream::read::Decoder::with_buffer(file);
         let read = decoder.and_then(|decoder| Read::take(decoder, PAGE_BYTES_MAX as u64).read_to_end(&mut bytes));
@@ -154,22 +188,38 @@ impl PageReader {
         let bytes = Bytes::from(bytes);
         let mut r = Reader::new(&bytes);
         if r.take(2)? != MAGIC {
-            return Err(Malformed("not a page of format 1"));
+            return Err(Malformed("not a page of format 2"));
         }
         let replaced = Replaced::read(&mut r)?;
         let mut stream = || {
             r.slice(PAGE_BYTES_MAX, "page too long")
                 .map(|part| bytes.slice_ref(part))
         };
-        let page = PageReader {
+        let cells = CellReader {
             structure: stream()?,
             timestamps: stream()?,
             values: stream()?,
-            ..PageReader::default()
+            ..CellReader::default()
         };
-        Ok((replaced, page))
+        let (packed, mut blocks) = (stream()?, VecDeque::new());
+        for_each_block(&packed, |block: PackedBlock<'_>| {
+            blocks.push_back(Block {
+                row: packed.slice_ref(block.row),
+                family: block.family,
+                timestamps: block.timestamps,
+                cells: block.cells,
+                data: packed.slice_ref(block.data),
+            });
+        })?;
+        Ok(Page {
+            replaced,
+            cells,
+            blocks,
+        })
     }
+}
 
+impl CellReader {
     /// Moves to the next cell. Returns false at the end.
     pub(crate) fn advance(&mut self) -> Result<bool, Malformed> {
         if self.structure.is_empty() {

@@ -1,27 +1,29 @@
 //! Restores a backup into a temporary table, which gets the requested name only when it is complete (INV-83).
+//!
+//! The temporary name is a hash of what is restored, so the same command finds the table again and continues. The
+//! table is the only record of the progress: each part is loaded in row order, with one request in flight, and the
+//! table gets its final settings only after its counts have been checked.
 
+use crate::counts::{self, Counted};
 use crate::error::{BackupError, Result};
 use crate::id::random_suffix;
+use crate::layers::{Layers, Sink, Wanted};
 use crate::lease::RestoreLease;
-use crate::manifest::{MANIFEST, Manifest, Part};
-use crate::merge::{Sink, merge};
-use crate::page::PageReader;
+use crate::manifest::{MANIFEST, Manifest};
 use crate::store::Store;
 use crate::{Meter, Progress};
 use futures::{StreamExt, TryStreamExt, stream};
-use std::cell::Cell;
 use std::time::Duration;
+use tidemark_base::codec::put_slice;
 use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::names::check_name;
-use tidemark_base::{Error, ErrorKind, RowRange};
+use tidemark_base::{Error, ErrorKind, FamilyId, RowRange};
 use tidemark_client::{
-    Admin, Client, ClientError, ExportOptions, Family, FamilyChange, RowMutation, ScanRequest, Table, TableChange,
-    TableSpec,
+    Admin, Client, ClientError, ExportOptions, Family, FamilyChange, Filter, LoadBatch, ScanRequest, Table,
+    TableChange, TableInfo, TableSpec, TimestampRange,
 };
+use xxhash_rust::xxh3::xxh3_64;
 
-/// A request is sent once it has this size or this many cells. A large row takes several.
-const BATCH_BYTES: usize = 2 << 20;
-const BATCH_CELLS: u64 = 20_000;
 /// The temporary table takes any timestamp, because the source's limit may have been lowered since a write.
 const MAX_FUTURE_WHILE_LOADING: Duration = Duration::from_secs(99 * 365 * 86_400);
 
@@ -30,6 +32,10 @@ const MAX_FUTURE_WHILE_LOADING: Duration = Duration::from_secs(99 * 365 * 86_400
 pub struct RestoreOptions {
     /// The name of the new table.
     pub table: String,
+    /// The rows to restore. The range must not be empty.
+    pub rows: RowRange,
+    /// The timestamps to restore.
+    pub timestamps: TimestampRange,
     /// Create the families without TTLs, which also restores the cells that have expired since the backup.
     pub without_ttl: bool,
     /// The most tablets to create. `None` keeps the source's split points, up to the limit for a new table.
@@ -41,20 +47,22 @@ pub struct RestoreOptions {
 /// The result of [`restore`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// Rows written.
+    /// Rows loaded.
     pub rows: u64,
-    /// Cells written.
+    /// Cells loaded.
     pub cells: u64,
-    /// Cells that have expired since the backup. They were written only with [`RestoreOptions::without_ttl`].
-    pub expired_cells: u64,
-    /// Why the cells are not those that the manifest counts, for the first key range in which they are not.
-    mismatch: Option<String>,
-    /// Temporary tables of other restores to this name, which were killed or are still running.
+    /// Those of them that have expired since the backup, which only [`RestoreOptions::without_ttl`] keeps visible.
+    /// `None` if an earlier run had already set the TTLs; `rows` and `cells` then count what is visible.
+    pub expired_cells: Option<u64>,
+    /// It continued with the temporary table of an earlier run.
+    pub resumed: bool,
+    /// Temporary tables of other restores to this name, which have stopped or are still running.
     pub leftovers: Vec<String>,
 }
 
 /// Restores a backup as a new, unreplicated table in the client's first region. If it fails, or `cancel` completes
-/// first, no table has the requested name. It tries to drop its temporary table, unless that is fully loaded.
+/// first, no table has the requested name. After [`BackupError::Unfinished`], a call with the same options continues.
+/// It tries to drop its temporary table if the backup is damaged or the cluster rejects a request for good.
 ///
 /// `unprotected` is called with the cause if the location is not writable, so that `prune` cannot know of the restore.
 pub async fn restore(
@@ -100,31 +108,64 @@ async fn restore_leased(
         let message = format!("table {name} exists, and a restore never changes an existing table");
         return Err(BackupError::rejected(message, "choose another name with --table"));
     }
-    let prefix = format!("{name:.47}.restoring-");
-    names.retain(|other| other.starts_with(&prefix));
-    let chain = manifest.load_chain(store).await?;
-    let spec = table_spec(store, manifest, options, format!("{prefix}{:06x}", random_suffix()))?;
+    if options.rows.is_empty() {
+        return Err(BackupError::rejected(
+            "the key range is empty",
+            "give an end after the start",
+        ));
+    }
+    let (prefix, temporary) = temporary_name(manifest, options);
+    let resumed = names.contains(&temporary);
+    names.retain(|other| other.starts_with(&prefix) && *other != temporary);
     let job = Job {
-        table: client.table(&spec.name).in_region_at(0)?,
-        meter: Meter::new(manifest.parts.len(), progress),
-        must_drop: Cell::new(true),
+        table: client.table(&temporary).in_region_at(0)?,
+        meter: Meter::new(selected_parts(manifest, options).len(), progress),
+        chain: manifest.load_chain(store).await?,
+        spec: table_spec(store, manifest, options, temporary)?,
+        admin,
         store,
         manifest,
-        chain,
-        spec,
         options,
     };
-    match job.run(&admin, cancel).await {
-        Ok(restored) => Ok(Restored {
-            leftovers: names,
-            ..restored
-        }),
-        Err(error) if job.must_drop.get() => Err(clean_up(&admin, &job.spec.name, error).await),
-        Err(error) => Err(error),
-    }
+    let info = match resumed {
+        true => job.admin.get_table(&job.spec.name).await?,
+        false => job.create_table().await?,
+    };
+    let loaded = tokio::select! {
+        loaded = job.load(&info) => loaded,
+        () = cancel => Err(BackupError::rejected("the restore was interrupted", "")),
+    };
+    let (restored, mismatch) = match loaded {
+        Ok(loaded) => loaded,
+        Err(error) => return Err(job.stop(error).await),
+    };
+    job.publish(&info, mismatch).await?;
+    Ok(Restored {
+        resumed,
+        leftovers: names,
+        ..restored
+    })
 }
 
-/// The server would advise a grant on the temporary table, whose name is random.
+/// The prefix of the temporary tables for the requested name, and the name for this backup and these options.
+pub(crate) fn temporary_name(manifest: &Manifest, options: &RestoreOptions) -> (String, String) {
+    let (rows, TimestampRange { start, end }) = (&options.rows, options.timestamps);
+    let (name, without_ttl) = (&options.table, options.without_ttl);
+    let mut key = format!("{} {name} {start:?} {end:?} {without_ttl}", manifest.id).into_bytes();
+    put_slice(&mut key, &rows.start);
+    put_slice(&mut key, rows.end.as_deref().unwrap_or_default());
+    let prefix = format!("{name:.41}.restoring-");
+    let name = format!("{prefix}{:012x}", xxh3_64(&key) >> 16);
+    (prefix, name)
+}
+
+/// The requested rows of each part that has some.
+fn selected_parts(manifest: &Manifest, options: &RestoreOptions) -> Vec<RowRange> {
+    let parts = manifest.parts.iter().filter(|part| part.rows.overlaps(&options.rows));
+    parts.map(|part| part.rows.intersect(&options.rows)).collect()
+}
+
+/// The server would advise a grant on the temporary table, whose name changes with each backup.
 fn explain_denial(error: ClientError) -> BackupError {
     if error.kind() != ErrorKind::PermissionDenied {
         return error.into();
@@ -132,17 +173,6 @@ fn explain_denial(error: ClientError) -> BackupError {
     let denial = Error::new(error.kind(), error.reason(), "a restore needs admin on the cluster")
         .action("ask a cluster admin to run: tidemark access grant admin --to PRINCIPAL --all-tables");
     BackupError::Client(denial.into())
-}
-
-/// Drops the temporary table, and extends the error if that fails.
-async fn clean_up(admin: &Admin, temporary: &str, error: BackupError) -> BackupError {
-    match admin.drop_table(temporary).await {
-        Err(dropping) if dropping.reason() != tidemark_base::Reason::TableNotFound => BackupError::rejected(
-            format!("{error}; the temporary table {temporary} may remain"),
-            format!("check tidemark table list, and run: tidemark table drop {temporary}"),
-        ),
-        _ => error,
-    }
 }
 
 pub(crate) fn table_spec(
@@ -163,178 +193,193 @@ pub(crate) fn table_spec(
     for family in &mut families {
         family.ttl = family.ttl.filter(|_| !options.without_ttl);
     }
-    let parts = manifest.parts.len();
-    let wanted = options.tablets_max.unwrap_or(parts);
-    let tablets = wanted.min(parts).min(TABLETS_AT_CREATE_MAX);
-    let start_of = |tablet: usize| manifest.parts[tablet * parts / tablets].rows.start.to_vec();
+    let parts = selected_parts(manifest, options);
+    let wanted = options.tablets_max.unwrap_or(parts.len());
+    let tablets = wanted.min(parts.len()).min(TABLETS_AT_CREATE_MAX);
+    let start_of = |tablet: usize| parts[tablet * parts.len() / tablets].start.to_vec();
     Ok(TableSpec {
         split_at: (1..tablets).map(start_of).collect(),
         max_future: Some(MAX_FUTURE_WHILE_LOADING),
-        // The name is unique, and this makes the request safe to retry.
+        // This makes the request safe to retry.
         if_not_exists: true,
         ..TableSpec::new(name, families)
     })
 }
 
 struct Job<'a> {
+    admin: Admin,
     store: &'a Store,
     manifest: &'a Manifest,
     chain: Vec<Manifest>,
+    /// The temporary table, with the TTLs that it gets in the end.
     spec: TableSpec,
     table: Table,
     options: &'a RestoreOptions,
-    /// False if the creation of the temporary table was denied, and once the table is worth keeping.
-    must_drop: Cell<bool>,
     meter: Meter<'a>,
 }
 
 impl Job<'_> {
-    async fn run(&self, admin: &Admin, cancel: impl Future<Output = ()>) -> Result<Restored> {
-        // A server rejects a cell that has expired, so the table gets its TTLs only once it is loaded.
-        let mut loading = self.spec.clone();
-        let take_ttl = |family: &mut Family| {
+    /// The table has no TTLs while it is loaded, so that cells that expire meanwhile do not change its counts.
+    async fn create_table(&self) -> Result<TableInfo> {
+        let mut spec = self.spec.clone();
+        spec.families.iter_mut().for_each(|family| family.ttl = None);
+        self.admin.create_table(spec).await.map_err(explain_denial)
+    }
+
+    /// Loads what the table lacks, and counts it. Also returns the first difference from the backup's counts.
+    async fn load(&self, info: &TableInfo) -> Result<(Restored, Option<String>)> {
+        // An earlier run has loaded and checked everything. Cells may have expired since, so a check would fail now.
+        if info.max_future != MAX_FUTURE_WHILE_LOADING || info.families.iter().any(|family| family.ttl.is_some()) {
+            let found = self.table.count(ScanRequest::all()).await?;
+            let restored = Restored {
+                rows: found.rows,
+                cells: found.cells,
+                ..Restored::default()
+            };
+            return Ok((restored, None));
+        }
+        // Any page has the IDs of the families, and the cluster's clock, which decides what has expired.
+        let page = self
+            .table
+            .export(info, &RowRange::row(&[0]), ExportOptions::default())
+            .await?;
+        let families = self.manifest.families.iter().map(|stored| {
+            let found = page.families.iter().find(|(_, family)| family.name == stored.name);
+            found.map(|(id, _)| (stored, FamilyId(*id)))
+        });
+        let altered = || BackupError::rejected(format!("table {} has lost a family", info.name), "drop that table");
+        let TimestampRange { start, end } = self.options.timestamps;
+        let wanted = Wanted {
+            families: families.collect::<Option<_>>().ok_or_else(altered)?,
+            timestamps: tidemark_base::TimestampRange::for_read(start, end).map_err(ClientError::from)?,
+        };
+        let parts = stream::iter(selected_parts(self.manifest, self.options));
+        let parts = parts.map(|rows| self.load_part(info, rows, &wanted, page.now_micros));
+        let parts: Vec<Counted> = parts
+            .buffer_unordered(self.options.parallel.max(1))
+            .try_collect()
+            .await?;
+        let restored = Restored {
+            rows: parts.iter().map(|part| part.rows).sum(),
+            cells: parts.iter().map(|part| part.cells).sum(),
+            expired_cells: Some(parts.iter().map(|part| part.expired_cells).sum()),
+            ..Restored::default()
+        };
+        Ok((restored, parts.into_iter().find_map(|part| part.mismatch)))
+    }
+
+    async fn load_part(
+        &self,
+        info: &TableInfo,
+        rows: RowRange,
+        wanted: &Wanted<'_>,
+        now_micros: i64,
+    ) -> Result<Counted> {
+        let layers = Layers::open(self.store, &self.chain, &rows).await?;
+        let one_key = Filter::new().cells_per_row(1).strip_values();
+        let last = ScanRequest::range(rows.clone()).filter(one_key).reverse(true).limit(1);
+        let last = self.table.scan(last).try_next().await?.map(|row| row.key);
+        layers
+            .load(wanted, last.as_deref(), &mut Loader { job: self, info })
+            .await?;
+        let expected = counts::expected(&layers.newest, &rows, wanted.timestamps);
+        let counted = counts::count(&self.table, &rows, &expected, &self.manifest.families, now_micros).await?;
+        self.meter.add(1, 0);
+        Ok(counted)
+    }
+
+    /// Gives the loaded table its settings and its name.
+    async fn publish(&self, info: &TableInfo, mismatch: Option<String>) -> Result<()> {
+        let name = &self.options.table;
+        let kept = |problem: String, table: &str, advice: &str| {
+            let message = format!("{problem}; the cells are in table {table}");
+            BackupError::rejected(message, format!("{advice}: tidemark table rename {table} {name}"))
+        };
+        if let Some(mismatch) = mismatch {
+            // Under its temporary name, the next run would take a table with its final settings as checked.
+            let aside = format!("{name:.41}.mismatched-{:06x}", random_suffix());
+            self.admin.rename_table(info.id, &aside).await?;
+            self.apply_settings(&aside).await?;
+            let advice = "drop that table and restore another backup, or accept it as it is";
+            return Err(kept(format!("backup {} {mismatch}", self.manifest.id), &aside, advice));
+        }
+        let settled = self.apply_settings(&info.name).await;
+        settled.map_err(|error| self.unfinished(error))?;
+        let advice = "check tidemark table list, free the name, and run";
+        let renamed = self.admin.rename_table(info.id, name).await;
+        renamed
+            .map(drop)
+            .map_err(|error| kept(error.to_string(), &info.name, advice))
+    }
+
+    async fn apply_settings(&self, table: &str) -> Result<()> {
+        let with_ttl = |family: &Family| {
             Some(FamilyChange {
-                ttl: Some(Some(family.ttl.take()?)),
+                ttl: Some(Some(family.ttl?)),
                 ..FamilyChange::new(&family.name)
             })
         };
-        let set_families = loading.families.iter_mut().filter_map(take_ttl).collect();
-        let load = async {
-            let created = admin.create_table(loading).await.map_err(|error| {
-                self.must_drop.set(error.kind() != ErrorKind::PermissionDenied);
-                explain_denial(error)
-            })?;
-            // The cluster's clock decides what has expired. That of this machine might discard live cells.
-            let page = self
-                .table
-                .export(&created, &RowRange::all(), ExportOptions::default())
-                .await?;
-            let parts = stream::iter(&self.manifest.parts).map(|part| self.load_part(part, page.now_micros));
-            let parts = parts.buffer_unordered(self.options.parallel.max(1));
-            Ok::<_, BackupError>((created.id, parts.try_collect::<Vec<Restored>>().await?))
-        };
-        let (id, parts) = tokio::select! {
-            loaded = load => loaded?,
-            () = cancel => return Err(BackupError::rejected("the restore was interrupted", "run it again")),
-        };
         let change = TableChange {
-            set_families,
+            set_families: self.spec.families.iter().filter_map(with_ttl).collect(),
             max_future: Some(Duration::from_millis(self.manifest.max_future_ms)),
             ..TableChange::default()
         };
-        // The change can safely be repeated, and hours of work should not be lost to one leader change.
-        if admin.alter_table(&self.spec.name, change.clone()).await.is_err() {
-            admin.alter_table(&self.spec.name, change).await?;
+        // The client does not retry a change of a table, but this one can safely be repeated.
+        if self.admin.alter_table(table, change.clone()).await.is_err() {
+            self.admin.alter_table(table, change).await?;
         }
-        self.must_drop.set(false);
-        let (temporary, name) = (&self.spec.name, &self.options.table);
-        let kept = |problem: String, advice: &str| {
-            let message = format!("{problem}; the cells are in table {temporary}");
-            BackupError::rejected(message, format!("{advice}: tidemark table rename {temporary} {name}"))
-        };
-        if let Some(mismatch) = parts.iter().find_map(|part| part.mismatch.clone()) {
-            return Err(kept(
-                mismatch,
-                "drop that table and restore another backup, or accept it as it is",
-            ));
-        }
-        let renamed = admin.rename_table(id, name).await;
-        renamed.map_err(|error| kept(error.to_string(), "check tidemark table list, free the name, and run"))?;
-        Ok(Restored {
-            rows: parts.iter().map(|part| part.rows).sum(),
-            cells: parts.iter().map(|part| part.cells).sum(),
-            expired_cells: parts.iter().map(|part| part.expired_cells).sum(),
-            ..Restored::default()
-        })
-    }
-
-    async fn load_part(&self, part: &Part, now_micros: i64) -> Result<Restored> {
-        let mut loader = Loader {
-            job: self,
-            now_micros,
-            merged: 0,
-            batch: Vec::new(),
-            batch_bytes: 0,
-            batch_cells: 0,
-            row: Vec::new(),
-            restored: Restored::default(),
-        };
-        merge(self.store, &self.chain, &part.rows, &mut loader).await?;
-        loader.flush().await?;
-        let (mut restored, rows) = (loader.restored, &part.rows);
-        // The table has no TTLs yet, so it must have exactly what was written.
-        let found = self.table.count(ScanRequest::range(rows.clone())).await?;
-        if (found.rows, found.cells) != (restored.rows, restored.cells) {
-            let message = format!(
-                "the new table has {} cells in {} rows where {} cells in {} rows were written",
-                found.cells, found.rows, restored.cells, restored.rows
-            );
-            return Err(BackupError::rejected(
-                message,
-                "run it again, and let nothing else write to the table",
-            ));
-        }
-        restored.mismatch = part.check_count(&self.manifest.id, loader.merged);
-        self.meter.add(1, 0);
-        Ok(restored)
-    }
-}
-
-/// Writes the cells of one part in batches.
-struct Loader<'a> {
-    job: &'a Job<'a>,
-    now_micros: i64,
-    /// The cells that the chain gave, including the expired ones.
-    merged: u64,
-    batch: Vec<RowMutation>,
-    batch_bytes: usize,
-    batch_cells: u64,
-    /// The row of the last cell written.
-    row: Vec<u8>,
-    restored: Restored,
-}
-
-impl Loader<'_> {
-    async fn flush(&mut self) -> Result<()> {
-        if !self.batch.is_empty() {
-            self.job.table.mutate_rows(&self.batch).await?;
-        }
-        self.job.meter.add(0, self.batch_cells);
-        self.restored.cells += self.batch_cells;
-        self.batch.clear();
-        (self.batch_bytes, self.batch_cells) = (0, 0);
         Ok(())
     }
+
+    /// Drops the temporary table if another run would fail in the same way, and says what remains.
+    async fn stop(&self, error: BackupError) -> BackupError {
+        use ErrorKind::{FailedPrecondition, InvalidArgument, NotFound, PermissionDenied};
+        match &error {
+            BackupError::Client(cause) if cause.kind() == NotFound => return error,
+            BackupError::Client(cause)
+                if matches!(cause.kind(), FailedPrecondition | InvalidArgument | PermissionDenied) => {}
+            BackupError::Damaged { .. } => {}
+            _ => return self.unfinished(error),
+        }
+        let temporary = &self.spec.name;
+        match self.admin.drop_table(temporary).await {
+            Err(dropping) if dropping.kind() != NotFound => BackupError::rejected(
+                format!("{error}; the temporary table {temporary} may remain"),
+                format!("check tidemark table list, and run: tidemark table drop {temporary}"),
+            ),
+            _ => error,
+        }
+    }
+
+    fn unfinished(&self, cause: BackupError) -> BackupError {
+        let first = match cause.action() {
+            "" => String::new(),
+            action => format!("{action}; then "),
+        };
+        let same = match self.options.timestamps {
+            TimestampRange::ALL => "the same command",
+            _ => "the same command, with the same absolute times,",
+        };
+        let (id, temporary) = (&self.manifest.id, &self.spec.name);
+        BackupError::Unfinished {
+            action: format!(
+                "{first}run {same} to continue (with --backup {id} if there is a newer backup by then), or give up \
+                 with: tidemark table drop {temporary}"
+            ),
+            cause: Box::new(cause),
+        }
+    }
+}
+
+struct Loader<'a> {
+    job: &'a Job<'a>,
+    info: &'a TableInfo,
 }
 
 impl Sink for Loader<'_> {
-    async fn push(&mut self, family: usize, cell: &PageReader) -> Result<()> {
-        let job = self.job;
-        self.merged += 1;
-        if job.manifest.families[family].is_expired(cell.timestamp, self.now_micros) {
-            self.restored.expired_cells += 1;
-            if !job.options.without_ttl {
-                return Ok(());
-            }
-        }
-        let family = &job.spec.families[family];
-        let Some(value) = family.types.of(&cell.qualifier).decode(&cell.value) else {
-            let problem = format!("gives family {} another type than its values have", family.name);
-            return Err(job.store.damaged(&job.manifest.id, MANIFEST, problem));
-        };
-        if self.row != cell.row {
-            self.row.clone_from(&cell.row);
-            self.restored.rows += 1;
-        }
-        let open = self.batch.pop_if(|last| last.row()[..] == cell.row[..]);
-        let mutation = open.unwrap_or_else(|| RowMutation::new(&cell.row));
-        self.batch
-            .push(mutation.put(&family.name, &cell.qualifier, cell.timestamp, value));
-        self.batch_bytes += cell.row.len() + cell.qualifier.len() + cell.value.len();
-        self.batch_cells += 1;
-        if self.batch_bytes >= BATCH_BYTES || self.batch_cells >= BATCH_CELLS {
-            self.flush().await?;
-        }
+    async fn load(&mut self, batch: LoadBatch) -> Result<()> {
+        let cells = self.job.table.load(self.info, batch).await?;
+        self.job.meter.add(0, cells);
         Ok(())
     }
 }

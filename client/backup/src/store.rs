@@ -13,6 +13,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, ObjectStoreScheme};
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -162,13 +163,39 @@ impl Store {
     pub(crate) async fn put(&self, id: &BackupId, name: &str, bytes: Vec<u8>) -> Result<FileRef> {
         let file = FileRef {
             name: name.to_owned(),
+            offset: None,
             bytes: bytes.len() as u64,
             checksum: checksum(&bytes),
         };
-        let written = self.objects.put(&self.prefix(id).join(name), bytes.into()).await;
+        self.put_object(id, name, vec![bytes.into()]).await?;
+        Ok(file)
+    }
+
+    /// Writes pages as one file, like [`Store::put`]. Each page has its own checksum.
+    pub(crate) async fn put_object(&self, id: &BackupId, name: &str, pages: Vec<Bytes>) -> Result<()> {
+        let written = self
+            .objects
+            .put(&self.prefix(id).join(name), pages.into_iter().collect())
+            .await;
         written.map_err(|error| self.failed(id, name, error))?;
         self.set_mode(id, name, 0o600).await;
-        Ok(file)
+        Ok(())
+    }
+
+    /// Copies a file of this size to another backup, within the store. A directory gets a hard link.
+    pub(crate) async fn copy(&self, from: &BackupId, to: &BackupId, name: &str, bytes: u64) -> Result<()> {
+        let (source, target) = (self.prefix(from).join(name), self.prefix(to).join(name));
+        let copied = self.objects.copy(&source, &target).await;
+        copied.map_err(|error| self.failed(from, name, error))?;
+        self.check_size(to, name, bytes, self.size(to, name).await?)
+    }
+
+    async fn size(&self, id: &BackupId, name: &str) -> Result<Option<u64>> {
+        match self.objects.head(&self.prefix(id).join(name)).await {
+            Ok(found) => Ok(Some(found.size)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed(id, name, error)),
+        }
     }
 
     /// Closes the directory of a local backup to other users, as a data directory is. Call it before writing cells.
@@ -206,8 +233,8 @@ impl Store {
         Ok(modified_ms)
     }
 
-    /// Reads a file and compares it with its checksum. Damage is noted beside the file if the location is writable, so
-    /// that no later backup builds on it and no prune relies on it (INV-93).
+    /// Reads a file or a page and compares it with its checksum. Damage is noted beside the file if the location is
+    /// writable, so that no later backup builds on it and no prune relies on it (INV-93).
     pub(crate) async fn read(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
         let read = self.read_checked(id, file).await;
         if matches!(&read, Err(BackupError::Damaged { problem, .. }) if problem == WRONG_CHECKSUM) {
@@ -227,17 +254,41 @@ impl Store {
     }
 
     async fn read_checked(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
-        let found = self.get(id, &file.name).await?.map(|(bytes, _)| bytes);
-        self.check_size(id, file, found.as_ref().map(|bytes| bytes.len() as u64))?;
+        let found = match file.offset {
+            Some(offset) => {
+                self.get_range(id, &file.name, offset..offset.saturating_add(file.bytes))
+                    .await?
+            }
+            None => self.get(id, &file.name).await?.map(|(bytes, _)| bytes),
+        };
+        self.check_size(
+            id,
+            &file.name,
+            file.bytes,
+            found.as_ref().map(|bytes| bytes.len() as u64),
+        )?;
         let intact = found.filter(|bytes| checksum(bytes) == file.checksum);
         intact.ok_or_else(|| self.damaged(id, &file.name, WRONG_CHECKSUM))
     }
 
-    pub(crate) fn check_size(&self, id: &BackupId, file: &FileRef, found: Option<u64>) -> Result<()> {
+    async fn get_range(&self, id: &BackupId, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
+        let read = self.objects.get_range(&self.prefix(id).join(name), range.clone()).await;
+        if matches!(&read, Ok(bytes) if bytes.len() as u64 == range.end - range.start) {
+            return Ok(read.ok());
+        }
+        // Stores differ in how they report a range beyond the end, so the size tells damage from a failure.
+        match self.size(id, name).await? {
+            Some(size) if size < range.end => Err(self.damaged(id, name, "is too short")),
+            Some(_) => read.map(Some).map_err(|error| self.failed(id, name, error)),
+            None => Ok(None),
+        }
+    }
+
+    pub(crate) fn check_size(&self, id: &BackupId, name: &str, expected: u64, found: Option<u64>) -> Result<()> {
         match found {
-            Some(bytes) if bytes == file.bytes => Ok(()),
-            Some(bytes) => Err(self.damaged(id, &file.name, format!("has {bytes} bytes instead of {}", file.bytes))),
-            None => Err(self.damaged(id, &file.name, "is missing")),
+            Some(bytes) if bytes == expected => Ok(()),
+            Some(bytes) => Err(self.damaged(id, name, format!("has {bytes} bytes instead of {expected}"))),
+            None => Err(self.damaged(id, name, "is missing")),
         }
     }
 

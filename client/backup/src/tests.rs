@@ -1,26 +1,30 @@
-//! Tests of the formats, the merge and pruning, over a location that the tests fill themselves.
+//! Tests of the formats, the layers and pruning, over a location that the tests fill themselves.
 
+mod layers;
+mod resume;
 mod retention;
 
 use crate::create::previous_backup;
-use crate::lease::{LEASE, Lease};
-use crate::manifest::{MANIFEST, Part, Piece, StoredFamily, open, seal};
-use crate::merge::{Sink, merge};
-use crate::page::{PageReader, PageWriter, Replaced, bucket_of};
+use crate::index::{Count, Piece};
+use crate::lease::{LEASE, Lease, PartRows};
+use crate::manifest::{MANIFEST, Part, StoredFamily, open, seal};
+use crate::page::{Page, PageWriter, Replaced};
+use crate::part::PartWriter;
 use crate::prune::REMOVED_FIRST;
-use crate::restore::table_spec;
+use crate::restore::{table_spec, temporary_name};
 use crate::{Backup, BackupId, Manifest, RestoreOptions, Result, Retention, Source, State, Store};
 use crate::{list, plan_prune, prune, select, verify};
 use bytes::Bytes;
 use object_store::memory::InMemory;
-use proptest::collection::{btree_set, vec};
+use proptest::collection::vec;
 use proptest::prelude::{any, prop_assert_eq, proptest};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::blocks::{BlocksBuilder, PackedBlock};
 use tidemark_base::cells::PackedCell;
-use tidemark_base::{ColumnTypes, FamilyId, RowRange, ValueType};
+use tidemark_base::{ColumnTypes, FamilyId, RowRange, TimestampRange, ValueType};
 use tidemark_client::{Compression, Family, Layout};
 
 /// Row, position of the family, qualifier and timestamp. Sorts in the order of a scan.
@@ -33,6 +37,7 @@ const LIMITED: usize = 1;
 const EXPIRING: usize = 2;
 /// Cells of that family have expired up to this timestamp.
 const EXPIRED_THROUGH: i64 = 1;
+const OBJECT: &str = "00000-00-000000.pages";
 
 fn memory() -> Store {
     Store::new(Arc::new(InMemory::new()), "root".into(), "memory:///root")
@@ -42,12 +47,21 @@ fn choose_base<'a>(all: &'a [Backup], source: &Source, chain_max: usize) -> Opti
     crate::create::choose_base(previous_backup(all, source), chain_max, &mut Vec::new())
 }
 
-async fn write_lease(store: &Store, manifest: &Manifest, released: bool) {
-    let lease = Lease {
+fn lease(manifest: &Manifest) -> Lease {
+    Lease {
         source: manifest.source.clone(),
         sequence: manifest.sequence,
         chain: manifest.chain.clone(),
+        previous: manifest.chain.last().cloned(),
+        parts: vec![PartRows(RowRange::all())],
+        released: false,
+    }
+}
+
+async fn write_lease(store: &Store, manifest: &Manifest, released: bool) {
+    let lease = Lease {
         released,
+        ..lease(manifest)
     };
     store.put(&manifest.id, LEASE, seal(&lease).unwrap()).await.unwrap();
 }
@@ -92,55 +106,91 @@ fn ranges(splits: &BTreeSet<u8>) -> Vec<RowRange> {
     bounds.map(|(start, end)| RowRange { start, end }).collect()
 }
 
-/// Writes a backup with one part. Each piece has its rows, whether it is full, and its cells.
-async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, contents: Vec<(RowRange, bool, Cells)>) {
-    write_lease(store, manifest, true).await;
-    let mut pieces = Vec::new();
-    for (rows, full, cells) in contents {
-        let (cells, mut files) = (Vec::from_iter(cells), Vec::new());
-        // Small pages cut rows and columns, as the pages of a large row do.
-        for page in cells.chunks(3).chain([&[][..]]) {
-            let mut writer = PageWriter::default();
-            for &((row, family, qualifier, Reverse(timestamp)), value) in page {
-                writer.push(PackedCell {
-                    row: &[row],
-                    family: FamilyId(FAMILY_IDS[family]),
-                    qualifier: &[qualifier],
-                    timestamp,
-                    value: &[value],
-                });
-            }
-            let name = format!("{}-{}.cells", pieces.len(), files.len());
-            let file = store
-                .put(&manifest.id, &name, writer.finish(replaced).unwrap())
-                .await
-                .unwrap();
-            (manifest.files, manifest.bytes) = (manifest.files + 1, manifest.bytes + file.bytes);
-            files.push(file);
+/// Qualifier 1 goes into blocks, whose data is a timestamp and a value for each cell.
+fn page(cells: &[(Coordinate, u8)], replaced: &Replaced) -> Vec<u8> {
+    let (mut writer, mut blocks) = (PageWriter::default(), BlocksBuilder::default());
+    for column in cells.chunk_by(|(a, _), (b, _)| (a.0, a.1, a.2) == (b.0, b.1, b.2)) {
+        let (row, family, qualifier, Reverse(to)) = column[0].0;
+        let (row, family) = (&[row], FamilyId(FAMILY_IDS[family]));
+        if qualifier == 1 {
+            let data: Vec<u8> = column.iter().flat_map(|(key, value)| [key.3.0 as u8, *value]).collect();
+            let from = column[column.len() - 1].0.3.0;
+            blocks.push(PackedBlock {
+                row,
+                family,
+                timestamps: TimestampRange { from, to },
+                cells: column.len() as u64,
+                data: &data,
+            });
+            continue;
         }
-        pieces.push(Piece {
-            rows,
-            full,
-            expiry_micros: 1_000 + EXPIRED_THROUGH,
-            files,
-        });
+        for &((.., Reverse(timestamp)), value) in column {
+            writer.push(PackedCell {
+                row,
+                family,
+                qualifier: &[qualifier],
+                timestamp,
+                value: &[value],
+            });
+        }
     }
-    let index = store
-        .put(&manifest.id, "0.index", seal(&pieces).unwrap())
-        .await
-        .unwrap();
-    (manifest.files, manifest.bytes) = (manifest.files + 1, manifest.bytes + index.bytes);
-    manifest.parts = vec![Part {
-        rows: RowRange::all(),
-        index,
-        table_cells: 1,
-        is_lower_bound: false,
-        spans: Vec::new(),
-    }];
-    store
-        .put(&manifest.id, MANIFEST, seal(&*manifest).unwrap())
-        .await
-        .unwrap();
+    writer.finish(replaced, &blocks.finish()).unwrap()
+}
+
+fn piece(rows: RowRange, full: bool) -> Piece {
+    Piece {
+        rows,
+        full,
+        expiry_micros: 1_000 + EXPIRED_THROUGH,
+        cells: 0,
+        count: Count {
+            from: i64::MIN,
+            cells: 1,
+            is_lower_bound: false,
+        },
+        pages: Vec::new(),
+    }
+}
+
+/// The rows of a piece, whether it is full, and its cells.
+type Contents = (RowRange, bool, Cells);
+
+async fn write_piece(writer: &mut PartWriter<'_>, replaced: &Replaced, (rows, full, cells): Contents, mark: u64) {
+    // A piece of one row gets small pages, which cut its columns as those of a large row do.
+    let is_one_row = matches!((&rows.start[..], rows.end.as_deref()), ([start], Some([end])) if start + 1 == *end);
+    let (cells, mut piece) = (Vec::from_iter(cells), piece(rows, full));
+    let pages = cells.chunks(if is_one_row { 3 } else { usize::MAX });
+    for cells in pages.chain((cells.is_empty() && !replaced.is_empty()).then_some(&[][..])) {
+        piece.pages.push(writer.push_page(page(cells, replaced)).await.unwrap());
+    }
+    writer.push_piece(piece, Some(tidemark_client::ExportMark([mark; 3])), false);
+}
+
+async fn finish_part(manifest: &mut Manifest, writer: PartWriter<'_>, rows: RowRange) {
+    let (file, index) = writer.finish().await.unwrap();
+    manifest.files += index.objects.len() as u64 + 1;
+    manifest.bytes += index.objects.values().sum::<u64>() + file.bytes;
+    manifest.parts.push(Part {
+        rows,
+        index: file,
+        table_cells: index.table_cells(),
+        spans: index.spans,
+    });
+}
+
+/// Writes a backup with one part.
+async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, mut contents: Vec<Contents>) {
+    write_lease(store, manifest, true).await;
+    let id = manifest.id.clone();
+    let mut writer = PartWriter::new(store, &id, 0, u64::MAX);
+    if contents.is_empty() {
+        contents.push((RowRange::all(), true, Cells::new()));
+    }
+    for piece in contents {
+        write_piece(&mut writer, replaced, piece, 0).await;
+    }
+    finish_part(manifest, writer, RowRange::all()).await;
+    store.put(&id, MANIFEST, seal(&*manifest).unwrap()).await.unwrap();
 }
 
 async fn small_backup(store: &Store, started_ms: i64, chain: &[&Manifest]) -> Manifest {
@@ -157,87 +207,7 @@ async fn with_one_cell(store: &Store, mut manifest: Manifest) -> Manifest {
     manifest
 }
 
-#[derive(Default)]
-struct Collector(Vec<(Coordinate, u8)>);
-
-impl Sink for Collector {
-    async fn push(&mut self, family: usize, cell: &PageReader) -> Result<()> {
-        let key = (cell.row[0], family, cell.qualifier[0], Reverse(cell.timestamp));
-        self.0.push((key, cell.value[0]));
-        Ok(())
-    }
-}
-
-/// A put of (row, family, qualifier, timestamp, value). A value below 20 deletes the coordinate instead.
-type Change = (u8, usize, u8, i64, u8);
-/// The changes before a backup, the borders of its pieces, and a bit for each piece that is copied in full.
-type Round = (Vec<Change>, BTreeSet<u8>, u8);
-
-/// Applies the changes, and returns the coordinates that were written and the rows that had a delete.
-fn apply(table: &mut Cells, changes: &[Change]) -> (Cells, BTreeSet<u8>) {
-    let (mut written, mut deleted) = (Cells::new(), BTreeSet::new());
-    for &(row, family, qualifier, timestamp, value) in changes {
-        let key = (row, family, qualifier, Reverse(timestamp));
-        if value < 20 {
-            table.remove(&key);
-            deleted.insert(row);
-            continue;
-        }
-        table.insert(key, value);
-        written.insert(key, value);
-        let column = table
-            .keys()
-            .filter(|other| (other.0, other.1, other.2) == (row, LIMITED, qualifier));
-        let evicted = column.copied().nth(2);
-        if let Some(evicted) = evicted {
-            table.remove(&evicted);
-        }
-    }
-    (written, deleted)
-}
-
-async fn merge_equals_the_table(rounds: Vec<Round>, tablets: BTreeSet<u8>) {
-    let (store, mut table, mut chain) = (memory(), Cells::new(), Vec::<Manifest>::new());
-    for (changes, borders, full_bits) in rounds {
-        let (written, deleted) = apply(&mut table, &changes);
-        let (even, odd): (Vec<u8>, Vec<u8>) = deleted.into_iter().partition(|row| row & 1 == 0);
-        let replaced = Replaced {
-            ranges: even.iter().map(|row| RowRange::row(&[*row])).collect(),
-            buckets: Vec::from_iter(odd.iter().map(|row| bucket_of(&[*row])).collect::<BTreeSet<_>>()),
-        };
-        let mut pieces = Vec::new();
-        for (at, rows) in ranges(&borders).into_iter().enumerate() {
-            let (full, mut cells) = (chain.is_empty() || (full_bits >> (2 * at)) & 3 == 3, table.clone());
-            cells.retain(|key, _| full || replaced.contains(&[key.0]) || written.contains_key(key));
-            cells.retain(|key, _| rows.contains(&[key.0]));
-            pieces.push((rows, full, cells));
-        }
-        let mut next = manifest(chain.len() as i64, &[]);
-        write(&store, &mut next, &replaced, pieces).await;
-        chain.insert(0, next);
-    }
-    let mut merged = Collector::default();
-    for rows in ranges(&tablets) {
-        merge(&store, &chain, &rows, &mut merged).await.unwrap();
-    }
-    table.retain(|key, _| key.1 < EXPIRING || (key.1 == EXPIRING && key.3.0 > EXPIRED_THROUGH));
-    assert_eq!(merged.0, Vec::from_iter(table));
-}
-
 proptest! {
-    /// INV-83.
-    #[test]
-    fn a_chain_merges_into_the_latest_state(
-        rounds in vec(
-            (vec((0..6u8, 0..4usize, 0..2u8, 0..5i64, any::<u8>()), 0..60), btree_set(1..6u8, 0..3), any::<u8>()),
-            1..5,
-        ),
-        tablets in btree_set(1..6u8, 0..3),
-    ) {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(merge_equals_the_table(rounds, tablets));
-    }
-
     #[test]
     fn pages_round_trip(
         cells in vec((vec(0..2u8, 1..4), 0..3u32, vec(0..2u8, 0..2), any::<i64>(), vec(any::<u8>(), 0..9)), 0..30),
@@ -246,7 +216,7 @@ proptest! {
         for (row, family, qualifier, timestamp, value) in &cells {
             writer.push(PackedCell { row, family: FamilyId(*family), qualifier, timestamp: *timestamp, value });
         }
-        let (_, mut page) = PageReader::open(&writer.finish(&Replaced::default()).unwrap()).unwrap();
+        let mut page = Page::open(&writer.finish(&Replaced::default(), &[]).unwrap()).unwrap().cells;
         let mut read = Vec::new();
         while page.advance().unwrap() {
             read.push((page.row.clone(), page.family, page.qualifier.clone(), page.timestamp, page.value.to_vec()));
@@ -255,14 +225,15 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_cause_no_panic(streams in vec(vec(0..9u8, 0..20), 3), text in ".{0,60}") {
-        let mut bytes = vec![b'B', 1, 0, 0];
+    fn arbitrary_bytes_cause_no_panic(streams in vec(vec(0..9u8, 0..20), 4), text in ".{0,60}") {
+        let mut bytes = vec![b'B', 2, 0, 0];
         for stream in &streams {
             tidemark_base::codec::put_slice(&mut bytes, stream);
         }
-        let (_, mut page) = PageReader::open(&zstd::bulk::compress(&bytes, 1).unwrap()).unwrap();
-        while page.advance() == Ok(true) {}
-        assert!(PageReader::open(&bytes).is_err() && open::<Manifest>(&bytes).is_err());
+        if let Ok(mut page) = Page::open(&zstd::bulk::compress(&bytes, 1).unwrap()) {
+ while page.cells.advance() == Ok(true) {}
+ }
+        assert!(Page::open(&bytes).is_err() && open::<Manifest>(&bytes).is_err());
         assert!(format!("t-{text}-0").parse::<BackupId>().is_err());
     }
 }
@@ -279,11 +250,26 @@ fn golden() {
             value,
         });
     }
-    let page = zstd::bulk::decompress(&writer.finish(&Replaced::default()).unwrap(), 100).unwrap();
+    let mut blocks = BlocksBuilder::default();
+    blocks.push(PackedBlock {
+        row: b"s",
+        family: FamilyId(8),
+        timestamps: TimestampRange { from: 3, to: 5 },
+        cells: 2,
+        data: b"z",
+    });
+    let block = [18, 1, b's', 8, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 2, 2, 1, b'z'];
+    let page = zstd::bulk::decompress(&writer.finish(&Replaced::default(), &blocks.finish()).unwrap(), 100).unwrap();
     let structure = [13, 7, 0, 1, b'r', 7, 0, 0, 0, 1, b'q', 1, 0, 1];
     assert_eq!(
         page,
-        [&[b'B', 1, 0, 0][..], &structure[..], &[2, 10, 3, 2, b'x', b'y'][..]].concat()
+        [
+            &[b'B', 2, 0, 0][..],
+            &structure[..],
+            &[2, 10, 3, 2, b'x', b'y'][..],
+            &block[..]
+        ]
+        .concat()
     );
 
     let json = concat!(
@@ -291,8 +277,8 @@ fn golden() {
         r#""sequence":5,"line":4,"chain":[],"finished_ms":1,"cells":2,"bytes":3,"files":4,"max_future_ms":6,"#,
         r#""families":[{"id":7,"name":"m","ttl_ms":8,"max_versions":null,"compression":"zstd","block_ms":9,"#,
         r#""value_type":"float64","column_types":{"ff":"bool"}}],"parts":[{"rows":["",null],"#,
-        r#""index":{"name":"i","bytes":1,"checksum":"0"},"table_cells":9,"is_lower_bound":false,"#,
-        r#""spans":[{"rows":["","6d"],"mark":[1,2,3,4,5,6]}]}]}"#
+        r#""index":{"name":"i","bytes":1,"checksum":"0"},"table_cells":9,"#,
+        r#""spans":[{"rows":["","6d"],"mark":[1,2,3]}]}]}"#
     );
     let manifest: Manifest = serde_json::from_str(json).unwrap();
     assert_eq!(serde_json::to_string(&manifest).unwrap(), json);
@@ -328,7 +314,7 @@ async fn every_damaged_or_missing_file_is_named() {
     let newest = small_backup(&store, 2, &[&full]).await;
     let emptied = BackupId::new("t", 3).to_string();
     std::fs::create_dir(directory.path().join(emptied)).unwrap();
-    for name in ["0-0.cells", "0.index", MANIFEST] {
+    for name in [OBJECT, "00000.index", MANIFEST] {
         let path = directory.path().join(full.id.to_string()).join(name);
         let intact = std::fs::read(&path).unwrap();
         let mut flipped = intact.clone();
@@ -382,7 +368,7 @@ async fn prune_keeps_chains_and_running_backups() {
     write_lease(&store, &running, false).await;
     write_lease(&store, &failed, true).await;
     let (running, failed, abandoned) = (running.id, failed.id, BackupId::new("t", 7));
-    store.put(&abandoned, "0-0.cells", vec![0]).await.unwrap();
+    store.put(&abandoned, OBJECT, vec![0]).await.unwrap();
     assert_eq!(
         states(&store).await[4..],
         [State::Running, State::Incomplete, State::Incomplete]
@@ -496,6 +482,17 @@ async fn an_interrupted_prune_leaves_no_running_backup() {
     }
 }
 
+fn restore_options() -> RestoreOptions {
+    RestoreOptions {
+        table: "new".into(),
+        rows: RowRange::all(),
+        timestamps: tidemark_client::TimestampRange::ALL,
+        without_ttl: false,
+        tablets_max: None,
+        parallel: 1,
+    }
+}
+
 #[tokio::test]
 async fn a_restore_can_thin_out_the_splits_and_lift_the_ttl() {
     let store = memory();
@@ -503,18 +500,19 @@ async fn a_restore_can_thin_out_the_splits_and_lift_the_ttl() {
     let part = manifest.parts[0].clone();
     let parts = ranges(&(1..6).collect()).into_iter();
     manifest.parts = parts.map(|rows| Part { rows, ..part.clone() }).collect();
-    let spec = |tablets_max, without_ttl| {
+    let spec = |tablets_max, without_ttl, rows| {
         let options = RestoreOptions {
-            table: "new".into(),
             without_ttl,
             tablets_max,
-            parallel: 1,
+            rows,
+            ..restore_options()
         };
         let spec = table_spec(&store, &manifest, &options, "new".into()).unwrap();
         (spec.split_at.concat(), spec.families[EXPIRING].ttl.is_some())
     };
-    assert_eq!(spec(None, false), (vec![1, 2, 3, 4, 5], true));
-    assert_eq!(spec(Some(3), true), (vec![2, 4], false));
+    assert_eq!(spec(None, false, RowRange::all()), (vec![1, 2, 3, 4, 5], true));
+    assert_eq!(spec(Some(3), true, RowRange::all()), (vec![2, 4], false));
+    assert_eq!(spec(None, false, ranges(&[2, 5].into()).remove(1)), (vec![3, 4], true));
 }
 
 #[test]

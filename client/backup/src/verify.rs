@@ -4,7 +4,7 @@ use crate::error::{BackupError, Result};
 use crate::id::BackupId;
 use crate::inventory::Backup;
 use crate::manifest::{FileRef, Manifest, Part};
-use crate::merge::open_page;
+use crate::page::Page;
 use crate::store::Store;
 use crate::{Meter, Progress};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -48,7 +48,8 @@ pub async fn verify(
     let meter = Meter::new(manifests.iter().map(|manifest| manifest.parts.len()).sum(), progress);
     let mut found: BTreeMap<&BackupId, Vec<String>> = BTreeMap::new();
     for manifest in manifests {
-        let checks = stream::iter(&manifest.parts).map(|part| verify_part(store, manifest, part, &meter));
+        let sizes = store.sizes(&manifest.id).await?;
+        let checks = stream::iter(&manifest.parts).map(|part| verify_part(store, manifest, part, &sizes, &meter));
         let problems: Vec<Vec<String>> = checks.buffer_unordered(parallel.max(1)).try_collect().await?;
         found.insert(&manifest.id, problems.concat());
     }
@@ -65,11 +66,24 @@ pub async fn verify(
     Ok(results)
 }
 
-async fn verify_part(store: &Store, manifest: &Manifest, part: &Part, meter: &Meter<'_>) -> Result<Vec<String>> {
-    let mut problems = Vec::new();
-    let pieces = finding(manifest.pieces(store, part).await, &mut problems)?.unwrap_or_default();
-    for file in pieces.iter().flat_map(|piece| &piece.files) {
-        let cells = finding(count_cells(store, &manifest.id, file).await, &mut problems)?;
+async fn verify_part(
+    store: &Store,
+    manifest: &Manifest,
+    part: &Part,
+    sizes: &BTreeMap<String, u64>,
+    meter: &Meter<'_>,
+) -> Result<Vec<String>> {
+    let (mut problems, mut wrong_size) = (Vec::new(), Vec::new());
+    let index = finding(manifest.index(store, part).await, &mut problems)?.unwrap_or_default();
+    for (name, bytes) in &index.objects {
+        let checked = store.check_size(&manifest.id, name, *bytes, sizes.get(name).copied());
+        if finding(checked, &mut problems)?.is_none() {
+            wrong_size.push(name);
+        }
+    }
+    let pages = index.pieces().flat_map(|piece| &piece.pages);
+    for page in pages.filter(|page| !wrong_size.contains(&&page.name)) {
+        let cells = finding(count_cells(store, &manifest.id, page).await, &mut problems)?;
         meter.add(0, cells.unwrap_or(0));
     }
     meter.add(1, 0);
@@ -77,9 +91,10 @@ async fn verify_part(store: &Store, manifest: &Manifest, part: &Part, meter: &Me
 }
 
 async fn count_cells(store: &Store, id: &BackupId, file: &FileRef) -> Result<u64> {
-    let ((_, mut page), mut cells) = (open_page(store, id, file).await?, 0);
+    let mut page = Page::read(store, id, file).await?;
+    let mut cells = page.blocks.iter().map(|block| block.cells).sum();
     let malformed = |error: Malformed| store.damaged(id, &file.name, format!("has {error}"));
-    while page.advance().map_err(malformed)? {
+    while page.cells.advance().map_err(malformed)? {
         cells += 1;
     }
     Ok(cells)

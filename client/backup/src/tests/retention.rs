@@ -57,16 +57,13 @@ async fn damage_that_was_found_ends_a_chain_and_saves_the_older_backup() {
     let store = memory();
     let good = small_backup(&store, 1, &[]).await;
     let damaged = small_backup(&store, 2, &[]).await;
-    let (intact, _) = store.get(&damaged.id, "0-0.cells").await.unwrap().unwrap();
-    store
-        .put(&damaged.id, "0-0.cells", vec![0; intact.len()])
-        .await
-        .unwrap();
+    let (intact, _) = store.get(&damaged.id, OBJECT).await.unwrap().unwrap();
+    store.put(&damaged.id, OBJECT, vec![0; intact.len()]).await.unwrap();
     assert!(keep_one(&store).await.is_err());
     assert!(keep_one(&store).await.unwrap().is_empty());
     assert_eq!(choose_base(&list(&store, None).await.unwrap(), &good.source, 9), None);
 
-    store.put(&damaged.id, "0-0.cells", intact.to_vec()).await.unwrap();
+    store.put(&damaged.id, OBJECT, intact.to_vec()).await.unwrap();
     assert_eq!(keep_one(&store).await.unwrap(), [good.id]);
 }
 
@@ -88,14 +85,4 @@ async fn a_backup_that_is_being_restored_stays_with_its_chain() {
 
     lease.release().await;
     assert_eq!(keep_one(&store).await.unwrap(), [restored.id.clone(), full.id]);
-}
-
-#[tokio::test]
-async fn a_merge_must_give_as_many_cells_as_the_table_had() {
-    let Manifest { id, mut parts, .. } = small_backup(&memory(), 1, &[]).await;
-    for is_lower_bound in [false, true] {
-        parts[0].is_lower_bound = is_lower_bound;
-        let agrees = [0, 1, 2].map(|merged| parts[0].check_count(&id, merged).is_none());
-        assert_eq!(agrees, [false, true, is_lower_bound]);
-    }
 }

@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::live_region::{self, Need};
 use crate::output::{Printer, print_record};
+use crate::syntax::selection::{CellSelection, Selection};
 use crate::syntax::size::format_size;
 use crate::syntax::time::{duration_arg, format_time};
 use clap::{Args, Subcommand};
@@ -40,9 +41,9 @@ Examples:
   tidemark backup create telemetry --to s3://backups/tidemark
   tidemark backup create telemetry --to /mnt/backups --full",
     after_help = "\
-If the location has an intact backup of this table from this region, only the changes are uploaded. The backup has \
-every write that this region acknowledged before it started. Credentials come from the AWS_*, AZURE_* or GOOGLE_* \
-environment variables. --timeout applies to each page and defaults to 2m."
+If the location has an intact backup of this table from this region, only the changes are uploaded. An interrupted \
+backup is resumed. The backup has every write that this region acknowledged before the command started. Credentials \
+come from the AWS_*, AZURE_* or GOOGLE_* environment variables. --timeout applies to each page and defaults to 2m."
 )]
 pub(crate) struct Create {
     /// Table name
@@ -164,10 +165,12 @@ pub(crate) struct Prune {
     before_help = "\
 Examples:
   tidemark backup restore --from s3://backups/tidemark --table telemetry_restored
-  tidemark backup restore --from /mnt/backups --source telemetry --table archive --no-ttl",
+  tidemark backup restore --from /mnt/backups --source telemetry --table archive --no-ttl
+  tidemark backup restore --from /mnt/backups --table pumps --prefix pump- --since 2026-03-01T00:00:00Z",
     after_help = "\
-The table is loaded under a temporary name and renamed once its counts agree with the manifest. It is a new history, \
-and is not replicated. The cluster may have any size. --timeout applies to each batch and defaults to 2m."
+The table is loaded under a temporary name and renamed once its counts agree with the backup. After an interruption, \
+the same command continues, unless --since or --until is a relative time. The table is a new history, and is not \
+replicated. The cluster may have any size. --timeout applies to each batch and defaults to 2m."
 )]
 pub(crate) struct Restore {
     #[command(flatten)]
@@ -181,6 +184,21 @@ pub(crate) struct Restore {
     /// Choose among the backups of this region; required if the location has several
     #[arg(long, value_name = "REGION", conflicts_with = "backup")]
     source_region: Option<String>,
+    /// Only rows whose key starts with this prefix
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    prefix: Option<String>,
+    /// Start key (inclusive)
+    #[arg(long)]
+    start: Option<String>,
+    /// End key (exclusive)
+    #[arg(long)]
+    end: Option<String>,
+    /// Only cells with a timestamp at or after this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    since: Option<String>,
+    /// Only cells with a timestamp before this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    until: Option<String>,
     /// Create the families without TTLs, which also restores the cells that have expired since the backup
     #[arg(long)]
     no_ttl: bool,
@@ -191,10 +209,35 @@ pub(crate) struct Restore {
     parallel: Parallel,
 }
 
+impl Restore {
+    fn options(&self) -> Result<RestoreOptions> {
+        let selection = Selection {
+            prefix: self.prefix.clone(),
+            start: self.start.clone(),
+            end: self.end.clone(),
+            cells: CellSelection {
+                since: self.since.clone(),
+                until: self.until.clone(),
+                ..CellSelection::default()
+            },
+            ..Selection::default()
+        };
+        Ok(RestoreOptions {
+            table: self.table.clone(),
+            rows: selection.range()?,
+            timestamps: selection.cells.timestamps()?,
+            without_ttl: self.no_ttl,
+            tablets_max: self.tablets.map(usize::from),
+            parallel: self.parallel.get(),
+        })
+    }
+}
+
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Failure {
         let code = match error {
             BackupError::Client(error) => return error.into(),
+            BackupError::Unfinished { cause, action } => return Failure::from(*cause).replace_hint(action),
             BackupError::Store { .. } => ExitStatus::Unavailable,
             BackupError::Damaged { .. } | BackupError::Rejected { .. } => ExitStatus::Rejected,
         };
@@ -287,7 +330,7 @@ async fn create(create: Create, context: &Context) -> Result<()> {
         eprintln!("warning: {region} is a standby of {primary}, and the backup {extent}");
         eprintln!("note: for the cause, run: tidemark replication status {table}");
     }
-    eprintln!("uploaded {} to {}", format_size(manifest.bytes), store.url());
+    eprintln!("stored {} in {}", format_size(manifest.bytes), store.url());
     let fields = [
         ("backup", manifest.id.to_string().into()),
         ("kind", kind(manifest).into()),
@@ -334,7 +377,7 @@ async fn list(list: List, context: &Context) -> Result<()> {
             manifest.map(kind).into(),
             manifest.map(|manifest| manifest.chain.len() + 1).into(),
             manifest.map(|manifest| manifest.cells).into(),
-            manifest.map(Manifest::table_cells).into(),
+            manifest.and_then(Manifest::table_cells).into(),
             manifest.map(|manifest| manifest.bytes).into(),
         ])?;
     }
@@ -451,6 +494,7 @@ async fn prune(prune: Prune, context: &Context) -> Result<()> {
 }
 
 async fn restore(restore: Restore, context: &Context) -> Result<()> {
+    let options = restore.options()?;
     let (store, all) = restore.location.list().await?;
     let region = restore.source_region.as_deref();
     let manifest = backups::select(&store, &all, restore.backup.as_ref(), region)?.complete()?;
@@ -475,20 +519,14 @@ async fn restore(restore: Restore, context: &Context) -> Result<()> {
             );
         }
     }
-    let options = RestoreOptions {
-        table: restore.table.clone(),
-        without_ttl: restore.no_ttl,
-        tablets_max: restore.tablets.map(usize::from),
-        parallel: restore.parallel.get(),
-    };
     let progress = show_progress("restored");
     let warn = |cause| eprintln!("warning: pause any prune of this location, which cannot see this restore: {cause}");
     let restored = backups::restore(&client, &store, manifest, &options, &progress, warn, interrupted()?).await?;
-    if restored.expired_cells > 0 && !restore.no_ttl {
-        eprintln!(
-            "warning: {} cells have expired since the backup and were left out; to get them, restore with --no-ttl",
-            restored.expired_cells
-        );
+    if restored.resumed {
+        eprintln!("note: resumed an interrupted restore");
+    }
+    if let Some(cells) = restored.expired_cells.filter(|cells| *cells > 0 && !restore.no_ttl) {
+        eprintln!("warning: {cells} of the cells have expired since the backup; to see them, restore with --no-ttl");
     }
     for table in &restored.leftovers {
         eprintln!("note: unless another restore is running, drop its temporary table: tidemark table drop {table}");

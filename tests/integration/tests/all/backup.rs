@@ -1,5 +1,7 @@
 //! Backup and restore through the CLI (INV-83).
 
+mod resume;
+
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -201,8 +203,10 @@ async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluste
             "uploaded {uploaded} bytes for {new_bytes} new ones: {:.2}x",
             uploaded as f64 / new_bytes as f64
         );
+        // A block with a new cell is sent whole, so the earlier samples may be repeated, but not the blobs.
+        let cells = incremental["cells"].as_u64().context("no cells")?;
         ensure!(
-            incremental["cells"] == DEVICES * 16 && uploaded <= 2 * new_bytes,
+            (16..=116).contains(&(cells / u64::from(DEVICES))) && uploaded <= 8 * new_bytes,
             "{incremental}"
         );
 
@@ -237,7 +241,7 @@ async fn reject_damage(location: &Location, target: &TestCluster, full: &Value) 
     let verify = ["backup", "verify", "--from", &url];
     cli.rejected(&restore("copy"), 1, &["table copy exists"]).await?;
 
-    let name = "00001-000000-0.cells";
+    let name = "00001-00-000000.pages";
     let file = location.directory(full).join(name);
     let intact = std::fs::read(&file)?;
     std::fs::write(&file, intact.iter().map(|byte| byte ^ 1).collect::<Vec<u8>>())?;
@@ -296,7 +300,8 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
         cluster.add_peers().await?;
         cli.ok(&["replication", "enable", TABLE, "--peer", "west"]).await?;
         cluster.wait_equal().await?;
-        location.create(&cli, "full").await?;
+        // The copy may replace all rows, or only add to them.
+        cli.ok(&["backup", "create", TABLE, "--to", &location.url()]).await?;
 
         west_admin.pause_replication(TABLE, "east").await?;
         west.mutate_row(put("late")).await?;

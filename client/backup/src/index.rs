@@ -1,0 +1,68 @@
+//! The index of a part: which rows each page has, and where it is. The serde names define the format.
+
+use crate::manifest::{FileRef, Span, hex_range};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tidemark_base::RowRange;
+
+/// The contents of `PART.index`, and of `PART.progress` until the part is finished.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Index {
+    /// The size of each object, by name.
+    pub(crate) objects: BTreeMap<String, u64>,
+    /// Oldest first. All but the last were adopted from interrupted backups. The pieces of a layer follow each other
+    /// from the part's first row, and those of the last layer of a finished part reach its end.
+    pub(crate) layers: Vec<Vec<Piece>>,
+    /// The newest mark for all rows that some layer has.
+    pub(crate) spans: Vec<Span>,
+    /// Some tablet had the record of the previous backup (INV-92).
+    pub(crate) has_continued: bool,
+    /// Some tablet lacked the record of a mark.
+    pub(crate) has_diverged: bool,
+}
+
+/// Rows that were read at one point in time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    #[serde(with = "hex_range")]
+    pub(crate) rows: RowRange,
+    /// The piece replaces all its rows, so older layers are not needed for them.
+    pub(crate) full: bool,
+    /// Cells that had expired at this time are not part of the backup, although older layers may hold them.
+    pub(crate) expiry_micros: i64,
+    /// The cells in `pages`.
+    pub(crate) cells: u64,
+    pub(crate) count: Count,
+    /// Only a large row has more than one. There is none if nothing has changed.
+    pub(crate) pages: Vec<FileRef>,
+}
+
+/// How many cells the table had in some rows. A restore must give as many.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Count {
+    /// Only the cells at or after this timestamp were counted.
+    pub(crate) from: i64,
+    pub(crate) cells: u64,
+    /// A restore may give more: the changes of a large row were read over some time, during which cells can disappear.
+    pub(crate) is_lower_bound: bool,
+}
+
+impl Index {
+    /// The pieces that the backup has read itself.
+    pub(crate) fn newest(&self) -> &[Piece] {
+        self.layers.last().map_or(&[], Vec::as_slice)
+    }
+
+    /// The pieces of all layers.
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = &Piece> {
+        self.layers.iter().flatten()
+    }
+
+    /// How many cells the rows had, if all were counted.
+    pub(crate) fn table_cells(&self) -> Option<u64> {
+        let counts = self.newest().iter().map(|piece| piece.count);
+        counts
+            .map(|count| (count.from == i64::MIN).then_some(count.cells))
+            .sum()
+    }
+}

@@ -1,0 +1,214 @@
+//! Writes one part of a backup: its objects, its progress after each of them, and its index.
+//!
+//! A backup resumes an interrupted one by adopting that one's objects as older layers of its own index. It then reads
+//! the same rows again from the adopted marks, so it is as fresh as a backup that started from nothing (INV-83). It
+//! never writes to the other backup, which may still be running.
+
+use crate::error::Result;
+use crate::id::BackupId;
+use crate::index::{Index, Piece};
+use crate::inventory::{Backup, State, origin};
+use crate::lease::{Lease, PartRows};
+use crate::manifest::{FileRef, Span, open, seal};
+use crate::store::{Store, checksum};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use std::collections::BTreeSet;
+use tidemark_base::RowRange;
+use tidemark_client::ExportMark;
+
+/// An object ends with the page in which it reaches this size.
+pub(crate) const OBJECT_BYTES: u64 = 32 << 20;
+/// A restore holds a page of each layer in memory, so a part that has this many starts over.
+const LAYERS_MAX: usize = 16;
+/// How many interrupted backups are searched for each part.
+const INTERRUPTED_MAX: usize = 8;
+const COPIES_AT_A_TIME: usize = 8;
+
+/// The unfinished backups that a new one can resume.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Interrupted {
+    /// Newest first. Each may have stopped before it adopted all parts of the next.
+    pub(crate) ids: Vec<BackupId>,
+    /// The bounds of their parts.
+    pub(crate) parts: Vec<PartRows>,
+}
+
+impl Interrupted {
+    /// Finds those that have the source, the base and the previous backup of `ours`, and have stored something.
+    pub(crate) async fn find(store: &Store, backups: &[Backup], ours: &Lease) -> Interrupted {
+        let wanted = Some((ours.source.history.as_str(), ours.source.region.as_str()));
+        let is_candidate = |backup: &&Backup| {
+            let is_unfinished = matches!(backup.state, State::Running | State::Incomplete);
+            is_unfinished && origin(backup) == wanted && backup.chain == ours.chain && !ours.parts.is_empty()
+        };
+        let mut found = Interrupted::default();
+        for Backup { id, .. } in backups.iter().rev().filter(is_candidate) {
+            let (Ok((Some(lease), _)), Ok(sizes)) = (Lease::load(store, id, 0).await, store.sizes(id).await) else {
+                continue;
+            };
+            let has_index = |name: &String| name.ends_with(".index") || name.ends_with(".progress");
+            let has_same_parts = found.ids.is_empty() || found.parts == lease.parts;
+            let is_whole = RowRange::all().is_covered_by(lease.parts.iter().map(|part| &part.0));
+            if lease.previous == ours.previous && is_whole && has_same_parts && sizes.keys().any(has_index) {
+                found.parts = lease.parts;
+                found.ids.push(id.clone());
+            }
+            if found.ids.len() == INTERRUPTED_MAX {
+                break;
+            }
+        }
+        found
+    }
+}
+
+/// Collects the pages and pieces of a part, in row order.
+pub(crate) struct PartWriter<'a> {
+    store: &'a Store,
+    id: &'a BackupId,
+    number: usize,
+    object_bytes: u64,
+    /// The objects that have been written, and the adopted layers with their marks.
+    pub(crate) index: Index,
+    /// The layer that is being read.
+    pieces: Vec<Piece>,
+    spans: Vec<Span>,
+    /// The pages of the next object.
+    pages: Vec<Bytes>,
+    pages_bytes: u64,
+}
+
+impl<'a> PartWriter<'a> {
+    pub(crate) fn new(store: &'a Store, id: &'a BackupId, number: usize, object_bytes: u64) -> PartWriter<'a> {
+        PartWriter {
+            store,
+            id,
+            number,
+            object_bytes,
+            index: Index::default(),
+            pieces: Vec::new(),
+            spans: Vec::new(),
+            pages: Vec::new(),
+            pages_bytes: 0,
+        }
+    }
+
+    fn name(&self, kind: &str) -> String {
+        format!("{:05}.{kind}", self.number)
+    }
+
+    /// The layer in the name keeps it apart from the adopted objects.
+    fn next_object(&self) -> String {
+        let (layer, object) = (self.index.layers.len(), self.index.objects.len());
+        format!("{:05}-{layer:02}-{object:06}.pages", self.number)
+    }
+
+    /// Adopts what the first usable one of these backups has of the part, and returns that backup. Call it first.
+    pub(crate) async fn adopt<'b>(&mut self, interrupted: &'b [BackupId]) -> Result<Option<&'b BackupId>> {
+        for other in interrupted {
+            let Some(index) = self.progress_of(other).await else {
+                continue;
+            };
+            let copies =
+                stream::iter(&index.objects).map(|(name, bytes)| self.store.copy(other, self.id, name, *bytes));
+            // Every copy must have ended before a failure is cleaned up, because the names will be used again.
+            let copied: Vec<Result<()>> = copies.buffer_unordered(COPIES_AT_A_TIME).collect().await;
+            if copied.iter().all(Result::is_ok) {
+                self.index = index;
+                self.write_progress().await?;
+                return Ok(Some(other));
+            }
+            self.store.delete(self.id, index.objects.into_keys().collect()).await?;
+        }
+        Ok(None)
+    }
+
+    async fn progress_of(&self, other: &BackupId) -> Option<Index> {
+        let (bytes, _) = match self.store.get(other, &self.name("index")).await.ok()? {
+            Some(found) => found,
+            None => self.store.get(other, &self.name("progress")).await.ok()??,
+        };
+        let mut index: Index = open(&bytes).ok()?;
+        index.layers.pop_if(|pieces| pieces.is_empty());
+        // The others have only pages of a large row that was not finished.
+        let pages = index.pieces().flat_map(|piece| &piece.pages);
+        let used: BTreeSet<String> = pages.map(|page| page.name.clone()).collect();
+        index.objects.retain(|name, _| used.contains(name));
+        (1..LAYERS_MAX).contains(&index.layers.len()).then_some(index)
+    }
+
+    /// Appends a page. It is durable once a later call has written the object.
+    pub(crate) async fn push_page(&mut self, page: Vec<u8>) -> Result<FileRef> {
+        // Before the page and not after it, so that the progress has the piece of the object's last page.
+        if self.pages_bytes >= self.object_bytes {
+            self.write_object().await?;
+            self.write_progress().await?;
+        }
+        let file = FileRef {
+            name: self.next_object(),
+            offset: Some(self.pages_bytes),
+            bytes: page.len() as u64,
+            checksum: checksum(&page),
+        };
+        self.pages_bytes += file.bytes;
+        self.pages.push(page.into());
+        Ok(file)
+    }
+
+    /// Appends a piece whose pages have been pushed. If `continues`, its mark replaces that of the previous piece.
+    pub(crate) fn push_piece(&mut self, piece: Piece, mark: Option<ExportMark>, continues: bool) {
+        let extended = self.spans.pop_if(|_| continues);
+        let mut rows = extended.map_or_else(|| piece.rows.clone(), |span| span.rows);
+        rows.end.clone_from(&piece.rows.end);
+        let mark = mark.map(|mark| mark.0);
+        self.spans.push(Span { rows, mark });
+        self.pieces.push(piece);
+    }
+
+    /// Writes the last object and the index.
+    pub(crate) async fn finish(mut self) -> Result<(FileRef, Index)> {
+        if !self.pages.is_empty() {
+            self.write_object().await?;
+        }
+        let index = self.current_index();
+        let file = self.store.put(self.id, &self.name("index"), seal(&index)?).await?;
+        if index.layers.len() > 1 || index.objects.len() > 1 {
+            self.store.delete(self.id, vec![self.name("progress")]).await?;
+        }
+        Ok((file, index))
+    }
+
+    async fn write_object(&mut self) -> Result<()> {
+        let (name, pages) = (self.next_object(), std::mem::take(&mut self.pages));
+        self.store.put_object(self.id, &name, pages).await?;
+        self.index.objects.insert(name, std::mem::take(&mut self.pages_bytes));
+        Ok(())
+    }
+
+    async fn write_progress(&self) -> Result<()> {
+        let progress = seal(&self.current_index())?;
+        self.store
+            .put(self.id, &self.name("progress"), progress)
+            .await
+            .map(drop)
+    }
+
+    fn current_index(&self) -> Index {
+        let mut index = self.index.clone();
+        index.layers.push(self.pieces.clone());
+        let adopted = std::mem::replace(&mut index.spans, self.spans.clone());
+        if let Some(start) = self
+            .spans
+            .last()
+            .map_or(Some(Bytes::new()), |span| span.rows.end.clone())
+        {
+            let unread = RowRange { start, end: None };
+            let remaining = adopted.into_iter().filter(|span| span.rows.overlaps(&unread));
+            index.spans.extend(remaining.map(|span| Span {
+                rows: span.rows.intersect(&unread),
+                ..span
+            }));
+        }
+        index
+    }
+}
