@@ -24,6 +24,8 @@ use tidemark_client::LoadBatch;
 /// A batch is sent once it has this size, or this many cells outside blocks.
 const BATCH_BYTES: usize = 2 << 20;
 const BATCH_CELLS: usize = 20_000;
+/// Constant readings take almost no bytes, and the server decodes at most 64 Mi cells for a request.
+const BATCH_BLOCK_CELLS: u64 = 16 << 20;
 
 /// Stores batches.
 pub(crate) trait Sink {
@@ -306,6 +308,7 @@ struct Batch {
     blocks: BlocksBuilder,
     /// What the cells expand to on the server, which repeats their keys.
     cells_bytes: usize,
+    block_cells: u64,
     /// The least and the greatest row.
     rows: Option<(Vec<u8>, Vec<u8>)>,
 }
@@ -317,6 +320,7 @@ impl Batch {
             cells: CellsBuilder::new(),
             blocks: BlocksBuilder::default(),
             cells_bytes: 0,
+            block_cells: 0,
             rows: None,
         }
     }
@@ -330,6 +334,7 @@ impl Batch {
     fn push_block(&mut self, block: PackedBlock<'_>) {
         if block.timestamps.from <= block.timestamps.to {
             self.include(block.row);
+            self.block_cells = self.block_cells.saturating_add(block.cells);
             self.blocks.push(block);
         }
     }
@@ -344,14 +349,16 @@ impl Batch {
     }
 
     fn is_full(&self) -> bool {
-        self.cells_bytes + self.blocks.bytes_len() >= BATCH_BYTES || self.cells.len() >= BATCH_CELLS
+        self.cells_bytes + self.blocks.bytes_len() >= BATCH_BYTES
+            || self.cells.len() >= BATCH_CELLS
+            || self.block_cells >= BATCH_BLOCK_CELLS
     }
 
     async fn send(&mut self, sink: &mut impl Sink) -> Result<()> {
         let Some((first, last)) = self.rows.take() else {
             return Ok(());
         };
-        self.cells_bytes = 0;
+        (self.cells_bytes, self.block_cells) = (0, 0);
         let batch = LoadBatch {
             layer: self.layer,
             rows: RowRange {
@@ -362,5 +369,26 @@ impl Batch {
             blocks: self.blocks.finish(),
         };
         sink.load(batch).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_of_constant_readings_is_limited_by_its_cells() {
+        let (mut batch, mut cells) = (Batch::new(0), 0);
+        while !batch.is_full() {
+            batch.push_block(PackedBlock {
+                row: b"r",
+                family: FamilyId(1),
+                timestamps: TimestampRange::ALL,
+                cells: 36_000,
+                data: &[0; 100],
+            });
+            cells += 36_000;
+        }
+        assert!(cells < 64 << 20, "the server would reject {cells} cells");
     }
 }
