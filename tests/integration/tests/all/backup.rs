@@ -181,7 +181,7 @@ async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluste
         let (mut source, target) = (TestCluster::one(3, "").await?, TestCluster::one(1, "").await?);
         create_table(&source).await?;
         let (table, cli, location) = (source.table(0), source.cli(0)?, Location(tempfile::tempdir()?));
-        let start = now_micros() - HOUR;
+        let start = now_micros() - 3 * HOUR;
         write_samples(&table, start, 0..100).await?;
         table
             .mutate_row(RowMutation::new("d004").put("notes", "n", 1, "old"))
@@ -192,7 +192,8 @@ async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluste
         }
         let full = location.create(&cli, "full").await?;
 
-        let mut new_bytes = write_samples(&table, start, 100..110).await?;
+        // A time block with a new cell is sent whole, so these go to other blocks.
+        let mut new_bytes = write_samples(&table, start + 2 * HOUR, 100..110).await?;
         new_bytes += write_samples(&table, start - 48 * HOUR, 0..5).await?;
         source.clients[0].admin().split_table(TABLE, ["d200"]).await?;
         let leader = source.leader_of(0, b"d000").await?;
@@ -203,10 +204,8 @@ async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluste
             "uploaded {uploaded} bytes for {new_bytes} new ones: {:.2}x",
             uploaded as f64 / new_bytes as f64
         );
-        // A block with a new cell is sent whole, so the earlier samples may be repeated, but not the blobs.
-        let cells = incremental["cells"].as_u64().context("no cells")?;
         ensure!(
-            (16..=116).contains(&(cells / u64::from(DEVICES))) && uploaded <= 8 * new_bytes,
+            incremental["cells"] == DEVICES * 16 && uploaded <= 2 * new_bytes,
             "{incremental}"
         );
 
