@@ -15,7 +15,7 @@ use tidemark_compare::report::median;
 impl Run<'_> {
     /// Each read follows a restart, which empties the node's caches.
     pub(crate) fn older_hour(&self) -> Result<Vec<Row>> {
-        // A day of UTC is one partition. The four hours after it let the node seal all of it.
+        // A day of UTC consists of whole partitions. The four hours after it let the node seal all of it.
         let day = this_hour() / DAY * DAY - 2 * DAY;
         let history = History {
             tablets: 1,
