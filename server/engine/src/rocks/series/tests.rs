@@ -113,6 +113,8 @@ fn an_interrupted_seal_loses_and_revives_nothing() {
         put(&engine, 0..10, 1);
         engine.seal_all().unwrap();
         put(&engine, 10..20, 1);
+        // These are then only in the closed generation. The others are also in the journal.
+        engine.spill(true).unwrap();
         put(&engine, 5_000..5_010, 1);
         put_rows(&engine, [(b"a".to_vec(), 7), (b"a".to_vec(), 8)].into_iter(), 1, 8);
         engine.flush().unwrap();
