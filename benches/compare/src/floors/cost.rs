@@ -1,12 +1,17 @@
 //! The CPU that an operation causes, including the background work after it.
 
 use crate::cluster::Cluster;
-use anyhow::Result;
+use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 use tidemark_bench::meter::{Meter, children_cpu};
 
 /// How long the CPU of the continuing writes is sampled.
 const SAMPLE_LENGTH: Duration = Duration::from_secs(3);
+/// Background work has ended once a region is within this many cores of its steady load.
+const STEADY_CORES: f64 = 0.03;
+/// No steady load is higher than this, per process.
+const STEADY_CORES_MAX: f64 = 0.25;
+const SAMPLES_MAX: usize = 200;
 
 /// The servers' CPU milliseconds for a load, until they are idle. The client's are not included.
 pub(crate) fn ingest_cpu_ms(cluster: &Cluster, load: impl FnOnce() -> Result<()>) -> Result<f64> {
@@ -27,22 +32,24 @@ impl NetMeter {
         let mut meter = NetMeter {
             regions: regions.iter().map(|region| (region.pids(), 0.0)).collect(),
         };
-        meter.wait_until_idle()?;
-        let (seconds, elapsed) = meter.gross(|| {
-            std::thread::sleep(SAMPLE_LENGTH);
-            Ok(())
-        })?;
-        for ((_, cores), seconds) in meter.regions.iter_mut().zip(seconds) {
-            *cores = seconds / elapsed;
+        for _ in 0..SAMPLES_MAX {
+            let (sampled, mut is_steady) = (meter.sample()?, true);
+            for ((pids, cores), sampled) in meter.regions.iter_mut().zip(sampled) {
+                is_steady &= (sampled - *cores).abs() < STEADY_CORES && sampled < STEADY_CORES_MAX * pids.len() as f64;
+                *cores = sampled;
+            }
+            if is_steady {
+                return Ok(meter);
+            }
         }
-        Ok(meter)
+        bail!("the servers' load does not become steady")
     }
 
     /// The CPU milliseconds of the region that uses the most, less its steady load, plus those of the commands that
     /// `operation` runs.
     pub(crate) fn cpu_ms(&self, operation: impl FnOnce() -> Result<()>) -> Result<f64> {
         let commands = children_cpu()?;
-        let (seconds, elapsed) = self.gross(|| operation().and_then(|()| self.wait_until_idle()))?;
+        let (seconds, elapsed) = self.gross(|| operation().and_then(|()| self.wait_until_steady()))?;
         let net = self
             .regions
             .iter()
@@ -60,9 +67,22 @@ impl NetMeter {
         Ok((seconds.collect::<Result<_>>()?, started.elapsed().as_secs_f64()))
     }
 
-    fn wait_until_idle(&self) -> Result<()> {
-        let pids: Vec<u32> = self.regions.iter().flat_map(|(pids, _)| pids).copied().collect();
-        Meter::start(&pids)?.cost_when_idle()?;
-        Ok(())
+    /// The cores that each region uses now.
+    fn sample(&self) -> Result<Vec<f64>> {
+        let (seconds, elapsed) = self.gross(|| {
+            std::thread::sleep(SAMPLE_LENGTH);
+            Ok(())
+        })?;
+        Ok(seconds.into_iter().map(|seconds| seconds / elapsed).collect())
+    }
+
+    fn wait_until_steady(&self) -> Result<()> {
+        for _ in 0..SAMPLES_MAX {
+            let mut regions = self.regions.iter().zip(self.sample()?);
+            if regions.all(|((_, steady), cores)| cores < steady + STEADY_CORES) {
+                return Ok(());
+            }
+        }
+        bail!("the servers' load does not return to its steady level")
     }
 }

@@ -32,7 +32,7 @@ impl Run<'_> {
                 .qualifiers(["metric_00"])
                 .timestamps(window);
             let (bytes, _) = table.with_writes(MODEST_RATE, || {
-                cluster.wait_until_idle()?;
+                NetMeter::calibrate(&[&cluster])?;
                 let before = cluster.bytes_read()?;
                 table.aggregate(ScanRequest::all().filter(filter), history.devices * 60 * hours as u64)?;
                 Ok(cluster.bytes_read()? - before)
@@ -72,7 +72,7 @@ impl Run<'_> {
         // Each device is read once on each side, in turn.
         let (mut measured, mut reference) = (Vec::new(), Vec::new());
         let mut read_all = || {
-            ours.1.wait_until_idle()?;
+            NetMeter::calibrate(&[&ours.1])?;
             for device in 0..history.devices {
                 measured.push(read_ms(&ours.0, device)?);
                 reference.extend(theirs.as_ref().map(|(table, _)| read_ms(table, device)).transpose()?);
