@@ -46,16 +46,18 @@ impl Count {
     }
 }
 
-/// Counts `rows`, which contain the ranges of `expected`. `now_micros` decides which cells have expired.
+/// Counts `rows` before the timestamp `end`. They contain the ranges of `expected`. `now_micros` decides which cells
+/// have expired.
 pub(crate) async fn count(
     table: &Table,
-    rows: &RowRange,
+    (rows, end): (&RowRange, Option<i64>),
     expected: &[(RowRange, Count)],
     families: &[StoredFamily],
     now_micros: i64,
 ) -> Result<Counted> {
     let scan = |rows: &RowRange, filter| table.count(ScanRequest::range(rows.clone()).filter(filter));
-    let total = scan(rows, Filter::new()).await?;
+    let wanted = tidemark_client::TimestampRange { start: None, end };
+    let total = scan(rows, Filter::new().timestamps(wanted)).await?;
     let mut counted = Counted {
         rows: total.rows,
         cells: total.cells,
@@ -71,7 +73,7 @@ pub(crate) async fn count(
     }
     for family in families {
         // No cell has a negative timestamp.
-        let live_from = family.live_at(now_micros).from;
+        let live_from = family.live_at(now_micros).from.min(end.unwrap_or(i64::MAX));
         if live_from > 0 {
             let expired = Filter::new().families([&family.name]).timestamps(..live_from);
             counted.expired_cells += scan(rows, expired).await?.cells;

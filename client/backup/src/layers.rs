@@ -128,7 +128,12 @@ impl<'a> Layers<'a> {
         sink: &mut impl Sink,
     ) -> Result<()> {
         let target = |(family, id): &(&StoredFamily, FamilyId)| {
-            let timestamps = family.live_at(window.expiry_micros).intersect(wanted.timestamps);
+            let mut timestamps = wanted.timestamps;
+            // Later cells may evict a wanted one from an older layer. The restore deletes them afterwards.
+            if family.max_versions.is_some() {
+                timestamps.to = i64::MAX;
+            }
+            let timestamps = family.live_at(window.expiry_micros).intersect(timestamps);
             (family.id, *id, timestamps)
         };
         let mut filter = Filter {

@@ -230,7 +230,8 @@ impl Job<'_> {
     async fn load(&self, info: &TableInfo) -> Result<(Restored, Option<String>)> {
         // An earlier run has loaded and checked everything. Cells may have expired since, so a check would fail now.
         if info.max_future != MAX_FUTURE_WHILE_LOADING || info.families.iter().any(|family| family.ttl.is_some()) {
-            let found = self.table.count(ScanRequest::all()).await?;
+            let wanted = Filter::new().timestamps(self.options.timestamps);
+            let found = self.table.count(ScanRequest::all().filter(wanted)).await?;
             let restored = Restored {
                 rows: found.rows,
                 cells: found.cells,
@@ -283,7 +284,8 @@ impl Job<'_> {
             .load(wanted, last.as_deref(), &mut Loader { job: self, info })
             .await?;
         let expected = counts::expected(&layers.newest, &rows, wanted.timestamps);
-        let counted = counts::count(&self.table, &rows, &expected, &self.manifest.families, now_micros).await?;
+        let selection = (&rows, self.options.timestamps.end);
+        let counted = counts::count(&self.table, selection, &expected, &self.manifest.families, now_micros).await?;
         self.meter.add(1, 0);
         Ok(counted)
     }
@@ -305,11 +307,29 @@ impl Job<'_> {
         }
         let settled = self.apply_settings(&info.name).await;
         settled.map_err(|error| self.unfinished(error))?;
+        let deleted = self.delete_later_cells().await;
+        deleted.map_err(|error| self.unfinished(error))?;
         let advice = "check tidemark table list, free the name, and run";
         let renamed = self.admin.rename_table(info.id, name).await;
         renamed
             .map(drop)
             .map_err(|error| kept(error.to_string(), &info.name, advice))
+    }
+
+    /// Deletes the cells after the time range, which were loaded only to evict versions. No load may follow.
+    async fn delete_later_cells(&self) -> Result<()> {
+        let is_limited = self
+            .manifest
+            .families
+            .iter()
+            .any(|family| family.max_versions.is_some());
+        if let Some(end) = self.options.timestamps.end.filter(|_| is_limited)
+            // The client does not retry a delete, but this one can safely be repeated.
+            && self.table.delete_all_rows(end..).await.is_err()
+        {
+            self.table.delete_all_rows(end..).await?;
+        }
+        Ok(())
     }
 
     async fn apply_settings(&self, table: &str) -> Result<()> {

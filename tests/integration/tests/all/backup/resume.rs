@@ -70,6 +70,19 @@ async fn a_restore_takes_a_key_range_and_a_time_range() {
             .await?;
         ensure!(found == wanted);
         ensure!(cluster.clients[0].admin().get_table("some").await?.split_at.is_empty());
+
+        // A version that a cell after the range has evicted does not come back from an earlier backup.
+        cli.ok(&["table", "alter", TABLE, "--add-family", "meta:max-versions=1"])
+            .await?;
+        for (row, timestamp) in [("kept", 10), ("evicted", 10), ("evicted", 30)] {
+            table.put(row, "meta", "firmware", timestamp, "1.4").await?;
+            cli.ok(&["backup", "create", TABLE, "--to", &location.url()]).await?;
+        }
+        let restored = location.restore(&cli, "early", &["--until", "20us"]).await?;
+        let meta = ScanRequest::all().filter(Filter::new().families(["meta"]));
+        let found: Vec<_> = cluster.clients[0].table("early").scan(meta).try_collect().await?;
+        ensure!(found.len() == 1 && found[0].key == "kept", "{found:?}");
+        ensure!(restored["cells"] == 1, "{restored}");
         Ok(())
     })
     .await;
