@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod call;
+pub(crate) mod coalescer;
 pub(crate) mod commit_deadline;
 pub(crate) mod connections;
 pub(crate) mod contact;

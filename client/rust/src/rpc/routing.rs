@@ -4,6 +4,7 @@
 //! replaces the whole view.
 
 use crate::model::value::column_types;
+use crate::rpc::coalescer::Coalescer;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ pub(crate) struct TabletView {
     leader: RwLock<Option<Arc<str>>>,
     /// The addresses of all replicas, which are preferred over other nodes when the leader is unknown.
     pub(crate) replicas: Vec<Arc<str>>,
+    pub(crate) coalescer: Coalescer,
 }
 
 impl TabletView {
@@ -68,6 +70,7 @@ impl RoutingView {
                 },
                 leader: RwLock::new(nodes.get(&t.leader).cloned()),
                 replicas: t.replicas.iter().filter_map(|id| nodes.get(id).cloned()).collect(),
+                coalescer: Coalescer::default(),
             }
         };
         let mut tablets: Vec<TabletView> = wire.tablets.into_iter().map(tablet).collect();

@@ -17,6 +17,7 @@ use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found
 use crate::model::row::Row;
 use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
+use crate::rpc::coalescer::SingleWrite;
 use crate::rpc::outbox::{self, Outbox};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::shared::Shared;
@@ -155,6 +156,9 @@ impl Table {
 
     /// Applies a mutation atomically, and returns once a quorum has it on disk.
     ///
+    /// Concurrent [idempotent](RowMutation::is_idempotent) mutations of one client for one tablet share a request: each
+    /// waits up to 25 ms for the request before it. Their results stay separate.
+    ///
     /// After a lost response, the client waits for the attempt's commit deadline (normally 500 ms after it was sent)
     /// before it retries or returns, so that the attempt cannot overwrite a later write.
     ///
@@ -163,18 +167,19 @@ impl Table {
     /// Returns [`ErrorKind::UnknownOutcome`] if a response was lost, and either the mutation is not
     /// [idempotent](RowMutation::is_idempotent) or no retry succeeded.
     pub async fn mutate_row(&self, mutation: RowMutation) -> Result<Written> {
-        let (idempotency, token) = if mutation.is_idempotent() {
-            (Idempotency::Idempotent, Some(new_token()))
+        self.write_row(&mutation).await
+    }
+
+    async fn write_row(&self, mutation: &RowMutation) -> Result<Written> {
+        let single = SingleWrite::default();
+        let (idempotency, sending) = if mutation.is_idempotent() {
+            (Idempotency::Idempotent, Sending::Single(&single))
         } else {
-            (Idempotency::None, None)
+            (Idempotency::None, Sending::Once)
         };
-        let attempt = |target: Target| {
-            let mutation = &mutation;
-            async move {
-                let batch = self.encode(&target, [mutation])?;
-                let tablet = target.tablet_id();
-                self.write_batch(&target, None, tablet, batch, token).await
-            }
+        let attempt = |target: Target| async move {
+            let batch = self.encode(&target, [mutation])?;
+            self.write_batch(&target, sending, target.tablet_id(), batch).await
         };
         self.shared
             .call(self.call(Some(mutation.row()), idempotency), attempt)
@@ -191,6 +196,9 @@ impl Table {
             let message = format!("the mutation of row {:?} is not idempotent", row.row());
             let error = ClientError::new(ErrorKind::InvalidArgument, Reason::NotIdempotent, message);
             return Err(error.with_action("use only puts with explicit timestamps, or use mutate_row or a Writer"));
+        }
+        if let [row] = rows {
+            return self.write_row(row).await.map(drop);
         }
         let deadline = self.shared.deadline();
         let keys: Vec<&Bytes> = rows.iter().map(RowMutation::row).collect();
@@ -211,9 +219,8 @@ impl Table {
         let token = new_token();
         let attempt = |target: Target| async move {
             let batch = self.encode(&target, rows.iter().copied())?;
-            let tablet = target.tablet_id();
-            self.write_batch(&target, Some(outbox), tablet, batch, Some(token))
-                .await
+            let sending = Sending::Batch(outbox, Some(token));
+            self.write_batch(&target, sending, target.tablet_id(), batch).await
         };
         let first = rows.first().map(|row| &row.row()[..]);
         let call = Call {
@@ -246,7 +253,7 @@ impl Table {
         let batch = batch.finish().expect("the batch has at least one row");
         let attempt = |target: Target| {
             let batch = batch.clone();
-            async move { self.write_batch(&target, None, 0, batch, None).await }
+            async move { self.write_batch(&target, Sending::Once, 0, batch).await }
         };
         self.shared
             .call(self.call(Some(&range.start), Idempotency::None), attempt)
@@ -522,12 +529,11 @@ impl Table {
     async fn write_batch(
         &self,
         target: &Target,
-        outbox: Option<&Outbox>,
+        sending: Sending<'_>,
         tablet: u64,
         batch: PackedBatch,
-        token: Option<[u8; limits::TOKEN_BYTES]>,
     ) -> std::result::Result<Written, Failure> {
-        let response = write(target, outbox, self, tablet, &batch, token).await?;
+        let response = write(target, sending, self, tablet, &batch).await?;
         match response.failures.into_iter().next().and_then(|failure| failure.error) {
             Some(error) => Err(Failure {
                 error: ClientError::from_wire(error),
@@ -549,17 +555,28 @@ pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
     })
 }
 
-/// Sends a packed batch. With an `outbox`, it may share an RPC with other batches.
-///
-/// Requests with the same `token` must take their rows from one batch, and each must hold every outstanding row of that
-/// batch between its smallest and greatest key. Otherwise a tablet would acknowledge rows that it never received.
+/// How a batch is sent.
+#[derive(Clone, Copy)]
+pub(crate) enum Sending<'a> {
+    /// In an RPC of its own, and without a token.
+    Once,
+    /// With a token, and perhaps in one request with other rows.
+    Single(&'a SingleWrite),
+    /// Perhaps in one RPC with other batches.
+    ///
+    /// Requests with the same token must take their rows from one batch, and each must hold every outstanding row of
+    /// that batch between its smallest and greatest key. Otherwise a tablet would acknowledge rows that it never
+    /// received.
+    Batch(&'a Outbox, Option<[u8; limits::TOKEN_BYTES]>),
+}
+
+/// Sends a packed batch.
 pub(crate) async fn write(
     target: &Target,
-    outbox: Option<&Outbox>,
+    sending: Sending<'_>,
     table: &Table,
     tablet: u64,
     batch: &PackedBatch,
-    token: Option<[u8; limits::TOKEN_BYTES]>,
 ) -> std::result::Result<v1::WriteResponse, Failure> {
     let rpc = |commit_deadline_ms| async move {
         let request = v1::WriteRequest {
@@ -571,14 +588,17 @@ pub(crate) async fn write(
             commit_deadline_ms,
             // `delete_range` has checked its range; only `delete_all_rows` builds an unbounded one.
             all_rows: true,
-            token: token.map(|token| Bytes::copy_from_slice(&token)).unwrap_or_default(),
             // Tokens are random, so none is reused. A retry leaves out the writes that have completed.
             partial_retries: true,
             ..v1::WriteRequest::default()
         };
-        match outbox {
-            Some(outbox) => outbox.write(target, request).await,
-            None => outbox::write_alone(target, request).await,
+        match sending {
+            Sending::Once => outbox::write_alone(target, request).await,
+            Sending::Single(single) => single.send(target, batch, request).await,
+            Sending::Batch(outbox, token) => {
+                let token = token.map(|token| Bytes::copy_from_slice(&token)).unwrap_or_default();
+                outbox.write(target, v1::WriteRequest { token, ..request }).await
+            }
         }
     };
     let is_final = |response: &v1::WriteResponse| {

@@ -11,7 +11,7 @@ use crate::rpc::placement::{Placement, Route};
 use crate::rpc::retry::{Idempotency, jitter, suggests_stale_routing};
 use crate::rpc::routing::RoutingView;
 use crate::table::peer_wait::Receipts;
-use crate::table::{Table, encode_failure, write};
+use crate::table::{Sending, Table, encode_failure, write};
 use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -334,7 +334,13 @@ async fn send(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Out
         let response = match table.shared.target_of(region, Some(view), Some(tablet), timeout) {
             Ok(mut target) => {
                 target.epoch = route.epoch;
-                let rpc = write(&target, Some(outbox), table, tablet_id, &packed, request_token);
+                let rpc = write(
+                    &target,
+                    Sending::Batch(outbox, request_token),
+                    table,
+                    tablet_id,
+                    &packed,
+                );
                 let is_idempotent = sent.iter().all(|at| rows[*at].mutation.is_idempotent());
                 let idempotency = if is_idempotent {
                     Idempotency::Idempotent

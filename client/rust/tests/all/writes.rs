@@ -34,6 +34,52 @@ async fn all_attempts_of_an_idempotent_write_share_one_token() {
 }
 
 #[tokio::test]
+async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
+    let region = FakeRegion::start("east", 1, &[]);
+    let table = client(&region).await.table("t");
+    table.put("warm", "m", "q", 7, "v").await.unwrap();
+    region.state.lock().poison = vec![b"d".to_vec()];
+    let write_all = async |rows: [&str; 6], faults: &[Fault]| {
+        region.state.lock().faults = faults.iter().copied().collect();
+        region.state.lock().batch_tokens.clear();
+        let results = futures::future::join_all(rows.map(|row| table.put(row, "m", "q", 7, "v"))).await;
+        for (row, result) in rows.iter().zip(results) {
+            assert_eq!(result.is_ok(), *row != "d", "{row}: {result:?}");
+            assert_eq!(region.value(row, "q", 7).is_some(), *row != "d", "{row}");
+        }
+        let mut uses = HashMap::<Vec<u8>, usize>::new();
+        for token in &region.state.lock().batch_tokens {
+            *uses.entry(token.clone()).or_default() += 1;
+        }
+        let mut uses: Vec<usize> = uses.into_values().collect();
+        uses.sort_unstable();
+        uses
+    };
+    assert_eq!(write_all(["a", "b", "c", "d", "e", "f"], &[]).await, [1, 1]);
+    // INV-23: the retries of the five merged rows have the token of their request.
+    let uses = write_all(["g", "h", "i", "j", "k", "l"], &[Fault::None, Fault::Lost]).await;
+    assert_eq!(uses, [1, 6]);
+    // With one token, a tablet would take the retry of a second write to a row for that of the first.
+    assert_eq!(write_all(["m", "n", "n", "o", "n", "p"], &[]).await, [1; 4]);
+
+    // A write that is cancelled while it waits is not sent, and a row with a distant timestamp is sent alone.
+    region.state.lock().batch_tokens.clear();
+    let mut writes = [("q", 7), ("cancelled", 7), ("d", 7), ("r", 7), ("distant", 1 << 40)]
+        .map(|(row, timestamp)| Some(Box::pin(table.put(row, "m", "q", timestamp, "v"))));
+    for write in writes.iter_mut().flatten() {
+        assert!(futures::poll!(write).is_pending());
+    }
+    writes[1] = None;
+    let results = futures::future::join_all(writes.into_iter().flatten()).await;
+    assert_eq!(
+        Vec::from_iter(results.iter().map(Result::is_ok)),
+        [true, false, true, true]
+    );
+    assert_eq!(region.value("cancelled", "q", 7), None);
+    assert_eq!(region.state.lock().batch_tokens.len(), 3);
+}
+
+#[tokio::test]
 async fn mutate_rows_partitions_by_tablet_and_retries() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = [
