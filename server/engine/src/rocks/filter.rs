@@ -80,6 +80,10 @@ impl FilterState {
         *self.flushed.lock() = flushed;
     }
 
+    pub(super) fn ranges(&self) -> Arc<RangeEntries> {
+        self.flushed.lock().ranges.clone()
+    }
+
     pub(super) fn purge_horizon(&self) -> CommitTs {
         self.flushed.lock().purge_horizon
     }

@@ -309,17 +309,26 @@ impl RocksEngine {
         *sweeping += 1;
         self.filter.ignores_horizon.store(true, Ordering::SeqCst);
         self.write(|batch| batch.put_cf(self.state_cf(), SETTLED_KEY, []))?;
-        self.flush_memtables()?;
         let mut sweeper = Sweeper::settling(self, horizon, sweeping);
         if let Some(schema) = self.schema.load_full() {
             sweeper.sweep_tombstones(&schema)?;
             sweeper.sweep_replaced(true)?;
         }
-        // This also takes the obsolete range entries away from the compaction filter.
-        self.flush_memtables()?;
+        // Most tablets have nothing to drop. The flag becomes durable no later than the entries that need it.
+        if sweeper.totals.edits > 0 || self.filter_has_removed_ranges() {
+            self.flush_memtables()?;
+        }
         self.entries_written.fetch_add(sweeper.totals.edits, Ordering::Release);
         *self.settled.lock() = Some(id);
         Ok(())
+    }
+
+    /// True if compactions still use range entries that a sweep has removed. A flush takes them away.
+    fn filter_has_removed_ranges(&self) -> bool {
+        let _no_flush = self.flushing.lock();
+        let mut removed = RangeEntries::clone(&self.filter.ranges());
+        removed.remove_all(&self.ranges.read());
+        !removed.is_empty()
     }
 
     /// Runs a full manual compaction with the background compaction rules, which keep tombstones. RocksDB flushes

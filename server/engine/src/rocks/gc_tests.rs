@@ -93,3 +93,28 @@ fn compactions_ignore_the_horizon_from_a_settle_until_a_gc_that_starts_later() {
     drop(engine);
     assert!(!ignores_horizon(&open(dir.path())));
 }
+
+#[test]
+fn a_settle_flushes_only_if_it_has_dropped_something() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let mut batch = engine.write_batch();
+    batch.put_tombstone(TombstoneRef {
+        row: b"a",
+        scope: Scope::RowRange {
+            end: None,
+            family: None,
+        },
+        timestamps: TimestampRange::ALL,
+        commit_ts: HORIZON,
+    });
+    batch.commit().unwrap();
+    engine.settle(1, CommitTs::MIN).unwrap();
+    assert!(engine.filter.ranges().is_empty(), "it has flushed");
+
+    // The range tombstone hides no cell, but compactions must stop using it.
+    engine.flush().unwrap();
+    assert!(!engine.filter.ranges().is_empty());
+    engine.settle(2, HORIZON).unwrap();
+    assert!(engine.filter.ranges().is_empty());
+}
