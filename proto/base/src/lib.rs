@@ -49,7 +49,7 @@ pub mod row_entry;
 pub mod schema;
 pub mod value;
 
-pub use batch::{BatchBuilder, MutationRef, PackedBatch, RowRef};
+pub use batch::{BatchBuilder, MutationRef, PackedBatch, PointRef, PointShape, RowRef};
 pub use commit_ts::CommitTs;
 pub use error::{Error, ErrorKind, Result};
 pub use ids::{FamilyId, GroupId, NodeId, RegionId, TableId, TabletId};

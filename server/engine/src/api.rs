@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange, TombstoneRef, VersionLimit,
+    CellRef, CommitTs, FamilyId, PointRef, ReadSpec, RowRange, TableSchema, TimestampRange, TombstoneRef, VersionLimit,
 };
 
 /// Why an engine call failed.
@@ -164,6 +164,10 @@ impl RangeDigest {
 pub trait WriteBatch: Send {
     /// Adds a cell. This is a blind write, and idempotent.
     fn put_cell(&mut self, cell: CellRef<'_>);
+    /// Adds each cell of a point.
+    fn put_point(&mut self, row: &[u8], commit_ts: CommitTs, point: PointRef<'_>) {
+        point.cells(row, commit_ts).for_each(|cell| self.put_cell(cell));
+    }
     /// Adds a tombstone.
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
     /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown. A limit is at least 1.
@@ -481,7 +485,7 @@ pub trait Engine: Send + Sync {
     fn next_expiry_micros(&self) -> Option<i64> {
         Some(i64::MAX)
     }
-    /// Flushes, then durably drops exactly what a sweep up to `horizon` drops, apart from expired cells and dropped
+    /// Durably drops exactly what a sweep up to `horizon` drops, apart from expired cells and dropped
     /// families. Replicas with any GC history then hold the same entries, and entries below `horizon` may be written
     /// again (INV-48). Lower the purge horizon first.
     ///

@@ -1,7 +1,7 @@
 //! Limit checks and errors for packed batches, shared by the parser and the builder.
 
 use super::decode::read_mutation;
-use super::{MutationRef, Mutations, RowRef, SERVER_TIMESTAMP, Summary};
+use super::{MutationRef, Mutations, PointShape, RowRef, SERVER_TIMESTAMP, Summary};
 use crate::Reason;
 use crate::codec::Malformed;
 use crate::error::{Error, Result};
@@ -9,9 +9,21 @@ use crate::ids::FamilyId;
 use crate::limits;
 use crate::row_entry::Scope;
 
+/// The last point whose cells were checked. Another with the same columns differs only in its timestamp.
+#[derive(Default)]
+pub(super) struct CheckedPoint {
+    shape: PointShape,
+    payload_bytes: usize,
+}
+
 /// Checks the rules that the grammar does not express and updates `summary`. Returns whether a put in the row uses
 /// [`SERVER_TIMESTAMP`].
-pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Summary) -> Result<bool> {
+pub(super) fn check_row(
+    row: &RowRef<'_>,
+    encoded_bytes: usize,
+    summary: &mut Summary,
+    last_point: &mut CheckedPoint,
+) -> Result<bool> {
     if encoded_bytes > limits::ROW_MUTATION_BYTES_MAX {
         return Err(too_large(
             Reason::RowTooLarge,
@@ -31,6 +43,22 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
     if mutations.remaining == 0 {
         return Err(malformed(Malformed("a row mutation must have at least one mutation")));
     }
+    summary.expanded_bytes += mutations.remaining * key_bytes(row);
+    let (point, before) = (mutations.as_point(), summary.expanded_bytes);
+    if let Some(point) = point.filter(|point| !last_point.shape.change_to(point)) {
+        summary.expanded_bytes += last_point.payload_bytes;
+        summary.timestamp_min = summary.timestamp_min.min(point.timestamp);
+        summary.timestamp_max = summary.timestamp_max.max(point.timestamp);
+        return check_expanded(summary.expanded_bytes).map(|()| false);
+    }
+    let server_timestamps = check_mutations(mutations, summary)?;
+    if point.is_some() {
+        last_point.payload_bytes = summary.expanded_bytes - before;
+    }
+    check_expanded(summary.expanded_bytes).map(|()| server_timestamps)
+}
+
+fn check_mutations(mutations: &Mutations<'_>, summary: &mut Summary) -> Result<bool> {
     let mut server_timestamps = false;
     let Mutations {
         mut reader,
@@ -39,7 +67,6 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
         timestamp: mut last_timestamp,
     } = mutations.clone();
     let mut last: Option<(FamilyId, &[u8], i64)> = None;
-    summary.expanded_bytes += remaining * key_bytes(row);
     for _ in 0..remaining {
         let mutation = read_mutation(&mut reader, dictionary, &mut last_timestamp).map_err(malformed)?;
         summary.expanded_bytes += payload_bytes(mutation);
@@ -72,7 +99,6 @@ pub(super) fn check_row(row: &RowRef<'_>, encoded_bytes: usize, summary: &mut Su
     if !reader.is_empty() {
         return Err(malformed(Malformed("bytes after a row's last mutation")));
     }
-    check_expanded(summary.expanded_bytes)?;
     Ok(server_timestamps)
 }
 

@@ -30,6 +30,7 @@ pub(super) fn read_header(r: &mut Reader<'_>) -> Result<(usize, u8), Malformed> 
 
 /// Reads the dictionary. `batch` must be the buffer behind `r`: the qualifiers share its memory.
 pub(super) fn read_dictionary(r: &mut Reader<'_>, batch: &Bytes) -> Result<Dictionary, Malformed> {
+    let (mut start, from) = (*r, r.position());
     let count = r.length(limits::FAMILIES_MAX, "too many families in the batch")?;
     let mut families = Vec::with_capacity(count);
     for _ in 0..count {
@@ -42,7 +43,12 @@ pub(super) fn read_dictionary(r: &mut Reader<'_>, batch: &Bytes) -> Result<Dicti
         let qualifier = r.slice(DICTIONARY_QUALIFIER_BYTES_MAX, "dictionary qualifier too long")?;
         columns.push((family, batch.slice_ref(qualifier)));
     }
-    Ok(Dictionary { families, columns })
+    let encoded = batch.slice_ref(start.take(r.position() - from)?);
+    Ok(Dictionary {
+        families,
+        columns,
+        encoded,
+    })
 }
 
 fn read_family(r: &mut Reader<'_>, families: &[FamilyId]) -> Result<FamilyId, Malformed> {

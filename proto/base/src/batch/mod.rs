@@ -29,11 +29,13 @@
 mod builder;
 mod check;
 mod decode;
+mod point;
 
 pub use builder::BatchBuilder;
 pub use check::key_bytes;
+pub use point::{PointRef, PointShape};
 
-use self::check::{check_row, malformed, row_expanded_bytes, too_large};
+use self::check::{CheckedPoint, check_row, malformed, row_expanded_bytes, too_large};
 use self::decode::{read_dictionary, read_header, read_mutation, read_row};
 use crate::Reason;
 use crate::codec::{Malformed, Reader, put_varint};
@@ -174,6 +176,7 @@ pub struct PackedBatch {
 struct Dictionary {
     families: Vec<FamilyId>,
     columns: Vec<(FamilyId, Bytes)>,
+    encoded: Bytes,
 }
 
 /// Properties of the whole batch, computed during parsing so that later stages need not iterate over it again.
@@ -235,10 +238,11 @@ impl PackedBatch {
             timestamp_max: SERVER_TIMESTAMP,
             expanded_bytes: 0,
         };
+        let mut last_point = CheckedPoint::default();
         for _ in 0..rows {
             let from = r.position();
             let row = read_row(&mut r, &dictionary).map_err(malformed)?;
-            server_timestamps |= check_row(&row, r.position() - from, &mut summary)?;
+            server_timestamps |= check_row(&row, r.position() - from, &mut summary, &mut last_point)?;
         }
         if !r.is_empty() {
             return Err(malformed(Malformed("bytes after the last row")));

@@ -416,3 +416,51 @@ fn deletes_and_zero_bytes_count_towards_the_expanded_size() {
     }
     assert_eq!(build(fit + 1).unwrap_err().reason(), Reason::RowTooLarge);
 }
+
+proptest! {
+    /// The shortcut for points must give what decoding each cell gives.
+    #[test]
+    fn points_are_parsed_and_read_like_other_rows(
+        rows in proptest::collection::vec(
+            (proptest::collection::vec((1..3u32, 0..3usize, 0..12u8), 1..3), -1..4i64),
+            1..12,
+        ),
+    ) {
+        let mut builder = BatchBuilder::default();
+        for (cells, timestamp) in &rows {
+            builder.begin_row(b"r\0").unwrap();
+            for &(family, name, oddity) in cells {
+                let (timestamp, value) = (timestamp + i64::from(oddity == 0), [oddity; 18]);
+                let length = [8, 7, 18].get(usize::from(oddity)).unwrap_or(&8);
+                builder.put(FamilyId(family), ["", "b", "ab"][name].as_bytes(), timestamp, &value[..*length]).unwrap();
+            }
+            builder.end_row().unwrap();
+        }
+        let batch = PackedBatch::parse(builder.finish().unwrap().bytes().clone()).unwrap();
+        let (mut shape, mut last_columns) = (PointShape::default(), Vec::new());
+        let (mut expanded, mut timestamps) = (0, Vec::new());
+        for row in batch.rows() {
+            expanded += row_expanded_bytes(&row);
+            let RowRef::Mutation { row, mutations } = row else { unreachable!() };
+            timestamps.extend(mutations.clone().filter_map(|mutation| match mutation {
+                MutationRef::Put { timestamp, .. } => Some(timestamp),
+                MutationRef::Delete { .. } => None,
+            }));
+            let Some(point) = mutations.as_point() else { continue };
+            let puts = point.cells(row, crate::CommitTs::MIN).map(|cell| MutationRef::Put {
+                family: cell.family,
+                qualifier: cell.qualifier,
+                timestamp: cell.timestamp,
+                value: cell.value,
+            });
+            prop_assert_eq!(Vec::from_iter(puts), Vec::from_iter(mutations));
+            let columns = Vec::from_iter(point.columns());
+            prop_assert_eq!(shape.change_to(&point), columns != last_columns);
+            last_columns = columns;
+        }
+        prop_assert_eq!(batch.expanded_bytes(), expanded);
+        prop_assert_eq!(Some(&batch.timestamp_max()), timestamps.iter().max());
+        let explicit = timestamps.iter().filter(|timestamp| **timestamp != SERVER_TIMESTAMP);
+        prop_assert_eq!(batch.timestamp_min(), explicit.min().copied().unwrap_or(i64::MAX));
+    }
+}

@@ -4,7 +4,7 @@
 
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
-use super::read::{ReadMode, ReadView};
+use super::read::{ReadMode, ReadView, needed_times, windows};
 use super::series::RocksGroups;
 use crate::api::{CancelCheck, CellCursor, EngineError};
 use crate::key;
@@ -80,10 +80,11 @@ impl RocksEngine {
         };
         let schema = self.schema.load_full();
         let snapshot_guard = self.ranges.read();
+        let needed = needed_times(&windows(schema.as_deref(), &snapshot_guard, scope.timestamps));
         let cells = || self.cell_iterator(&view);
         Source {
             cells: (cells(), scope.reads_cells.then(cells)),
-            groups: self.groups(&view, scope.timestamps),
+            groups: self.groups(&view, needed),
             ranges: snapshot_guard.clone(),
             schema,
             cut: scope.cut,

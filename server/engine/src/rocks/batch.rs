@@ -9,7 +9,7 @@ use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
 use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
 use crate::row_cache::RowCacheBatch;
-use crate::series::builder::RecordBuilder;
+use crate::series::builder::{PointEncoder, RecordBuilder};
 use crate::series::journal::{Write, Writes};
 use crate::series::record_key::time_block;
 use crate::series::transfer::{BlockPacker, BlockReader};
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CellRef, CommitTs, FamilyId, TombstoneRef, VersionLimit};
+use tidemark_base::{CellRef, CommitTs, FamilyId, PointRef, TombstoneRef, VersionLimit};
 use tidemark_runtime::mutant;
 
 /// An uncommitted batch.
@@ -31,6 +31,7 @@ pub(super) struct RocksBatch<'a> {
     route: Route,
     /// Buffers the series cells of the current row mutation.
     builder: RecordBuilder,
+    points: PointEncoder,
     /// The time block length of the buffered cells' family.
     block_micros: i64,
     /// The points and blocks for the head.
@@ -56,6 +57,7 @@ impl<'a> RocksBatch<'a> {
             cf_mask: 0,
             route: Route::default(),
             builder: RecordBuilder::default(),
+            points: PointEncoder::default(),
             block_micros: 1,
             writes: Writes::default(),
             imported: Writes::default(),
@@ -222,6 +224,25 @@ impl WriteBatch for RocksBatch<'_> {
         self.put_entry(cell.family, &key, &value);
         self.value = value;
         self.count(1, key.len() + cell.value.len() + 1);
+    }
+
+    fn put_point(&mut self, row: &[u8], commit_ts: CommitTs, point: PointRef<'_>) {
+        let prepared = self.points.prepare(&point);
+        let block_micros = prepared.and_then(|(family, _)| self.route_of(family).block_micros);
+        let Some(((family, qualifier_bytes), block_micros)) = prepared.zip(block_micros) else {
+            return point.cells(row, commit_ts).for_each(|cell| self.put_cell(cell));
+        };
+        if self.row_cache.needs_puts(row, family) {
+            point.cells(row, commit_ts).for_each(|cell| self.row_cache.put(&cell));
+        }
+        self.emit_series();
+        let (write, cells) = (
+            self.points.encode(row, commit_ts, &point, block_micros),
+            point.values().len(),
+        );
+        self.size.entries += cells;
+        self.size.bytes += write.row.len() + SERIES_POINT_BYTES + qualifier_bytes + cells * (8 + SERIES_CELL_BYTES);
+        self.writes.push(write);
     }
 
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>) {

@@ -256,11 +256,7 @@ impl RocksEngine {
         if !self.uses_series() {
             return TabletIterator::Cells(cells);
         }
-        let needed = windows
-            .iter()
-            .map(|window| window.timestamps)
-            .reduce(TimestampRange::hull);
-        let groups = self.groups(&view, needed.unwrap_or(TimestampRange::ALL));
+        let groups = self.groups(&view, needed_times(&windows));
         let series = SeriesIterator::within(groups, limits, windows);
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }
@@ -294,13 +290,23 @@ impl RocksEngine {
 }
 
 /// The timestamps of each series family that a read needs.
-fn windows(schema: Option<&TableSchema>, ranges: &RangeEntries, timestamps: TimestampRange) -> Vec<TimeWindow> {
+pub(super) fn windows(
+    schema: Option<&TableSchema>,
+    ranges: &RangeEntries,
+    timestamps: TimestampRange,
+) -> Vec<TimeWindow> {
     let families = schema.map_or(&[][..], |schema| &schema.families[..]);
     let window = |family: &FamilySettings| {
         let length = family.layout.block_micros()?;
         Some(TimeWindow::new(family.id, length, timestamps, ranges))
     };
     families.iter().filter_map(window).collect()
+}
+
+/// A range that covers the windows. Without any, every family is read in full.
+pub(super) fn needed_times(windows: &[TimeWindow]) -> TimestampRange {
+    let times = windows.iter().map(|window| window.timestamps);
+    times.reduce(TimestampRange::hull).unwrap_or(TimestampRange::ALL)
 }
 
 fn write_in_progress() -> EngineError {

@@ -83,6 +83,15 @@ impl<'a> RowCacheBatch<'a> {
         }
     }
 
+    /// Records puts to a row and family. Returns true if it is cached, and [`Self::put`] must get each of them.
+    pub(crate) fn needs_puts(&mut self, row: &[u8], family: FamilyId) -> bool {
+        self.tracking == Tracking::Tracked(Invalidation::Single)
+            && self.check_schema()
+            && self
+                .enter(row, family)
+                .is_some_and(|at| self.taken[at].cached.is_some())
+    }
+
     /// Returns false if the schema changed since the batch began. The batch's list of families is then stale,
     /// so caching is blocked until the batch ends.
     fn check_schema(&mut self) -> bool {

@@ -14,7 +14,7 @@ use super::point::PointBuilder;
 use super::record_key::time_block;
 use crate::key;
 use tidemark_base::codec::same_name;
-use tidemark_base::{CellRef, CommitTs, FamilyId};
+use tidemark_base::{CellRef, CommitTs, FamilyId, PointRef, PointShape};
 
 /// Larger values gain nothing from columnar encoding and would make blocks expensive to merge.
 const VALUE_BYTES_MAX: usize = 4 << 10;
@@ -86,6 +86,47 @@ impl RecordBuilder {
             }
         }
         self.timestamps.clear();
+    }
+}
+
+/// Encodes whole points. It builds a header only when their columns change.
+#[derive(Default)]
+pub(crate) struct PointEncoder {
+    shape: PointShape,
+    /// `None` if the columns are in several families.
+    family: Option<FamilyId>,
+    qualifier_bytes: usize,
+    point: PointBuilder,
+    header: Vec<u8>,
+    escaped_row: Vec<u8>,
+}
+
+impl PointEncoder {
+    /// Prepares for a point. Returns its family and the length of its qualifiers, unless it has several families.
+    pub(crate) fn prepare(&mut self, point: &PointRef<'_>) -> Option<(FamilyId, usize)> {
+        if self.shape.change_to(point) {
+            let first = point.columns().next().map(|(family, _)| family);
+            self.family = first.filter(|first| point.columns().all(|(family, _)| family == *first));
+            self.qualifier_bytes = point.columns().map(|(_, qualifier)| qualifier.len()).sum();
+            self.point.restart(0, CommitTs::MIN);
+            point.columns().for_each(|(_, name)| self.point.push(name, &[0; 8]));
+            self.point.encode(&mut self.header);
+        }
+        self.family.map(|family| (family, self.qualifier_bytes))
+    }
+
+    /// Encodes the point that it was prepared for. The family's time blocks have `length`.
+    pub(crate) fn encode(&mut self, row: &[u8], commit_ts: CommitTs, point: &PointRef<'_>, length: i64) -> Write<'_> {
+        let timestamp = point.timestamp;
+        self.escaped_row.clear();
+        key::push_escaped(&mut self.escaped_row, row);
+        Write {
+            row: &self.escaped_row,
+            family: self.family.unwrap_or_default(),
+            start: time_block(timestamp, length),
+            header: &self.header,
+            body: self.point.refill(Point { timestamp, commit_ts }, point.values()),
+        }
     }
 }
 

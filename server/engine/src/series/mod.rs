@@ -85,6 +85,7 @@ mod segment;
 mod summary;
 #[cfg(test)]
 mod tests;
+pub(crate) mod time_spans;
 pub(crate) mod transfer;
 
 pub use block::{Encoder, Merger, for_each_segment};

@@ -57,6 +57,20 @@ impl PointBuilder {
         }
     }
 
+    /// Replaces the point by one with the same columns, all of whose values have eight bytes. Returns it.
+    pub(super) fn refill<'v>(&mut self, point: Point, values: impl Iterator<Item = &'v [u8; 8]>) -> &[u8] {
+        let (times, stored) = self.point.split_at_mut(TIMES_BYTES);
+        times[..8].copy_from_slice(&point.timestamp.to_le_bytes());
+        times[8..].copy_from_slice(&point.commit_ts.encode());
+        stored
+            .as_chunks_mut()
+            .0
+            .iter_mut()
+            .zip(values)
+            .for_each(|(to, from)| *to = *from);
+        &self.point
+    }
+
     /// Replaces `header` with that of the point, and returns the point.
     pub(super) fn encode(&self, header: &mut Vec<u8>) -> &[u8] {
         header.clear();

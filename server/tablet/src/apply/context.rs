@@ -430,6 +430,12 @@ impl<'a> ApplyContext<'a> {
         match row {
             RowRef::Mutation { row, mutations } => {
                 self.state.note_cells(commit_ts);
+                let is_dropped = |(family, _): (FamilyId, _)| dropped.binary_search(&family).is_ok();
+                if let Some(point) = mutations.as_point().filter(|_| !is_late)
+                    && (dropped.is_empty() || !point.columns().any(is_dropped))
+                {
+                    return self.batch.put_point(row, commit_ts, point);
+                }
                 for mutation in mutations.clone() {
                     if !dropped.is_empty() && family_of(mutation).is_some_and(|f| dropped.binary_search(&f).is_ok()) {
                         continue;

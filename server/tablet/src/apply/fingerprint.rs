@@ -7,7 +7,7 @@
 //! that allows partial retries may omit mutations, and is then told from a retry only by a timestamp above `newest`.
 
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{MutationRef, RowRef, Scope};
+use tidemark_base::{FamilyId, MutationRef, PointShape, RowRef, Scope};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed as hash};
 
 /// A summary of a set of mutations.
@@ -24,44 +24,60 @@ pub(crate) struct Fingerprint {
 
 impl Fingerprint {
     pub(crate) fn of<'a>(rows: impl Iterator<Item = RowRef<'a>>) -> Fingerprint {
-        let mut sum = Fingerprint::default();
+        let (mut sum, mut shape, mut columns) = (Fingerprint::default(), PointShape::default(), Vec::new());
         for row in rows {
-            if let RowRef::Mutation { row, mutations } = row {
-                let row = hash(row, 0);
+            let RowRef::Mutation { row, mutations } = row else {
+                continue;
+            };
+            let row = hash(row, 0);
+            let Some(point) = mutations.as_point() else {
                 mutations.for_each(|mutation| sum.add(row, mutation));
+                continue;
+            };
+            if shape.change_to(&point) {
+                columns.clear();
+                columns.extend(point.columns().map(|(family, qualifier)| (family, word(qualifier))));
+            }
+            for (column, value) in columns.iter().zip(point.values()) {
+                sum.add_put(row, *column, point.timestamp, word(value));
             }
         }
         sum
     }
 
     #[inline]
+    fn add_put(&mut self, row: u64, (family, qualifier): (FamilyId, u64), timestamp: i64, value: u64) {
+        let content = mix(mix(row ^ u64::from(family.0), qualifier), value);
+        self.timestamps = self.timestamps.wrapping_add(mix(content, timestamp.cast_unsigned()));
+        self.newest = self.newest.max(timestamp);
+        self.add_content(content);
+    }
+
+    #[inline]
+    fn add_content(&mut self, content: u64) {
+        self.content = self.content.wrapping_add(content);
+        self.mutations += 1;
+    }
+
+    #[inline]
     fn add(&mut self, row: u64, mutation: MutationRef<'_>) {
-        let content = match mutation {
+        match mutation {
             MutationRef::Put {
                 family,
                 qualifier,
                 timestamp,
                 value,
-            } => {
-                let content = mix(mix(row ^ u64::from(family.0), word(qualifier)), word(value));
-                self.timestamps = self.timestamps.wrapping_add(mix(content, timestamp.cast_unsigned()));
-                self.newest = self.newest.max(timestamp);
-                content
-            }
+            } => self.add_put(row, (family, word(qualifier)), timestamp, word(value)),
             MutationRef::Delete { scope, timestamps } => {
                 let scope = match scope {
                     Scope::Column { family, qualifier } => hash(qualifier, !row ^ u64::from(family.0)),
                     Scope::Family { family } => hash(&family.0.to_le_bytes(), row),
                     Scope::Row | Scope::RowRange { .. } => row,
                 };
-                hash(
-                    &timestamps.to.to_le_bytes(),
-                    hash(&timestamps.from.to_le_bytes(), scope),
-                )
+                let from = hash(&timestamps.from.to_le_bytes(), scope);
+                self.add_content(hash(&timestamps.to.to_le_bytes(), from));
             }
-        };
-        self.content = self.content.wrapping_add(content);
-        self.mutations += 1;
+        }
     }
 
     /// False if these mutations are certainly not among those of `written`. Server-assigned timestamps differ between

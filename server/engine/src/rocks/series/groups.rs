@@ -48,7 +48,8 @@ pub(in crate::rocks) struct RocksGroups<'a> {
 }
 
 impl RocksEngine {
-    /// Opens a cursor. The caller holds the snapshot guard; see [`RocksEngine::ranges`].
+    /// Opens a cursor that may lack the time blocks outside `times`. The caller holds the snapshot guard; see
+    /// [`RocksEngine::ranges`].
     pub(in crate::rocks) fn groups(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksGroups<'_> {
         let is_needed = |(_, start): &&(FamilyId, i64)| (times.from..=times.to).contains(start);
         let iterators = match view.only_row() {
@@ -58,6 +59,7 @@ impl RocksEngine {
         let on_disk = self
             .series
             .generations()
+            .filter(|generation| self.head_times(*generation).overlaps(times))
             .map(|generation| Head::Disk(self.head_keys(generation, view)));
         let in_memory = self.series.heads.load();
         let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);

@@ -13,17 +13,19 @@
 use super::keys::Keys;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
+use crate::rocks::db::HEAD_TIMES_KEYS;
 use crate::rocks::read::{ReadMode, ReadView};
 use crate::series::head::{HeadCursor, MemoryHead};
 use crate::series::journal::Write;
 use crate::series::merge_operator::merge_values;
 use crate::series::parts::Parts;
-use crate::series::record_key::head_key;
+use crate::series::record_key::{RecordKey, head_key};
+use crate::series::time_spans::TimeSpans;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidemark_base::FamilyId;
 use tidemark_base::codec::Malformed;
+use tidemark_base::{FamilyId, TimestampRange};
 use tidemark_runtime::mutant;
 
 /// A spill writes this much at a time. Commits wait for that write.
@@ -94,7 +96,67 @@ pub(super) fn memory_cursor<'a>(head: &Arc<MemoryHead>, view: &ReadView<'_>) -> 
     Head::Memory(HeadCursor::new(head.clone(), bounds, view.only_row(), may_wait))
 }
 
+/// Adds records to a generation on disk. Its user holds the editing lock until the batch is written.
+pub(super) struct HeadWriter<'a> {
+    engine: &'a RocksEngine,
+    generation: u64,
+    last: Option<RecordKey>,
+}
+
+impl HeadWriter<'_> {
+    pub(super) fn new(engine: &RocksEngine, generation: u64) -> HeadWriter<'_> {
+        HeadWriter {
+            engine,
+            generation,
+            last: None,
+        }
+    }
+
+    pub(super) fn merge(
+        &mut self,
+        batch: &mut rocksdb::WriteBatch,
+        key: &[u8],
+        parts: &Parts,
+    ) -> Result<Vec<u8>, Malformed> {
+        let (record, value) = (RecordKey::parse(key)?, merge_values(parts.iter()));
+        let value = value.ok_or(Malformed("malformed parts"))?;
+        if self.last.replace(record) != Some(record) {
+            let (from, length) = (record.start, self.engine.block_micros_of(record.family));
+            let to = length.map_or(i64::MAX, |length| from.saturating_add(length - 1));
+            self.engine.head_times(self.generation).add(TimestampRange { from, to });
+        }
+        batch.merge_cf(self.engine.head_cf(), head_key(self.generation, key), &value);
+        Ok(value)
+    }
+
+    /// INV-109: the generation's timestamps are in the same write as its records.
+    pub(super) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) {
+        if self.last.take().is_some() {
+            let times = self.engine.head_times(self.generation).encode();
+            batch.put_cf(self.engine.state_cf(), head_times_key(self.generation), times);
+        }
+    }
+}
+
+pub(super) fn head_times_key(generation: u64) -> &'static [u8] {
+    HEAD_TIMES_KEYS[(generation % 2) as usize]
+}
+
 impl RocksEngine {
+    /// The timestamps that a live generation on disk may hold.
+    pub(super) fn head_times(&self, generation: u64) -> parking_lot::MutexGuard<'_, TimeSpans> {
+        self.series.head_times[(generation % 2) as usize].lock()
+    }
+
+    pub(super) fn load_head_times(&self) -> Result<(), EngineError> {
+        for generation in self.series.generations() {
+            let stored = self.db.get_cf(self.state_cf(), head_times_key(generation));
+            let times = TimeSpans::decode(&stored.map_err(|e| self.error(&e))?.unwrap_or_default());
+            *self.head_times(generation) = times.map_err(|e| self.corruption(format!("{e}: the head's timestamps")))?;
+        }
+        Ok(())
+    }
+
     /// Rebuilds the head from the journal. It spills meanwhile if the node has less memory than it had.
     pub(super) fn replay_journal(&self) -> Result<(), EngineError> {
         let first = (Arc::new(MemoryHead::new(self.shared.head_bytes.clone())), 0..u64::MAX);
@@ -152,10 +214,11 @@ impl RocksEngine {
         let _snapshot_guard = self.ranges.write();
         let mut heads = Vec::clone(&self.series.heads.load());
         let end = self.series.journal_end.load(Ordering::Acquire);
-        let Some((_, keys)) = heads.last_mut().filter(|(head, _)| head.bytes() > 0) else {
+        let Some((head, keys)) = heads.last_mut().filter(|(head, _)| head.bytes() > 0) else {
             return heads.last().map_or(0, |(_, keys)| keys.start);
         };
         keys.end = end;
+        head.freeze();
         heads.push((Arc::new(MemoryHead::new(self.shared.head_bytes.clone())), end..u64::MAX));
         self.series.heads.store(Arc::new(heads));
         end
@@ -274,12 +337,13 @@ impl RocksEngine {
             {
                 return Ok(());
             }
-            let (generation, mut batch) = (*self.series.generations().end(), rocksdb::WriteBatch::default());
+            let mut writer = HeadWriter::new(self, *self.series.generations().end());
+            let mut batch = rocksdb::WriteBatch::default();
             while batch.size_in_bytes() < SLICE_BYTES && take_record(&mut cursor, &mut key, &mut parts)? {
-                let value = merge_values(parts.iter());
-                let value = value.ok_or_else(|| self.corruption(format!("malformed series record {key:02x?}")))?;
-                batch.merge_cf(self.head_cf(), head_key(generation, &key), value);
+                let merged = writer.merge(&mut batch, &key, &parts);
+                merged.map_err(|e| self.corruption(format!("{e}: series record {key:02x?}")))?;
             }
+            writer.finish(&mut batch);
             let bytes = batch.size_in_bytes() as u64;
             self.write_raw(batch)?;
             self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -1,12 +1,14 @@
 //! Tests of the head in memory: the journal, spills under memory pressure, and what bypasses it.
 
+use crate::rocks::read::{ReadMode, ReadView};
 use crate::rocks::series::tests::{commit_ts, devices, open, put, put_rows, records, schema, visible};
 use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
+use crate::series::cursor::{GroupCursor, Tier};
 use crate::{Engine, ExportSpec};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tidemark_base::{RowRange, TimestampRange};
+use tidemark_base::{BatchBuilder, FamilyId, PackedBatch, RowRange, RowRef, TimestampRange};
 use tidemark_runtime::ManualClock;
 
 fn open_with(dir: &Path, memtables_bytes: usize) -> RocksEngine {
@@ -97,6 +99,74 @@ fn reads_miss_nothing_during_spills_and_seals() {
     engine.flush().unwrap();
     drop(engine);
     assert_eq!(visible(&open(dir.path()), 0).len(), 60 * DEVICES);
+}
+
+#[test]
+fn a_point_is_stored_like_its_cells() {
+    let (series, other) = (FamilyId::derive("s", 0), FamilyId::derive("c", 0));
+    // The batches have the same opcodes, and different dictionaries.
+    let batches = [["a", "b"], ["c", "d"]].map(|names| {
+        let mut builder = BatchBuilder::default();
+        let shapes: [&[FamilyId]; 5] = [&[series; 2], &[series; 2], &[series], &[series, other], &[other]];
+        for (timestamp, families) in (0..).step_by(70).zip(shapes) {
+            builder.begin_row(b"r\0").unwrap();
+            for (family, name) in families.iter().zip(names) {
+                builder
+                    .put(*family, name.as_bytes(), timestamp, &timestamp.to_be_bytes())
+                    .unwrap();
+            }
+            builder.end_row().unwrap();
+        }
+        builder.finish().unwrap()
+    });
+    let stored = [true, false].map(|by_point| {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        let mut batch = engine.write_batch();
+        for (n, row) in (1..).zip(batches.iter().flat_map(PackedBatch::rows)) {
+            let RowRef::Mutation { row, mutations } = row else {
+                unreachable!()
+            };
+            let point = mutations.as_point().unwrap();
+            match by_point {
+                true => batch.put_point(row, commit_ts(n), point),
+                false => point.cells(row, commit_ts(n)).for_each(|cell| batch.put_cell(cell)),
+            }
+        }
+        let entries = batch.size().entries;
+        batch.commit().unwrap();
+        let mut journal = engine.db.iterator_cf(engine.journal_cf(), rocksdb::IteratorMode::Start);
+        (entries, journal.next().unwrap().unwrap())
+    });
+    assert_eq!(stored[0], stored[1]);
+}
+
+/// INV-109.
+#[test]
+fn a_read_opens_the_head_on_disk_only_for_its_timestamps() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = open(dir.path());
+    let rows_in_head = |engine: &RocksEngine, timestamp| {
+        let mut groups = engine.groups(&ReadView::all(ReadMode::Bulk), TimestampRange::one(timestamp));
+        groups.seek(&[]).unwrap();
+        let mut is_found = false;
+        (groups.time_block(i64::MIN..=i64::MAX, Tier::Head, &mut |_| is_found = true)).unwrap();
+        is_found
+    };
+    // Each parity of a generation is used twice.
+    for first in [10_000, 20_000, 30_000, 40_000] {
+        put(&engine, first..first + 10, 1);
+        put(&engine, first + 5_000..first + 5_010, 1);
+        engine.spill_all().unwrap();
+        for _restart in 0..2 {
+            let found = [-20_000, -10_000, 9, 2_500, 5_000].map(|offset| rows_in_head(&engine, first + offset));
+            assert_eq!(found, [false, false, true, false, true]);
+            engine.flush().unwrap();
+            drop(engine);
+            engine = open(dir.path());
+        }
+        engine.seal_all().unwrap();
+    }
 }
 
 fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: u64) {

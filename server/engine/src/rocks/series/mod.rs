@@ -38,6 +38,7 @@ use super::shared::SERIES_CF_INDEX;
 use crate::api::EngineError;
 use crate::series::record_key::{head_key, parse_partition, partition_prefix};
 use crate::series::seal_policy::HeadLoad;
+use crate::series::time_spans::TimeSpans;
 use arc_swap::ArcSwap;
 use keys::Keys;
 use parking_lot::Mutex;
@@ -65,6 +66,8 @@ pub(super) struct SeriesState {
     oldest: AtomicU64,
     /// The generation that takes spills: `oldest`, or the next during a seal. It changes under `editing`.
     open: AtomicU64,
+    /// The timestamps that the even and the odd live generation may hold (INV-109). They change under `editing`.
+    head_times: [Mutex<TimeSpans>; 2],
     /// The heads in memory, oldest first. The last one is open. They change under the writer lock and snapshot guard.
     heads: ArcSwap<Vec<head::Journaled>>,
     /// The key of the next journal entry. It changes under the writer lock.
@@ -118,6 +121,7 @@ impl RocksEngine {
             let bytes = self.bytes_in(self.head_cf(), &open.to_be_bytes(), &(open + 1).to_be_bytes());
             self.series.load.lock().inherit(bytes.max(1));
         }
+        self.load_head_times()?;
         self.replay_journal()?;
         self.refresh_partitions()?;
         if head.key().is_some() || open > 0 || self.journal_end() > 0 || !self.series.partitions.load().is_empty() {

@@ -10,17 +10,18 @@
 //! sweep edits all copies of an entry, and a slice excludes it from reading to writing, so a slice revives nothing.
 
 use super::blocks::{BlockWriter, PartitionRecords, Place};
-use super::head::{Head, memory_cursor, take_record};
+use super::head::{Head, HeadWriter, head_times_key, memory_cursor, take_record};
 use super::keys::Keys;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::GENERATIONS_KEY;
 use crate::rocks::read::{ReadMode, ReadView};
 use crate::series::limits::BLOCK_BYTES_TARGET;
-use crate::series::merge_operator::{is_points, merge_values, raw_points};
+use crate::series::merge_operator::{is_points, raw_points};
 use crate::series::parts::Parts;
-use crate::series::record_key::{BLOCK_SUFFIX_BYTES, RecordKey, group_len, head_key, partition_micros};
+use crate::series::record_key::{BLOCK_SUFFIX_BYTES, RecordKey, group_len, partition_micros};
 use crate::series::seal_policy::SealPlan;
+use crate::series::time_spans::TimeSpans;
 use crate::series::{Merger, is_block};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -143,9 +144,13 @@ impl RocksEngine {
         // From the first generation on, because deleting files can uncover older keys.
         batch.delete_range_cf(self.head_cf(), 0u64.to_be_bytes(), next.to_be_bytes());
         batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(next, next));
+        batch.delete_cf(self.state_cf(), head_times_key(generation));
         let _editing = self.series.editing.lock();
         let sealed = 0..self.series.sealed_journal_end.load(Ordering::Acquire);
-        self.drop_heads(sealed, batch, || self.series.oldest.store(next, Ordering::Release))?;
+        self.drop_heads(sealed, batch, || {
+            self.series.oldest.store(next, Ordering::Release);
+            *self.head_times(generation) = TimeSpans::default();
+        })?;
         self.series.closed_bytes.store(0, Ordering::Relaxed);
         Ok(())
     }
@@ -198,6 +203,7 @@ struct Sealer<'a> {
     merger: Merger,
     yielder: Yielder,
     writer: BlockWriter<'a>,
+    carried: HeadWriter<'a>,
     key: Vec<u8>,
 }
 
@@ -228,6 +234,7 @@ impl<'a> Sealer<'a> {
             merger: Merger::new(),
             yielder: Yielder::default(),
             writer: BlockWriter::new(engine),
+            carried: HeadWriter::new(engine, generation + 1),
             key: Vec::new(),
         })
     }
@@ -262,6 +269,7 @@ impl<'a> Sealer<'a> {
             }
         }
         self.writer.finish(&mut self.batch)?;
+        self.carried.finish(&mut self.batch);
         let bytes = self.batch.size_in_bytes() as u64;
         engine.write_raw(std::mem::take(&mut self.batch))?;
         engine.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -292,7 +300,7 @@ impl<'a> Sealer<'a> {
         // Without the family's settings, the partition is unknown.
         let Some(length) = block_micros.filter(|_| !is_carried) else {
             mutant!(SealLosesOpenBlock => return Ok(()));
-            let value = merge_values(parts.iter()).ok_or_else(|| malformed(Malformed("malformed parts")))?;
+            let value = self.carried.merge(&mut self.batch, key, parts).map_err(malformed)?;
             self.carried_bytes += value.len() as u64;
             let (row, points) = (&group[..group.len() - size_of::<u32>()], raw_points(&value));
             engine
@@ -300,7 +308,6 @@ impl<'a> Sealer<'a> {
                 .load
                 .lock()
                 .sample(row, family, start, points.map_err(malformed)?);
-            (self.batch).merge_cf(engine.head_cf(), head_key(self.generation + 1, key), value);
             return Ok(());
         };
         let mut place = Place {

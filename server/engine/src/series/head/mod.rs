@@ -21,6 +21,7 @@ use super::limits::HEAD_RECORD_BYTES_TARGET;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::{Mutex, RwLock};
 use std::hash::BuildHasher;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use tidemark_base::FamilyId;
@@ -90,6 +91,7 @@ pub(crate) struct MemoryHead {
     commits: AtomicU32,
     /// The first rows, in key order.
     order: Mutex<Arc<Vec<u32>>>,
+    is_frozen: AtomicBool,
     is_oversized: AtomicBool,
     bytes: AtomicU64,
     /// The memory of all heads of the node.
@@ -102,6 +104,7 @@ impl MemoryHead {
             content: RwLock::default(),
             commits: AtomicU32::new(0),
             order: Mutex::default(),
+            is_frozen: AtomicBool::new(false),
             is_oversized: AtomicBool::new(false),
             bytes: AtomicU64::new(0),
             total_bytes,
@@ -125,6 +128,11 @@ impl MemoryHead {
         appended
     }
 
+    /// Notes that no more writes will come, so that a sort holds nobody up.
+    pub(crate) fn freeze(&self) {
+        self.is_frozen.store(true, Ordering::Relaxed);
+    }
+
     /// The memory that it takes; 0 if it is empty.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
@@ -146,9 +154,11 @@ impl MemoryHead {
         if !may_wait && rows - order.len() > SORTED_ROWS_PER_LOCK / 8 {
             return None;
         }
+        let is_frozen = self.is_frozen.load(Ordering::Relaxed);
+        let step = if is_frozen { rows } else { SORTED_ROWS_PER_LOCK };
         while order.len() < rows {
-            let added = order.len() as u32..rows.min(order.len() + SORTED_ROWS_PER_LOCK) as u32;
-            *order = Arc::new(self.content.read().merge_rows(&order, added.collect()));
+            let added = order.len() as u32..rows.min(order.len() + step) as u32;
+            *order = Arc::new(self.content.read().merge_rows(&order, added));
         }
         Some(order.clone())
     }
@@ -290,11 +300,31 @@ impl Content {
         }
     }
 
-    /// Sorts `added` into `sorted`.
-    fn merge_rows(&self, mut sorted: &[u32], mut added: Vec<u32>) -> Vec<u32> {
-        added.sort_by(|a, b| self.key(*a).cmp(self.key(*b)));
+    /// Sorts rows by the eight bytes after their common prefix, which spares most comparisons a cache miss.
+    fn sort(&self, rows: Range<u32>) -> Vec<(u64, u32)> {
+        let first = self.key(rows.start);
+        let shared = |limit: usize, row| {
+            first[..limit]
+                .iter()
+                .zip(self.key(row))
+                .take_while(|(a, b)| a == b)
+                .count()
+        };
+        let common = rows.clone().fold(first.len(), shared);
+        let abbreviate = |row: u32| {
+            let (rest, mut word) = (&self.key(row)[common..], [0; 8]);
+            word.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
+            (u64::from_be_bytes(word), row)
+        };
+        let mut sorted: Vec<(u64, u32)> = rows.map(abbreviate).collect();
+        sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| self.key(a.1).cmp(self.key(b.1))));
+        sorted
+    }
+
+    /// Sorts `added`, which is not empty, into `sorted`.
+    fn merge_rows(&self, mut sorted: &[u32], added: Range<u32>) -> Vec<u32> {
         let mut merged = Vec::with_capacity(sorted.len() + added.len());
-        for row in added {
+        for (_, row) in self.sort(added) {
             let precedes = |other: &u32| self.key(*other) < self.key(row);
             // Galloping, because the next place is usually near.
             let mut steps = std::iter::successors(Some(1), |step| Some(step * 2));
