@@ -20,7 +20,7 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, PackedBatch, RowRef};
+use tidemark_base::{BatchBuilder, MutationRef, PackedBatch, RowRef, TimestampRange};
 use tidemark_proto::v1;
 use tokio::sync::OwnedMutexGuard;
 
@@ -84,17 +84,33 @@ struct Merged {
 
 struct Member {
     key: Bytes,
+    timestamps: TimestampRange,
     batch: PackedBatch,
     commit_deadline_ms: u64,
     token: Token,
 }
 
 impl Member {
+    fn new(batch: &PackedBatch, commit_deadline_ms: u64, token: Token) -> Option<Member> {
+        let RowRef::Mutation { row, mutations } = batch.rows().next()? else {
+            return None;
+        };
+        let timestamps = mutations.map(|mutation| match mutation {
+            MutationRef::Put { timestamp, .. } => TimestampRange::one(timestamp),
+            MutationRef::Delete { timestamps, .. } => timestamps,
+        });
+        Some(Member {
+            key: Bytes::copy_from_slice(row),
+            timestamps: timestamps.reduce(TimestampRange::hull)?,
+            batch: batch.clone(),
+            commit_deadline_ms,
+            token,
+        })
+    }
+
     fn may_share_with(&self, other: &Member) -> bool {
-        let (ours, theirs) = (&self.batch, &other.batch);
-        let newest = ours.timestamp_max().max(theirs.timestamp_max());
-        let spread = newest.abs_diff(ours.timestamp_min().min(theirs.timestamp_min()));
-        self.key != other.key && spread <= TIMESTAMP_SPREAD_MAX_MICROS
+        let both = self.timestamps.hull(other.timestamps);
+        self.key != other.key && both.to.abs_diff(both.from) <= TIMESTAMP_SPREAD_MAX_MICROS
     }
 }
 
@@ -188,12 +204,7 @@ impl SingleWrite {
         let coalescer = tablet.map(|(view, at)| &view.tablets[at].coalescer);
         let turn = coalescer.and_then(|coalescer| coalescer.turn.try_take());
         let join = |coalescer: &Coalescer| {
-            let member = Member {
-                key: Bytes::copy_from_slice(batch.rows().next()?.key()),
-                batch: batch.clone(),
-                commit_deadline_ms: request.commit_deadline_ms,
-                token: self.0.clone(),
-            };
+            let member = Member::new(batch, request.commit_deadline_ms, self.0.clone())?;
             coalescer.join(target, &request, member)
         };
         if let Some((position, response)) = coalescer.filter(|_| turn.is_none()).and_then(join) {

@@ -57,8 +57,8 @@ async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
     };
     assert_eq!(write_all(["a", "b", "c", "d", "e", "f"], &[]).await, [1, 1]);
     // INV-23: the retries of the five merged rows have the token of their request.
-    let uses = write_all(["g", "h", "i", "j", "k", "l"], &[Fault::None, Fault::Lost]).await;
-    assert_eq!(uses, [1, 6]);
+    let uses = write_all(["g", "h", "i", "j", "k", "l"], &[Fault::Lost; 3]).await;
+    assert!(uses == [2, 7] || uses == [3, 6], "{uses:?}");
     // With one token, a tablet would take the retry of a second write to a row for that of the first.
     assert_eq!(write_all(["m", "n", "n", "o", "n", "p"], &[]).await, [1; 4]);
 
