@@ -32,6 +32,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "PartitionRecord::decode",
         "reads fixed-size numbers with checked lengths",
     ),
+    ("TimeSpans::decode", "reads fixed-size numbers with checked lengths"),
     ("row::unpack", "wraps `cells::for_each_cell`, which is registered"),
     ("Target::unpack", "wraps `row::unpack`"),
     (
