@@ -78,7 +78,7 @@ async fn a_restore_takes_a_key_range_and_a_time_range() {
             table.put(row, "meta", "firmware", timestamp, "1.4").await?;
             cli.ok(&["backup", "create", TABLE, "--to", &location.url()]).await?;
         }
-        let restored = location.restore(&cli, "early", &["--until", "20us"]).await?;
+        let restored = location.restore(&cli, "early", &["--until", "@20us"]).await?;
         let meta = ScanRequest::all().filter(Filter::new().families(["meta"]));
         let found: Vec<_> = cluster.clients[0].table("early").scan(meta).try_collect().await?;
         ensure!(found.len() == 1 && found[0].key == "kept", "{found:?}");
