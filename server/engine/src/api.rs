@@ -450,6 +450,12 @@ pub trait Engine: Send + Sync {
         Ok(false)
     }
 
+    /// Merges neighbouring small files of blocks, and returns their number. Blocks the caller; reads and writes
+    /// continue, and no result changes. Some are left to the first call that finds the files unchanged since the last.
+    fn merge_small_files(&self) -> Result<usize, EngineError> {
+        Ok(0)
+    }
+
     /// Reads the files numbered `from` or higher from the disk, in ascending order, and compares each with its
     /// checksum. Fails with [`EngineError::Corruption`] at the first damaged file. Files that are written after the
     /// call began are left out. The in-memory engine has no files.

@@ -29,6 +29,7 @@ impl Tablet {
         self.maintenance_tick().await;
         self.seal_head_if_due().await;
         self.drop_expired().await;
+        self.merge_small_files().await;
         self.compact_feed_if_due().await;
         self.collect_garbage_if_due().await;
     }
@@ -106,6 +107,23 @@ impl Tablet {
             Ok(Err(_)) if shared.engine().is_err() => {}
             Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot seal series blocks; will retry"),
             Err(error) => tracing::error!(tablet = %descriptor, %error, "sealing series blocks panicked"),
+        }
+    }
+
+    /// Merges the small files that a restore or a copy leaves. Takes about as long as writing them did.
+    pub async fn merge_small_files(&self) {
+        let shared = self.shared();
+        // Rewriting a sealed tablet would only stop it from sharing files with its children.
+        let Some(engine) = shared.engine().ok().filter(|_| !shared.is_sealed()) else {
+            return;
+        };
+        let descriptor = &shared.descriptor;
+        match tidemark_runtime::spawn_blocking(move || engine.merge_small_files()).await {
+            Ok(Ok(0) | Err(EngineError::Cancelled)) => {}
+            Ok(Ok(files)) => tracing::debug!(tablet = %descriptor, files, "merged small files"),
+            Ok(Err(_)) if shared.engine().is_err() => {}
+            Ok(Err(error)) => tracing::warn!(tablet = %descriptor, %error, "cannot merge small files; will retry"),
+            Err(error) => tracing::error!(tablet = %descriptor, %error, "merging small files panicked"),
         }
     }
 

@@ -389,6 +389,10 @@ impl Engine for RocksEngine {
         self.seal_if_due(now)
     }
 
+    fn merge_small_files(&self) -> Result<usize, EngineError> {
+        self.merge_runs()
+    }
+
     fn verify_files(&self, from: u64, on_verified: OnVerified<'_>) -> Result<(), EngineError> {
         self.verify_live_files(from, on_verified)
     }

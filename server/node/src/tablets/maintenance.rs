@@ -4,13 +4,16 @@
 //! disk              every 200 ms   never blocks: write admission depends on its latest measurement
 //! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
 //! seals             every second   encodes finished series blocks, one tablet per four cores
+//! small files       every 30 s     merges those of restores and copies, one tablet per four cores
 //! feeds             every 3 s      compacts one trimmed feed at a time
 //! expiry            every second   deletes the files of expired partitions
 //! GC                when due       collects one tablet at a time, which may take hours
 //! ```
 
+use crate::env::cores;
 use crate::health::status::NodeStatus;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
+use futures::{FutureExt, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TabletId;
@@ -18,6 +21,7 @@ use tidemark_consensus::Host;
 use tidemark_control::TabletRegistry;
 use tidemark_replication::{DiskSpace, Replicator};
 use tidemark_runtime::{CancellationToken, next_tick};
+use tidemark_tablet::Tablet;
 use tracing::{info, warn};
 
 /// Interval between disk measurements.
@@ -26,6 +30,8 @@ const DISK_INTERVAL: Duration = Duration::from_millis(200);
 const TABLET_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between looks for trimmed feeds.
 const FEED_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between looks for small files. A tablet whose files have not changed for this long counts as quiet.
+const MERGE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Monitors free disk space until shutdown.
 pub(crate) async fn monitor_disk(
@@ -80,68 +86,52 @@ pub(crate) async fn maintain_tablets(
     }
 }
 
-/// Seals the series heads that are due until shutdown. All of a table's are due at the end of a time block.
+/// Runs `job` for every tablet, for `at_once` at a time, and again after `interval`, until shutdown.
+async fn for_each_tablet<F: Future<Output = ()>>(
+    (registry, shutdown): (Arc<TabletRegistry>, CancellationToken),
+    (interval, at_once): (Duration, usize),
+    job: impl Fn(Tablet) -> F,
+) {
+    loop {
+        let ids: Vec<TabletId> = registry.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
+        // A tablet may have been removed or reopened during an earlier job.
+        let run = |id| OptionFuture::from(registry.get(id).map(&job)).map(drop);
+        futures::stream::iter(ids).for_each_concurrent(at_once, run).await;
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = next_tick(registry.clock(), interval) => {}
+        }
+    }
+}
+
+/// Seals the series heads that are due. All of a table's are due at the end of a time block.
 pub(crate) async fn seal_heads(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
-    let threads = crate::env::cores().div_ceil(4);
-    loop {
-        let ids: Vec<TabletId> = registry.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
-        let seal = |id| {
-            let tablet = registry.get(id);
-            async move {
-                if let Some(tablet) = tablet {
-                    tablet.seal_head_if_due().await;
-                }
-            }
-        };
-        futures::StreamExt::for_each_concurrent(futures::stream::iter(ids), threads, seal).await;
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
-        }
-    }
+    let job = |tablet: Tablet| async move { tablet.seal_head_if_due().await };
+    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, cores().div_ceil(4)), job).await;
 }
 
-/// Returns the disk space of trimmed feeds until shutdown.
+/// Merges the small files that restores and copies leave.
+pub(crate) async fn merge_small_files(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
+    let job = |tablet: Tablet| async move { tablet.merge_small_files().await };
+    for_each_tablet((registry, shutdown), (MERGE_INTERVAL, cores().div_ceil(4)), job).await;
+}
+
+/// Returns the disk space of trimmed feeds.
 pub(crate) async fn compact_feeds(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
-    loop {
-        for tablet in registry.all() {
-            tablet.compact_feed_if_due().await;
-        }
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = next_tick(registry.clock(), FEED_INTERVAL) => {}
-        }
-    }
+    let job = |tablet: Tablet| async move { tablet.compact_feed_if_due().await };
+    for_each_tablet((registry, shutdown), (FEED_INTERVAL, 1), job).await;
 }
 
-/// Drops expired partitions until shutdown.
+/// Drops expired partitions.
 pub(crate) async fn drop_expired(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
-    loop {
-        for tablet in registry.all() {
-            tablet.drop_expired().await;
-        }
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
-        }
-    }
+    let job = |tablet: Tablet| async move { tablet.drop_expired().await };
+    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, 1), job).await;
 }
 
-/// Runs due garbage collections until shutdown, one tablet at a time because each one keeps the disk busy.
+/// Runs due garbage collections, one tablet at a time because each one keeps the disk busy.
 pub(crate) async fn collect_garbage(registry: Arc<TabletRegistry>, shutdown: CancellationToken) {
-    loop {
-        let ids: Vec<TabletId> = registry.all().iter().map(|tablet| tablet.descriptor().tablet).collect();
-        for id in ids {
-            // The tablet may have been removed or reopened during the previous collection.
-            if let Some(tablet) = registry.get(id) {
-                tablet.collect_garbage_if_due().await;
-            }
-        }
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = next_tick(registry.clock(), TABLET_INTERVAL) => {}
-        }
-    }
+    let job = |tablet: Tablet| async move { tablet.collect_garbage_if_due().await };
+    for_each_tablet((registry, shutdown), (TABLET_INTERVAL, 1), job).await;
 }
 
 #[cfg(test)]

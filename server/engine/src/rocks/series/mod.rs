@@ -11,7 +11,7 @@
 //! head             the journal, freezing and spilling          keys       the iterator below that cursor
 //! seal             closes, copies and deletes a generation     blocks     adds blocks and what describes them
 //! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
-//! expiry           drops and examines whole partitions
+//! expiry           drops and examines whole partitions         small_files       merges what an import leaves
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
@@ -23,6 +23,7 @@ mod head;
 mod keys;
 mod options;
 mod seal;
+mod small_files;
 mod tablet_iterator;
 #[cfg(test)]
 mod tests;
@@ -91,6 +92,7 @@ pub(super) struct SeriesState {
     /// The first partitions as of the last seal. Only a hint.
     partitions: ArcSwap<Vec<(FamilyId, i64)>>,
     purged: Mutex<BTreeSet<FamilyId>>,
+    small_files: Mutex<small_files::LastLook>,
 }
 
 impl SeriesState {
