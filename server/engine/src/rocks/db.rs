@@ -56,6 +56,8 @@ pub(super) const GC_LEDGER_KEY: &[u8] = b"\0collected";
 /// One tablet stored in its own RocksDB instance.
 pub struct RocksEngine {
     pub(super) db: DB,
+    /// Dropped after `db`, which locks the directory until it has closed.
+    pub(super) _claim: super::shared::Claim,
     pub(super) dir: PathBuf,
     /// The schema for reads and GC sweeps.
     pub(super) schema: ArcSwapOption<TableSchema>,

@@ -41,6 +41,21 @@ fn put(engine: &RocksEngine, timestamp: i64) -> Result<(), EngineError> {
 }
 
 #[test]
+fn opening_waits_for_the_previous_engine_to_close() {
+    let dir = tempfile::tempdir().unwrap();
+    let shared = RocksShared::new(RocksSettings::default()).unwrap();
+    let open = || RocksEngine::open(dir.path(), &shared, ManualClock::new(0).shared());
+    let previous = open().unwrap();
+    assert!(matches!(open(), Err(EngineError::Io(message)) if message.ends_with("is still in use")));
+    std::thread::scope(|scope| {
+        let next = scope.spawn(open);
+        previous.compact();
+        drop(previous);
+        next.join().unwrap().unwrap();
+    });
+}
+
+#[test]
 fn undo_values_are_not_saved_for_long_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("t"));

@@ -40,19 +40,21 @@ impl RocksEngine {
     /// and flushed, because log entries replayed after a crash must still find their cells.
     ///
     /// Fails with [`EngineError::Corruption`] if RocksDB detects corruption while opening, and with [`EngineError::Io`]
-    /// if another process holds the directory. Until [`crate::Engine::set_schema`] is called,
-    /// nothing is visible and nothing is garbage collected.
+    /// if another process holds the directory, or another engine of this node for three more seconds. Until
+    /// [`crate::Engine::set_schema`] is called, nothing is visible and nothing is garbage collected.
     pub fn open(dir: &Path, shared: &Arc<RocksShared>, clock: SharedClock) -> Result<RocksEngine, EngineError> {
         match std::fs::DirBuilder::new().mode(0o700).create(dir) {
             Err(e) if e.kind() != std::io::ErrorKind::AlreadyExists => return Err(io(dir, &e)),
             _ => {}
         }
+        let claim = shared.claim(dir)?;
         check_current(dir)?;
         let filter = Arc::new(FilterState::new(dir.to_owned(), clock));
         let families = shared.column_families(&filter).map_err(|e| error::map(dir, &e))?;
         let db = DB::open_cf_descriptors(shared.database(), dir, families).map_err(|e| error::map(dir, &e))?;
         let engine = RocksEngine {
             db,
+            _claim: claim,
             dir: dir.to_owned(),
             schema: ArcSwapOption::empty(),
             filter,

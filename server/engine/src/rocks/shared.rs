@@ -25,9 +25,11 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DBCompressionType, Env,
     LogLevel, Options, WriteBufferManager,
 };
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tidemark_base::schema::Compression;
 use tidemark_runtime::ByteBudget;
 
@@ -51,6 +53,8 @@ const ZSTD_LEVEL: i32 = 1;
 pub(super) const FEED: &str = "feed";
 /// The column family of state records.
 pub(super) const STATE: &str = rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
+/// How long opening a directory waits for its previous engine, which a cancelled seal, flush or read keeps briefly.
+const CLOSE_WAIT: Duration = Duration::from_secs(3);
 
 /// Resource limits for a node's storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,7 +108,20 @@ pub struct RocksShared {
     pub(super) head_bytes: Arc<AtomicU64>,
     /// The number of running settles.
     settling: (Mutex<i32>, Condvar),
+    /// The directories of the open engines.
+    claimed: (Mutex<BTreeSet<PathBuf>>, Condvar),
     settings: RocksSettings,
+}
+
+/// Reserves a directory for one engine, until it is dropped.
+pub(super) struct Claim(Arc<RocksShared>, PathBuf);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let (claimed, released) = &self.0.claimed;
+        claimed.lock().remove(&self.1);
+        released.notify_all();
+    }
 }
 
 impl RocksShared {
@@ -163,6 +180,7 @@ impl RocksShared {
             tombstone_memory: ByteBudget::new(settings.tombstone_bytes),
             head_bytes: Arc::default(),
             settling: Default::default(),
+            claimed: Default::default(),
             settings,
         }))
     }
@@ -187,6 +205,16 @@ impl RocksShared {
         drop(running);
         let _turn = Turn(&self.settling);
         settle()
+    }
+
+    /// Reserves a directory once its previous engine has closed.
+    pub(super) fn claim(self: &Arc<Self>, dir: &Path) -> Result<Claim, EngineError> {
+        let (mut claimed, released) = (self.claimed.0.lock(), &self.claimed.1);
+        released.wait_while_for(&mut claimed, |claimed| claimed.contains(dir), CLOSE_WAIT);
+        match claimed.insert(dir.to_owned()) {
+            true => Ok(Claim(self.clone(), dir.to_owned())),
+            false => Err(EngineError::Io(format!("{} is still in use", dir.display()))),
+        }
     }
 
     /// The memtable budget.
