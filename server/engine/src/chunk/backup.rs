@@ -14,7 +14,7 @@ use hashbrown::HashSet;
 use tidemark_base::blocks::{PackedBlock, for_each_block};
 use tidemark_base::cells::{PackedCell, for_each_cell};
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, RowRange, TableSchema, TimestampRange, limits};
+use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, RowRange, TableSchema, limits};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 /// Bounds the decoding for one request. A page of a backup has half as many.
@@ -132,15 +132,14 @@ impl<'a> Loader<'a> {
         if summary.first < 0 || time_block(summary.first, length) != time_block(summary.last, length) {
             return Err(Malformed("a block does not lie within one time block of its family"));
         }
-        let (mut is_typed, mut cells) = (true, 0);
+        let mut is_typed = true;
         let is_whole = block.timestamps.contains(summary.first) && block.timestamps.contains(summary.last);
+        let mut cells = if is_whole { summary.cells } else { 0 };
         self.cutter.reader.for_each_column(block.data, |column| {
             is_typed &= has_type(&column, family);
-            cells += if is_whole {
-                column.values.len()
-            } else {
-                cells_within(&column, block.timestamps)
-            };
+            if !is_whole {
+                column.for_each(|point, _| cells += usize::from(block.timestamps.contains(point.timestamp)));
+            }
         })?;
         if !is_typed {
             return Err(WRONG_TYPE);
@@ -158,14 +157,10 @@ impl<'a> Loader<'a> {
 }
 
 fn has_type(column: &DecodedColumn<'_>, family: &FamilySettings) -> bool {
-    let (kind, mut values) = (family.types.of(column.qualifier), column.values.iter());
+    let (kind, mut is_typed) = (family.types.of(column.qualifier), true);
     match kind.is_numeric() {
-        true => values.all(|value| value.len() == 8),
-        false => values.all(|value| value.with_bytes(column.arena, |value| kind.accepts(value))),
+        true => column.for_each(|_, value| is_typed &= value.len() == 8),
+        false => column.for_each(|_, value| is_typed &= kind.accepts(value)),
     }
-}
-
-fn cells_within(column: &DecodedColumn<'_>, times: TimestampRange) -> usize {
-    let is_within = |index: &&u32| times.contains(column.points[**index as usize].timestamp);
-    column.indexes.iter().filter(is_within).count()
+    is_typed
 }

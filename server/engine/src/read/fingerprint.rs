@@ -1,8 +1,9 @@
 //! Fingerprints of visible cells, with which verify compares regions and the scrub compares replicas (INV-107).
 //!
 //! A fingerprint is the sum of a 64-bit hash of each cell with its commit timestamp. It therefore depends on neither
-//! the layout, nor the parts, nor the encodings, and a block adds to it at a few nanoseconds per cell. The hash is a
-//! bijection of an 8-byte value, so one changed number always changes the sum. It is no defence against an attacker.
+//! the layout, nor the parts, nor the encodings. The hash is `column * mix(point ^ value)`, so the cells of a column
+//! share the multiplication. It is a bijection of an 8-byte value: one changed number always changes the sum. It is no
+//! defence against an attacker.
 //!
 //! A piece is whole rows, up to the first with which it has its size. A row that is too large for that is read in the
 //! order of a scan, in pieces of its own. Equal data thus gives equal pieces.
@@ -10,6 +11,7 @@
 use crate::api::{CancelCheck, CellCursor, Engine, EngineError};
 use crate::read::blocks::{BlockCursor, BlockRead, BlockSink, VisibleBlock};
 use crate::read::walk::is_series;
+use crate::series::transfer::Cells;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::Malformed;
@@ -154,8 +156,9 @@ fn mix(word: u64) -> u64 {
     word ^ word >> 31
 }
 
-fn column_hash(row: &[u8], family: FamilyId, qualifier: &[u8]) -> u64 {
-    xxh3_64_with_seed(qualifier, xxh3_64(row) ^ u64::from(family.0))
+/// Odd, so that multiplying by it is a bijection.
+fn column_hash(row_hash: u64, family: FamilyId, qualifier: &[u8]) -> u64 {
+    xxh3_64_with_seed(qualifier, row_hash ^ u64::from(family.0)) | 1
 }
 
 fn point_hash(timestamp: i64, commit_ts: CommitTs) -> u64 {
@@ -168,16 +171,19 @@ fn value_word(value: &[u8]) -> u64 {
 }
 
 impl Fingerprint {
+    /// Adds cells of one column, each as the hash of its point, the word of its value and the value's length.
     #[inline]
-    fn add(&mut self, column: u64, point: u64, (value, length): (u64, usize)) {
-        self.hash = self.hash.wrapping_add(mix(mix(column ^ point) ^ value));
-        self.cells += 1;
-        self.bytes += CELL_BYTES + length as u64;
-        self.stored_bytes += if length == size_of::<u64>() {
-            STORED_NUMBER_BYTES
-        } else {
-            length
-        } as u64;
+    fn add(&mut self, column: u64, cells: impl ExactSizeIterator<Item = (u64, u64, usize)>) {
+        let (count, mut sum, mut bytes, mut numbers) = (cells.len(), 0u64, 0, 0);
+        for (point, value, length) in cells {
+            sum = sum.wrapping_add(mix(point ^ value));
+            bytes += length;
+            numbers += usize::from(length == size_of::<u64>());
+        }
+        self.hash = self.hash.wrapping_add(column.wrapping_mul(sum));
+        self.cells += count as u64;
+        self.bytes += count as u64 * CELL_BYTES + bytes as u64;
+        self.stored_bytes += (bytes - numbers * (size_of::<u64>() - STORED_NUMBER_BYTES)) as u64;
     }
 
     fn add_cell(&mut self, cell: &CellRef<'_>, is_series: bool) {
@@ -186,9 +192,12 @@ impl Fingerprint {
         } else {
             STORED_KEY_BYTES + cell.qualifier.len()
         } as u64;
-        let column = column_hash(cell.row, cell.family, cell.qualifier);
-        let value = (value_word(cell.value), cell.value.len());
-        self.add(column, point_hash(cell.timestamp, cell.commit_ts), value);
+        let column = column_hash(xxh3_64(cell.row), cell.family, cell.qualifier);
+        let point = point_hash(cell.timestamp, cell.commit_ts);
+        self.add(
+            column,
+            std::iter::once((point, value_word(cell.value), cell.value.len())),
+        );
     }
 }
 
@@ -236,18 +245,25 @@ impl BlockSink for Rows {
     }
 
     fn block(&mut self, block: &mut VisibleBlock<'_>) -> Result<bool, Malformed> {
-        let (row, family) = (block.row, block.family);
+        let (row, family) = (xxh3_64(block.row), block.family);
         block.for_each_column(|column| {
             if column.has_new_points {
                 self.points.clear();
                 (self.points).extend(column.points.iter().map(|at| point_hash(at.timestamp, at.commit_ts)));
             }
             let name = column_hash(row, family, column.qualifier);
-            for (index, value) in column.indexes.iter().zip(column.values) {
-                let word = value
-                    .as_word()
-                    .unwrap_or_else(|| value.with_bytes(column.arena, value_word));
-                self.of_row.add(name, self.points[*index as usize], (word, value.len()));
+            match column.cells {
+                Cells::Words(words) => {
+                    let cells = self.points.iter().zip(words);
+                    (self.of_row).add(name, cells.map(|(point, word)| (*point, *word, size_of::<u64>())));
+                }
+                Cells::Any { indexes, values, arena } => {
+                    let cells = indexes.iter().zip(values).map(|(index, value)| {
+                        let word = value.as_word().unwrap_or_else(|| value.with_bytes(arena, value_word));
+                        (self.points[*index as usize], word, value.len())
+                    });
+                    self.of_row.add(name, cells);
+                }
             }
         })?;
         Ok(self.row_fits())

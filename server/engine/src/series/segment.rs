@@ -326,6 +326,10 @@ fn decode_runs(
     }
 }
 
+fn end_of_column(r: &Reader<'_>) -> Result<(), Malformed> {
+    (r.is_empty().then_some(())).ok_or(Malformed("trailing bytes after column"))
+}
+
 /// Reads a directory entry. The column's `data` has the right length, but is not yet at the right offset.
 #[inline]
 fn read_entry<'a>(r: &mut Reader<'a>, points: usize) -> Result<ColumnRef<'a>, Malformed> {
@@ -440,11 +444,18 @@ impl<'a> ColumnRef<'a> {
         let mut r = Reader::new(self.data);
         self.presence(&mut r, base, points, scratch)?;
         values::decode(&mut r, self.coding, self.cells, arena, values, scratch)?;
-        if r.is_empty() {
-            Ok(())
-        } else {
-            Err(Malformed("trailing bytes after column"))
+        end_of_column(&r)
+    }
+
+    /// Decodes the values into `scratch.words`. Returns false instead unless every point has one, coded as eight bytes.
+    pub(super) fn words(&self, scratch: &mut DecodeScratch) -> Result<bool, Malformed> {
+        if !matches!(self.presence, PRESENT_ALL | PRESENT_ALL_SUMMARIZED) || !self.coding.has_words() {
+            return Ok(false);
         }
+        let mut r = Reader::new(self.data);
+        self.skip_presence(&mut r, scratch)?;
+        values::decode_words(&mut r, self.coding, self.cells, scratch)?;
+        end_of_column(&r).map(|()| true)
     }
 
     /// Decodes all values into `out` as 8-byte floats in byte order `order`. Returns false, leaving `out` unspecified,

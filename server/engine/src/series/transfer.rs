@@ -53,10 +53,36 @@ pub(crate) struct DecodedColumn<'a> {
     /// True for the first column of a segment. The others have the same points.
     pub(crate) has_new_points: bool,
     pub(crate) points: &'a [Point],
-    /// The index in `points` of each value.
-    pub(crate) indexes: &'a [u32],
-    pub(crate) values: &'a [InlineValue],
-    pub(crate) arena: &'a Arena,
+    pub(crate) cells: Cells<'a>,
+}
+
+/// The values of a column.
+#[derive(Clone, Copy)]
+pub(crate) enum Cells<'a> {
+    /// Eight bytes for every point, read as big endian.
+    Words(&'a [u64]),
+    Any {
+        /// The index in the points of each value.
+        indexes: &'a [u32],
+        values: &'a [InlineValue],
+        arena: &'a Arena,
+    },
+}
+
+impl DecodedColumn<'_> {
+    /// Calls `each` with the point and the value of every cell.
+    pub(crate) fn for_each(&self, mut each: impl FnMut(Point, &[u8])) {
+        match self.cells {
+            Cells::Words(words) => {
+                (self.points.iter().zip(words)).for_each(|(point, word)| each(*point, &word.to_be_bytes()));
+            }
+            Cells::Any { indexes, values, arena } => {
+                for (index, value) in indexes.iter().zip(values) {
+                    value.with_bytes(arena, |value| each(self.points[*index as usize], value));
+                }
+            }
+        }
+    }
 }
 
 /// Decodes blocks one column at a time, reusing its buffers.
@@ -119,10 +145,7 @@ impl BlockReader {
         mut each: impl FnMut(&[u8], Point, &[u8]),
     ) -> Result<(), Malformed> {
         self.for_each_column(block, |column| {
-            for (index, value) in column.indexes.iter().zip(column.values) {
-                let point = column.points[*index as usize];
-                value.with_bytes(column.arena, |value| each(column.qualifier, point, value));
-            }
+            column.for_each(|point, value| each(column.qualifier, point, value));
         })
     }
 
@@ -147,23 +170,21 @@ impl BlockReader {
             }
             previous = self.points.last().copied();
             for (at, column) in columns.iter().enumerate() {
-                self.indexes.clear();
-                self.values.clear();
-                self.arena.clear();
-                column.decode(
-                    0,
-                    &mut self.indexes,
-                    &mut self.values,
-                    &mut self.arena,
-                    &mut self.scratch,
-                )?;
+                let cells = if column.words(&mut self.scratch)? {
+                    Cells::Words(&self.scratch.words)
+                } else {
+                    let (indexes, values, arena) = (&mut self.indexes, &mut self.values, &mut self.arena);
+                    indexes.clear();
+                    values.clear();
+                    arena.clear();
+                    column.decode(0, indexes, values, arena, &mut self.scratch)?;
+                    Cells::Any { indexes, values, arena }
+                };
                 each(DecodedColumn {
                     qualifier: column.qualifier(),
                     has_new_points: at == 0,
                     points: &self.points,
-                    indexes: &self.indexes,
-                    values: &self.values,
-                    arena: &self.arena,
+                    cells,
                 });
             }
             Ok(())

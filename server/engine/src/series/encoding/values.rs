@@ -64,6 +64,11 @@ impl Coding {
         at.expect("every coding is in the list") as u8
     }
 
+    /// True if all values have eight bytes.
+    pub(crate) fn has_words(self) -> bool {
+        matches!(self, Integers(_) | Decimals(_) | Xor(_))
+    }
+
     pub(crate) fn from_number(number: u8) -> Result<Coding, Malformed> {
         let coding = CODINGS.get(usize::from(number));
         coding.copied().ok_or(Malformed("unknown column coding"))
@@ -322,7 +327,12 @@ fn narrow_head(r: &mut Reader<'_>) -> Result<(usize, ByteOrder), Malformed> {
 }
 
 /// Decodes `n` values into `scratch.words`. Fails unless the coding is for 8-byte values.
-fn decode_words(r: &mut Reader<'_>, coding: Coding, n: usize, scratch: &mut DecodeScratch) -> Result<(), Malformed> {
+pub(crate) fn decode_words(
+    r: &mut Reader<'_>,
+    coding: Coding,
+    n: usize,
+    scratch: &mut DecodeScratch,
+) -> Result<(), Malformed> {
     let DecodeScratch { numbers, words } = scratch;
     match coding {
         Integers(order) => {
