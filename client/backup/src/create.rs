@@ -208,7 +208,7 @@ struct Job<'a> {
 impl Job<'_> {
     fn notes(&self, manifest: &Manifest) -> Vec<String> {
         let totals = self.totals.borrow();
-        let resumed = |id| format!("resumed the unfinished backup {id}, which prune can now remove");
+        let resumed = |id| format!("resumed the unfinished backup {id}");
         let mut notes: Vec<String> = totals.resumed.iter().map(resumed).collect();
         if let Some(previous) = self.previous.filter(|previous| previous.line != manifest.line) {
             notes.push(format!(
@@ -217,7 +217,7 @@ impl Job<'_> {
                 manifest.source.region, previous.id
             ));
         } else if self.base.is_some() && totals.has_full {
-            let note = "some key ranges were copied in full, as after a range delete or a change of a family's limits";
+            let note = "some key ranges were copied in full, as after a delete or a change of a family's limits";
             notes.push(note.to_owned());
         }
         notes

@@ -113,7 +113,7 @@ impl<'a> PartWriter<'a> {
                 stream::iter(&index.objects).map(|(name, bytes)| self.store.copy(other, self.id, name, *bytes));
             // Every copy must have ended before a failure is cleaned up, because the names will be used again.
             let copied: Vec<Result<()>> = copies.buffer_unordered(COPIES_AT_A_TIME).collect().await;
-            if copied.iter().all(Result::is_ok) {
+            if copied.iter().all(Result::is_ok) && self.has_intact_pages(&index).await {
                 self.index = index;
                 self.write_progress().await?;
                 return Ok(Some(other));
@@ -121,6 +121,14 @@ impl<'a> PartWriter<'a> {
             self.store.delete(self.id, index.objects.into_keys().collect()).await?;
         }
         Ok(None)
+    }
+
+    /// Nothing else checks the files of an unfinished backup, and a new one must not report their damage as a success.
+    async fn has_intact_pages(&self, index: &Index) -> bool {
+        let pages = Vec::from_iter(index.pieces().flat_map(|piece| &piece.pages));
+        let reads = stream::iter(pages).map(|page| self.store.read_checked(self.id, page));
+        let reads = reads.buffer_unordered(COPIES_AT_A_TIME);
+        reads.all(|read| std::future::ready(read.is_ok())).await
     }
 
     async fn progress_of(&self, other: &BackupId) -> Option<Index> {

@@ -253,7 +253,8 @@ impl Store {
         Ok(())
     }
 
-    async fn read_checked(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
+    /// Like [`Store::read`], without the note.
+    pub(crate) async fn read_checked(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
         let found = match file.offset {
             Some(offset) => {
                 self.get_range(id, &file.name, offset..offset.saturating_add(file.bytes))

@@ -48,10 +48,12 @@ async fn objects_are_adopted_only_if_all_are_whole() {
     assert_eq!((writer.index.objects.len(), writer.index.spans.len()), (2, 2));
     assert_eq!(store.sizes(&stopped.id).await.unwrap(), before);
 
-    store.put(&stopped.id, OBJECT, vec![0]).await.unwrap();
-    let mut writer = PartWriter::new(&store, &third, 0, 1);
-    assert_eq!(writer.adopt(&interrupted).await.unwrap(), None);
-    assert!(store.sizes(&third).await.unwrap().is_empty());
+    for length in [before[OBJECT] as usize, 1] {
+        store.put(&stopped.id, OBJECT, vec![0; length]).await.unwrap();
+        let mut writer = PartWriter::new(&store, &third, 0, 1);
+        assert_eq!(writer.adopt(&interrupted).await.unwrap(), None);
+        assert!(store.sizes(&third).await.unwrap().is_empty());
+    }
 }
 
 #[test]
