@@ -44,8 +44,9 @@ pub(super) async fn run(Scrub { table }: Scrub, context: &Context) -> Result<()>
     }
     printer.finish()?;
     let message = format!("some replicas of {table} are damaged or could not be checked");
-    Err(Failure::new(ExitStatus::Rejected, message)
-        .hint("damaged replicas are replaced automatically; scrub again once `tidemark cluster health` succeeds"))
+    Err(Failure::new(ExitStatus::Rejected, message).hint(
+        "a damaged replica is replaced if another is intact; scrub again once `tidemark cluster health` succeeds",
+    ))
 }
 
 fn describe(report: &ScrubReport) -> String {
