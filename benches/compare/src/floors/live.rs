@@ -21,13 +21,23 @@ pub(crate) const MINUTE: i64 = 60 * SECOND;
 pub(crate) const DAY: i64 = 24 * HOUR;
 /// The name of the table, unless a measurement has two.
 pub(crate) const TABLE: &str = "telemetry";
-/// Writes per second that keep every head open, and cost little beside the measured operation.
-pub(crate) const MODEST_RATE: u32 = 10;
+/// Keeps every head open, and costs little beside the measured operation.
+pub(crate) const MODEST_RATE: Rate = Rate {
+    writes_per_second: 10,
+    rows_per_write: ROWS_PER_WRITE,
+};
 /// The layout is named because a baseline may have another default.
 const FAMILIES: &str = "--family m:type=float64,layout=series,ttl=30d --family meta:type=string,max-versions=1";
 const ROWS_PER_WRITE: usize = 10;
 /// About this many devices have a cell in `meta`.
 const META_ROWS: u64 = 1_000;
+
+/// The rate of the continuing writes.
+#[derive(Clone, Copy)]
+pub(crate) struct Rate {
+    pub(crate) writes_per_second: u32,
+    pub(crate) rows_per_write: usize,
+}
 
 /// The start of the current time block.
 pub(crate) fn this_hour() -> i64 {
@@ -177,8 +187,8 @@ impl LiveTable {
         (0..count).map_while(row).collect()
     }
 
-    /// Runs `operation` while `rate` writes per second arrive. Fails if one of them does.
-    pub(crate) fn with_writes<T>(&self, rate: u32, operation: impl FnOnce() -> Result<T>) -> Result<(T, Latencies)> {
+    /// Runs `operation` while writes arrive. Fails if one of them does.
+    pub(crate) fn with_writes<T>(&self, rate: Rate, operation: impl FnOnce() -> Result<T>) -> Result<(T, Latencies)> {
         /// Stops the writes even if the operation panics, since the scope waits for them.
         struct Stop<'a>(&'a AtomicBool);
         impl Drop for Stop<'_> {
@@ -198,39 +208,20 @@ impl LiveTable {
     }
 
     /// Open loop: latency counts from the time at which a write was due. A thread sleeps more exactly than a task.
-    fn write_until(&self, is_done: &AtomicBool, rate: u32) -> Result<Latencies> {
+    fn write_until(&self, is_done: &AtomicBool, rate: Rate) -> Result<Latencies> {
         let (mut due, mut writes) = (Instant::now(), Vec::new());
         while !is_done.load(Ordering::Relaxed) {
-            let (table, rows) = (self.table.clone(), self.next_rows(ROWS_PER_WRITE));
+            let (table, rows) = (self.table.clone(), self.next_rows(rate.rows_per_write));
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             let write = async move { table.mutate_rows(&rows).await.map(|()| due.elapsed()) };
             writes.push(self.runtime.spawn(write));
-            due += Duration::from_secs(1) / rate;
+            due += Duration::from_secs(1) / rate.writes_per_second;
         }
         let mut latencies = Latencies::default();
         for write in writes {
             latencies.record(self.runtime.block_on(write)??);
         }
         Ok(latencies)
-    }
-
-    /// The rate at which `clients` write one row per call, each waiting for its response.
-    pub(crate) fn single_rows_per_second(&self, clients: usize, length: Duration) -> Result<f64> {
-        let started = Instant::now();
-        let client = |_| async move {
-            let mut written = 0;
-            while started.elapsed() < length {
-                for row in self.next_rows(1) {
-                    self.table.mutate_row(row).await?;
-                    written += 1;
-                }
-            }
-            anyhow::Ok(written)
-        };
-        let written = self
-            .runtime
-            .block_on(futures::future::try_join_all((0..clients).map(client)))?;
-        Ok(f64::from(written.iter().sum::<u32>()) / started.elapsed().as_secs_f64())
     }
 
     /// Aggregates by hour, and fails unless that covers `cells` cells.

@@ -4,14 +4,18 @@
 
 use crate::cluster::Cluster;
 use crate::cost::{NetMeter, ingest_cpu_ms};
-use crate::live::{DAY, History, LiveTable, MODEST_RATE, TABLE, this_hour};
+use crate::live::{DAY, History, LiveTable, MODEST_RATE, Rate, TABLE, this_hour};
 use crate::measurements::Run;
 use crate::table::{Row, required};
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
-/// Writes per second whose latency is measured. A few seconds give enough for a 99th percentile.
-const PROBE_RATE: u32 = 200;
+/// The writes whose latency is measured. A few seconds give enough for a 99th percentile. With more rows, each on its
+/// own tablet, they would fill two cores by themselves, and the reference would be slow.
+const PROBE_RATE: Rate = Rate {
+    writes_per_second: 200,
+    rows_per_write: 1,
+};
 
 impl Run<'_> {
     pub(crate) fn backup(&self) -> Result<Vec<Row>> {

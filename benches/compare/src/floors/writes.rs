@@ -6,7 +6,6 @@ use crate::live::{History, LiveTable, MINUTE, TABLE, this_hour};
 use crate::measurements::Run;
 use crate::table::{Row, required};
 use anyhow::Result;
-use std::time::Duration;
 use tidemark_bench::fleet::{HOUR, SECOND};
 
 const SINGLE_ROW_CLIENTS: usize = 64;
@@ -35,14 +34,17 @@ impl Run<'_> {
         [narrow, wide].into_iter().map(row).collect()
     }
 
+    /// Each side uses its own `tidemark`, whose clients share one `Client`: merging their rows is part of the cost.
     pub(crate) fn single_rows(&self) -> Result<Vec<Row>> {
-        let (ours, theirs) = self.against_baseline(|setup| {
-            let cluster = setup.start()?;
-            let table = LiveTable::create(&cluster, TABLE, History::until(this_hour() - HOUR, 0, 2_000))?;
-            // The first second opens the connections.
-            table.single_rows_per_second(SINGLE_ROW_CLIENTS, Duration::from_secs(1))?;
-            table.single_rows_per_second(SINGLE_ROW_CLIENTS, Duration::from_secs(self.scaled(4)))
-        })?;
+        let load = format!("--devices 2000 --points 10000 --seconds {}", self.scaled(5));
+        let line = format!("ingest --layout series --api mutate-rows --batch 1 --clients {SINGLE_ROW_CLIENTS} {load}");
+        let rate = |setup: &Setup| {
+            setup
+                .start()?
+                .bench(&format!("{line} --no-settle"))?
+                .number("ops_per_s")
+        };
+        let (ours, theirs) = self.against_baseline(rate)?;
         let name = format!("single-row writes/s from {SINGLE_ROW_CLIENTS} clients, against the baseline");
         Ok(vec![Row::new(name, ours, theirs, required(1.5, 5.0))])
     }
