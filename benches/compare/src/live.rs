@@ -22,9 +22,10 @@ const WRITES_PER_INTERVAL: u64 = 100;
 /// Sends the last hour, which `source` must be at, and runs the queries meanwhile.
 pub fn query(store: &mut dyn Store, env: &StoreEnv, source: &mut Source, trials: &[Trial]) -> Result<Vec<Outcome>> {
     let (dataset, batch) = (&env.dataset, env.batch as usize);
-    let (backlog, mut sender) = (store.sender()?, store.sender()?);
     let points = dataset.devices * (CPU_POINTS_PER_HOUR - CPU_LIVE_POINTS);
-    load::run(source, points, batch, vec![backlog])?;
+    load::run(source, points, batch, vec![store.sender()?])?;
+    // Only now, because a store closes a connection that is idle for a minute.
+    let mut sender = store.sender()?;
     let outcomes = std::thread::scope(|scope| {
         // Dropping this end stops the writes, on every way out of the scope.
         let (running, stopped) = sync_channel::<()>(0);
