@@ -84,6 +84,11 @@ impl FilterState {
         self.flushed.lock().ranges.clone()
     }
 
+    /// Removes range entries without a flush. A sweep must have found that they hide nothing.
+    pub(super) fn remove_ranges(&self, removed: &RangeEntries) {
+        Arc::make_mut(&mut self.flushed.lock().ranges).remove_all(removed);
+    }
+
     pub(super) fn purge_horizon(&self) -> CommitTs {
         self.flushed.lock().purge_horizon
     }

@@ -315,20 +315,22 @@ impl RocksEngine {
             sweeper.sweep_replaced(true)?;
         }
         // Most tablets have nothing to drop. The flag becomes durable no later than the entries that need it.
-        if sweeper.totals.edits > 0 || self.filter_has_removed_ranges() {
-            self.flush_memtables()?;
+        match sweeper.totals.edits {
+            0 => self.drop_removed_ranges_from_filter(),
+            _ => self.flush_memtables()?,
         }
         self.entries_written.fetch_add(sweeper.totals.edits, Ordering::Release);
         *self.settled.lock() = Some(id);
         Ok(())
     }
 
-    /// True if compactions still use range entries that a sweep has removed. A flush takes them away.
-    fn filter_has_removed_ranges(&self) -> bool {
+    /// Stops compactions from using the range entries that a sweep has removed. They hid no cell, so it does not matter
+    /// if a crash brings them back: the replay settles again before it applies anything older.
+    fn drop_removed_ranges_from_filter(&self) {
         let _no_flush = self.flushing.lock();
         let mut removed = RangeEntries::clone(&self.filter.ranges());
         removed.remove_all(&self.ranges.read());
-        !removed.is_empty()
+        self.filter.remove_ranges(&removed);
     }
 
     /// Runs a full manual compaction with the background compaction rules, which keep tombstones. RocksDB flushes

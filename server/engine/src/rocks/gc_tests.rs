@@ -115,6 +115,8 @@ fn a_settle_flushes_only_if_it_has_dropped_something() {
     // The range tombstone hides no cell, but compactions must stop using it.
     engine.flush().unwrap();
     assert!(!engine.filter.ranges().is_empty());
+    engine.unflushed_bytes.store(1, Ordering::Relaxed);
     engine.settle(2, HORIZON).unwrap();
     assert!(engine.filter.ranges().is_empty());
+    assert_ne!(engine.unflushed_bytes(), 0, "it has flushed");
 }
