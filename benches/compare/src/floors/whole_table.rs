@@ -16,6 +16,8 @@ const PROBE_RATE: Rate = Rate {
     writes_per_second: 200,
     rows_per_write: 1,
 };
+/// The reference is the least p99 of this many periods without an operation.
+const REFERENCE_WINDOWS: usize = 5;
 
 impl Run<'_> {
     pub(crate) fn backup(&self) -> Result<Vec<Row>> {
@@ -102,9 +104,8 @@ impl Run<'_> {
             std::thread::sleep(length);
             Ok(())
         };
-        // The first writes wake the tablets and finish the last time block, which would inflate the reference.
-        p99(&wait)?;
-        let alone = p99(&wait)?;
+        // The tablets wake, seal and flush after the load, and a reference that includes that would hide a miss.
+        let alone = (0..REFERENCE_WINDOWS).try_fold(f64::MAX, |least, _| anyhow::Ok(least.min(p99(&wait)?)))?;
         let operations = [
             ("backup", format!("backup create {TABLE} --to full --full")),
             ("verify", verify_line()),
