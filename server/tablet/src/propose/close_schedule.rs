@@ -72,6 +72,13 @@ impl CloseSchedule {
         self.active_at = now;
     }
 
+    /// Each tablet takes up to a quarter off the added time. Otherwise tablets that became active together would close
+    /// together for ever, and the writes of that moment would wait behind all their log entries.
+    fn stretched(&self, factor: u32) -> Duration {
+        let added = self.interval * (factor - 1);
+        self.interval + added - added * (self.phase_ms % 256) as u32 / 1_024
+    }
+
     /// Time until the next closed timestamp is due.
     pub(crate) fn due_in(&mut self, inputs: CloseInputs) -> Duration {
         if std::mem::replace(&mut self.rows_applied, inputs.rows_applied) != inputs.rows_applied {
@@ -81,7 +88,8 @@ impl CloseSchedule {
         let assigned_at = inputs.now.saturating_sub(inputs.since_assigned);
         if inputs.is_unapplied || assigned_at < self.active_at + ACTIVE_FOR {
             let backoff = if inputs.unacked > UNACKED_MAX { 10 } else { 1 };
-            return (self.interval * inputs.stretch.max(backoff)).saturating_sub(inputs.since_assigned);
+            let interval = self.stretched(inputs.stretch.max(backoff));
+            return interval.saturating_sub(inputs.since_assigned);
         }
         let since_tick_ms = inputs.now_ms.wrapping_add(self.phase_ms) % self.idle_interval_ms;
         // Half an interval covers the rounding of the two clocks.
@@ -148,6 +156,16 @@ mod tests {
         };
         assert_eq!(schedule.due_in(at(0)), Duration::from_millis(3_200));
         assert_eq!(schedule.due_in(at(3_200)), Duration::ZERO);
+    }
+
+    #[test]
+    fn tablets_differ_in_their_stretched_intervals() {
+        let millis = |phase, factor| CloseSchedule::with_phase(&TabletSettings::default(), phase).stretched(factor);
+        assert_eq!(
+            [0, 128, 255].map(|phase| millis(phase, 16).as_millis()),
+            [3_200, 2_825, 2_452]
+        );
+        assert_eq!(millis(255, 1).as_millis(), 200);
     }
 
     #[test]
