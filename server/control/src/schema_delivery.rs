@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TableSchema;
 use tidemark_catalog::{Catalog, CatalogView};
-use tidemark_runtime::{CancellationToken, SharedClock, next_tick};
+use tidemark_runtime::{CancellationToken, SharedClock, next_tick, staggered};
 use tidemark_tablet::Tablet;
 
 /// Interval between rounds when the catalog does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long one round waits for its proposals.
+/// How long one round waits for its proposals. The next round makes those that have not had their turn.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delivers schemas until `shutdown`. `local_tablets` returns the replicas that currently run on this node.
@@ -30,7 +30,7 @@ pub async fn run(
             let schema = pending_schema(&view, &tablet)?;
             Some(propose(tablet, schema))
         });
-        let proposals: Vec<_> = proposals.collect();
+        let proposals: Vec<_> = proposals.enumerate().map(|(at, next)| staggered(at, next)).collect();
         tokio::select! {
             _ = shutdown.cancelled() => return,
             // An unresponsive tablet must not delay the others. Its proposal stays in flight.

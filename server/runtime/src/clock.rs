@@ -70,6 +70,17 @@ pub fn next_tick(clock: &SharedClock, interval: Duration) -> tokio::time::Sleep 
     tokio::time::sleep(until_tick(clock.monotonic(), interval))
 }
 
+/// Runs the step at `position` of a fan-out after its delay: eight steps start every 8 ms.
+///
+/// A log entry for each of hundreds of tablets at once would delay the writes behind them. Unlike a limit on
+/// concurrency, this lets no step that hangs hold up the others.
+pub async fn staggered<T>(position: usize, step: impl Future<Output = T>) -> T {
+    if position >= 8 {
+        tokio::time::sleep(Duration::from_millis(position as u64 / 8 * 8)).await;
+    }
+    step.await
+}
+
 fn until_tick(now: Duration, interval: Duration) -> Duration {
     let past_nanos = (now + interval / 2).as_nanos().checked_rem(interval.as_nanos());
     interval + interval / 2 - Duration::from_nanos(past_nanos.unwrap_or(0) as u64)

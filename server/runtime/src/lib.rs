@@ -39,7 +39,7 @@ pub mod yielding;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
-pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock, next_tick};
+pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock, next_tick, staggered};
 pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind};
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};

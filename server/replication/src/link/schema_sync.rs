@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::CatalogView;
+use tidemark_runtime::staggered;
 
 /// Delay between two attempts at one tablet.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -28,10 +29,10 @@ impl LinkAdmin {
                 "the table was dropped concurrently",
             )
         })?;
-        let deadline = self.clock.monotonic() + timeout;
         let all = view.tablets_of(table).map(|tablet| {
             let (tablet, schema) = (tablet.id, schema.clone());
             async move {
+                let deadline = self.clock.monotonic() + timeout;
                 loop {
                     let Err(error) = self.tablets.set_schema(tablet, schema.clone()).await else {
                         return Ok(());
@@ -46,6 +47,7 @@ impl LinkAdmin {
                 }
             }
         });
+        let all = all.enumerate().map(|(at, push)| staggered(at, push));
         let errors = join_all(all).await.into_iter().filter_map(Result::err);
         // Prefer a definite rejection over another tablet's timeout.
         errors
