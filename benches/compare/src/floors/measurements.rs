@@ -186,7 +186,8 @@ impl Run<'_> {
     /// Both fleets take the same number of samples, which is two points per device of the wide one.
     fn latest(&self) -> Result<Vec<Row>> {
         let wide = self.options.devices;
-        let load = format!("--rate 1000000 --block-points 60 --seconds {}", wide as f64 / 50_000.0);
+        // Two cores sustain this rate. A load that falls behind by the table's TTL fails.
+        let load = format!("--rate 400000 --block-points 60 --seconds {}", wide as f64 / 20_000.0);
         let read = |devices: u64| {
             let (cluster, seconds) = (self.setup.start()?, self.scaled(10));
             cluster.bench(&format!(
