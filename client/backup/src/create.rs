@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use tidemark_base::blocks::for_each_block;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{Reason, RowRange};
-use tidemark_client::{Admin, Client, ExportMark, ExportOptions, ExportPage, Table, TableInfo};
+use tidemark_client::{Admin, Client, ExportMark, ExportOptions, ExportPage, Family, Table, TableInfo};
 
 /// The default for [`CreateOptions::chain_max`].
 pub const CHAIN_DEFAULT: usize = 32;
@@ -123,6 +123,15 @@ pub async fn create(
     store.put(&job.id, MANIFEST, seal(&manifest)?).await?;
     notes.extend(job.notes(&manifest));
     Ok(Created { manifest, notes, lag })
+}
+
+/// The settings that must not change during a backup. Columns may be added, because no stored value depends on that.
+fn fixed(family: &Family) -> Family {
+    Family {
+        name: family.name.clone(),
+        types: family.types.at_creation(),
+        ..*family
+    }
 }
 
 fn tablets(info: &TableInfo) -> Vec<PartRows> {
@@ -256,7 +265,7 @@ impl Job<'_> {
             let message = format!("table {} was replaced during the backup", info.name);
             return Err(BackupError::rejected(message, "run it again"));
         }
-        if info.families != self.info.families {
+        if !info.families.iter().map(fixed).eq(self.info.families.iter().map(fixed)) {
             return Err(self.families_changed());
         }
         let at_end = Coverage::check(&self.admin, &info, &source.region, options.allow_incomplete).await?;
@@ -276,7 +285,12 @@ impl Job<'_> {
                 bytes: totals.bytes,
                 files: totals.files,
                 max_future_ms: self.info.max_future.as_millis() as u64,
-                families: totals.families.clone().unwrap_or_default(),
+                families: (totals.families.iter().flatten())
+                    .filter_map(|stored| {
+                        let latest = info.families.iter().find(|family| family.name == stored.name)?;
+                        Some(StoredFamily::new(stored.id, latest))
+                    })
+                    .collect(),
                 parts,
             }
         };
@@ -408,7 +422,10 @@ impl Job<'_> {
             let message = "the server returned other rows than were requested";
             return Err(BackupError::rejected(message, "report this as a bug"));
         }
-        let stored = page.families.iter().map(|(id, family)| StoredFamily::new(*id, family));
+        let stored = page
+            .families
+            .iter()
+            .map(|(id, family)| StoredFamily::new(*id, &fixed(family)));
         let mut families: Vec<StoredFamily> = stored.collect();
         families.sort_by(|a, b| a.name.cmp(&b.name));
         let mut totals = self.totals.borrow_mut();

@@ -117,6 +117,12 @@ pub(crate) struct StoredFamily {
     value_type: String,
     /// By qualifier, in hexadecimal.
     column_types: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    added_types: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    auto_types: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_default: bool,
 }
 
 const COMPRESSIONS: [(Compression, &str); 3] = [
@@ -141,6 +147,11 @@ impl StoredFamily {
             },
             value_type: family.types.default.to_string(),
             column_types: overrides.map(|(name, kind)| (hex(name), kind.to_string())).collect(),
+            added_types: (family.types.added.iter())
+                .map(|(name, added)| (hex(name), added.value_type.to_string()))
+                .collect(),
+            auto_types: family.types.is_automatic,
+            is_default: family.types.is_default_family,
         }
     }
 
@@ -150,6 +161,11 @@ impl StoredFamily {
         for (qualifier, kind) in &self.column_types {
             types.overrides.insert(unhex(qualifier)?, kind.parse().ok()?);
         }
+        for (qualifier, kind) in &self.added_types {
+            let value_type: ValueType = kind.parse().ok()?;
+            types.added.insert(unhex(qualifier)?, value_type.into());
+        }
+        (types.is_automatic, types.is_default_family) = (self.auto_types, self.is_default);
         let block = self.block_ms.map(Duration::from_millis);
         Some(Family {
             name: self.name.clone(),

@@ -53,9 +53,11 @@ impl Builder {
             (Builder::Bool(values), None) => values.append_null(),
             (Builder::String(values), None) => values.append_null(),
             (Builder::Bytes(values), None) => values.append_null(),
-            (_, Some(_)) => {
-                let message = "a column changed its type: its family was replaced during the export";
-                return Err(ParquetError::rejected(message, "repeat the export"));
+            (_, Some(value)) => {
+                let name = cell.map(|cell| format!("{}:{}", cell.family, cell.qualifier.escape_ascii()));
+                let (name, own) = (name.unwrap_or_default(), value.value_type());
+                let message = format!("the type of column {name} has changed, and it has a {own} value");
+                return Err(ParquetError::rejected(message, "omit --wide, or export a later time"));
             }
         }
         Ok(())

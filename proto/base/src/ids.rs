@@ -88,7 +88,7 @@ impl FamilyId {
     }
 
     /// Like [`FamilyId::derive`]. Unless the family is untyped, `type u8 | (qualifier slice, type u8)*` is appended to
-    /// the hashed bytes.
+    /// the hashed bytes. These are the initial types.
     ///
     /// INV-33: cells carry only the ID, so a peer or client that assumes other types sees an unknown family and cannot
     /// misread them.
@@ -97,7 +97,7 @@ impl FamilyId {
         bytes.extend_from_slice(name.as_bytes());
         bytes.push(0);
         bytes.extend_from_slice(&generation.to_le_bytes());
-        if *types != ColumnTypes::default() {
+        if types.is_typed() {
             bytes.push(types.default as u8);
             for (qualifier, value_type) in &types.overrides {
                 put_slice(&mut bytes, qualifier);

@@ -17,6 +17,7 @@
 //! | [`row_entry`] | cells, tombstones and the visibility rule (R3, R4) |
 //! | [`schema`] | table schemas, family settings, TTLs and version limits |
 //! | [`value`] | value types, their stored and text forms |
+//! | [`column_types`] | the types of a family's columns, and how they change |
 //! | [`escape`] | the text form of keys and other bytes |
 //! | [`codec`] | bounds-checked decoding and varints |
 //! | [`batch`] | the packed batch: the encoding of writes |
@@ -34,6 +35,7 @@ pub mod batch;
 pub mod blocks;
 pub mod cells;
 pub mod codec;
+pub mod column_types;
 pub mod commit_ts;
 pub mod error;
 pub mod escape;

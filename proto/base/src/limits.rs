@@ -30,6 +30,9 @@ pub const DROPPED_FAMILIES_MAX: usize = 3 * FAMILIES_EVER_MAX;
 pub const TYPE_OVERRIDES_MAX: usize = 1_024;
 /// The qualifiers of all such columns of one table, in bytes, plus 4 for each. Every tablet and client holds them.
 pub const TYPE_OVERRIDES_BYTES_MAX: usize = 64 << 10;
+/// The same for the types that were added to a table's families in all regions together. One region adds at most
+/// [`TYPE_OVERRIDES_BYTES_MAX`].
+pub const ADDED_TYPES_BYTES_MAX: usize = 8 * TYPE_OVERRIDES_BYTES_MAX;
 /// A name of a table, family, region or peer, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Row-range tombstones of one tablet. They are held in memory and checked by every read, so a tablet at the limit

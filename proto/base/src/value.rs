@@ -8,11 +8,12 @@
 //! | `bool` | one byte, 0 or 1 | `true`, `false` |
 //! | `string` | UTF-8 | itself |
 
+pub use crate::column_types::ColumnTypes;
+
 use crate::Reason;
 use crate::error::{Error, Result};
 use bytes::Bytes;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::fmt;
 use strum::{Display, EnumIter, EnumString, FromRepr, IntoStaticStr};
 
@@ -72,6 +73,14 @@ impl ValueType {
 
     /// The error for a value of type `given` that cannot be [converted](ValueType::convert) for a column of this type.
     pub fn mismatch(self, given: ValueType, family: &str, qualifier: &[u8]) -> Error {
+        let retype = |given| {
+            let wanted = if given == ValueType::Bytes {
+                ValueType::String
+            } else {
+                given
+            };
+            format!("or run: {}", retype_command(family, qualifier, wanted))
+        };
         let (what, action) = match (self, given) {
             (ValueType::Float64, ValueType::Int64) => (
                 "the integer would be rounded".to_owned(),
@@ -87,11 +96,14 @@ impl ValueType {
             ),
             _ if given.is_bytewise() => (
                 "the value is text or raw bytes".to_owned(),
-                format!("write it as a typed {self} value, without formatting or encoding it"),
+                format!(
+                    "write it as a typed {self} value, without formatting or encoding it; {}",
+                    retype(given)
+                ),
             ),
             _ => (
                 format!("the value has type {given}"),
-                format!("convert it to {self}; `tidemark table describe` shows the types"),
+                format!("convert it to {self}; {}", retype(given)),
             ),
         };
         let column = column_name(family, qualifier);
@@ -130,6 +142,15 @@ impl ValueType {
                 .action("check the column's type with `tidemark table describe`")
         })
     }
+}
+
+/// The command that gives a column a type, for the action of an error.
+pub fn retype_command(family: &str, qualifier: &[u8], value_type: ValueType) -> String {
+    let name = excerpt(qualifier)
+        .replace(',', "\\x2c")
+        .replace('=', "\\x3d")
+        .replace('\'', "\\x27");
+    format!("tidemark table alter TABLE --set-family '{family}:type.{name}={value_type}'")
 }
 
 /// `FAMILY:QUALIFIER` for an error message, with the qualifier [shortened](excerpt).
@@ -288,64 +309,6 @@ impl fmt::Display for Value {
             Value::Bool(flag) => write!(f, "{flag}"),
             Value::String(text) => f.write_str(text),
         }
-    }
-}
-
-/// The types of a family's columns. They never change after the family is created.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ColumnTypes {
-    /// The type of every column without an override.
-    pub default: ValueType,
-    /// The columns of another type, by qualifier. At most [`crate::limits::TYPE_OVERRIDES_MAX`].
-    pub overrides: BTreeMap<Bytes, ValueType>,
-}
-
-impl ColumnTypes {
-    /// The same type for all columns.
-    pub fn all(default: ValueType) -> ColumnTypes {
-        ColumnTypes {
-            default,
-            overrides: BTreeMap::new(),
-        }
-    }
-
-    /// The type of one column.
-    #[inline]
-    pub fn of(&self, qualifier: &[u8]) -> ValueType {
-        if self.overrides.is_empty() {
-            return self.default;
-        }
-        self.overrides.get(qualifier).copied().unwrap_or(self.default)
-    }
-
-    /// Gives one column its own type.
-    pub fn with(mut self, qualifier: impl AsRef<[u8]>, value_type: ValueType) -> ColumnTypes {
-        self.overrides
-            .insert(Bytes::copy_from_slice(qualifier.as_ref()), value_type);
-        self
-    }
-
-    /// Every type that a column may have, possibly repeated.
-    pub fn used(&self) -> impl Iterator<Item = ValueType> {
-        std::iter::once(self.default).chain(self.overrides.values().copied())
-    }
-
-    /// Removes the overrides that repeat the default, so that equal types are equal values.
-    pub fn normalized(mut self) -> ColumnTypes {
-        self.overrides.retain(|_, value_type| *value_type != self.default);
-        self
-    }
-}
-
-/// The syntax of the command line, for error messages: `type=float64,type.status=string`.
-impl fmt::Display for ColumnTypes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const SHOWN_MAX: usize = 16;
-        write!(f, "type={}", self.default)?;
-        for (qualifier, value_type) in self.overrides.iter().take(SHOWN_MAX) {
-            write!(f, ",type.{}={value_type}", excerpt(qualifier))?;
-        }
-        f.write_str(if self.overrides.len() > SHOWN_MAX { ",..." } else { "" })
     }
 }
 

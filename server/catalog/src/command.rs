@@ -20,7 +20,7 @@ use std::fmt;
 use tidemark_base::TabletId;
 use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::schema::{Compression, Layout};
-use tidemark_base::{ColumnTypes, NodeId, TableId, ValueType};
+use tidemark_base::{ColumnTypes, FamilyId, NodeId, TableId, ValueType};
 use tidemark_runtime::RngSource;
 
 /// Identifies one request through all its retries.
@@ -135,6 +135,15 @@ pub struct FamilyChange {
     /// The new compression.
     #[serde(skip_serializing_if = "Option::is_none", with = "serde_adapter")]
     pub compression: Option<Compression>,
+    /// Columns and their new types.
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "serde_adapter")]
+    pub column_types: Vec<(Bytes, ValueType)>,
+    /// See [`ColumnTypes::is_automatic`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_types: Option<bool>,
+    /// See [`ColumnTypes::is_default_family`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_default: Option<bool>,
 }
 
 impl FamilyChange {
@@ -147,14 +156,14 @@ impl FamilyChange {
     }
 }
 
-/// Names every mutable setting.
+/// Names the limits and the compression.
 impl From<FamilySpec> for FamilyChange {
     fn from(spec: FamilySpec) -> FamilyChange {
         FamilyChange {
-            name: spec.name,
             ttl_micros: Some(spec.ttl_micros),
             max_versions: Some(spec.max_versions),
             compression: Some(spec.compression),
+            ..FamilyChange::new(spec.name)
         }
     }
 }
@@ -341,6 +350,19 @@ pub enum Command {
         /// Which settings win.
         mode: MergeMode,
     },
+    /// Records the types of the first values of columns, in a family with automatic types. Columns that have a type or
+    /// exceed a limit are skipped, so it is idempotent.
+    AddColumns {
+        /// The table.
+        #[serde(with = "serde_adapter")]
+        table: TableId,
+        /// The family.
+        #[serde(with = "serde_adapter")]
+        family: FamilyId,
+        /// Qualifiers and types.
+        #[serde(with = "serde_adapter")]
+        columns: Vec<(Bytes, ValueType)>,
+    },
     /// Removes a table and its tablets. Rejected while a link exists.
     DropTable {
         /// The table.
@@ -463,6 +485,7 @@ impl Command {
             Command::AlterTable { .. } => "alter_table",
             Command::MergeFamilies { .. } => "merge_families",
             Command::DropTable { .. } => "drop_table",
+            Command::AddColumns { .. } => "add_columns",
             Command::RenameTable { .. } => "rename_table",
             Command::PutPeer(_) => "put_peer",
             Command::UpdatePeerAddresses { .. } => "update_peer_addresses",

@@ -114,8 +114,8 @@ fn the_state_and_its_file() {
     let file = std::fs::read(store::path(dir.path())).unwrap();
     let families = state.view.tables.values().map(crate::TableFamilies::of).next().unwrap();
     corpus::holds(&[
-        ("catalog-command", "families", families.encode().to_vec()),
-        ("catalog-state", "with-history", Stored::encode(&applied, &state)),
-        ("catalog-file", "with-history", file),
+        ("catalog-command", "default-family", families.encode().to_vec()),
+        ("catalog-state", "default-family", Stored::encode(&applied, &state)),
+        ("catalog-file", "default-family", file),
     ]);
 }

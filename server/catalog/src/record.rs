@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use tidemark_base::schema::FamilySettings;
 use tidemark_base::{
-    ColumnTypes, CopyUse, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound,
-    TableId, TableSchema, WriteKind,
+    CopyUse, Error, ErrorKind, FamilyId, NodeId, Reason, RegionId, ReplicationMode, Result, SyncRound, TableId,
+    TableSchema, WriteKind,
 };
 
 /// The next step for a node whose identity or data is unusable.
@@ -142,7 +142,7 @@ impl FamilyRecord {
 
     /// The ID, unless it follows from name and generation alone.
     pub(crate) fn typed_id(&self) -> Option<FamilyId> {
-        (self.settings.types != ColumnTypes::default()).then_some(self.settings.id)
+        self.settings.types.is_typed().then_some(self.settings.id)
     }
 }
 

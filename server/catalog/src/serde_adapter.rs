@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use tidemark_base::column_types::AddedType;
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{ColumnTypes, FamilyId, NodeId, RegionId, ReplicationMode, TableId, TabletId, ValueType};
 
@@ -129,11 +130,23 @@ struct ColumnTypesJson {
     default: ValueType,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     overrides: Vec<OverrideJson>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    added: Vec<(OverrideJson, u32)>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    automatic: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    default_family: bool,
 }
 
 /// A qualifier and its type.
 #[derive(Serialize, Deserialize)]
 struct OverrideJson(#[serde(with = "self")] Bytes, #[serde(with = "self")] ValueType);
+
+adapt!(
+    (Bytes, ValueType),
+    |column: &(Bytes, ValueType), serializer| OverrideJson(column.0.clone(), column.1).serialize(serializer),
+    |d| OverrideJson::deserialize(d).map(|column| (column.0, column.1))
+);
 
 impl Adapter for ColumnTypes {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -141,6 +154,11 @@ impl Adapter for ColumnTypes {
         let json = ColumnTypesJson {
             default: self.default,
             overrides: overrides.collect(),
+            added: (self.added.iter())
+                .map(|(name, added)| (OverrideJson(name.clone(), added.value_type), added.changes))
+                .collect(),
+            automatic: self.is_automatic,
+            default_family: self.is_default_family,
         };
         json.serialize(serializer)
     }
@@ -150,6 +168,11 @@ impl Adapter for ColumnTypes {
         Ok(ColumnTypes {
             default: json.default,
             overrides: json.overrides.into_iter().map(|column| (column.0, column.1)).collect(),
+            added: (json.added.into_iter())
+                .map(|(OverrideJson(name, value_type), changes)| (name, AddedType { value_type, changes }))
+                .collect(),
+            is_automatic: json.automatic,
+            is_default_family: json.default_family,
         })
     }
 }

@@ -19,7 +19,7 @@ use tidemark_base::resume::ResumeToken;
 use tidemark_base::{ColumnTypes, PackedBatch, TableSchema, ValueType, cells};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, Points, for_each_segment};
 use tidemark_engine::{Chunk, key, range_entry};
-use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options};
+use tidemark_mapping::{Envelope, Mapper, MessageFormat, Options};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid. The decoders of a target share
@@ -127,10 +127,16 @@ fn line_protocol(body: &[u8]) -> bool {
     let mut points = 0;
     for kind in [ValueType::Float64, ValueType::String] {
         let families = vec![("m".to_owned(), ColumnTypes::all(kind))];
-        let mapper = Mapper::new(MessageFormat::LineProtocol, &Options::default(), families);
-        let defaults = Defaults {
+        let options = Options {
+            message_format: Some(MessageFormat::LineProtocol),
+            record_time: true,
+            force_time_unit: true,
+            ..Options::default()
+        };
+        let mapper = Mapper::new(&options, families);
+        let defaults = Envelope {
             time_micros: Some(1_700_000_000_000_000),
-            key: None,
+            ..Envelope::default()
         };
         let _ = mapper.expect("the table has one family").map_within(
             body,

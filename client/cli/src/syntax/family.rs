@@ -1,5 +1,6 @@
 //! The column family syntax:
-//! `NAME[:type=float64,type.QUALIFIER=string,ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`.
+//! `NAME[:type=float64,type.QUALIFIER=string,ttl=30d,max-versions=3,compression=zstd,layout=series,block=1h]`,
+//! and the switches `auto-types=true` and `default=true`.
 //!
 //! `ttl=none` and `max-versions=none` mean no limit. A `,` or `=` in a qualifier is written `\x2c` or `\x3d`.
 
@@ -30,7 +31,14 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
             }
             continue;
         }
+        let switch = || {
+            value
+                .parse()
+                .map_err(|_| invalid(text, &format!("{key} must be true or false")))
+        };
         match key {
+            "auto-types" => family.types.is_automatic = switch()?,
+            "default" => family.types.is_default_family = switch()?,
             "type" => family.types.default = value_type()?,
             "ttl" if value == "none" => family.ttl = None,
             "max-versions" if value == "none" => family.max_versions = None,
@@ -56,7 +64,8 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
             }
             "block" => block = Some(duration(value)?),
             _ => {
-                let expected = "unknown setting; use type, type.NAME, ttl, max-versions, compression, layout or block";
+                let expected = "unknown setting; use type, type.NAME, auto-types, default, ttl, max-versions, \
+                                compression, layout or block";
                 return Err(invalid(text, expected));
             }
         }
@@ -69,7 +78,7 @@ pub(crate) fn parse(text: &str) -> Result<Family> {
     Ok(family)
 }
 
-/// Parses a change of `current`, which keeps the settings that `text` omits. It may repeat the types and the layout.
+/// Parses a change of `current`, which keeps the settings that `text` omits. It may repeat the type and the layout.
 pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange> {
     let given = parse(text)?;
     let settings = text.split_once(':').map_or("", |(_, settings)| settings);
@@ -82,11 +91,8 @@ pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange>
         let message = format!("{what} of family {} cannot change: {}", current.name, format(current));
         Failure::new(ExitStatus::Rejected, message).hint("omit that setting, or add another family and write to it")
     };
-    let mut overrides = given.types.overrides.iter();
-    if (names("type") && given.types.default != current.types.default)
-        || overrides.any(|(qualifier, value_type)| current.types.of(qualifier) != *value_type)
-    {
-        return Err(fixed("the types"));
+    if names("type") && given.types.default != current.types.default {
+        return Err(fixed("the type"));
     }
     match (given.layout, current.layout) {
         (None, _) | (Some(Layout::Series { block: None }), Some(Layout::Series { .. })) => {}
@@ -97,12 +103,18 @@ pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange>
         ttl: names("ttl").then_some(given.ttl),
         max_versions: names("max-versions").then_some(given.max_versions),
         compression: names("compression").then_some(given.compression),
+        auto_types: names("auto-types").then_some(given.types.is_automatic),
+        is_default: names("default").then_some(given.types.is_default_family),
+        column_types: (given.types.overrides.iter())
+            .map(|(qualifier, value_type)| (qualifier.to_vec(), *value_type))
+            .collect(),
         name: given.name,
     };
     match change == FamilyChange::new(&current.name) {
         true => Err(
-            Failure::usage(format!("--set-family {text} names no setting that can change"))
-                .hint("give ttl, max-versions or compression; ttl=none and max-versions=none remove a limit"),
+            Failure::usage(format!("--set-family {text} names no setting that can change")).hint(
+                "give ttl, max-versions, compression, type.NAME, auto-types or default; ttl=none removes the TTL",
+            ),
         ),
         false => Ok(change),
     }
@@ -114,7 +126,18 @@ pub(crate) fn format(family: &Family) -> String {
     if family.types.default != ValueType::Bytes {
         settings.push(format!("type={}", family.types.default));
     }
-    for (qualifier, value_type) in &family.types.overrides {
+    let switches = [
+        ("auto-types", family.types.is_automatic),
+        ("default", family.types.is_default_family),
+    ];
+    settings.extend(
+        switches
+            .iter()
+            .filter(|(_, is_on)| *is_on)
+            .map(|(name, _)| format!("{name}=true")),
+    );
+    let declared = family.types.declared().into_iter();
+    for (qualifier, value_type) in declared.filter(|(_, value_type)| *value_type != family.types.default) {
         let qualifier = escape(qualifier).replace(',', "\\x2c").replace('=', "\\x3d");
         settings.push(format!("type.{qualifier}={value_type}"));
     }
@@ -170,7 +193,8 @@ mod tests {
             (change.ttl, change.max_versions, change.compression),
             (None, Some(Some(2)), Some(Compression::Lz4))
         );
-        for bad in ["type=bytes", "type.s=int64", "layout=cells", "layout=series,block=2h"] {
+        assert!(parse_change("m:type.s=int64,auto-types=true", &current).is_ok());
+        for bad in ["type=bytes", "auto-types=1", "layout=cells", "layout=series,block=2h"] {
             assert!(parse_change(&format!("m:ttl=2d,{bad}"), &current).is_err(), "{bad}");
         }
         assert!(parse_change("m", &current).is_err());

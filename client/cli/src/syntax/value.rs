@@ -29,9 +29,11 @@ impl Assignment {
 
     /// The value in its column's type. An unknown family counts as untyped, and is reported by the request.
     pub(crate) fn value(&self, types: &TableTypes) -> Result<Value> {
-        let column = types
-            .get(&self.family)
-            .map_or(ValueType::Bytes, |types| types.of(&self.qualifier));
+        let column = types.get(&self.family).map(|types| types.column(&self.qualifier));
+        if column.is_some_and(|column| column.is_open) {
+            return infer(self.text.clone());
+        }
+        let column = column.map_or(ValueType::Bytes, |column| column.current);
         if column.is_bytewise() {
             return Ok(Value::from(&self.text));
         }

@@ -4,7 +4,7 @@ use super::{
     ClusterStatus, Compression, Family, FamilyChange, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, SyncStatus,
     TableChange, TableInfo, TableSpec, TabletStatus,
 };
-use crate::model::value::{column_types, wire_types};
+use crate::model::value::{column_types, wire_column, wire_types};
 use std::time::Duration;
 use tidemark_base::RowRange;
 use tidemark_proto::v1;
@@ -30,6 +30,11 @@ impl From<FamilyChange> for v1::FamilyChange {
             max_versions: change.max_versions.flatten(),
             remove_max_versions: change.max_versions == Some(None),
             compression: change.compression.map(wire_compression),
+            column_types: (change.column_types.into_iter())
+                .map(|(qualifier, value_type)| wire_column((qualifier.into(), value_type)))
+                .collect(),
+            auto_types: change.auto_types,
+            is_default: change.is_default,
         }
     }
 }
@@ -41,17 +46,14 @@ impl From<Family> for v1::Family {
             Some(Layout::Cells) => (v1::Layout::Cells, None),
             Some(Layout::Series { block }) => (v1::Layout::Series, block),
         };
-        let (value_type, column_types) = wire_types(&family.types);
         v1::Family {
-            value_type,
-            column_types,
             name: family.name,
             ttl_ms: family.ttl.map(millis),
             max_versions: family.max_versions,
             compression: wire_compression(family.compression),
-            id: 0,
             layout: layout.into(),
             block_ms: block.map(millis),
+            ..wire_types(family.types)
         }
     }
 }

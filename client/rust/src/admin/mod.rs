@@ -82,7 +82,7 @@ pub struct Family {
     /// The storage layout, fixed at creation. With `None` the server chooses: [`Layout::Series`] if the default type is
     /// `float64` or `int64` and `max_versions` is not 1, and otherwise [`Layout::Cells`].
     pub layout: Option<Layout>,
-    /// The types of the columns, fixed at creation. The default means untyped.
+    /// The types of the columns. The default means untyped.
     pub types: ColumnTypes,
 }
 
@@ -130,7 +130,7 @@ impl TableSpec {
     }
 }
 
-/// A change of some of a family's settings. `None` keeps a setting. The types and the layout cannot change.
+/// A change of some of a family's settings. `None` keeps a setting. Its own type and its layout cannot change.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct FamilyChange {
     /// The family name.
@@ -141,6 +141,12 @@ pub struct FamilyChange {
     pub max_versions: Option<Option<u32>>,
     /// The new on-disk compression.
     pub compression: Option<Compression>,
+    /// Qualifiers and their new types. Stored values are kept, and read as the new type where that is possible.
+    pub column_types: Vec<(Vec<u8>, ValueType)>,
+    /// Whether a new column gets the type of its first value.
+    pub auto_types: Option<bool>,
+    /// Whether columns that name no family belong to this one.
+    pub is_default: Option<bool>,
 }
 
 impl FamilyChange {

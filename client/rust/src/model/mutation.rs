@@ -255,7 +255,7 @@ impl RowMutation {
         let reject = EncodeError::Invalid;
         batch.begin_row(&self.row).map_err(reject)?;
         let mut rest = &self.data[..];
-        let mut buffer = [0; 8];
+        let mut buffer = Vec::new();
         for op in &self.ops {
             let mut take = |len: u32| {
                 let (head, tail) = rest.split_at((len as usize).min(rest.len()));
@@ -271,9 +271,9 @@ impl RowMutation {
                     timestamp,
                 } => {
                     let (family, qualifier) = (view(family), take(qualifier_bytes));
-                    let column = family.types.of(qualifier);
-                    let Some(value) = column.convert(value_type, take(value_bytes), &mut buffer) else {
-                        return Err(reject(column.mismatch(value_type, &family.name, qualifier)));
+                    let column = family.types.column(qualifier);
+                    let Some(value) = column.write(value_type, take(value_bytes), &mut buffer) else {
+                        return Err(reject(column.current.mismatch(value_type, &family.name, qualifier)));
                     };
                     MutationRef::Put {
                         family: family.id,

@@ -31,7 +31,7 @@ pub struct Cell {
     pub timestamp: i64,
     /// The value in its stored form; see [`Cell::typed`].
     pub value: Bytes,
-    /// The type of the column.
+    /// The type of the column, unless the value was written with an earlier type and cannot be converted.
     pub value_type: ValueType,
 }
 
@@ -160,12 +160,19 @@ pub(crate) fn unpack(packed: &Bytes, families: &[FamilyView]) -> Result<Vec<Row>
             });
         }
         if let Some(row) = rows.last_mut() {
+            let mut buffer = Vec::new();
+            let (value_type, value) = family.types.column(cell.qualifier).read(cell.value, &mut buffer);
+            let is_converted = !cell.value.as_ptr_range().contains(&value.as_ptr());
             row.cells.push(Cell {
                 family: family.name.clone(),
                 qualifier: packed.slice_ref(cell.qualifier),
                 timestamp: cell.timestamp,
-                value: packed.slice_ref(cell.value),
-                value_type: family.types.of(cell.qualifier),
+                value: if is_converted {
+                    Bytes::copy_from_slice(value)
+                } else {
+                    packed.slice_ref(value)
+                },
+                value_type,
             });
         }
     });

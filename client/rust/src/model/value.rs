@@ -1,5 +1,6 @@
 //! Conversions of typed values and column types to and from protobuf.
 
+use bytes::Bytes;
 use tidemark_base::{ColumnTypes, Value, ValueType};
 use tidemark_proto::v1;
 
@@ -37,24 +38,35 @@ pub(crate) fn cell_value(data: Option<v1::cell::Data>) -> Value {
     }
 }
 
-/// The `value_type` and `column_types` of a family. The default types are unspecified, which keeps those of an existing
-/// family.
-pub(crate) fn wire_types(types: &ColumnTypes) -> (i32, Vec<v1::ColumnType>) {
-    let code = |value_type: ValueType| match value_type {
+fn wire_type(value_type: ValueType) -> i32 {
+    i32::from(match value_type {
         ValueType::Bytes => v1::ValueType::Bytes,
         ValueType::Float64 => v1::ValueType::Float64,
         ValueType::Int64 => v1::ValueType::Int64,
         ValueType::Bool => v1::ValueType::Bool,
         ValueType::String => v1::ValueType::String,
-    };
-    if *types == ColumnTypes::default() {
-        return (v1::ValueType::Unspecified.into(), Vec::new());
+    })
+}
+
+pub(crate) fn wire_column((qualifier, value_type): (Bytes, ValueType)) -> v1::ColumnType {
+    v1::ColumnType {
+        qualifier,
+        value_type: wire_type(value_type),
     }
-    let columns = types.overrides.iter().map(|(qualifier, value_type)| v1::ColumnType {
-        qualifier: qualifier.clone(),
-        value_type: code(*value_type).into(),
-    });
-    (code(types.default).into(), columns.collect())
+}
+
+/// A family with nothing but these types. Those of an untyped family are unspecified.
+pub(crate) fn wire_types(types: ColumnTypes) -> v1::Family {
+    v1::Family {
+        value_type: if types.is_typed() { wire_type(types.default) } else { 0 },
+        column_types: types.overrides.into_iter().map(wire_column).collect(),
+        added_types: (types.added.into_iter())
+            .map(|(qualifier, added)| wire_column((qualifier, added.value_type)))
+            .collect(),
+        auto_types: types.is_automatic,
+        is_default: types.is_default_family,
+        ..v1::Family::default()
+    }
 }
 
 /// A family's types. Values of a type that this release does not know are read as bytes.
@@ -66,11 +78,13 @@ pub(crate) fn column_types(family: &v1::Family) -> ColumnTypes {
         v1::ValueType::Bool => ValueType::Bool,
         v1::ValueType::String => ValueType::String,
     };
-    let columns = family.column_types.iter();
+    let column = |column: &v1::ColumnType| (column.qualifier.clone(), value_type(column.value_type()));
+    let added = family.added_types.iter().map(column);
     ColumnTypes {
         default: value_type(family.value_type()),
-        overrides: columns
-            .map(|column| (column.qualifier.clone(), value_type(column.value_type())))
-            .collect(),
+        overrides: family.column_types.iter().map(column).collect(),
+        added: added.map(|(name, value_type)| (name, value_type.into())).collect(),
+        is_automatic: family.auto_types,
+        is_default_family: family.is_default,
     }
 }

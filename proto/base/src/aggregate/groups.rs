@@ -10,12 +10,12 @@ use super::stats::{Stats, Summary};
 use super::table::{ColumnId, GroupTable};
 use super::{Accumulator, Values};
 use crate::codec::same_name;
+use crate::column_types::{ColumnType, ColumnTypes};
 use crate::ids::FamilyId;
 use crate::limits;
 use crate::range::{RowRange, TimestampRange};
 use crate::read::ReadFilter;
 use crate::schema::TableSchema;
-use crate::value::ColumnTypes;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -141,6 +141,9 @@ struct OpenGroup {
     family_at: usize,
     qualifier: Vec<u8>,
     decoding: Decoding,
+    column_type: ColumnType,
+    /// Holds a converted value.
+    buffer: Vec<u8>,
     /// Assigned with the column's first group in the table.
     column: Option<ColumnId>,
     bucket: TimestampRange,
@@ -175,6 +178,8 @@ impl Aggregates {
                 family_at: 0,
                 qualifier: Vec::new(),
                 decoding: Decoding::Skip,
+                column_type: ColumnType::default(),
+                buffer: Vec::new(),
                 column: None,
                 bucket: bucket.unwrap_or(TimestampRange::ALL),
                 slot: Slot::Unknown,
@@ -336,10 +341,11 @@ impl Aggregates {
         row.clone_into(&mut open.row);
         qualifier.clone_into(&mut open.qualifier);
         (open.family, open.column, open.slot) = (Some(family), None, Slot::Unknown);
-        open.decoding = Decoding::Skip;
+        (open.decoding, open.column_type) = (Decoding::Skip, ColumnType::default());
         if let Some(at) = self.families.iter().position(|known| known.id == family) {
             open.family_at = at;
-            open.decoding = Decoding::of(self.families[at].types.of(qualifier), self.spec.form);
+            open.column_type = self.families[at].types.column(qualifier);
+            open.decoding = Decoding::of(open.column_type.current, self.spec.form);
         }
     }
 
@@ -403,14 +409,27 @@ impl Accumulator for Aggregates {
         if open.family != Some(family) || !same_name(&open.qualifier, qualifier) || !same_name(&open.row, row) {
             self.enter_column(row, family, qualifier);
         }
-        self.open.decoding
+        // The engine hands strings over one by one, as they are stored.
+        if self.open.column_type.is_plain() {
+            self.open.decoding
+        } else {
+            Decoding::String
+        }
     }
 
     #[inline]
     fn add_stored(&mut self, timestamp: i64, value: &[u8]) {
         self.enter_bucket(timestamp);
         let Some(slot) = self.slot() else { return };
+        let (value_type, value) = self.open.column_type.read(value, &mut self.open.buffer);
         match self.open.decoding {
+            // A number of an earlier type still counts.
+            _ if value_type != self.open.column_type.current => {
+                let number = Decoding::of(value_type, self.spec.form).number(value);
+                self.table
+                    .stats(slot)
+                    .add_number(timestamp, number.filter(|_| !value_type.is_bytewise()));
+            }
             Decoding::String => self.table.add_string(slot, timestamp, value),
             decoding => self.table.stats(slot).add_number(timestamp, decoding.number(value)),
         }

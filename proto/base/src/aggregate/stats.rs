@@ -142,7 +142,7 @@ pub struct Stats {
     pub count: u64,
     /// The number of NaN values.
     pub nan: u64,
-    /// The number of untyped values that are not numbers in the requested form.
+    /// The number of untyped values that are not numbers in the requested form, and of texts in a numeric column.
     pub non_numeric: u64,
     /// The sum; `None` without numbers.
     pub sum: Option<Sum>,

@@ -54,7 +54,7 @@ pub struct FamilySettings {
     pub compression: Compression,
     /// Physical layout; immutable after the family is created.
     pub layout: Layout,
-    /// The types of the columns; immutable after the family is created.
+    /// The types of the columns.
     pub types: ColumnTypes,
 }
 

@@ -6,9 +6,11 @@
 //!           | families varint, n x family | dropped varint, n x u32, ascending
 //!           | sync u8 (0 none, 1 member, 2 coordinator) | [round u64]
 //!           | owned u8 (0, 1) | [writer] | throttle_rpo_ms varint
-//! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series, 8 types) | [ttl i64] | [max_versions u32]
-//!           | [time block i64] | compression u8 | [types]
+//! family := id u32 | name slice | flags u8 (1 ttl, 2 max_versions, 4 series, 8 types, 16 added, 32 automatic types,
+//!           64 default family) | [ttl i64] | [max_versions u32] | [time block i64] | compression u8
+//!           | [types] | [added]
 //! types  := default type u8 | overrides varint, n x (qualifier slice, type u8)
+//! added  := columns varint, n x (qualifier slice, type u8, changes u32)
 //! ```
 //!
 //! Worked example (the golden test): revision 1 in region 1, no peers, family `m` at generation 1, generation 0
@@ -28,6 +30,7 @@ pub use family::{Compression, FamilySettings, Layout, format_duration};
 pub use writer::{ReplicationMode, WriteKind, Writer, epoch_number, next_epoch};
 
 use crate::codec::{Malformed, Reader, put_slice, put_varint};
+use crate::column_types::AddedType;
 use crate::ids::{FamilyId, RegionId};
 use crate::limits;
 use crate::value::{ColumnTypes, ValueType};
@@ -223,12 +226,15 @@ fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
     out.extend_from_slice(&family.id.0.to_le_bytes());
     put_slice(out, family.name.as_bytes());
     let block = family.layout.block_micros();
-    let is_typed = family.types != ColumnTypes::default();
+    let is_typed = family.types.is_typed();
     let present = [
         family.ttl_micros.is_some(),
         family.max_versions.is_some(),
         block.is_some(),
         is_typed,
+        !family.types.added.is_empty(),
+        family.types.is_automatic,
+        family.types.is_default_family,
     ];
     out.push(
         present
@@ -253,6 +259,14 @@ fn encode_family(out: &mut Vec<u8>, family: &FamilySettings) {
     if is_typed {
         encode_types(out, &family.types);
     }
+    if !family.types.added.is_empty() {
+        put_varint(out, family.types.added.len() as u64);
+        for (qualifier, added) in &family.types.added {
+            put_slice(out, qualifier);
+            out.push(added.value_type as u8);
+            out.extend_from_slice(&added.changes.to_le_bytes());
+        }
+    }
 }
 
 fn encode_types(out: &mut Vec<u8>, types: &ColumnTypes) {
@@ -264,8 +278,20 @@ fn encode_types(out: &mut Vec<u8>, types: &ColumnTypes) {
     }
 }
 
+fn value_type(r: &mut Reader<'_>) -> Result<ValueType, Malformed> {
+    ValueType::from_repr(r.u8()?).ok_or(Malformed("unknown value type"))
+}
+
+fn decode_added(r: &mut Reader<'_>, types: &mut ColumnTypes) -> Result<(), Malformed> {
+    for _ in 0..r.length(limits::ADDED_TYPES_BYTES_MAX, "too many column types")? {
+        let qualifier = Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, "qualifier too long")?);
+        let (value_type, changes) = (value_type(r)?, r.u32()?);
+        types.added.insert(qualifier, AddedType { value_type, changes });
+    }
+    Ok(())
+}
+
 fn decode_types(r: &mut Reader<'_>) -> Result<ColumnTypes, Malformed> {
-    let value_type = |r: &mut Reader<'_>| ValueType::from_repr(r.u8()?).ok_or(Malformed("unknown value type"));
     let mut types = ColumnTypes::all(value_type(r)?);
     for _ in 0..r.length(limits::TYPE_OVERRIDES_MAX, "too many column types")? {
         let qualifier = Bytes::copy_from_slice(r.slice(limits::QUALIFIER_BYTES_MAX, "qualifier too long")?);
@@ -294,7 +320,7 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         .map_err(|_| Malformed("family name is not UTF-8"))?
         .to_owned();
     let flags = r.u8()?;
-    if flags > 15 {
+    if flags > 127 {
         return Err(Malformed("unknown family flags"));
     }
     let ttl_micros = if flags & 1 != 0 { Some(r.i64()?) } else { None };
@@ -312,7 +338,12 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         2 => Compression::Zstd,
         _ => return Err(Malformed("unknown compression")),
     };
-    let types = (flags & 8 != 0).then(|| decode_types(r)).transpose()?;
+    let mut types = (flags & 8 != 0)
+        .then(|| decode_types(r))
+        .transpose()?
+        .unwrap_or_default();
+    (flags & 16 != 0).then(|| decode_added(r, &mut types)).transpose()?;
+    (types.is_automatic, types.is_default_family) = (flags & 32 != 0, flags & 64 != 0);
     Ok(FamilySettings {
         id,
         name,
@@ -320,7 +351,7 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
         max_versions,
         compression,
         layout,
-        types: types.unwrap_or_default(),
+        types,
     })
 }
 

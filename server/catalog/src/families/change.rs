@@ -34,6 +34,8 @@ pub enum SchemaChange {
     },
     /// The family of this name gets another compression.
     Compression(String, Compression),
+    /// The rules or the types of columns change in the family of this name. The text has the first few settings.
+    Columns(String, String),
     /// The table's `max_future` becomes this many microseconds.
     MaxFuture(i64),
     /// The table's `max-rpo` changes.
@@ -119,6 +121,7 @@ impl fmt::Display for SchemaChange {
                 let to = format!("{to:?}").to_lowercase();
                 write!(f, "set-family {family}:compression={to}")
             }
+            SchemaChange::Columns(family, settings) => write!(f, "set-family {family}:{settings}"),
             SchemaChange::MaxFuture(micros) => write!(f, "max-future {}", format_duration(*micros)),
             SchemaChange::MaxRpo(limit) => write!(f, "max-rpo {}", or_none(limit.map(|limit| limit.to_string()))),
         }

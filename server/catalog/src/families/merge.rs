@@ -3,21 +3,26 @@
 //! ```text
 //! each name     absent < generation 0 live < 0 dropped < 1 live < 1 dropped < …   the greater wins
 //! each setting  (stamp, value), where a longer retention is the greater value     the greater wins
+//! each column   no added type < its first type < string < set once by an operator < …   the greater wins
 //! ```
 //!
 //! Settings are compared only within one generation. Their stamps are equal only if no region has changed them since
 //! the family was created, so concurrent creations get the longer retention.
 
-use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, Stamp, TableFamilies};
+use super::{MaxRpo, RetentionScope, SchemaChange, SchemaConflict, Stamp, Stamps, TableFamilies};
 use crate::operation::family;
 use crate::record::FamilyRecord;
-use tidemark_base::Result;
-use tidemark_base::limits::{DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX};
+use tidemark_base::column_types::name_bytes;
+use tidemark_base::limits::{ADDED_TYPES_BYTES_MAX, DROPPED_FAMILIES_MAX, FAMILIES_EVER_MAX};
 use tidemark_base::schema::Compression;
+use tidemark_base::value::excerpt;
+use tidemark_base::{ColumnTypes, Result};
 
 /// The most typed IDs that a table takes from its peers. It leaves room in the schema for the untyped ID and the typed
 /// ID of each of its own families. Rows of an ID beyond it stay in quarantine.
 const DROPPED_TYPED_MAX: usize = DROPPED_FAMILIES_MAX - 2 * FAMILIES_EVER_MAX;
+/// How many changes of one family's columns are reported.
+const CHANGES_SHOWN_MAX: usize = 8;
 
 /// The result of [`TableFamilies::merge`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +115,10 @@ impl TableFamilies {
             outrank((settings.max_versions, &mut stamps.max_versions), rival, now);
             let rival = (values.compression, at.compression);
             outrank((settings.compression, &mut stamps.compression), rival, now);
+            let rival = (values.types.is_automatic, at.auto_types);
+            outrank((settings.types.is_automatic, &mut stamps.auto_types), rival, now);
+            let rival = (values.types.is_default_family, at.is_default);
+            outrank((settings.types.is_default_family, &mut stamps.is_default), rival, now);
         }
         let rival = (other.max_future_micros, other.max_future_stamp);
         outrank((all.max_future_micros, &mut all.max_future_stamp), rival, now);
@@ -143,6 +152,7 @@ impl Merged {
             return Ok(());
         }
         let (given, name) = (&theirs.settings, || theirs.settings.name.clone());
+        let room = ADDED_TYPES_BYTES_MAX.saturating_sub(self.families.added_bytes());
         let mut live = self.families.live.iter_mut();
         let Some(FamilyRecord { settings, stamps, .. }) = live.find(|ours| ours.settings.name == given.name) else {
             family::insert(&mut self.families, theirs.clone())?;
@@ -172,6 +182,10 @@ impl Merged {
         if assign((&mut settings.compression, &mut stamps.compression), (to, stamp)).is_some() {
             self.changes.push(SchemaChange::Compression(name(), to));
         }
+        let settings = merge_types((&mut settings.types, stamps), theirs, room);
+        if !settings.is_empty() {
+            self.changes.push(SchemaChange::Columns(name(), settings.join(",")));
+        }
         Ok(())
     }
 
@@ -189,10 +203,45 @@ impl Merged {
     }
 }
 
+/// Merges the mutable part of a family's types, and returns the first changes as settings of the command line. A
+/// column for which there is no `room`, in bytes, keeps its initial type; its values remain readable.
+fn merge_types((ours, stamps): (&mut ColumnTypes, &mut Stamps), theirs: &FamilyRecord, mut room: usize) -> Vec<String> {
+    let (given, mut changes) = (&theirs.settings.types, Vec::new());
+    let to = (given.is_automatic, theirs.stamps.auto_types);
+    if assign((&mut ours.is_automatic, &mut stamps.auto_types), to).is_some() {
+        changes.push(format!("auto-types={}", to.0));
+    }
+    let to = (given.is_default_family, theirs.stamps.is_default);
+    if assign((&mut ours.is_default_family, &mut stamps.is_default), to).is_some() {
+        changes.push(format!("default={}", to.0));
+    }
+    for (qualifier, added) in &given.added {
+        let merged = match (ours.added.get(qualifier), room.checked_sub(name_bytes(qualifier))) {
+            (Some(known), _) => known.merge(*added),
+            (None, Some(left)) => {
+                room = left;
+                *added
+            }
+            (None, None) => continue,
+        };
+        let old = ours.added.insert(qualifier.clone(), merged);
+        if old.is_none_or(|old| old.value_type != merged.value_type) && changes.len() < CHANGES_SHOWN_MAX {
+            changes.push(format!("type.{}={}", excerpt(qualifier), merged.value_type));
+        }
+    }
+    changes
+}
+
 /// The value of a last-writer-wins register.
 trait Setting: Copy + PartialEq {
     /// Decides between different values with equal stamps.
     fn rank(self) -> i128;
+}
+
+impl Setting for bool {
+    fn rank(self) -> i128 {
+        self.into()
+    }
 }
 
 impl Setting for i64 {

@@ -64,6 +64,12 @@ pub struct Stamps {
     /// Of the compression.
     #[serde(skip_serializing_if = "is_default")]
     pub compression: Stamp,
+    /// Of whether types are automatic.
+    #[serde(skip_serializing_if = "is_default")]
+    pub auto_types: Stamp,
+    /// Of whether this is the default family.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_default: Stamp,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -143,6 +149,10 @@ impl TableFamilies {
     /// The live family with that name.
     pub fn family(&self, name: &str) -> Option<&FamilyRecord> {
         self.live.iter().find(|family| family.settings.name == name)
+    }
+
+    pub(crate) fn added_bytes(&self) -> usize {
+        self.live.iter().map(|family| family.settings.types.added_bytes()).sum()
     }
 
     pub(crate) fn next_generation(&self, name: &str) -> u32 {

@@ -114,7 +114,15 @@ fn step() -> impl Strategy<Value = Step> {
         compression,
         ..FamilyChange::new(name)
     });
+    let value_type = prop_oneof![Just(ValueType::Bool), Just(ValueType::Float64), Just(ValueType::String)];
+    let columns = proptest::collection::vec(("[ab]".prop_map(bytes::Bytes::from), value_type), 0..2);
+    let retype = (columns, any::<Option<bool>>()).prop_map(|(column_types, auto_types)| FamilyChange {
+        column_types,
+        auto_types,
+        ..FamilyChange::new("typed")
+    });
     prop_oneof![
+        3 => retype.prop_map(Step::Set),
         3 => add.prop_map(Step::Add),
         4 => set.prop_map(Step::Set),
         1 => name().prop_map(Step::Drop),
@@ -164,7 +172,11 @@ proptest! {
     fn overriding_settings_win_in_both_directions([a, b, _] in regions()) {
         let now = Stamp::new(0, RegionId(2));
         let at_b = b.merge(&a.overriding(&b, now)).families;
-        let is_setting = |change: &SchemaChange| !matches!(change, SchemaChange::Add(_) | SchemaChange::Drop(_));
+        // The types of columns are united, like the families.
+        let is_setting = |change: &SchemaChange| match change {
+            SchemaChange::Columns(_, settings) => !settings.starts_with("type."),
+            other => !matches!(other, SchemaChange::Add(_) | SchemaChange::Drop(_)),
+        };
         prop_assert!(!a.merge(&at_b).changes.iter().any(is_setting));
         prop_assert_eq!(&at_b.merge(&a.overriding(&at_b, now)).families, &at_b);
     }

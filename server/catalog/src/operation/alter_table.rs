@@ -1,11 +1,12 @@
 //! The `AlterTable` command: atomically drops, changes and adds families, in that order.
 
-use super::family;
+use super::{columns, family};
 use crate::command::{CommandOutput, FamilyChange, FamilySpec};
 use crate::families::{MaxRpoChange, Stamp, TableFamilies};
 use crate::record::FamilyRecord;
 use crate::state::{CatalogState, Outcome, table_mut};
 use crate::view::truncate_name;
+use tidemark_base::column_types::default_family;
 use tidemark_base::{CopyUse, Error, ErrorKind, Reason, Result};
 
 /// The fields of `Command::AlterTable`.
@@ -51,9 +52,20 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
             &mut stamps.max_versions,
         );
         request.assign(change.compression, &mut settings.compression, &mut stamps.compression);
+        let types = &mut settings.types;
+        request.assign(change.auto_types, &mut types.is_automatic, &mut stamps.auto_types);
+        request.assign(change.is_default, &mut types.is_default_family, &mut stamps.is_default);
+        family::check_added(&settings.name, types)?;
+        columns::set(&mut families, at, &change.column_types)?;
     }
+    let default = request.default_family(&families);
     for spec in request.add {
         family::add(&mut families, request.name, spec)?;
+    }
+    for FamilyRecord { settings, stamps, .. } in families.live.iter_mut().filter(|_| default.is_some()) {
+        let is_default = default.as_ref() == Some(&settings.name);
+        let changed = Some(is_default).filter(|_| is_default != settings.types.is_default_family);
+        request.assign(changed, &mut settings.types.is_default_family, &mut stamps.is_default);
     }
     let (micros, stamp) = (&mut families.max_future_micros, &mut families.max_future_stamp);
     request.assign(request.max_future_micros, micros, stamp);
@@ -63,6 +75,21 @@ pub(crate) fn altered(mut families: TableFamilies, request: &Request<'_>) -> Res
 }
 
 impl Request<'_> {
+    /// The family to mark as the default: the one that the request names, or else the one that writers use now, if
+    /// another family would end that.
+    fn default_family(&self, families: &TableFamilies) -> Option<String> {
+        let is_marked = |spec: &&FamilySpec| spec.types.as_ref().is_some_and(|types| types.is_default_family);
+        let added = self.add.iter().find(is_marked).map(|spec| &spec.name);
+        let set = self.set.iter().find(|change| change.is_default == Some(true));
+        let live = families
+            .live
+            .iter()
+            .map(|it| (&it.settings.name[..], &it.settings.types));
+        let current = default_family(live).filter(|_| self.add.iter().any(|spec| !spec.name.starts_with('_')));
+        let named = added.or(set.map(|change| &change.name));
+        named.cloned().or(current.map(str::to_owned))
+    }
+
     /// An equal value gets a new stamp too, because it must beat an earlier change that has not arrived yet (INV-53).
     fn assign<T>(&self, given: Option<T>, value: &mut T, stamp: &mut Stamp) {
         if let Some(given) = given {

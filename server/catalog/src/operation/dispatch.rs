@@ -132,6 +132,7 @@ impl CatalogState {
             Command::MergeFamilies { table, families, mode } => {
                 merge_families::apply(self, *table, families, mode, now)
             }
+            Command::AddColumns { table, family, columns } => Ok(super::columns::add(self, *table, *family, columns)),
             Command::DropTable { name } => drop_table::apply(self, name),
             Command::RenameTable { table, name } => {
                 rename_table::apply(self, *table, name, self.next_history(envelope.request))

@@ -5,17 +5,20 @@ use crate::families::{Stamps, TableFamilies};
 use crate::limits::{MAX_FUTURE_MICROS_MAX, SERIES_BLOCK_MICROS_MAX, SERIES_BLOCK_MICROS_MIN, TTL_MICROS_MIN};
 use crate::record::{FamilyRecord, TableRecord};
 use std::collections::BTreeSet;
+use tidemark_base::column_types::name_bytes;
 use tidemark_base::limits::{
-    FAMILIES_EVER_MAX, FAMILIES_MAX, QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX,
+    ADDED_TYPES_BYTES_MAX, FAMILIES_EVER_MAX, FAMILIES_MAX, QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_BYTES_MAX,
+    TYPE_OVERRIDES_MAX,
 };
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{FamilySettings, Layout};
-use tidemark_base::{ColumnTypes, Error, ErrorKind, FamilyId, Reason, Result};
+use tidemark_base::{ColumnTypes, Error, ErrorKind, FamilyId, Reason, Result, ValueType};
 use tidemark_runtime::mutant;
 
 /// Checks name, ttl and max_versions of one family.
 pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
     check_name("family", &spec.name)?;
+    spec.types.iter().try_for_each(|types| check_added(&spec.name, types))?;
     let object = format!("family {}", spec.name);
     if spec.ttl_micros.is_some_and(|ttl| ttl < TTL_MICROS_MIN) {
         return Err(
@@ -41,6 +44,25 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
         .action("choose a block that holds a few hundred points per series, such as block=1h"));
     }
     Ok(())
+}
+
+/// INV-33: an untyped column cannot get a type.
+pub(crate) fn check_added(family: &str, types: &ColumnTypes) -> Result<()> {
+    let is_untyped = |qualifier: &[u8]| types.initial(qualifier).initial == ValueType::Bytes;
+    let message = if types.is_automatic && types.default == ValueType::Bytes {
+        "a family with automatic types must have a type itself"
+    } else if types
+        .added
+        .keys()
+        .any(|name| is_untyped(name) || name.len() > QUALIFIER_BYTES_MAX)
+    {
+        "a column with an added type is untyped, or its name is too long"
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid(Reason::TypesInvalid, message)
+        .object(format!("family {family}"))
+        .action("create the family with the type of most of its columns, such as type=float64"))
 }
 
 /// Checks every spec, and that the names are distinct.
@@ -139,7 +161,8 @@ pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec]) -> bool {
                 family.settings.ttl_micros == spec.ttl_micros
                     && family.settings.max_versions == spec.max_versions
                     && family.settings.compression == spec.compression
-                    && family.settings.types == spec.types.clone().unwrap_or_default().normalized()
+                    && family.settings.types.at_creation()
+                        == spec.types.clone().unwrap_or_default().normalized().at_creation()
                     && family.settings.layout == spec.resolved_layout()
             })
         })
@@ -147,7 +170,7 @@ pub(crate) fn matches_specs(table: &TableRecord, specs: &[FamilySpec]) -> bool {
 
 /// Bounds the type overrides, so that the table's schema fits into one log entry.
 fn check_types(table: &TableFamilies, family: &FamilySettings) -> Result<()> {
-    let bytes = |types: &ColumnTypes| types.overrides.keys().map(|name| name.len() + 4).sum::<usize>();
+    let bytes = |types: &ColumnTypes| types.overrides.keys().map(|name| name_bytes(name)).sum::<usize>();
     let others: usize = table.live.iter().map(|other| bytes(&other.settings.types)).sum();
     let overrides = &family.types.overrides;
     let message = if overrides.len() > TYPE_OVERRIDES_MAX {
@@ -156,6 +179,8 @@ fn check_types(table: &TableFamilies, family: &FamilySettings) -> Result<()> {
         format!("a qualifier has at most {QUALIFIER_BYTES_MAX} bytes")
     } else if others + bytes(&family.types) > TYPE_OVERRIDES_BYTES_MAX {
         format!("the names of a table's columns with their own type exceed {TYPE_OVERRIDES_BYTES_MAX} bytes")
+    } else if table.added_bytes() + family.types.added_bytes() > ADDED_TYPES_BYTES_MAX {
+        format!("the names of a table's columns with an added type exceed {ADDED_TYPES_BYTES_MAX} bytes")
     } else {
         return Ok(());
     };

@@ -5,6 +5,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod change_node;
 pub(crate) mod change_ownership;
 pub(crate) mod change_tablet;
+mod columns;
 pub(crate) mod create_table;
 mod dispatch;
 pub(crate) mod drop_table;

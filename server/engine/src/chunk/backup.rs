@@ -9,7 +9,7 @@ use super::builder::ChunkBuilder;
 use crate::read::blocks::MERGED_CELLS_MAX;
 use crate::series::is_block;
 use crate::series::record_key::time_block;
-use crate::series::transfer::{BlockCutter, DecodedColumn};
+use crate::series::transfer::{BlockCutter, Cells, DecodedColumn};
 use hashbrown::HashSet;
 use tidemark_base::blocks::{PackedBlock, for_each_block};
 use tidemark_base::cells::{PackedCell, for_each_cell};
@@ -99,7 +99,7 @@ impl<'a> Loader<'a> {
         if !fits || timestamp < 0 {
             return Err(Malformed("a cell exceeds the limits"));
         }
-        if !self.family(family)?.types.of(qualifier).accepts(value) {
+        if !self.family(family)?.types.initial(qualifier).accepts(value) {
             return Err(WRONG_TYPE);
         }
         let column = xxh3_128_with_seed(qualifier, xxh3_64(row) ^ u64::from(family.0));
@@ -157,10 +157,10 @@ impl<'a> Loader<'a> {
 }
 
 fn has_type(column: &DecodedColumn<'_>, family: &FamilySettings) -> bool {
-    let (kind, mut is_typed) = (family.types.of(column.qualifier), true);
-    match kind.is_numeric() {
-        true => column.for_each(|_, value| is_typed &= value.len() == 8),
-        false => column.for_each(|_, value| is_typed &= kind.accepts(value)),
+    let (types, mut is_typed) = (family.types.initial(column.qualifier), true);
+    match column.cells {
+        Cells::Words(_) if types.initial.is_numeric() => {}
+        _ => column.for_each(|_, value| is_typed &= types.accepts(value)),
     }
     is_typed
 }

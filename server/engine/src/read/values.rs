@@ -60,7 +60,8 @@ impl Values {
         let ValueFilter::Number(op, operand) = self.filter else {
             return None;
         };
-        let decoding = match family.types.of(qualifier) {
+        let column = Some(family.types.column(qualifier)).filter(|column| column.is_plain())?;
+        let decoding = match column.current {
             ValueType::Float64 => Decoding::Float,
             ValueType::Int64 => Decoding::Integer,
             ValueType::Bytes | ValueType::Bool | ValueType::String => return None,
@@ -75,7 +76,8 @@ impl Values {
         if self.is_any() {
             return Ok(true);
         }
-        let column = family.types.of(qualifier);
+        let mut buffer = Vec::new();
+        let (column, value) = family.types.column(qualifier).read(value, &mut buffer);
         if !self.filter.applies_to(column) {
             return Ok(false);
         }

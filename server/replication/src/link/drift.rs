@@ -30,6 +30,8 @@ pub(crate) fn fingerprint(table: &str, families: &TableFamilies) -> u64 {
         let settings = &family.settings;
         let values = (settings.ttl_micros, settings.max_versions, settings.compression as u8);
         (settings.id, values, family.stamps).hash(&mut hasher);
+        let types = &settings.types;
+        (&types.added, types.is_automatic, types.is_default_family).hash(&mut hasher);
     }
     (table, &families.next_generations, &families.dropped_typed).hash(&mut hasher);
     (families.max_future_micros, families.max_future_stamp).hash(&mut hasher);

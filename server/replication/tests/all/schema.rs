@@ -117,7 +117,10 @@ async fn additions_during_a_partition_are_pending_and_then_converge() {
     east.add_family("t", "new").await;
     east.put("t", "a", "new", "1").await;
     west.add_family("t", "other").await;
-    assert_eq!(east.status("t").await.schema_pending, ["add-family new in west"]);
+    assert_eq!(
+        east.status("t").await.schema_pending,
+        ["set-family m:default=true in west", "add-family new in west"]
+    );
 
     partition(&wires, "east", "west", false);
     for region in [&east, &west] {
@@ -252,7 +255,7 @@ async fn a_pause_holds_changes_back_and_a_rolled_back_link_carries_none() {
     let error = east.alter_everywhere("t", Vec::new(), &["m"]).await.unwrap_err();
     assert!(error.next_action().contains("replication resume t"), "{error}");
     east.add_family("t", "held").await;
-    let warning = until_pending(&west, &["add-family held in west"]).await;
+    let warning = until_pending(&west, &["set-family m:default=true in west", "add-family held in west"]).await;
     assert!(
         warning.contains("in region east: tidemark replication resume t"),
         "{warning}"

@@ -174,10 +174,10 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
             let timestamp = put.timestamp.unwrap_or(SERVER_TIMESTAMP);
             let family = schema.family_named(&put.family);
             let family = family.ok_or_else(|| family_not_found(schema, table, &put.family))?;
-            let column = family.types.of(&put.qualifier);
-            with_put_value(put, |given, stored| match column.convert(given, stored, &mut [0; 8]) {
+            let column = family.types.column(&put.qualifier);
+            with_put_value(put, |given, plain| match column.write(given, plain, &mut Vec::new()) {
                 Some(value) => builder.put(family.id, &put.qualifier, timestamp, value),
-                None => Err(column.mismatch(given, &family.name, &put.qualifier)),
+                None => Err(column.current.mismatch(given, &family.name, &put.qualifier)),
             })
         }
         Some(Mutation::DeleteFromColumn(delete)) => {

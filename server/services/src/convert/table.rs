@@ -1,7 +1,7 @@
 //! Converts tables, families, nodes and peers between protobuf messages and catalog records.
 
 use super::at_most;
-use super::value::{requested_types, wire_overrides, wire_type};
+use super::value::{requested_columns, requested_types, wire_columns, wire_type};
 use tidemark_base::limits::SERIES_BLOCK_MICROS_DEFAULT;
 use tidemark_base::names::check_name;
 use tidemark_base::schema::{Compression, Layout};
@@ -55,7 +55,10 @@ pub fn wire_family(family: &FamilySettings) -> v1::Family {
         compression: compression as i32,
         id: family.id.0,
         value_type: wire_type(family.types.default),
-        column_types: wire_overrides(&family.types),
+        column_types: wire_columns(family.types.overrides.iter().map(|(name, own)| (name, *own))),
+        added_types: wire_columns(family.types.added.iter().map(|(name, own)| (name, own.value_type))),
+        auto_types: family.types.is_automatic,
+        is_default: family.types.is_default_family,
         layout: layout as i32,
         block_ms: family
             .layout
@@ -97,6 +100,9 @@ pub fn family_changes(changes: &[v1::FamilyChange]) -> Result<Vec<FamilyChange>>
                 Reason::MaxVersionsInvalid,
             )?,
             compression: change.compression.map(compression).transpose()?,
+            column_types: requested_columns(&change.column_types)?.into_iter().collect(),
+            auto_types: change.auto_types,
+            is_default: change.is_default,
         })
     };
     changes.iter().map(convert).collect()
@@ -252,7 +258,7 @@ mod tests {
             layout: v1::Layout::Series as i32,
             block_ms: Some(60_000),
             value_type: v1::ValueType::Bytes.into(),
-            column_types: Vec::new(),
+            ..v1::Family::default()
         };
         let spec = family_spec(&wire).unwrap();
         let mut settings = FamilySettings::new(&spec.name, 0);

@@ -1,6 +1,7 @@
 //! Converts typed values and column types, and checks them against the schema (ADR 24).
 
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use tidemark_base::read::{QualifierFilter, ValueFilter};
 use tidemark_base::value::excerpt;
 use tidemark_base::{ColumnTypes, Error, FamilySettings, ReadFilter, Reason, Result, TableSchema, ValueType};
@@ -22,7 +23,9 @@ pub(super) fn with_put_value<T>(put: &v1::Put, use_value: impl FnOnce(ValueType,
 /// Encodes a cell with the field for its column's type. A number or bool that was stripped is empty bytes.
 pub fn wire_cell(family: &FamilySettings, qualifier: &[u8], timestamp: i64, value: &[u8]) -> v1::Cell {
     use v1::cell::Data;
-    let typed = match family.types.of(qualifier) {
+    let mut buffer = Vec::new();
+    let (value_type, value) = family.types.column(qualifier).read(value, &mut buffer);
+    let typed = match value_type {
         ValueType::Bytes => None,
         ValueType::Float64 => value.try_into().ok().map(f64::from_be_bytes).map(Data::Float64Value),
         ValueType::Int64 => value.try_into().ok().map(i64::from_be_bytes).map(Data::Int64Value),
@@ -74,18 +77,17 @@ pub(super) fn wire_type(value_type: ValueType) -> i32 {
     })
 }
 
-/// Encodes the columns that have their own type.
-pub(super) fn wire_overrides(types: &ColumnTypes) -> Vec<v1::ColumnType> {
-    let columns = types.overrides.iter().map(|(qualifier, value_type)| v1::ColumnType {
+/// Encodes columns with their types.
+pub(super) fn wire_columns<'a>(columns: impl Iterator<Item = (&'a Bytes, ValueType)>) -> Vec<v1::ColumnType> {
+    let columns = columns.map(|(qualifier, value_type)| v1::ColumnType {
         qualifier: qualifier.clone(),
-        value_type: wire_type(*value_type),
+        value_type: wire_type(value_type),
     });
     columns.collect()
 }
 
-/// The requested types. `None` keeps an existing family's types and leaves a new family untyped.
-pub(super) fn requested_types(family: &v1::Family) -> Result<Option<ColumnTypes>> {
-    let value_type = |code: i32| match v1::ValueType::try_from(code) {
+fn value_type(code: i32) -> Result<ValueType> {
+    match v1::ValueType::try_from(code) {
         Ok(v1::ValueType::Unspecified | v1::ValueType::Bytes) => Ok(ValueType::Bytes),
         Ok(v1::ValueType::Float64) => Ok(ValueType::Float64),
         Ok(v1::ValueType::Int64) => Ok(ValueType::Int64),
@@ -95,23 +97,35 @@ pub(super) fn requested_types(family: &v1::Family) -> Result<Option<ColumnTypes>
             Error::invalid(Reason::TypesInvalid, format!("unknown value type {code}"))
                 .action("use float64, int64, bool, string or bytes"),
         ),
-    };
-    if family.value_type == v1::ValueType::Unspecified as i32 && family.column_types.is_empty() {
-        return Ok(None);
     }
-    let mut types = ColumnTypes::all(value_type(family.value_type)?);
-    for column in &family.column_types {
-        add_override(&mut types, &column.qualifier, value_type(column.value_type)?)?;
-    }
-    Ok(Some(types))
 }
 
-fn add_override(types: &mut ColumnTypes, qualifier: &Bytes, value_type: ValueType) -> Result<()> {
-    if types.overrides.insert(qualifier.clone(), value_type).is_some() {
-        let message = format!("the type of column {} is given twice", excerpt(qualifier));
-        return Err(Error::invalid(Reason::TypesInvalid, message).action("name each column once"));
+/// The requested types. `None` leaves a new family untyped.
+pub(super) fn requested_types(family: &v1::Family) -> Result<Option<ColumnTypes>> {
+    let added = requested_columns(&family.added_types)?.into_iter();
+    let types = ColumnTypes {
+        default: value_type(family.value_type)?,
+        overrides: requested_columns(&family.column_types)?,
+        added: added.map(|(name, value_type)| (name, value_type.into())).collect(),
+        is_automatic: family.auto_types,
+        is_default_family: family.is_default,
+    };
+    let is_given = family.value_type != v1::ValueType::Unspecified as i32 || types != ColumnTypes::default();
+    Ok(is_given.then_some(types))
+}
+
+pub(super) fn requested_columns(columns: &[v1::ColumnType]) -> Result<BTreeMap<Bytes, ValueType>> {
+    let mut types = BTreeMap::new();
+    for column in columns {
+        if types
+            .insert(column.qualifier.clone(), value_type(column.value_type)?)
+            .is_some()
+        {
+            let message = format!("the type of column {} is given twice", excerpt(&column.qualifier));
+            return Err(Error::invalid(Reason::TypesInvalid, message).action("name each column once"));
+        }
     }
-    Ok(())
+    Ok(types)
 }
 
 #[cfg(test)]

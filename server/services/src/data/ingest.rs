@@ -11,7 +11,7 @@ use crate::rpc::errors::{deadline_exceeded, from_wire};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, Error, ErrorKind, FamilyId, PackedBatch, Reason, Result, Value, limits};
+use tidemark_base::{BatchBuilder, Error, ErrorKind, FamilySettings, PackedBatch, Reason, Result, Value, limits};
 use tidemark_proto::v1;
 use tonic::metadata::MetadataMap;
 
@@ -44,7 +44,7 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    /// Adds a record, with `timestamp` in microseconds and values of their columns' types. Returns the preceding
+    /// Adds a record, with `timestamp` in microseconds and values that their columns take. Returns the preceding
     /// records if they fill a batch. A record without cells is skipped.
     ///
     /// Fails with `INVALID_ARGUMENT` if the record exceeds a limit. The other records are not affected.
@@ -53,7 +53,7 @@ impl Batcher {
         number: u64,
         row: &[u8],
         timestamp: i64,
-        cells: impl Iterator<Item = (FamilyId, &'a [u8], &'a Value)> + Clone,
+        cells: impl Iterator<Item = (&'a FamilySettings, &'a [u8], &'a Value)> + Clone,
     ) -> Result<Option<NumberedBatch>> {
         // -1 would ask for the server's time, with which a retry writes a second cell.
         if timestamp < 0 {
@@ -76,12 +76,18 @@ impl Batcher {
         number: u64,
         row: &[u8],
         timestamp: i64,
-        cells: impl Iterator<Item = (FamilyId, &'a [u8], &'a Value)>,
+        cells: impl Iterator<Item = (&'a FamilySettings, &'a [u8], &'a Value)>,
     ) -> Result<()> {
         self.builder.begin_row(row)?;
-        let mut count = 0;
+        let (mut count, mut buffer) = (0, Vec::new());
         for (family, qualifier, value) in cells {
-            value.with_stored(|stored| self.builder.put(family, qualifier, timestamp, stored))?;
+            value.with_stored(|plain| {
+                let stored = family
+                    .types
+                    .initial(qualifier)
+                    .tag(value.value_type(), plain, &mut buffer);
+                self.builder.put(family.id, qualifier, timestamp, stored)
+            })?;
             count += 1;
         }
         if count > 0 {
@@ -288,7 +294,8 @@ mod tests {
     use crate::rpc::errors::row_failures;
 
     fn push(batcher: &mut Batcher, number: u64, row: &[u8], value: &Value) -> Result<Option<NumberedBatch>> {
-        batcher.push(number, row, 1, std::iter::once((FamilyId(1), &b"q"[..], value)))
+        let family = FamilySettings::typed("m", 0, Default::default());
+        batcher.push(number, row, 1, std::iter::once((&family, &b"q"[..], value)))
     }
 
     #[test]

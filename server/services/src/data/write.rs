@@ -13,6 +13,7 @@
 
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
 use crate::convert::{check_range_deletes, commit_deadline, token};
+use crate::data::new_columns::Findings;
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::write_order::{OrderSlot, OrderSlots, StreamOrder, Submitted, Turn};
@@ -25,10 +26,15 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, PackedBatch, Reason, TabletId, WriteKind, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::{Tablet, WriteOptions};
 use tokio::sync::oneshot;
+
+/// How often a request is planned, if it keeps finding columns that have no type yet.
+const NEW_COLUMN_ATTEMPTS: usize = 8;
+const NEW_COLUMN_RETRY: Duration = Duration::from_millis(50);
 
 /// A validated and partitioned write request.
 pub struct Plan {
@@ -72,8 +78,23 @@ pub async fn write(
     Ok(response)
 }
 
-/// Validates a request and partitions it by tablet.
+/// Validates a request and partitions it by tablet. Adds its new columns to families with automatic types.
 pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Result<Plan, Failure> {
+    for _ in 0..NEW_COLUMN_ATTEMPTS {
+        let mut plan = partition(context, request).await?;
+        let findings = Findings::of(&plan.partitioned, &plan.table.schema);
+        if !findings.has_new_columns() {
+            findings.reject(&mut plan.partitioned);
+            return Ok(plan);
+        }
+        // Boxed, because it is rare and every write would carry its state.
+        Box::pin(findings.add_columns(context, &plan.table)).await?;
+    }
+    let message = "many requests are adding columns to the table";
+    Err(Error::unavailable(Reason::SchemaPending, message, NEW_COLUMN_RETRY).into())
+}
+
+async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Result<Plan, Failure> {
     let packed = match (request.rows.is_empty(), request.packed.is_empty()) {
         (true, false) => Some(PackedBatch::parse(request.packed.clone())?),
         (false, true) => None,
@@ -189,6 +210,14 @@ pub async fn execute(
         tablet_write.write(sub_batches, slot)
     });
     let parts: Vec<TabletResult> = join_all(parts).await;
+    if !call.forwarded {
+        let failures = parts
+            .iter()
+            .flat_map(|part| part.failures.iter().map(|(_, error)| error));
+        for error in failures.chain(partitioned.failures.values()) {
+            context.activity.rejected(table.id, error, 1, context.clock.monotonic());
+        }
+    }
     let mut response = merge(&partitioned, parts)?;
     // A redirect to a tablet that the client does not know makes it refresh its routing.
     if outdated.is_some() && response.redirect.is_none() {
@@ -315,6 +344,10 @@ impl TabletWrite<'_> {
                 self.context.admission.pace(&self.context.clock, cost).await?;
                 self.context.replicator.check_tablet_writer(&tablet, WriteKind::Plain)?;
                 let failures = submit(tablet.clone(), batch, self.options, signal).await?.into_iter();
+                let rows = sub_batch.batch.rows_len().saturating_sub(failures.len()) as u64;
+                self.context
+                    .activity
+                    .written(self.table.id, rows, self.context.clock.monotonic());
                 Ok(failures
                     .map(|(row, error)| (row, name_peers(self.context, &tablet, error)))
                     .collect())

@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use tidemark_base::codec::put_slice;
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::value::ValueType;
-use tidemark_base::{BatchBuilder, Error, ErrorKind, FamilyId, PackedBatch, ReadFilter, Reason, TableSchema, limits};
+use tidemark_base::{
+    BatchBuilder, Error, ErrorKind, FamilyId, FamilySettings, PackedBatch, ReadFilter, Reason, TableSchema, limits,
+};
 use tidemark_engine::EngineError;
 
 /// Maximum number of rules in one operation. Each rule may cost a read.
@@ -72,11 +74,9 @@ impl StoredRow<'_> {
     ) -> Result<(PackedBatch, NewCells), Error> {
         let (mut cells, mut bytes) = (Vec::<OwnedCell>::new(), 0);
         for rule in rules {
-            let family = schema.family(rule.family);
-            let value_type = family
-                .ok_or_else(|| family_not_found(rule.family))?
-                .types
-                .of(&rule.qualifier);
+            let family = schema
+                .family(rule.family)
+                .ok_or_else(|| family_not_found(rule.family))?;
             let known = cells
                 .iter()
                 .position(|c| c.family == rule.family && c.qualifier == rule.qualifier);
@@ -89,11 +89,7 @@ impl StoredRow<'_> {
                 }
                 None => self.latest(rule)?,
             };
-            let old_value = old.as_ref().map(|(_, value)| &value[..]);
-            let value = match &rule.change {
-                RmwChange::Append(tail) => appended(old_value.unwrap_or_default(), tail, value_type)?,
-                RmwChange::Increment(amount) => incremented(old_value, *amount, value_type)?,
-            };
+            let value = changed(rule, family, old.as_ref().map(|(_, value)| &value[..]))?;
             // Before the next read, because a small request can name a thousand maximum-size values.
             bytes += value.len();
             if bytes > limits::ROW_MUTATION_BYTES_MAX {
@@ -135,6 +131,25 @@ impl StoredRow<'_> {
         let found = cursor.advance().map_err(read_error)?.then(|| cursor.cell());
         Ok(found.map(|cell| (cell.timestamp, Bytes::copy_from_slice(cell.value))))
     }
+}
+
+/// The stored value that a rule makes of the stored value `old`.
+fn changed(rule: &RmwRule, family: &FamilySettings, old: Option<&[u8]>) -> Result<Bytes, Error> {
+    let (column, mut buffer) = (family.types.column(&rule.qualifier), Vec::new());
+    let old = match old.map(|old| column.read(old, &mut buffer)) {
+        Some((own, _)) if own != column.current => {
+            return Err(column.current.mismatch(own, &family.name, &rule.qualifier));
+        }
+        old => old.map(|(_, plain)| plain),
+    };
+    let value = match &rule.change {
+        RmwChange::Append(tail) => appended(old.unwrap_or_default(), tail, column.current)?,
+        RmwChange::Increment(amount) => incremented(old, *amount, column.current)?,
+    };
+    Ok(match column.is_plain() {
+        true => value,
+        false => Bytes::copy_from_slice(column.tag(column.current, &value, &mut buffer)),
+    })
 }
 
 fn row_too_large() -> Error {

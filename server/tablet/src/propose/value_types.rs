@@ -1,6 +1,6 @@
-//! Checks on the leader that every value has the stored form of its column's type (INV-33).
+//! Checks on the leader that every value has a stored form that its column can hold (INV-33).
 //!
-//! Apply does not repeat the check: a family's types never change, and its ID depends on them.
+//! Apply does not repeat the check: a family's initial types never change, and its ID depends on them.
 
 use tidemark_base::value::column_name;
 use tidemark_base::{Error, MutationRef, PackedBatch, Reason, Result, RowRef, TableSchema, ValueType};
@@ -10,7 +10,7 @@ pub(super) fn summary_passes(schema: &TableSchema, batch: &PackedBatch) -> bool 
     let passes =
         |column: ValueType| column == ValueType::Bytes || (column.is_numeric() && batch.has_eight_byte_values());
     let mut families = batch.families().iter().filter_map(|id| schema.family(*id));
-    families.all(|family| family.types.used().all(passes))
+    families.all(|family| passes(family.types.default) && family.types.overrides.values().copied().all(passes))
 }
 
 /// Checks each put of a row. Unknown families are left to the caller.
@@ -26,13 +26,14 @@ pub(super) fn check_row(schema: &TableSchema, row: &RowRef<'_>) -> Result<()> {
             ..
         } = mutation
             && let Some(family) = schema.family(family)
-            && let column = family.types.of(qualifier)
+            && let column = family.types.initial(qualifier)
             && !column.accepts(value)
         {
             let name = column_name(&family.name, qualifier);
             let message = format!(
-                "a value of {} bytes is not a valid {column}, the type of column {name}",
-                value.len()
+                "a value of {} bytes is not a valid {}, the type of column {name}",
+                value.len(),
+                family.types.of(qualifier)
             );
             return Err(Error::invalid(Reason::TypeMismatch, message)
                 .object(format!("column {name}"))

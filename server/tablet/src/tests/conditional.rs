@@ -187,8 +187,8 @@ fn rules_follow_the_columns_type() {
         ("flag", ValueType::Bool),
     ];
     typed.families[0].types = ColumnTypes {
-        default: ValueType::Float64,
         overrides: overrides.map(|(name, of)| (Bytes::from(name), of)).into(),
+        ..ColumnTypes::all(ValueType::Float64)
     };
     let mut replica = Replica::new();
     replica.set_schema(typed);

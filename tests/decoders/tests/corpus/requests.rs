@@ -222,6 +222,7 @@ fn administration() {
             qualifier: "state".into(),
             value_type: v1::ValueType::String.into(),
         }],
+        ..v1::Family::default()
     };
     let create = v1::CreateTableRequest {
         name: "telemetry".into(),

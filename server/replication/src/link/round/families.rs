@@ -111,9 +111,11 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
             );
             Err(rejection(Reason::FamilyMismatch, table, why, action))
         }
-        SchemaChange::Add(_) | SchemaChange::Compression(..) | SchemaChange::MaxFuture(_) | SchemaChange::MaxRpo(_) => {
-            Ok(())
-        }
+        SchemaChange::Add(_)
+        | SchemaChange::Compression(..)
+        | SchemaChange::Columns(..)
+        | SchemaChange::MaxFuture(_)
+        | SchemaChange::MaxRpo(_) => Ok(()),
     })
 }
 

@@ -183,3 +183,86 @@ async fn regions_share_types_and_never_misread_each_other() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_writer_outlasts_new_types_and_families() {
+    run_test(async {
+        let fixture = Fixture::start().await?;
+        fixture.ok("table create t --family m:type=float64,ttl=36500d").await?;
+        let table = fixture.cluster.clients[0].table("t");
+        let writer = table.writer(WriterOptions::default());
+        let door = |time| RowMutation::new("r").put("m", "door", time, true);
+        writer.write(RowMutation::new("r").put("m", "a", 1, 1.5)).await?.await?;
+        let refused = writer.write(door(1)).await?.await;
+        ensure!(refused.is_err_and(|error| error.to_string().contains("m:type.door=bool")));
+
+        fixture.ok("table alter t --set-family m:type.door=bool").await?;
+        writer.write(door(2)).await?.await?;
+        fixture.ok("table alter t --set-family m:auto-types=true").await?;
+        let stray = ["put", "t", "other", "m:a=unavailable"];
+        fixture.cli.rejected(&stray, 1, &["TYPE_MISMATCH"]).await?;
+        writer
+            .write(RowMutation::new("r").put("m", "fw", 3, "1.10"))
+            .await?
+            .await?;
+        let wrong = writer.write(RowMutation::new("r").put("m", "a", 4, "1.10").put("m", "door", 4, 1.5));
+        ensure!(
+            wrong
+                .await?
+                .await
+                .is_err_and(|error| error.reason() == Reason::TypeMismatch)
+        );
+        ensure!(values(&fixture, "get t r").await? == json!([1.5, true, "1.10"]));
+
+        fixture.ok("table alter t --add-family x:type=bool").await?;
+        let file = fixture.file("r.jsonl", r#"{"time":"2024-05-01T10:00:00Z","z":2}"#)?;
+        fixture.ok(&format!("import {file} --table t")).await?;
+        ensure!(values(&fixture, "get t r --column m:z").await? == json!([2.0]));
+
+        fixture
+            .ok("table alter t --set-family m:type.a=int64,type.z=int64")
+            .await?;
+        ensure!(values(&fixture, "get t r --column m:z").await? == json!([2]));
+        let totals: Value = serde_json::from_str(&fixture.ok("aggregate t --column m:a --output json").await?)?;
+        ensure!(totals[0]["sum"] == 1.5, "{totals}");
+        Ok(())
+    })
+    .await;
+}
+
+/// INV-33, INV-53.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_that_first_see_different_types_keep_both_readings() {
+    run_test(async {
+        let cluster = TestCluster::two(1).await?;
+        let clis = [cluster.cli(0)?, cluster.cli(1)?];
+        cluster.add_peers().await?;
+        clis[0]
+            .ok(&["table", "create", TABLE, "--family", "m:type=float64,auto-types=true"])
+            .await?;
+        clis[0]
+            .ok(&["replication", "enable", TABLE, "--mode", "active-active"])
+            .await?;
+        for cli in &clis {
+            cli.ok(&["replication", "pause", TABLE]).await?;
+        }
+        cluster.table(0).put("r", "m", "x", 1, true).await?;
+        cluster.table(1).put("r", "m", "x", 2, 2.5).await?;
+        for cli in &clis {
+            cli.ok(&["replication", "resume", TABLE]).await?;
+        }
+        cluster.wait_caught_up().await?;
+        cluster.table(0).put("r", "m", "x", 3, false).await?;
+        cluster.table(1).put("r", "m", "x", 4, 4.5).await?;
+        for cli in &clis {
+            cli.ok(&["replication", "wait", TABLE]).await?;
+        }
+        for cli in &clis {
+            let cells: Vec<Value> = serde_json::from_str(&cli.ok(&["scan", TABLE, "--output", "json"]).await?)?;
+            let values: Value = cells.iter().map(|cell| cell["value"].clone()).collect();
+            ensure!(values == json!(["4.5", "false", "2.5", "true"]), "{values}");
+        }
+        Ok(())
+    })
+    .await;
+}

@@ -1,0 +1,75 @@
+//! Gives columns of an existing family their types: for `AddColumns`, and for `AlterTable` (ADR 69).
+
+use crate::command::CommandOutput;
+use crate::families::TableFamilies;
+use crate::state::{CatalogState, Outcome};
+use bytes::Bytes;
+use tidemark_base::column_types::{AddedType, Room};
+use tidemark_base::limits::{QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_BYTES_MAX, TYPE_OVERRIDES_MAX};
+use tidemark_base::value::column_name;
+use tidemark_base::{Error, FamilyId, Reason, Result, TableId, ValueType};
+
+/// Applies `AddColumns`. The write that has caused it finds out by itself if the table or the family is gone.
+pub(super) fn add(state: &mut CatalogState, id: TableId, family: FamilyId, columns: &[(Bytes, ValueType)]) -> Outcome {
+    let output = CommandOutput::Table(id);
+    let Some(table) = state.view.tables.get_mut(&id) else {
+        return Outcome::unchanged(output);
+    };
+    let mut families = TableFamilies::of(table);
+    if let Some(at) = families.live.iter().position(|live| live.settings.id == family) {
+        let mut room = room(&families, at);
+        let types = &mut families.live[at].settings.types;
+        for (qualifier, value_type) in columns.iter().filter(|(name, _)| name.len() <= QUALIFIER_BYTES_MAX) {
+            if types.column(qualifier).is_open && room.take(qualifier, true) {
+                types.added.insert(qualifier.clone(), (*value_type).into());
+            }
+        }
+    }
+    let changed = families.store(table);
+    Outcome { changed, output }
+}
+
+/// Sets the types of columns of the family at this position.
+pub(super) fn set(families: &mut TableFamilies, at: usize, columns: &[(Bytes, ValueType)]) -> Result<()> {
+    let mut room = room(families, at);
+    let settings = &mut families.live[at].settings;
+    for (qualifier, value_type) in columns {
+        let refusal = |message: String, action: &str| {
+            let object = format!("column {}", column_name(&settings.name, qualifier));
+            Error::invalid(Reason::TypesInvalid, message)
+                .object(object)
+                .action(action)
+        };
+        if settings.types.initial(qualifier).initial == ValueType::Bytes {
+            if *value_type == ValueType::Bytes {
+                continue;
+            }
+            let message = "the column is untyped, so its bytes cannot be told from typed values".to_owned();
+            return Err(refusal(
+                message,
+                "write the values as text, or add a family with a type",
+            ));
+        }
+        let known = settings.types.added.get(qualifier);
+        if qualifier.len() > QUALIFIER_BYTES_MAX || (known.is_none() && !room.take(qualifier, false)) {
+            let message = format!(
+                "types can be added to {TYPE_OVERRIDES_MAX} columns of a family, whose names have at most \
+                 {TYPE_OVERRIDES_BYTES_MAX} bytes in the whole table"
+            );
+            return Err(refusal(
+                message,
+                "add a family of that type, and write the column to it",
+            ));
+        }
+        // An equal type counts too, because it must beat a change that has not arrived yet (INV-53).
+        let (value_type, changes) = (*value_type, known.map_or(0, |known| known.changes).saturating_add(1));
+        let added = AddedType { value_type, changes };
+        settings.types.added.insert(qualifier.clone(), added);
+    }
+    Ok(())
+}
+
+fn room(families: &TableFamilies, at: usize) -> Room {
+    let all = families.live.iter().map(|family| &family.settings.types);
+    Room::of(&families.live[at].settings.types, all)
+}
