@@ -58,7 +58,7 @@ Examples:
     Delete(delete::Delete),
     Increment(increment::Increment),
     CheckPut(check_put::CheckPut),
-    Import(import::Import),
+    Import(Box<import::Import>),
     Export(export::Export),
     /// Manage and monitor replication between regions
     #[command(

@@ -2,12 +2,15 @@
 
 use crate::error::{ParquetError, Result};
 use crate::export::INCOMPLETE;
-use crate::location::Location;
+use crate::location::{Location, wait};
+use bytes::{Buf, Bytes};
+use object_store::ObjectStoreExt;
 use std::io::Read;
 use std::path::Path;
 
 /// The most files of one directory tree.
 const FILES_MAX: usize = 200_000;
+const DOWNLOAD_PART_BYTES: u64 = 8 << 20;
 /// The value of a partition whose key is null.
 const NULL_PARTITION: &str = "__HIVE_DEFAULT_PARTITION__";
 
@@ -32,6 +35,37 @@ impl ParquetFile {
     /// The path of a local file.
     pub fn path(&self) -> Option<&Path> {
         self.location.local.as_deref()
+    }
+
+    /// The bytes of the file, for one that turns out to have another format. Reads block.
+    pub fn bytes(&self) -> impl Read + use<> {
+        Download {
+            file: self.clone(),
+            offset: 0,
+            part: Bytes::new(),
+        }
+    }
+}
+
+/// Reads a file in parts, each of which the store retries by itself.
+struct Download {
+    file: ParquetFile,
+    offset: u64,
+    part: Bytes,
+}
+
+impl Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let (location, end) = (
+            &self.file.location,
+            self.file.size.min(self.offset + DOWNLOAD_PART_BYTES),
+        );
+        if self.part.is_empty() && self.offset < end {
+            let part = wait(location.objects.get_range(&location.path, self.offset..end));
+            self.part = part.map_err(|error| std::io::Error::other(location.failed(error)))?;
+            self.offset = end;
+        }
+        (&mut self.part).reader().read(buffer)
     }
 }
 

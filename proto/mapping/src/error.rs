@@ -37,6 +37,12 @@ impl MappingError {
         self
     }
 
+    /// Suggests arguments to add.
+    pub(crate) fn flags(mut self, flags: &[&str]) -> MappingError {
+        self.next = Some(NextStep::Flags(flags.iter().map(|flag| (*flag).to_owned()).collect()));
+        self
+    }
+
     /// Prefixes the message with the place of the error.
     pub fn context(mut self, place: &str) -> MappingError {
         self.message = format!("{place}: {}", self.message);
@@ -71,10 +77,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> MappingError {
 
 /// An error that `flags` resolve.
 pub(crate) fn ask(message: impl Into<String>, flags: &[&str]) -> MappingError {
-    MappingError {
-        next: Some(NextStep::Flags(flags.iter().map(|flag| (*flag).to_owned()).collect())),
-        ..MappingError::usage(message)
-    }
+    MappingError::usage(message).flags(flags)
 }
 
 /// Quotes a word for a POSIX shell, if necessary.

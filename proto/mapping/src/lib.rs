@@ -1,16 +1,19 @@
 //! Maps JSON and line protocol to cells, for import, Kafka and HTTP (ADR 56).
 //!
 //! ```text
-//! json, line_protocol ──records──▶ schema ──cells──▶
-//!          │                         │
-//!    time, row_key                 number
+//! json, line_protocol ──records──▶ column_rules ──▶ schema ──cells──▶ collisions
+//!          │                                          │
+//! time, row_key, envelope                           number
 //! ```
-//! [`Mapper`] runs these stages on one message at a time. It converts line protocol where it lies in the message,
-//! and `column_cache` resolves each name once. `tidemark import` combines the stages itself, because it detects
-//! notations from the start of a file and has further formats.
+//! [`Options`] is the mapping, and the files in `mappings/` are the shipped ones (ADR 70). [`Mapper`] runs the stages
+//! on one message at a time. It converts line protocol where it lies in the message, and `column_cache` resolves each
+//! name once. `tidemark import` combines the stages itself, because it detects notations from the start of a file and
+//! has further formats.
 
+mod collisions;
 mod column_cache;
-mod column_filter;
+mod column_rules;
+mod envelope;
 mod error;
 pub mod export;
 pub mod json;
@@ -26,10 +29,11 @@ pub mod schema;
 mod tests;
 pub mod time;
 
-pub use self::column_filter::ColumnFilter;
+pub use self::column_rules::ColumnRules;
+pub use self::envelope::Envelope;
 pub use self::error::{MappingError, NextStep, excerpt, quote};
-pub use self::mapper::{Defaults, Mapper, MessageFormat, Point, Rejected};
-pub use self::options::{Options, split_lists};
+pub use self::mapper::{Mapper, Point, Rejected};
+pub use self::options::{MessageFormat, Options, SHIPPED, split_lists};
 pub use self::row_key::Template;
 pub use self::schema::Cell;
 pub use self::time::TimeUnit;

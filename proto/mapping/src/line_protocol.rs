@@ -1,7 +1,9 @@
 //! InfluxDB line protocol. The measurement and tags form the row key, and each field is a column.
 
+use crate::envelope::Envelope;
 use crate::error::{MappingError, excerpt, invalid};
 use crate::number::take_number;
+use crate::options::Options;
 use crate::record::{Notation, Reading, Record};
 use crate::row_key::{Template, series_key};
 use crate::time::{Time, TimeReader};
@@ -197,23 +199,26 @@ impl Continuation {
 #[derive(Debug)]
 pub struct PointReader {
     row: Option<Template>,
+    /// `--force-time-unit`.
+    is_forced: bool,
 }
 
 impl PointReader {
     /// Without a template, the row key is the series key.
-    pub fn new(row: Option<Template>) -> PointReader {
-        PointReader { row }
+    pub fn new(row: Option<Template>, options: &Options) -> PointReader {
+        let is_forced = options.force_time_unit;
+        PointReader { row, is_forced }
     }
 
     /// Puts a point into the empty `record`. `default_time` is called if it has no timestamp.
     pub fn fill<E: From<MappingError>>(
         &mut self,
-        point: &mut ParsedPoint<'_>,
+        (point, envelope): (&mut ParsedPoint<'_>, Envelope<'_>),
         times: &mut TimeReader,
         default_time: impl FnOnce() -> Result<Time, E>,
         record: &mut Record,
     ) -> Result<(), E> {
-        self.locate(point, times, default_time, record)?;
+        self.locate((point, envelope), times, default_time, record)?;
         for reading in point.readings() {
             record.push(reading.family, reading.name, reading.text, reading.notation);
         }
@@ -223,17 +228,22 @@ impl PointReader {
     /// Like [`PointReader::fill`], but sets only the row key and the time. The readings stay in the point.
     pub(crate) fn locate<E: From<MappingError>>(
         &self,
-        point: &mut ParsedPoint<'_>,
+        (point, envelope): (&mut ParsedPoint<'_>, Envelope<'_>),
         times: &mut TimeReader,
         default_time: impl FnOnce() -> Result<Time, E>,
         record: &mut Record,
     ) -> Result<(), E> {
-        series_key(record, self.row.as_ref(), &point.measurement, &mut point.tags)?;
+        series_key(
+            record,
+            self.row.as_ref().map(|row| (row, envelope)),
+            &point.measurement,
+            &mut point.tags,
+        )?;
         record.has_default_time = point.timestamp.is_none();
         record.time = match point.timestamp {
             Some(number) => times.read_number(number)?,
             None => default_time()?,
         };
-        Ok(())
+        Ok(record.time.check_is_set(self.is_forced)?)
     }
 }

@@ -1,53 +1,34 @@
 //! Maps messages to cells, each message on its own.
 
+use crate::collisions::Collisions;
 use crate::column_cache::ColumnCache;
-use crate::column_filter::ColumnFilter;
+use crate::column_rules::ColumnRules;
+use crate::envelope::Envelope;
 use crate::error::{MappingError, Result, excerpt, invalid};
-use crate::json::{Object, Roles};
+use crate::json::JsonReader;
 use crate::line_protocol::{ParsedPoint, PointReader};
 use crate::number::Numbers;
-use crate::options::{Options, split_lists};
+use crate::options::{MessageFormat, Options};
 use crate::payload;
 use crate::record::{Reading, Record};
 use crate::row_key::Template;
 use crate::schema::{Cell, Schema};
-use crate::time::{Time, TimeReader, named_time_columns};
-use clap::ValueEnum;
-use hashbrown::HashMap;
+use crate::time::{Time, TimeReader};
 use std::ops::ControlFlow;
 use tidemark_base::limits::ROW_BYTES_MAX;
 use tidemark_base::value::ColumnTypes;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The most memory that the points of one message may take. A long key repeats in each, so the message's size alone
 /// is no useful bound.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a point that is waiting to be written, beyond its row key and its cells.
 const POINT_BYTES: usize = 256;
-/// The memory of a cell beyond its contents, which is mostly its entry in [`Converter::untimed`] while that grows.
+/// The memory of a cell beyond its contents, which is mostly its entry in [`Collisions`].
 const CELL_BYTES: usize = 96;
 /// The memory of a value in all stages of mapping and packing together, beyond its text.
 const VALUE_BYTES: usize = 400;
 /// How often the text of a record is copied in those stages.
 const TEXT_COPIES: usize = 6;
-
-/// The format of messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum MessageFormat {
-    /// A JSON object, an array of objects, or one object per line
-    Json,
-    /// InfluxDB line protocol
-    LineProtocol,
-}
-
-/// What the transport knows about a message.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Defaults<'a> {
-    /// The timestamp of records that have none, in microseconds since 1970. Without it they are rejected.
-    pub time_micros: Option<i64>,
-    /// The value of `{key}` in the row key.
-    pub key: Option<&'a [u8]>,
-}
 
 /// The cells of one row at one time.
 #[derive(Clone, Copy, Debug)]
@@ -78,75 +59,95 @@ pub struct Rejected {
     pub cause: String,
 }
 
-/// Maps messages to the cells of one table. The result for a message never depends on other messages, so a replay
-/// gives the same cells.
+/// Maps messages to the cells of one table. The result for a message depends on other messages only through the types
+/// of new columns, so a replay gives the same cells.
 #[derive(Debug)]
 pub struct Mapper {
     parser: Parser,
     times: TimeReader,
+    rules: ColumnRules,
     converter: Converter,
-    record: Record,
+    uses_record_time: bool,
 }
 
 #[derive(Debug)]
 enum Parser {
-    Json(Box<ObjectReader>),
-    LineProtocol(PointReader),
+    Json(Box<JsonReader>),
+    LineProtocol(PointReader, Box<Record>),
 }
 
 impl Mapper {
-    /// `families` are the names and types of the table's families.
+    /// `families` are the names and types of the table's families. The format is JSON unless `options` has another.
     ///
     /// # Errors
-    /// If the row template is malformed, if the table lacks the given family, or if none is given and the table does
-    /// not have exactly one, apart from those that start with `_`.
-    pub fn new(format: MessageFormat, options: &Options, families: Vec<(String, ColumnTypes)>) -> Result<Mapper> {
+    /// If the mapping is malformed, if the table lacks the given family, or if none is given and the table has no
+    /// default family.
+    pub fn new(options: &Options, families: Vec<(String, ColumnTypes)>) -> Result<Mapper> {
         let schema = Schema::new(families, options.family.as_deref(), false);
         schema.family(None)?;
-        let row = options.row.as_deref().map(Template::for_messages).transpose()?;
+        let is_line_protocol = options.message_format == Some(MessageFormat::LineProtocol);
+        let parser = if is_line_protocol {
+            options.check_is_flat()?;
+            let row = options.row.as_deref().map(Template::for_messages).transpose()?;
+            Parser::LineProtocol(PointReader::new(row, options), Box::default())
+        } else {
+            Parser::Json(Box::new(JsonReader::new(options, None, false)?))
+        };
         Ok(Mapper {
-            parser: match format {
-                MessageFormat::Json => Parser::Json(Box::new(ObjectReader {
-                    row,
-                    time: split_lists(&options.time_column),
-                    latest: None,
-                })),
-                MessageFormat::LineProtocol => Parser::LineProtocol(PointReader::new(row)),
-            },
-            times: TimeReader::stateless(options, format == MessageFormat::LineProtocol),
+            parser,
+            times: TimeReader::stateless(options, is_line_protocol),
+            rules: ColumnRules::new(options, true)?,
             converter: Converter {
                 schema,
                 numbers: Numbers::new(&options.missing, None, None),
-                columns: ColumnFilter::new(&options.columns),
                 cache: ColumnCache::default(),
                 cells: Vec::new(),
-                untimed: HashMap::new(),
+                collisions: Collisions::default(),
+                allows_updates: false,
             },
-            record: Record::default(),
+            uses_record_time: options.record_time,
         })
+    }
+
+    /// Lets a record with a time replace the values of an earlier one in the same message, and a message be empty, as
+    /// InfluxDB's API does.
+    pub fn allow_updates(&mut self) {
+        self.converter.allows_updates = true;
+    }
+
+    /// Takes the current types of the same families, in the same order.
+    pub fn set_families(&mut self, families: Vec<(String, ColumnTypes)>) {
+        self.converter.schema.set_families(families);
+        self.converter.cache = ColumnCache::default();
+    }
+
+    /// Whether a time without a zone has been read as UTC for lack of `--timezone`.
+    pub fn assumed_utc(&self) -> bool {
+        self.times.assumed_utc()
     }
 
     /// The names in `--columns` that no message has had a reading for.
     pub fn unmatched_columns(&self) -> impl Iterator<Item = &str> {
-        self.converter.columns.unmatched()
+        self.rules.unmatched()
     }
 
     /// Calls `each` for the records of a message, in order.
     ///
     /// As in an import, a rejected reading does not affect the others of its record: `each` then gets a point with the
     /// valid ones, followed by one rejection. A record whose readings are all null, missing or not selected gives
-    /// neither.
+    /// neither, but a message without any cell is rejected. A reading that replaces another of the message is both
+    /// stored and reported.
     ///
     /// Once the points of a message take 64 MiB, its remaining records get a single rejection.
     pub fn map(
         &mut self,
         payload: &[u8],
-        defaults: Defaults<'_>,
+        envelope: Envelope<'_>,
         mut each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
     ) {
         let held = std::cell::Cell::new(0);
         let admit = |_| held.get() < MESSAGE_BYTES_MAX;
-        let mapped = self.map_within(payload, defaults, admit, |result| {
+        let mapped = self.map_within(payload, envelope, admit, |result| {
             held.set(held.get() + result.as_ref().map_or(0, Point::memory_bytes));
             each(result);
         });
@@ -166,91 +167,82 @@ impl Mapper {
     pub fn map_within(
         &mut self,
         payload: &[u8],
-        defaults: Defaults<'_>,
+        envelope: Envelope<'_>,
         mut admit: impl FnMut(usize) -> bool,
         mut each: impl FnMut(std::result::Result<Point<'_>, Rejected>),
     ) -> ControlFlow<u64> {
         let Mapper {
             parser,
             times,
+            rules,
             converter,
-            record,
+            uses_record_time,
         } = self;
-        record.message_key.clear();
-        record.message_key.extend_from_slice(defaults.key.unwrap_or_default());
-        // Clearing takes time in proportion to the capacity.
-        converter.untimed.clear();
-        converter.untimed.shrink_to(256);
-        let default_time = defaults.time_micros.filter(|micros| *micros >= 0);
-        let default_time = default_time.map(|micros| Time { micros, nanos: 0 });
+        converter.collisions.clear();
+        let has_result = std::cell::Cell::new(false);
+        let mut each = |result: std::result::Result<Point<'_>, Rejected>| {
+            has_result.set(true);
+            each(result);
+        };
         let held = std::cell::Cell::new(converter.memory_bytes());
-        let mut admit = |length: usize| {
+        let mut admit = |length: usize, more: usize| {
             // The shortest value is `a=1,`.
             let values = (length / 4).min(payload::VALUES_MAX);
-            admit(values * VALUE_BYTES + length * TEXT_COPIES + held.get())
+            admit(values * VALUE_BYTES + length * TEXT_COPIES + more + held.get())
         };
         match parser {
-            Parser::Json(reader) => payload::objects(payload, |line, object| {
-                if !admit(payload.len()) {
-                    return ControlFlow::Break(line);
+            Parser::Json(reader) => {
+                let documents = reader.memory_bytes(payload.len());
+                if !admit(payload.len(), documents) {
+                    return ControlFlow::Break(1);
                 }
-                record.clear();
-                record.line = line;
-                let filled =
-                    object.and_then(|object| reader.roles(&object)?.fill(&object, times, default_time, record));
-                converter.report(record, filled.map(|()| record.readings()), &mut each);
-                held.set(converter.memory_bytes());
-                ControlFlow::Continue(())
-            }),
-            Parser::LineProtocol(reader) => payload::points(payload, admit, |line, point| {
-                record.clear();
-                record.line = line;
-                let time = || default_time.ok_or_else(|| invalid("the point has no timestamp"));
-                let located = point.and_then(|point| reader.locate(point, times, time, record).map(|()| &*point));
-                converter.report(record, located.map(ParsedPoint::readings), &mut each);
-                held.set(converter.memory_bytes());
-            }),
-        }
-    }
-}
-
-/// Assigns roles to the members of each object, by their names alone.
-#[derive(Debug)]
-struct ObjectReader {
-    /// `--row`.
-    row: Option<Template>,
-    /// `--time-column`.
-    time: Vec<String>,
-    /// The names of the latest object and their roles, since consecutive objects mostly have the same.
-    latest: Option<(Vec<String>, Roles)>,
-}
-
-impl ObjectReader {
-    fn roles(&mut self, object: &Object<'_>) -> Result<&Roles> {
-        let latest = match self.latest.take() {
-            Some(latest) if object.has_names(&latest.0) => latest,
-            _ => {
-                let names = object.names();
-                let roles = self.assign(&names)?;
-                (names, roles)
+                reader.read(payload, envelope, times, &mut |record, result| {
+                    if !admit(payload.len(), documents) {
+                        return ControlFlow::Break(());
+                    }
+                    rules.apply(record);
+                    converter.report(record, result.map(|()| record.readings()), &mut each);
+                    held.set(converter.memory_bytes());
+                    ControlFlow::Continue(())
+                })?;
             }
-        };
-        Ok(&self.latest.insert(latest).1)
-    }
-
-    fn assign(&self, names: &[String]) -> Result<Roles> {
-        let row = match &self.row {
-            Some(row) => row.clone(),
-            None if names.iter().any(|name| name == "row") => Template::for_messages("{row}")?,
-            None => Template::for_messages("{key}")?,
-        };
-        let mut time = self.time.clone();
-        if time.is_empty()
-            && let Some(set) = named_time_columns(names).first()
-        {
-            time.extend(set.iter().map(|at| names[*at].clone()));
+            Parser::LineProtocol(reader, record) => payload::points(
+                payload,
+                |length| admit(length, 0),
+                |line, point| {
+                    record.clear();
+                    record.line = line;
+                    let time = || record_time(envelope, *uses_record_time);
+                    if rules.is_empty() {
+                        let located = point
+                            .and_then(|point| reader.locate((point, envelope), times, time, record).map(|()| &*point));
+                        converter.report(record, located.map(ParsedPoint::readings), &mut each);
+                    } else {
+                        let filled = point.and_then(|point| reader.fill((point, envelope), times, time, record));
+                        rules.apply(record);
+                        converter.report(record, filled.map(|()| record.readings()), &mut each);
+                    }
+                    held.set(converter.memory_bytes());
+                },
+            )?,
         }
-        Ok(Roles::new(names, time, row, false))
+        if !has_result.get() && !converter.allows_updates {
+            let cause = "the message yields no cell: it is empty, or all its values are null, missing or excluded";
+            each(Err(Rejected {
+                line: 1,
+                cause: cause.to_owned(),
+            }));
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+/// The time of a point that has none.
+fn record_time(envelope: Envelope<'_>, is_allowed: bool) -> Result<Time> {
+    match envelope.time_micros {
+        Some(micros) if is_allowed => Time::from_nanos(i128::from(micros) * 1_000),
+        Some(_) => Err(invalid("the point has no timestamp; it can get the message's").flags(&["--record-time"])),
+        None => Err(invalid("the point has no timestamp")),
     }
 }
 
@@ -259,18 +251,17 @@ impl ObjectReader {
 struct Converter {
     schema: Schema,
     numbers: Numbers,
-    columns: ColumnFilter,
     cache: ColumnCache,
     /// Always empty. It keeps the memory for a point's cells.
     cells: Vec<Cell<'static>>,
-    /// The hashes of the message's values that have the default time, by two hashes of their row and column.
-    untimed: HashMap<[u64; 2], u64>,
+    collisions: Collisions,
+    allows_updates: bool,
 }
 
 impl Converter {
     /// The memory that grows from record to record.
     fn memory_bytes(&self) -> usize {
-        self.untimed.len() * CELL_BYTES + self.cache.memory_bytes()
+        self.collisions.memory_bytes() + self.cache.memory_bytes()
     }
 
     /// Calls `each` with the point and the rejection of readings that have the line, row key and time of `record`.
@@ -281,10 +272,9 @@ impl Converter {
         each: &mut impl FnMut(std::result::Result<Point<'_>, Rejected>),
     ) {
         if let Err(error) = readings.and_then(|readings| self.convert(record, readings, |point| each(Ok(point)))) {
-            // The next step is omitted: it names flags, which the sender of a message does not have.
             each(Err(Rejected {
                 line: record.line,
-                cause: error.message,
+                cause: error.to_string(),
             }));
         }
     }
@@ -304,13 +294,9 @@ impl Converter {
         }
         let mut cells: Vec<Cell<'_>> = std::mem::take(&mut self.cells);
         let (mut first_error, mut errors): (Option<MappingError>, usize) = (None, 0);
-        for reading in readings.filter(|reading| self.columns.selects(reading)) {
+        for reading in readings {
             let column = || self.cache.column(&self.schema, &reading);
             let error = match self.schema.cell_in(column, &reading, &self.numbers) {
-                Ok(Some(cell)) if record.has_default_time && collides(&mut self.untimed, &record.row, &cell) => {
-                    invalid("the message has an earlier, different value for this row, and neither has a time")
-                        .context(&reading.place())
-                }
                 Ok(Some(cell)) => {
                     cells.push(cell);
                     continue;
@@ -319,12 +305,19 @@ impl Converter {
                 // An import counts markers such as `NA` in its summary. Here they would vanish.
                 Ok(None) => {
                     let message = format!("TYPE_MISMATCH: {} is not a number or a boolean", excerpt(reading.text));
-                    invalid(message).context(&reading.place())
+                    invalid(message)
+                        .flags(&["--missing", reading.text])
+                        .context(&reading.place())
                 }
                 Err(error) => error,
             };
             first_error.get_or_insert(error);
             errors += 1;
+        }
+        if record.has_default_time || !self.allows_updates {
+            let replacing = self.collisions.add(&record.row, record.time.micros, &cells);
+            first_error = first_error.or_else(|| replacing.first().map(|at| replaces(&cells[*at])));
+            errors += replacing.len();
         }
         if !cells.is_empty() {
             emit(Point {
@@ -336,18 +329,17 @@ impl Converter {
         }
         // Collecting in place ends the borrows and keeps the allocation.
         self.cells = cells.into_iter().map_while(|_| None).collect();
-        match first_error {
-            None => Ok(()),
-            Some(error) if errors == 1 => Err(error),
-            Some(error) => Err(invalid(format!("{} (and {} more)", error.message, errors - 1))),
-        }
+        first_error.map_or(Ok(()), |mut error| {
+            if errors > 1 {
+                error.message += &format!(" (and {} more)", errors - 1);
+            }
+            Err(error)
+        })
     }
 }
 
-/// Whether `untimed` has another value for the cell. If it has none, it gets this one.
-fn collides(untimed: &mut HashMap<[u64; 2], u64>, row: &[u8], cell: &Cell<'_>) -> bool {
-    let parts = [row, cell.family.as_bytes(), cell.qualifier];
-    let place = [1, 2].map(|seed| parts.iter().fold(seed, |hash, part| xxh3_64_with_seed(part, hash)));
-    let value = cell.value.with_stored(xxh3_64);
-    *untimed.entry(place).or_insert(value) != value
+fn replaces(cell: &Cell<'_>) -> MappingError {
+    invalid("the value replaces a different value of the message with the same row and time")
+        .hint("tell them apart with --row, --column or --time-column")
+        .context(&format!("column {}", excerpt(&String::from_utf8_lossy(cell.qualifier))))
 }

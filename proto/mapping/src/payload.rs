@@ -1,16 +1,18 @@
-//! Splits a message into its objects or points, in time that is linear in its size.
+//! Splits a message into its documents or points, in time that is linear in its size.
 //!
 //! Both functions call `each` with the line on which an item starts, counted from 1. They can be stopped, and then
 //! break with the first line that was not handled.
 
-use crate::error::{MappingError, Result, excerpt, invalid};
-use crate::json::{Object, take};
+use crate::error::{MappingError, Result, invalid};
+use crate::json::document::{Document, Unreadable, take};
 use crate::line_protocol::{Continuation, ParsedPoint, malformed};
 use serde::de::IgnoredAny;
 use std::ops::ControlFlow::{self, Break, Continue};
 
 /// The most members of an object, or tags and fields of a point. Parsed, each takes up to 100 times its text.
 pub(crate) const VALUES_MAX: usize = 10_000;
+/// What the flattened names of a record may take beyond the length of its message.
+pub(crate) const NAMES_BYTES_MAX: usize = 1 << 20;
 /// One more is kept to notice the excess.
 const KEPT: usize = VALUES_MAX + 1;
 
@@ -47,61 +49,57 @@ fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|_| invalid("the text is not UTF-8"))
 }
 
-fn too_many(what: &str) -> MappingError {
+pub(crate) fn too_many(what: &str) -> MappingError {
     invalid(format!("the record has more than {VALUES_MAX} {what}; split it"))
-}
-
-fn bounded(object: Object<'_>) -> Result<Object<'_>> {
-    match object.members_len() > VALUES_MAX {
-        true => Err(too_many("members")),
-        false => Ok(object),
-    }
 }
 
 fn line_breaks(bytes: &[u8]) -> u64 {
     memchr::memchr_iter(b'\n', bytes).count() as u64
 }
 
-/// Splits a payload that is one object, an array of objects, or one object per line.
-pub(crate) fn objects(
+/// Splits a payload that is one JSON value, an array of them, or one per line.
+pub(crate) fn documents(
     payload: &[u8],
-    mut each: impl FnMut(u64, Result<Object<'_>>) -> ControlFlow<u64>,
+    mut each: impl FnMut(u64, Result<Document<'_>>) -> ControlFlow<u64>,
 ) -> ControlFlow<u64> {
     let mut lines = Lines::new(payload);
-    let document = lines.rest.trim_ascii_start();
-    let first = 1 + line_breaks(&lines.rest[..lines.rest.len() - document.len()]);
-    if let Some((object, "")) = std::str::from_utf8(document)
-        .ok()
-        .and_then(|text| Object::take(text, KEPT))
-    {
-        return each(first, bounded(object));
-    }
-    // The lines of a malformed document are not read one by one, because a nested object could pass for a record.
-    let is_indented = Lines::new(document)
-        .read()
-        .is_some_and(|line| line.trim_ascii() == b"{");
-    if is_indented || document.starts_with(b"[") {
-        return match utf8(document).and_then(check_syntax) {
+    let whole = lines.rest.trim_ascii_start();
+    let first = 1 + line_breaks(&lines.rest[..lines.rest.len() - whole.len()]);
+    if whole.starts_with(b"[") {
+        return match utf8(whole).and_then(check_array) {
             Ok(array) => elements(array, first, each),
             Err(error) => each(first, Err(error)),
         };
     }
+    // The lines of a malformed document are not read one by one, because a nested object could pass for a record.
+    let is_indented = Lines::new(whole).read().is_some_and(|line| line.trim_ascii() == b"{");
+    match std::str::from_utf8(whole).map(Document::take) {
+        Ok(Ok((document, ""))) => return each(first, Ok(document)),
+        Ok(Err(error @ Unreadable::TooLarge)) if is_indented => return each(first, Err(error.explain(""))),
+        _ if is_indented => return each(first, Err(utf8(whole).map_or_else(|error| error, syntax_error))),
+        _ => {}
+    }
     while let Some(line) = lines.read() {
         let line = line.trim_ascii();
         if !line.is_empty() {
-            let object = utf8(line).and_then(|text| Object::parse_first(text, KEPT));
-            each(lines.number, object.and_then(bounded))?;
+            each(lines.number, utf8(line).and_then(Document::parse))?;
         }
     }
     Continue(())
 }
 
-/// Fails unless the document is a well-formed array.
-fn check_syntax(document: &str) -> Result<&str> {
-    match serde_json::from_str::<IgnoredAny>(document) {
-        Ok(_) if document.starts_with('[') => Ok(document),
-        Ok(_) => Err(invalid("the message has a string that is not valid Unicode")),
-        Err(error) => Err(invalid(format!("the message is not valid JSON: {error}"))),
+fn syntax_error(text: &str) -> MappingError {
+    match serde_json::from_str::<IgnoredAny>(text) {
+        Ok(_) => invalid("the message has a string that is not valid Unicode"),
+        Err(error) => invalid(format!("the message is not valid JSON: {error}")),
+    }
+}
+
+/// Fails unless the text is a well-formed array. `serde_json` is faster at that, but does not know `NaN`.
+fn check_array(text: &str) -> Result<&str> {
+    match serde_json::from_str::<IgnoredAny>(text).is_ok() || Document::parse(text).is_ok() {
+        true => Ok(text),
+        false => Err(syntax_error(text)),
     }
 }
 
@@ -109,7 +107,7 @@ fn check_syntax(document: &str) -> Result<&str> {
 fn elements(
     array: &str,
     mut line: u64,
-    mut each: impl FnMut(u64, Result<Object<'_>>) -> ControlFlow<u64>,
+    mut each: impl FnMut(u64, Result<Document<'_>>) -> ControlFlow<u64>,
 ) -> ControlFlow<u64> {
     let (mut rest, mut previous) = (array, array);
     while let Some(element) = rest.strip_prefix(['[', ',']).map(str::trim_ascii_start)
@@ -117,17 +115,15 @@ fn elements(
     {
         line += line_breaks(&previous.as_bytes()[..previous.len() - element.len()]);
         previous = element;
-        if let Some((object, after)) = Object::take(element, KEPT) {
-            each(line, bounded(object))?;
-            rest = after;
-        } else {
-            let (text, after) = take::<IgnoredAny>(element).map_or((element, ""), |(_, text, after)| (text, after));
-            each(
-                line,
-                Err(invalid(format!("the element is not a JSON object: {}", excerpt(text)))),
-            )?;
-            rest = after;
-        }
+        let (document, after) = match Document::take(element) {
+            Ok((document, after)) => (Ok(document), after),
+            Err(error) => (
+                Err(error.explain(element)),
+                take::<IgnoredAny>(element).map_or("", |(_, after)| after),
+            ),
+        };
+        each(line, document)?;
+        rest = after.trim_ascii_start();
     }
     Continue(())
 }

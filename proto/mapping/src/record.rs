@@ -24,6 +24,8 @@ pub enum Notation {
     },
     /// Like `Plain`, and the file states the type. Bytes are escaped.
     Declared(ValueType),
+    /// Not a value, but an array of objects that the mapping does not cover.
+    Records,
 }
 
 impl Notation {
@@ -65,8 +67,6 @@ pub struct Record {
     pub row: Vec<u8>,
     /// The time of all readings.
     pub time: Time,
-    /// The value of `{key}`, which is the same for all records of a message.
-    pub(crate) message_key: Vec<u8>,
     /// Whether the time is the default one, because the record states none.
     pub(crate) has_default_time: bool,
     spans: Vec<Spans>,
@@ -124,8 +124,15 @@ impl Record {
         self.spans.iter().map(|spans| spans.reading(&self.text, &self.names))
     }
 
-    pub(crate) fn retain(&mut self, mut keep: impl FnMut(Reading<'_>) -> bool) {
-        self.spans.retain(|spans| keep(spans.reading(&self.text, &self.names)));
+    /// Exchanges the readings, and nothing else.
+    pub(crate) fn swap_readings(&mut self, other: &mut Record) {
+        std::mem::swap(&mut self.spans, &mut other.spans);
+        std::mem::swap(&mut self.text, &mut other.text);
+        std::mem::swap(&mut self.names, &mut other.names);
+    }
+
+    pub(crate) fn names_bytes(&self) -> usize {
+        self.names.len()
     }
 
     /// An estimate of the bytes of qualifiers and stored values.

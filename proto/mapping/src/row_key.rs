@@ -1,5 +1,6 @@
 //! Row keys: the `--row` template, and the series key of InfluxDB's formats.
 
+use crate::envelope::{Envelope, EnvelopePart};
 use crate::error::{MappingError, Result, ask, invalid};
 use crate::export::{unescape, unescape_field};
 use crate::record::Record;
@@ -14,7 +15,6 @@ pub struct Template {
 enum Part {
     Text(Vec<u8>),
     Field(String),
-    MessageKey,
 }
 
 impl Template {
@@ -30,12 +30,9 @@ impl Template {
         })
     }
 
-    /// Parses a template for messages, in which `{key}` is the message's key.
+    /// Parses a template for messages, which have no file name.
     pub(crate) fn for_messages(template: &str) -> Result<Template> {
-        Template::parse(template, |name| match name {
-            "key" => Ok(Part::MessageKey),
-            _ => Ok(Part::Field(name.to_owned())),
-        })
+        Template::parse(template, |name| Ok(Part::Field(name.to_owned())))
     }
 
     fn parse(template: &str, placeholder: impl Fn(&str) -> Result<Part>) -> Result<Template> {
@@ -50,7 +47,7 @@ impl Template {
             }
             let (name, tail) = tail
                 .split_once('}')
-                .ok_or_else(|| MappingError::usage(format!("--row {template} is missing a closing brace")))?;
+                .ok_or_else(|| MappingError::usage(format!("the template {template} is missing a closing brace")))?;
             parts.push(placeholder(name)?);
             rest = tail;
         }
@@ -62,7 +59,7 @@ impl Template {
     pub fn fields(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
             Part::Field(name) => Some(name.as_str()),
-            Part::Text(_) | Part::MessageKey => None,
+            Part::Text(_) => None,
         })
     }
 
@@ -74,50 +71,63 @@ impl Template {
         is_escaped: bool,
         mut field: impl FnMut(&str) -> Option<&'a str>,
     ) -> Result<()> {
-        let key = &mut record.row;
+        self.render_into(&mut record.row, |name, key| {
+            match field(name).filter(|value| !value.is_empty()) {
+                Some(value) if is_escaped => key.extend(unescape_field(value)?),
+                Some(value) => key.extend_from_slice(value.as_bytes()),
+                None => return Err(no_value(name)),
+            }
+            Ok(())
+        })
+    }
+
+    /// Appends the template's text to `out`, and lets `field` append that of each of [`Template::fields`].
+    pub(crate) fn render_into(
+        &self,
+        out: &mut Vec<u8>,
+        mut field: impl FnMut(&str, &mut Vec<u8>) -> Result<()>,
+    ) -> Result<()> {
         for part in &self.parts {
             match part {
-                Part::Text(text) => key.extend_from_slice(text),
-                Part::MessageKey if record.message_key.is_empty() => {
-                    return Err(invalid(
-                        "the message has no key to use in the row key; choose members with --row",
-                    ));
-                }
-                Part::MessageKey => key.extend_from_slice(&record.message_key),
-                Part::Field(name) => match field(name).filter(|value| !value.is_empty()) {
-                    Some(value) if is_escaped => key.extend(unescape_field(value)?),
-                    Some(value) => key.extend_from_slice(value.as_bytes()),
-                    None => {
-                        return Err(invalid(format!(
-                            "the record has no value for {{{name}}} in the row key"
-                        )));
-                    }
-                },
+                Part::Text(text) => out.extend_from_slice(text),
+                Part::Field(name) => field(name, out)?,
             }
         }
         Ok(())
     }
 }
 
+fn no_value(name: &str) -> MappingError {
+    invalid(format!("the record has no value for {{{name}}} in the row key"))
+}
+
 /// Sets the row key of a record of an InfluxDB series. Without a template it is the series key of line protocol:
 /// `measurement,tag=value,...`, with the tags in name order.
 pub fn series_key<T: AsRef<str> + Ord>(
     record: &mut Record,
-    template: Option<&Template>,
+    template: Option<(&Template, Envelope<'_>)>,
     measurement: &str,
     tags: &mut [(T, T)],
 ) -> Result<()> {
-    if let Some(template) = template {
-        return template.render(record, false, |name| {
-            let tag = tags
-                .iter()
-                .find(|(tag, _)| tag.as_ref() == name)
-                .map(|(_, value)| value.as_ref());
-            tag.or(matches!(name, "measurement" | "_measurement" | "name").then_some(measurement))
-        });
-    }
-    let key = &mut record.row;
-    push_escaped(key, measurement, |byte| matches!(byte, b',' | b' '));
+    let Some((template, envelope)) = template else {
+        push_escaped(&mut record.row, measurement, |byte| matches!(byte, b',' | b' '));
+        push_tags(&mut record.row, tags);
+        return Ok(());
+    };
+    let value = |name: &str| match tags.iter().find(|(tag, _)| tag.as_ref() == name) {
+        _ if name.starts_with('#') => envelope.get(&EnvelopePart::parse(name).ok()?),
+        Some((_, value)) => Some(value.as_ref().as_bytes().into()),
+        None => matches!(name, "measurement" | "_measurement" | "name").then(|| measurement.as_bytes().into()),
+    };
+    template.render_into(&mut record.row, |names, key| {
+        let found = names.split('|').filter_map(value).find(|text| !text.is_empty());
+        key.extend_from_slice(&found.ok_or_else(|| no_value(names))?);
+        Ok(())
+    })
+}
+
+/// Appends `,tag=value` for each tag that has a value, in name order.
+pub(crate) fn push_tags<T: AsRef<str> + Ord>(key: &mut Vec<u8>, tags: &mut [(T, T)]) {
     tags.sort_unstable();
     for (name, value) in tags.iter().filter(|(_, value)| !value.as_ref().is_empty()) {
         for (separator, text) in [(b',', name), (b'=', value)] {
@@ -125,7 +135,6 @@ pub fn series_key<T: AsRef<str> + Ord>(
             push_escaped(key, text.as_ref(), |byte| matches!(byte, b',' | b'=' | b' '));
         }
     }
-    Ok(())
 }
 
 fn push_escaped(key: &mut Vec<u8>, text: &str, is_special: impl Fn(u8) -> bool) {

@@ -1,16 +1,21 @@
 //! Finds a reading's column in the table, and converts its text to a value of the column's type.
 
-use crate::error::{MappingError, Result, ask, excerpt, invalid, quote};
+use crate::error::{MappingError, NextStep, Result, ask, excerpt, invalid, quote};
 use crate::export::unescape_field;
-use crate::number::{Numbers, short_decimal};
+use crate::number::{Numbers, has_leading_zero, short_decimal};
 use crate::record::{Notation, Reading};
+use hashbrown::HashMap;
 use std::borrow::Cow;
-use tidemark_base::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
+use std::sync::{Mutex, PoisonError};
+use tidemark_base::column_types::{ColumnType, default_family};
+use tidemark_base::limits::{QUALIFIER_BYTES_MAX, TYPE_OVERRIDES_MAX, VALUE_BYTES_MAX};
 use tidemark_base::names::check_name;
-use tidemark_base::value::{ColumnTypes, Value, ValueType};
+use tidemark_base::value::{ColumnTypes, Value, ValueType, retype_command};
 
 /// The family that `--create` uses without `--family`.
 pub const DEFAULT_FAMILY: &str = "m";
+/// As the family of a reading: the default one, although the name has a colon.
+pub(crate) const DEFAULT_ONLY: &str = ":";
 /// These mean "no reading" in a column of numbers or booleans. In other columns and in exports they are text.
 const NOT_AVAILABLE: [&str; 4] = ["NA", "N/A", "#N/A", "NULL"];
 
@@ -23,7 +28,7 @@ pub struct Cell<'a> {
     pub family_index: usize,
     /// The column within the family.
     pub qualifier: &'a [u8],
-    /// A value of the column's type.
+    /// A value that the column takes.
     pub value: Value,
 }
 
@@ -33,7 +38,7 @@ pub(crate) struct Column {
     family_index: usize,
     /// Where the qualifier starts in the reading's name.
     qualifier_start: usize,
-    value_type: ValueType,
+    types: ColumnType,
 }
 
 /// The families of the table.
@@ -44,6 +49,8 @@ pub struct Schema {
     given: Option<String>,
     /// The family of columns that name none.
     default: Option<String>,
+    /// The types that the first readings of new columns will give them, by family and qualifier.
+    first_types: Mutex<HashMap<(usize, Vec<u8>), ValueType>>,
 }
 
 /// The family that a reading names, if any, and its qualifier. With `--family`, a name with a colon is split only if
@@ -54,7 +61,10 @@ pub fn split_column<'a>(
     is_family: impl Fn(&str) -> bool,
 ) -> (Option<&'a str>, &'a [u8]) {
     if !reading.family.is_empty() {
-        return (Some(reading.family), reading.name);
+        return (
+            Some(reading.family).filter(|family| *family != DEFAULT_ONLY),
+            reading.name,
+        );
     }
     let colon = reading.name.iter().position(|byte| *byte == b':');
     // In `Unnamed: 0` and `Temperature:` the colon is punctuation.
@@ -67,19 +77,36 @@ pub fn split_column<'a>(
 }
 
 impl Schema {
-    /// `given` is `--family`, and `is_created` is true with `--create`. A family whose name starts with `_` is
-    /// internal, and never the default.
+    /// `given` is `--family`, and `is_created` is true with `--create`.
     pub fn new(families: Vec<(String, ColumnTypes)>, given: Option<&str>, is_created: bool) -> Schema {
-        let mut candidates = families.iter().filter(|(name, _)| !name.starts_with('_'));
-        let default = match (candidates.next(), candidates.next()) {
-            (Some((only, _)), None) => Some(only.as_str()),
-            _ => is_created.then_some(DEFAULT_FAMILY),
-        };
+        let default = default_family(families.iter().map(|(name, types)| (&name[..], types)));
+        let default = default.or(is_created.then_some(DEFAULT_FAMILY));
         Schema {
             default: given.or(default).map(str::to_owned),
             given: given.map(str::to_owned),
             families,
+            first_types: Mutex::default(),
         }
+    }
+
+    pub(crate) fn set_families(&mut self, families: Vec<(String, ColumnTypes)>) {
+        self.families = families;
+        self.first_types = Mutex::default();
+    }
+
+    /// Gives a new column the type of its first reading, as the server will. The server would reject a whole record for
+    /// a later reading of another type.
+    #[cold]
+    fn with_first_type(&self, column: (usize, &[u8]), mut types: ColumnType, own: ValueType) -> ColumnType {
+        let mut known = self.first_types.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (column.0, column.1.to_vec());
+        match known.get(&key) {
+            Some(ValueType::String) => {}
+            Some(first) => (types.current, types.is_open) = (*first, false),
+            None if known.len() < TYPE_OVERRIDES_MAX && key.1.len() <= 256 => drop(known.insert(key, own)),
+            None => {}
+        }
+        types
     }
 
     /// The name and types of a family, or of the default family for `None`. Fails if the table has no such family.
@@ -93,7 +120,7 @@ impl Schema {
             name.or(self.default.as_deref())
                 .ok_or_else(|| match names().find(|name| !name.starts_with('_')) {
                     Some(first) => ask(
-                        "the table has several families; choose one with --family",
+                        "the table has several families, and none is the default; choose one with --family",
                         &["--family", first],
                     ),
                     None => MappingError::usage("the table has only internal families")
@@ -119,7 +146,7 @@ impl Schema {
         Ok(Column {
             family_index,
             qualifier_start: reading.name.len() - qualifier.len(),
-            value_type: self.families[family_index].1.of(qualifier),
+            types: self.families[family_index].1.column(qualifier),
         })
     }
 
@@ -138,12 +165,19 @@ impl Schema {
         let Column {
             family_index,
             qualifier_start,
-            value_type,
+            types,
         } = column().map_err(in_place)?;
-        let qualifier = &reading.name[qualifier_start..];
+        let (qualifier, family) = (&reading.name[qualifier_start..], &self.families[family_index].0);
+        let mut value_type = target_type(reading, types, numbers);
+        if types.is_open && !is_not_available(reading.text) {
+            let types = self.with_first_type((family_index, qualifier), types, value_type);
+            value_type = target_type(reading, types, numbers);
+        }
         let value = match plain_number(reading, value_type) {
             Some(number) => number,
-            None => match value(reading, value_type, numbers).map_err(in_place)? {
+            None => match value(reading, value_type, numbers)
+                .map_err(|error| in_place(advise(error, reading, family, qualifier)))?
+            {
                 Some(value) => value,
                 None => return Ok(None),
             },
@@ -156,7 +190,7 @@ impl Schema {
             ))));
         }
         Ok(Some(Cell {
-            family: &self.families[family_index].0,
+            family,
             family_index,
             qualifier,
             value,
@@ -182,6 +216,68 @@ pub fn needs_int64(text: &str) -> bool {
     text.len() > 15 && text.len() <= 20 && text.parse::<i128>().is_ok_and(|exact| exact as f64 as i128 != exact)
 }
 
+/// The type that a reading has by itself.
+fn own_type(reading: &Reading<'_>, numbers: &Numbers) -> ValueType {
+    let text = plain_text(reading, numbers).unwrap_or(Cow::Borrowed(reading.text));
+    match reading.notation {
+        Notation::Exported { .. } if matches!(reading.text, "NaN" | "Infinity" | "-Infinity") => ValueType::Float64,
+        Notation::Exported { is_string: true, .. } => ValueType::String,
+        // Only text holds an integer beyond `int64`.
+        Notation::Plain | Notation::Declared(ValueType::Int64)
+            if needs_int64(&text) && text.parse::<i64>().is_err() =>
+        {
+            ValueType::String
+        }
+        Notation::Declared(ValueType::Int64) if !needs_int64(&text) => ValueType::Float64,
+        Notation::Declared(declared) => declared,
+        _ if needs_int64(&text) => ValueType::Int64,
+        _ if text.parse::<f64>().is_ok() && !has_leading_zero(&text) => ValueType::Float64,
+        _ if ValueType::Bool.parse(&text).is_ok() => ValueType::Bool,
+        // A marker says nothing about the type, and is skipped as a number.
+        _ if is_not_available(&text) => ValueType::Float64,
+        _ => ValueType::String,
+    }
+}
+
+/// The type that a reading is converted to.
+#[inline]
+fn target_type(reading: &Reading<'_>, column: ColumnType, numbers: &Numbers) -> ValueType {
+    let has_type = matches!(reading.notation, Notation::Plain | Notation::Declared(_));
+    if !(column.is_open || (has_type && column.current == ValueType::String)) {
+        return column.current;
+    }
+    match own_type(reading, numbers) {
+        ValueType::Float64 | ValueType::Int64
+            if column.is_open && column.current == ValueType::Int64 && reading.text.parse::<i64>().is_ok() =>
+        {
+            ValueType::Int64
+        }
+        own if column.is_open => own,
+        _ if is_not_available(reading.text) => column.current,
+        own => column.type_for(own, &[]),
+    }
+}
+
+/// Says how a value that does not have its column's type can be stored.
+#[cold]
+fn advise(error: MappingError, reading: &Reading<'_>, family: &str, qualifier: &[u8]) -> MappingError {
+    let own = own_type(reading, &Numbers::new(&[], None, None));
+    let retype = format!("if the column is new, run: {}", retype_command(family, qualifier, own));
+    let is_quoted = reading.notation == Notation::Declared(ValueType::String);
+    match &error.next {
+        _ if !error.message.starts_with("TYPE_MISMATCH") => error,
+        _ if is_quoted && (reading.text.parse::<f64>().is_ok() || ValueType::Bool.parse(reading.text).is_ok()) => {
+            let name = quote(&String::from_utf8_lossy(reading.name));
+            error.hint(format!("it is quoted; to convert it, add --unquote {name}; {retype}"))
+        }
+        Some(NextStep::Hint(hint)) => {
+            let hint = format!("{hint}; {retype}");
+            error.hint(hint)
+        }
+        _ => error.hint(retype),
+    }
+}
+
 /// A shortcut for the most common reading: an ordinary number for a numeric column. [`value`] decides the others.
 #[inline]
 fn plain_number(reading: &Reading<'_>, value_type: ValueType) -> Option<Value> {
@@ -202,6 +298,16 @@ fn plain_number(reading: &Reading<'_>, value_type: ValueType) -> Option<Value> {
 }
 
 fn value(reading: &Reading<'_>, value_type: ValueType, numbers: &Numbers) -> Result<Option<Value>> {
+    if reading.notation == Notation::Records {
+        let name = quote(&String::from_utf8_lossy(reading.name));
+        return Err(invalid("the value is an array of objects").hint(format!(
+            "store them with --records {name}, or leave them out with --exclude {name}"
+        )));
+    }
+    let is_quoted = reading.notation == Notation::Declared(ValueType::String);
+    if is_quoted && !value_type.is_bytewise() && !is_not_available(reading.text) {
+        return Err(mismatch(reading.text, value_type));
+    }
     let is_escaped = reading.notation.is_escaped();
     let is_exported = matches!(reading.notation, Notation::Exported { .. });
     let is_binary = || reading.notation == Notation::Local { is_literal: false } && reading.text.contains('\\');
@@ -243,6 +349,7 @@ fn mismatch(text: &str, value_type: ValueType) -> MappingError {
         excerpt(text)
     ));
     match text.len() <= 12 && text.parse::<f64>().is_err() {
+        true if ValueType::Bool.parse(text).is_ok() => error,
         true => error.hint(format!("if it marks a missing reading, add --missing {}", quote(text))),
         false => error,
     }

@@ -45,7 +45,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Delete(command) => delete::run(command, &context).await,
         Command::Increment(command) => increment::run(command, &context).await,
         Command::CheckPut(command) => check_put::run(command, &context).await,
-        Command::Import(command) => import::run(command, &context).await,
+        Command::Import(command) => import::run(*command, &context).await,
         Command::Export(command) => export::run(command, &context).await,
         Command::Replication(command) => replication::run(command, &context).await,
         Command::Dr(command) => dr::run(command, &context).await,

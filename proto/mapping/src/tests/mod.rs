@@ -1,12 +1,14 @@
 //! Tests of messages, from their bytes to typed cells. The tests of `tidemark import` cover files.
 
+mod formats;
 mod messages;
 mod properties;
+mod rules;
 
 use crate::MessageFormat::{Json, LineProtocol};
-use crate::{Defaults, Mapper, MessageFormat, Options};
+use crate::{Envelope, Mapper, MessageFormat, Options};
 use clap::Parser;
-use tidemark_base::value::{ColumnTypes, ValueType};
+use tidemark_base::value::{ColumnTypes, Value, ValueType};
 
 #[derive(Parser)]
 struct Command {
@@ -14,10 +16,14 @@ struct Command {
     options: Options,
 }
 
+/// [`map`] writes this time as `@sent`.
+const RECORD_MICROS: i64 = 1_700_000_000_000_077;
+
 /// What Kafka supplies.
-const RECORD: Defaults<'static> = Defaults {
-    time_micros: Some(77),
+const RECORD: Envelope<'static> = Envelope {
+    time_micros: Some(RECORD_MICROS),
     key: Some(b"k"),
+    headers: &[],
 };
 
 fn options(flags: &[&str]) -> Options {
@@ -25,6 +31,7 @@ fn options(flags: &[&str]) -> Options {
 }
 
 /// A mapper for a family `m` of floats, except for the integer `n` and the string `s`, and an internal family.
+/// It accepts the record's time.
 fn mapper(format: MessageFormat, flags: &[&str]) -> Mapper {
     let types = ColumnTypes::all(ValueType::Float64)
         .with("n", ValueType::Int64)
@@ -33,20 +40,87 @@ fn mapper(format: MessageFormat, flags: &[&str]) -> Mapper {
         ("_internal".to_owned(), ColumnTypes::default()),
         ("m".to_owned(), types),
     ];
-    Mapper::new(format, &options(flags), families).unwrap()
+    let options = Options {
+        message_format: Some(format),
+        record_time: true,
+        ..Options::default()
+    };
+    Mapper::new(&self::options(flags).over(options), families).unwrap()
+}
+
+/// A mapper with just these flags, for the families `m`, which is the default, and `meta`. Both type new columns.
+fn automatic(flags: &[&str]) -> Mapper {
+    let family = |name: &str| {
+        let types = ColumnTypes {
+            is_automatic: true,
+            is_default_family: name == "m",
+            ..ColumnTypes::all(ValueType::Float64)
+        };
+        (name.to_owned(), types)
+    };
+    let options = options(flags).with_mapping().unwrap();
+    Mapper::new(&options, vec![family("m"), family("meta")]).unwrap()
+}
+
+/// 2024-05-01T10:00:00Z.
+const START_MICROS: i64 = 1_714_557_600_000_000;
+
+/// Asserts the results of [`automatic`] for a record with this key, which was sent 60 s after [`START_MICROS`]. A point
+/// is written as `ROW +MILLISECONDS COLUMN=VALUE ...`, and a rejection as `! ` and a part of its cause.
+#[track_caller]
+fn stores(flags: &str, key: &str, payload: &str, expected: &[&str]) {
+    let envelope = Envelope {
+        time_micros: Some(START_MICROS + 60_000_000),
+        key: Some(key.as_bytes()),
+        headers: &[("iothub-connection-device-id", b"\xa1\x06pump-7"), ("site", b"oslo")],
+    };
+    let (flags, mut lines): (Vec<&str>, _) = (flags.split_whitespace().collect(), Vec::new());
+    automatic(&flags).map(payload.as_bytes(), envelope, |result| {
+        let point = match result {
+            Ok(point) => point,
+            Err(rejected) => return lines.push(format!("! {}", rejected.cause)),
+        };
+        let mut line = format!(
+            "{} {:+}",
+            point.row.escape_ascii(),
+            (point.timestamp - START_MICROS) / 1_000
+        );
+        for cell in point.cells {
+            let family = if cell.family == "m" { "" } else { "meta:" };
+            let quote = if matches!(cell.value, Value::String(_)) {
+                "'"
+            } else {
+                ""
+            };
+            line += &format!(
+                " {family}{}={quote}{}{quote}",
+                cell.qualifier.escape_ascii(),
+                cell.value
+            );
+        }
+        lines.push(line);
+    });
+    let fits = |(line, expected): (&String, &&str)| match expected.strip_prefix("! ") {
+        Some(cause) => line.starts_with("! ") && line.contains(cause),
+        None => line == expected,
+    };
+    assert!(
+        lines.len() == expected.len() && lines.iter().zip(expected).all(fits),
+        "{lines:#?}"
+    );
 }
 
 /// One line of text for each point and each rejection.
-fn map(mapper: &mut Mapper, payload: impl AsRef<[u8]>, defaults: Defaults<'_>) -> Vec<String> {
+fn map(mapper: &mut Mapper, payload: impl AsRef<[u8]>, envelope: Envelope<'_>) -> Vec<String> {
     let mut lines = Vec::new();
-    mapper.map(payload.as_ref(), defaults, |result| {
+    mapper.map(payload.as_ref(), envelope, |result| {
         lines.push(match result {
             Ok(point) => {
                 let mut line = format!("{}: {} @{}", point.line, point.row.escape_ascii(), point.timestamp);
                 for cell in point.cells {
                     line += &format!(" {}:{}={}", cell.family, cell.qualifier.escape_ascii(), cell.value);
                 }
-                line
+                line.replace(&RECORD_MICROS.to_string(), "sent")
             }
             Err(rejected) => format!("{}! {}", rejected.line, rejected.cause),
         });

@@ -1,7 +1,7 @@
 //! Property tests for untrusted messages.
 
 use super::*;
-use crate::json::Object;
+use crate::json::document::Document;
 use crate::line_protocol::ParsedPoint;
 use influxdb_line_protocol::{FieldValue, parse_lines};
 use proptest::prelude::*;
@@ -54,10 +54,10 @@ proptest! {
     #[test]
     fn a_malformed_line_does_not_affect_its_neighbors(mut line in payloads()) {
         line.retain(|byte| *byte != b'\n');
-        for (format, good) in [(Json, &br#"{"row":"t","a":1}"#[..]), (LineProtocol, b"t a=1")] {
+        for (format, good) in [(Json, &br#"{"row":"good","a":1}"#[..]), (LineProtocol, b"good a=1")] {
             let lines = map(&mut mapper(format, &[]), [good, &line[..], good].join(&b'\n'), RECORD);
-            prop_assert_eq!(&lines[0], "1: t @77 m:a=1.0");
-            prop_assert_eq!(&lines[lines.len() - 1], "3: t @77 m:a=1.0");
+            prop_assert_eq!(&lines[0], "1: good @sent m:a=1.0");
+            prop_assert_eq!(&lines[lines.len() - 1], "3: good @sent m:a=1.0");
         }
     }
 
@@ -101,7 +101,7 @@ proptest! {
     fn objects_are_parsed_as_by_serde(payload in payloads()) {
         let text = String::from_utf8_lossy(&payload);
         let text = text.trim_ascii();
-        match Object::parse(text) {
+        match Document::parse(text) {
             Ok(_) => prop_assert!(serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()),
             Err(_) => prop_assert!(serde_json::from_str::<Map<String, Value>>(text).is_err()),
         }

@@ -57,7 +57,7 @@ pub fn is_time_part_name(name: &str) -> bool {
 }
 
 /// The sets of positions among `names` that make up a time by their names alone, in order of preference.
-pub(crate) fn named_time_columns(names: &[String]) -> Vec<Vec<usize>> {
+fn named_time_columns(names: &[String]) -> Vec<Vec<usize>> {
     let simple: Vec<String> = names.iter().map(|name| simplified(name)).collect();
     let positions = |set: &[&[&str]]| {
         let mut found = Vec::new();
@@ -67,6 +67,53 @@ pub(crate) fn named_time_columns(names: &[String]) -> Vec<Vec<usize>> {
         Some(found)
     };
     SETS.into_iter().filter_map(positions).collect()
+}
+
+/// What the names of an object's members say about its time.
+#[derive(Debug, Default)]
+pub(crate) struct TimeNames {
+    /// The sets of positions that make up a time, except for those that are a part of another.
+    pub(crate) sets: Vec<Vec<usize>>,
+    /// The first set has no time of day.
+    pub(crate) is_date_only: bool,
+    /// The first few other members whose name suggests a time, such as `eventTime` or `received_at`.
+    pub(crate) others: Vec<usize>,
+}
+
+impl TimeNames {
+    pub(crate) fn of(names: &[String]) -> TimeNames {
+        const OTHERS_MAX: usize = 64;
+        let all = named_time_columns(names);
+        let is_part = |set: &Vec<usize>| {
+            all.iter()
+                .any(|it| it.len() > set.len() && set.iter().all(|at| it.contains(at)))
+        };
+        let sets: Vec<Vec<usize>> = all.iter().filter(|set| !is_part(set)).cloned().collect();
+        let is_date = |at: &usize| {
+            [DATE, YEAR, MONTH, DAY]
+                .concat()
+                .contains(&simplified(&names[*at]).as_str())
+        };
+        let suggests_time = |name: &str| {
+            let simple = simplified(name);
+            ["time", "date", "stamp", "epoch", "utc", "seen"]
+                .iter()
+                .any(|word| simple.contains(word))
+                || ["_at", "At", "_ts", "Ts"].iter().any(|end| name.ends_with(end))
+                || name.starts_with("ts_")
+                || matches!(
+                    &simple[..],
+                    "t" | "at" | "dt" | "ts" | "tst" | "created" | "received" | "when"
+                )
+        };
+        let others =
+            (0..names.len()).filter(|at| suggests_time(&names[*at]) && !sets.iter().any(|set| set.contains(at)));
+        TimeNames {
+            is_date_only: sets.first().is_some_and(|set| set.iter().all(is_date)),
+            others: others.take(OTHERS_MAX).collect(),
+            sets,
+        }
+    }
 }
 
 /// The positions of the time's columns among `names`. `sample` returns the joined values of some columns.

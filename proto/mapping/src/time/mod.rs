@@ -10,7 +10,7 @@ mod pattern;
 mod zone;
 
 pub use self::columns::{find_time_columns, is_time_name, is_time_part_name};
-pub(crate) use self::{columns::named_time_columns, zone::zone_arg};
+pub(crate) use self::{columns::TimeNames, zone::zone_arg};
 
 use self::pattern::{Parsed, Patterns, epoch_nanos};
 use self::zone::Zone;
@@ -23,9 +23,12 @@ use std::ops::Range;
 const PLAUSIBLE_NANOS_MIN: i128 = 100_000_000_000_000_000;
 /// The years 1980 to 2199. A number falls into them in at most one unit.
 const PLAUSIBLE_NANOS: Range<i128> = 315_532_800_000_000_000..7_258_118_400_000_000_000;
+/// The end of 1970, in microseconds. A clock that has never been set counts from the start of that year.
+const UNSET_MICROS_MAX: i64 = 365 * 86_400 * 1_000_000;
 
 /// The unit of times that are numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum TimeUnit {
     /// Seconds since 1970
     S,
@@ -69,6 +72,53 @@ impl Time {
             Err(_) => Err(invalid("the time is too far in the future").hint("check --time-unit")),
         }
     }
+
+    /// Fails for a time in 1970, unless `is_forced`.
+    pub(crate) fn check_is_set(self, is_forced: bool) -> Result<()> {
+        if self.micros >= UNSET_MICROS_MAX || is_forced {
+            return Ok(());
+        }
+        Err(
+            invalid("the time is in 1970, so the clock is not set, or the time is relative or has another unit")
+                .hint("if it is right, add --force-time-unit"),
+        )
+    }
+}
+
+/// Parses the times of records.
+pub trait ReadTime {
+    /// Parses a time. `series` identifies the records whose order resolves a repeated local time.
+    fn read(&mut self, text: &str, series: &[&[u8]]) -> Result<Time>;
+}
+
+impl ReadTime for TimeReader {
+    fn read(&mut self, text: &str, series: &[&[u8]]) -> Result<Time> {
+        TimeReader::read(self, text, series)
+    }
+}
+
+/// Collects a sample for [`TimeReader::detect`], and returns an arbitrary time.
+impl ReadTime for Vec<String> {
+    fn read(&mut self, text: &str, _: &[&[u8]]) -> Result<Time> {
+        self.push(text.to_owned());
+        Time::from_nanos(PLAUSIBLE_NANOS.start)
+    }
+}
+
+/// Converts a JSON number of seconds, which may have an exponent.
+pub(crate) fn seconds_as_nanos(text: &str) -> Option<i128> {
+    epoch_nanos(text, TimeUnit::S).or_else(|| epoch_nanos(&text.parse::<f64>().ok()?.to_string(), TimeUnit::S))
+}
+
+/// Whether text starts like a date, or is a number that is a plausible time in some unit.
+pub(crate) fn looks_like_time(text: &str) -> bool {
+    let fits = |unit: &TimeUnit| epoch_nanos(text, *unit).is_some_and(|nanos| PLAUSIBLE_NANOS.contains(&nanos));
+    let separators = text
+        .bytes()
+        .take(10)
+        .filter(|byte| matches!(byte, b'-' | b'/' | b'.' | b':'));
+    let is_date = text.starts_with(|c: char| c.is_ascii_digit()) && separators.count() >= 2;
+    is_date || TimeUnit::value_variants().iter().any(fits)
 }
 
 /// Reads the times of one file, in file order, or those of independent messages.
@@ -139,6 +189,15 @@ impl TimeReader {
             && let Some(nanos) = epoch_nanos(text, self.unit.unwrap_or(TimeUnit::Ns))
         {
             return self.checked(nanos, || text.to_owned());
+        }
+        // Some JSON libraries write every large number with an exponent.
+        if let Some(unit) = self.unit.filter(|_| text.contains(['e', 'E']))
+            && let Some(nanos) = text
+                .parse::<f64>()
+                .ok()
+                .and_then(|number| epoch_nanos(&number.to_string(), unit))
+        {
+            return self.checked(nanos, || (nanos / unit.nanos()).to_string());
         }
         match self.patterns.parse(text) {
             Some(Parsed::Instant(nanos)) => Time::from_nanos(nanos),

@@ -1,6 +1,6 @@
 //! Infers the families of a new table from its readings.
 //!
-//! Types cannot be changed later, so `--create` reads all records first. Numbers are `float64`, unless the file
+//! A column has one type, so `--create` reads all records first. Numbers are `float64`, unless the file
 //! declares integers or has one that `float64` would round. A column of an export gets a type that exports the
 //! same text again.
 
@@ -224,7 +224,10 @@ impl FamilyEvidence {
             .into_iter()
             .map(|(name, kind)| (name.clone().into(), kind))
             .collect();
-        Ok(ColumnTypes { default, overrides })
+        Ok(ColumnTypes {
+            overrides,
+            ..ColumnTypes::all(default)
+        })
     }
 }
 
@@ -275,7 +278,10 @@ impl<'a> Inference<'a> {
 
     pub(super) fn add(&mut self, record: &Record, source: &Source) -> Result<()> {
         let numbers = source.numbers();
-        for reading in record.readings() {
+        for reading in record
+            .readings()
+            .filter(|reading| reading.notation != Notation::Records)
+        {
             let added = self
                 .evidence(&reading)
                 .and_then(|evidence| evidence.add(&reading, numbers));

@@ -66,7 +66,7 @@ enum OnDuplicate {
     Last,
 }
 
-/// Import CSV and other delimited text, JSON lines, InfluxDB line protocol, or Parquet
+/// Import CSV and other delimited text, JSON, Avro, InfluxDB line protocol, or Parquet
 #[derive(Debug, Args)]
 #[command(
     args_override_self = true,
@@ -76,6 +76,7 @@ Examples:
   tidemark import readings.csv --table telemetry --create
   tidemark import *.csv.gz --table telemetry --family m --row 'sensor-{file}' --timezone Europe/Berlin
   tidemark import fleet.csv --table telemetry --row 'device-{id}' --time-column at --time-unit ms --missing -999
+  tidemark import uplinks.jsonl --table telemetry --mapping the-things-network
   tidemark import points.lp --table telemetry --resume
   tidemark import s3://lake/telemetry/ --table telemetry --create",
     after_help = "\
@@ -86,7 +87,8 @@ What is unambiguous is detected. For the rest, the import stops before writing a
 reading is stored, or it is reported and the exit code is not 0. Importing a file again writes the same cells."
 )]
 pub(crate) struct Import {
-    /// Files to import; - is standard input. Parquet can also be a directory or a URL (s3://, az://, gs://)
+    /// Files to import; - is standard input. Parquet, Avro and JSON can also be a directory or a URL (s3://, az://,
+    /// gs://)
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Table name
@@ -134,8 +136,9 @@ impl Import {
     }
 }
 
-pub(crate) async fn run(import: Import, context: &Context) -> Result<()> {
+pub(crate) async fn run(mut import: Import, context: &Context) -> Result<()> {
     let started = Instant::now();
+    import.read.load_mapping()?;
     let mut inputs = Vec::new();
     for file in &import.files {
         inputs.extend(Input::list(file, import.read.format)?);

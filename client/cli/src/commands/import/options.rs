@@ -15,8 +15,8 @@ pub(super) use tidemark_mapping::{excerpt, quote};
 pub(super) enum FileFormat {
     /// Delimited text, including InfluxDB's CSV exports
     Csv,
-    /// One JSON object per line
-    #[value(alias = "json")]
+    /// JSON, and Avro files, whose records are read as JSON
+    #[value(aliases = ["json", "avro"])]
     Jsonl,
     /// InfluxDB line protocol
     LineProtocol,
@@ -57,7 +57,7 @@ pub(super) struct ReadOptions {
 
     #[command(flatten)]
     pub(super) mapping: Options,
-    /// Time (RFC 3339) for line protocol without a timestamp
+    /// Time (RFC 3339) for JSON and line protocol without a time, and for relative times
     #[arg(long, value_name = "TIME", help_heading = "Times")]
     pub(super) default_time: Option<Timestamp>,
 
@@ -73,6 +73,12 @@ pub(super) struct ReadOptions {
 }
 
 impl ReadOptions {
+    /// Completes the flags by `--mapping`.
+    pub(super) fn load_mapping(&mut self) -> Result<(), Failure> {
+        self.mapping = std::mem::take(&mut self.mapping).with_mapping()?;
+        Ok(())
+    }
+
     /// The notation of numbers that the flags give.
     pub(super) fn numbers(&self) -> Numbers {
         Numbers::new(&self.mapping.missing, self.decimal, self.thousands)

@@ -6,7 +6,7 @@ use super::input::{Input, Lines};
 use super::options::{ReadOptions, quote};
 use crate::failure::{Failure, Result};
 use indicatif::ProgressBar;
-use tidemark_mapping::ColumnFilter;
+use tidemark_mapping::ColumnRules;
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::record::{Reading, Record};
 
@@ -19,8 +19,7 @@ enum Parser {
 pub(super) struct Source {
     name: String,
     opened: Opened<Parser>,
-    /// `--columns`, if the format does not apply it.
-    columns: ColumnFilter,
+    columns: ColumnRules,
 }
 
 impl Source {
@@ -29,7 +28,7 @@ impl Source {
         let (name, stem) = (input.name(), input.stem());
         let source = match input.parquet() {
             Some(file) => parquet::open(file, stem.as_deref(), options, bar)
-                .map(|opened| Source::of(&name, opened.map(|file| Parser::Parquet(Box::new(file))), options)),
+                .and_then(|opened| Source::of(&name, opened.map(|file| Parser::Parquet(Box::new(file))), options)),
             None => input
                 .open(options.encoding, bar)
                 .and_then(|lines| Source::new(&name, stem.as_deref(), lines, options)),
@@ -40,30 +39,29 @@ impl Source {
     /// Opens text.
     pub(super) fn new(name: &str, stem: Option<&str>, mut lines: Lines, options: &ReadOptions) -> Result<Source> {
         let opened = format::open(&mut lines, stem, options)?;
-        Ok(Source::of(
+        Source::of(
             name,
             opened.map(|format| Parser::Text(Box::new(lines), format)),
             options,
-        ))
+        )
     }
 
-    fn of(name: &str, opened: Opened<Parser>, options: &ReadOptions) -> Source {
-        Source {
-            name: name.to_owned(),
-            columns: if opened.selects_columns {
-                ColumnFilter::default()
-            } else {
-                ColumnFilter::new(&options.mapping.columns)
-            },
-            opened,
+    fn of(name: &str, opened: Opened<Parser>, options: &ReadOptions) -> Result<Source> {
+        if matches!(opened.format, Parser::Parquet(_)) {
+            options.mapping.check_is_flat()?;
         }
+        Ok(Source {
+            name: name.to_owned(),
+            columns: ColumnRules::new(&options.mapping, !opened.selects_columns)?,
+            opened,
+        })
     }
 
     /// A reading without text for each column, if the file states all its columns and their types.
     pub(super) fn declared(&self) -> Option<Vec<Reading<'_>>> {
         match &self.opened.format {
-            Parser::Text(..) => None,
-            Parser::Parquet(file) => file.declared(),
+            Parser::Parquet(file) if self.columns.is_empty() => file.declared(),
+            _ => None,
         }
     }
 

@@ -14,6 +14,7 @@ use crate::commands::import::input::{Line, Lines};
 use crate::commands::import::options::{ReadOptions, counted, fatal, invalid};
 use crate::failure::Result;
 use tidemark_base::value::ValueType;
+use tidemark_mapping::Envelope;
 use tidemark_mapping::record::{Notation, Record};
 use tidemark_mapping::row_key::{Template, series_key};
 use tidemark_mapping::time::TimeReader;
@@ -189,7 +190,12 @@ impl InfluxCsv {
         let tags = with_role(Role::Tag).map(|at| (self.columns[at].name.as_str(), text(at)));
         let mut tags: Vec<(&str, &str)> = tags.chain(listed).collect();
         let measurement = single(Role::Measurement).unwrap_or_default();
-        series_key(record, self.row.as_ref(), measurement, &mut tags)?;
+        series_key(
+            record,
+            self.row.as_ref().map(|row| (row, Envelope::default())),
+            measurement,
+            &mut tags,
+        )?;
         let field = single(Role::FieldName).unwrap_or_default();
         record.time = times.read(single(Role::Time).unwrap_or_default(), &[&record.row, field.as_bytes()])?;
         for (at, column) in self.columns.iter().enumerate() {

@@ -1,100 +1,201 @@
-//! One JSON object per line, optionally inside an array: the JSON that `export` writes, and flat objects of readings.
+//! Files of JSON messages: one per line, indented over many lines, or as the elements of an array. The mapping crate
+//! reads each message as it does for Kafka and HTTP.
 
 use super::{Format, Opened};
-use crate::commands::import::input::{Line, Lines};
+use crate::commands::import::input::{LINE_BYTES_MAX, Lines};
 use crate::commands::import::options::{ReadOptions, fatal};
-use crate::failure::Result;
-use crate::output::CELL_COLUMNS;
-use tidemark_mapping::json::{Object, Roles};
+use crate::failure::{Failure, Result};
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use tidemark_mapping::json::JsonReader;
 use tidemark_mapping::record::Record;
-use tidemark_mapping::time::{TimeReader, find_time_columns};
-use tidemark_mapping::{Template, split_lists};
+use tidemark_mapping::time::{ReadTime, TimeReader};
+use tidemark_mapping::{Envelope, MappingError, MessageFormat};
 
-struct Json {
-    roles: Roles,
+/// Whether a file with this first line is JSON.
+pub(super) fn is_start(first: &str) -> bool {
+    let rest = first.trim().trim_start_matches(['[', ' ']);
+    rest.starts_with('{') || matches!(rest, "" | "]") || first.trim_start().starts_with("[[")
+}
+
+/// How many more brackets a line opens than it closes.
+fn balance(line: &str) -> i64 {
+    let (mut depth, mut is_in_string, mut is_escaped) = (0, false, false);
+    for byte in line.bytes() {
+        match byte {
+            b'"' if !is_escaped => is_in_string = !is_in_string,
+            b'{' | b'[' if !is_in_string => depth += 1,
+            b'}' | b']' if !is_in_string => depth -= 1,
+            _ => {}
+        }
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    depth
+}
+
+/// Splits a file into messages.
+#[derive(Default)]
+struct Splitter {
+    /// An array is one message, because its elements depend on each other.
+    keeps_arrays: bool,
+    /// Whether the first message spans lines. Otherwise a truncated line must not take the following ones with it.
+    is_indented: Option<bool>,
     /// Whether an array has been opened and not closed.
     is_in_array: bool,
 }
 
-/// Whether a file with this first line is JSON.
-pub(super) fn is_start(first: &str) -> bool {
-    let rest = first.trim().trim_start_matches('[').trim_start();
-    rest.starts_with('{') || matches!(rest, "" | "]")
+impl Splitter {
+    /// The next message. `number` gets its first line.
+    fn next(&mut self, lines: &mut Lines, number: &mut u64) -> Result<Option<String>> {
+        while let Some(line) = lines.next()? {
+            let (mut text, was_in_array) = (line.text.trim(), self.is_in_array);
+            if line.is_blank() || text.starts_with('#') {
+                continue;
+            }
+            *number = line.number;
+            line.check_encoding()?;
+            if self.is_indented == Some(false) && !was_in_array && text.starts_with('{') {
+                return Ok(Some(line.text));
+            }
+            let mut depth = balance(text);
+            if !was_in_array
+                && !self.keeps_arrays
+                && depth > 0
+                && text.starts_with('[')
+                && self.is_indented != Some(false)
+            {
+                (text, depth, self.is_in_array) = (text[1..].trim_start(), depth - 1, true);
+            }
+            if text.is_empty() {
+                continue;
+            }
+            let mut message = text.to_owned();
+            let is_indented = *self
+                .is_indented
+                .get_or_insert(depth > 0 && text.ends_with(['{', '[', ',']));
+            while (is_indented || matches!(text, "{" | "["))
+                && depth > 0
+                && let Some(more) = lines.next()?
+            {
+                more.check_encoding()?;
+                depth += balance(&more.text);
+                message.extend(["\n", &more.text]);
+                if message.len() > LINE_BYTES_MAX {
+                    return Err(fatal(format!(
+                        "the message on line {number} is longer than {} MiB",
+                        LINE_BYTES_MAX >> 20
+                    )));
+                }
+            }
+            if !self.is_in_array {
+                return Ok(Some(message));
+            }
+            let closed = message.trim_end().strip_suffix(']').filter(|_| depth < 0);
+            self.is_in_array = closed.is_none();
+            let elements = closed.unwrap_or(&message).trim().trim_matches(',');
+            if !elements.is_empty() {
+                return Ok(Some(format!("[{elements}]")));
+            }
+        }
+        match std::mem::take(&mut self.is_in_array) {
+            true => Err(fatal("the file ends before its JSON array is closed").hint("check whether it is truncated")),
+            false => Ok(None),
+        }
+    }
 }
 
-/// Removes the syntax of an enclosing array from a line.
-fn element<'a>(line: &'a Line, is_in_array: &mut bool) -> &'a str {
-    let mut text = line.text.trim();
-    if let Some(rest) = text.strip_prefix('[').filter(|_| !*is_in_array && is_start(text)) {
-        (text, *is_in_array) = (rest, true);
-    }
-    if let Some(rest) = text.strip_suffix(']').filter(|_| *is_in_array) {
-        (text, *is_in_array) = (rest, false);
-    }
-    text.trim_end_matches(',').trim()
+struct Json {
+    splitter: Splitter,
+    reader: JsonReader,
+    /// The value of `#key`.
+    stem: Option<String>,
+    /// The value of `#time`.
+    default_micros: Option<i64>,
+    /// The remaining records of the current message.
+    ready: VecDeque<(Record, std::result::Result<(), MappingError>)>,
+    spare: Record,
 }
 
-pub(super) fn open(sample: &[Line], stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
-    let mut is_in_array = false;
-    let elements = sample.iter().map(|line| (line.number, element(line, &mut is_in_array)));
-    let elements: Vec<(u64, &str)> = elements.filter(|(_, text)| !text.is_empty()).collect();
-    let objects: Vec<Object> = elements
-        .iter()
-        .filter_map(|(_, text)| Object::parse(text).ok())
-        .collect();
-    if let (Some((number, text)), []) = (elements.first(), &objects[..]) {
-        Object::parse(text).map_err(|error| error.context(&format!("line {number}")))?;
+impl Json {
+    fn new(stem: Option<&str>, options: &ReadOptions) -> Result<Json> {
+        let mut mapping = options.mapping.clone();
+        mapping.record_time |= options.default_time.is_some();
+        Ok(Json {
+            splitter: Splitter {
+                keeps_arrays: mapping.message_format == Some(MessageFormat::Senml),
+                ..Splitter::default()
+            },
+            reader: JsonReader::new(&mapping, Some(stem), options.literal)?,
+            stem: stem.map(str::to_owned),
+            default_micros: options.default_time.map(|time| time.as_microsecond()),
+            ready: VecDeque::new(),
+            spare: Record::default(),
+        })
     }
-    let names = objects
-        .first()
-        .map_or(CELL_COLUMNS.map(str::to_owned).to_vec(), Object::names);
-    let values = |names: &[String]| -> Vec<String> {
-        let joined = objects.iter().map(|object| object.joined(names).into_owned());
-        joined.filter(|text| !text.is_empty()).collect()
-    };
-    let named = |set: &[usize]| -> Vec<String> { set.iter().map(|at| names[*at].clone()).collect() };
-    let time: Vec<String> = match &options.mapping.time_column[..] {
-        [] => named(&find_time_columns(&names, |set| values(&named(set)))?),
-        lists => split_lists(lists),
-    };
-    let default = if names.iter().any(|name| name == "row") {
-        "{row}"
-    } else {
-        "{file}"
-    };
+
+    /// Reads the next message into `ready`, or returns false at the end.
+    fn read(&mut self, lines: &mut Lines, times: &mut dyn ReadTime, number: &mut u64) -> Result<bool> {
+        let Some(message) = self.splitter.next(lines, number)? else {
+            return Ok(false);
+        };
+        let envelope = Envelope {
+            time_micros: self.default_micros,
+            key: self.stem.as_deref().map(str::as_bytes),
+            headers: &[],
+        };
+        let _ = self
+            .reader
+            .read(message.as_bytes(), envelope, times, &mut |record, result| {
+                let mut record = std::mem::replace(record, std::mem::take(&mut self.spare));
+                record.line += *number - 1;
+                self.ready.push_back((record, result));
+                ControlFlow::Continue(())
+            });
+        Ok(true)
+    }
+}
+
+/// `sample` has the first lines of the file.
+pub(super) fn open(mut sample: Lines, stem: Option<&str>, options: &ReadOptions) -> Result<Opened> {
+    let (mut probe, mut times) = (Json::new(stem, options)?, Vec::<String>::new());
+    let (mut has_record, mut first_error) = (false, None);
+    // The sample may end within a message.
+    while probe.read(&mut sample, &mut times, &mut 0).unwrap_or(false) {
+        for (record, result) in probe.ready.drain(..) {
+            has_record |= result.is_ok();
+            first_error = first_error.or(result
+                .err()
+                .map(|error| error.context(&format!("line {}", record.line))));
+        }
+    }
+    // If no record can be read, the flags are the likely cause.
+    if let Some(error) = first_error.filter(|error| !has_record && error.next.is_some()) {
+        return Err(MappingError {
+            is_usage: true,
+            ..error
+        }
+        .into());
+    }
     Ok(Opened {
-        times: TimeReader::detect(&options.mapping, &values(&time))?,
+        times: TimeReader::detect(&options.mapping, &times)?,
         numbers: options.numbers(),
         selects_columns: false,
-        description: format!("JSON, with the time in {}", time.join(" and ")),
+        description: "JSON".to_owned(),
         notes: Vec::new(),
-        format: Box::new(Json {
-            roles: Roles::new(
-                &names,
-                time,
-                Template::new(options.mapping.row.as_deref().unwrap_or(default), stem)?,
-                options.literal,
-            ),
-            is_in_array: false,
-        }),
+        format: Box::new(Json::new(stem, options)?),
     })
 }
 
 impl Format for Json {
     fn next(&mut self, lines: &mut Lines, times: &mut TimeReader, record: &mut Record) -> Result<bool> {
-        while let Some(line) = lines.next()? {
-            let text = element(&line, &mut self.is_in_array);
-            if text.is_empty() || text.starts_with('#') {
-                continue;
+        loop {
+            if let Some((next, result)) = self.ready.pop_front() {
+                self.spare = std::mem::replace(record, next);
+                return result.map(|()| true).map_err(Failure::from);
             }
-            record.line = line.number;
-            line.check_encoding()?;
-            self.roles.fill(&Object::parse(text)?, times, None, record)?;
-            return Ok(true);
-        }
-        match std::mem::take(&mut self.is_in_array) {
-            true => Err(fatal("the file ends before its JSON array is closed").hint("check whether it is truncated")),
-            false => Ok(false),
+            if !self.read(lines, times, &mut record.line)? {
+                return Ok(false);
+            }
         }
     }
 }

@@ -5,13 +5,14 @@ use crate::commands::import::input::{Line, Lines};
 use crate::commands::import::options::{ReadOptions, ask};
 use crate::failure::Result;
 use jiff::Timestamp;
-use tidemark_mapping::Template;
 use tidemark_mapping::line_protocol::{Continuation, ParsedPoint, PointReader, malformed};
 use tidemark_mapping::record::Record;
 use tidemark_mapping::time::{Time, TimeReader};
+use tidemark_mapping::{Envelope, Template};
 
 struct LineProtocol {
     points: PointReader,
+    stem: Option<String>,
     default_time: Option<Timestamp>,
 }
 
@@ -32,7 +33,8 @@ pub(super) fn open(stem: Option<&str>, options: &ReadOptions) -> Result<Opened> 
     let row = options.mapping.row.as_deref().map(|row| Template::new(row, stem));
     Ok(Opened {
         format: Box::new(LineProtocol {
-            points: PointReader::new(row.transpose()?),
+            points: PointReader::new(row.transpose()?, &options.mapping),
+            stem: stem.map(str::to_owned),
             default_time: options.default_time,
         }),
         times: TimeReader::influx(&options.mapping),
@@ -78,7 +80,11 @@ impl LineProtocol {
             })?;
             Ok(Time::from_nanos(time.as_nanosecond())?)
         };
-        self.points.fill(point, times, default_time, record)
+        let envelope = Envelope {
+            key: self.stem.as_deref().map(str::as_bytes),
+            ..Envelope::default()
+        };
+        self.points.fill((point, envelope), times, default_time, record)
     }
 }
 

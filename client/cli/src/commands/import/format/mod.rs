@@ -9,6 +9,7 @@ pub(super) mod parquet;
 use super::input::{Line, Lines};
 use super::options::{FileFormat, ReadOptions};
 use crate::failure::{Failure, Result};
+use tidemark_mapping::MessageFormat;
 use tidemark_mapping::number::Numbers;
 use tidemark_mapping::record::Record;
 use tidemark_mapping::time::TimeReader;
@@ -63,12 +64,16 @@ pub(super) fn open(lines: &mut Lines, stem: Option<&str>, options: &ReadOptions)
     }
     let format = options.format.unwrap_or(match content.first() {
         _ if options.delimiter.is_some() => FileFormat::Csv,
+        _ if options.mapping.message_format == Some(MessageFormat::LineProtocol) => FileFormat::LineProtocol,
         Some(first) if json::is_start(&first.text) => FileFormat::Jsonl,
         _ if line_protocol::matches(&content) => FileFormat::LineProtocol,
         _ => FileFormat::Csv,
     });
+    if format != FileFormat::Jsonl && !content.is_empty() {
+        options.mapping.check_is_flat()?;
+    }
     let open = match format {
-        FileFormat::Jsonl => return json::open(sample, stem, options),
+        FileFormat::Jsonl => return json::open(lines.replay_sample()?, stem, options),
         FileFormat::Parquet => return Err(Failure::usage("Parquet cannot be read from a stream")),
         FileFormat::LineProtocol => line_protocol::open,
         // This parser accepts a file without records, which has no header to detect.

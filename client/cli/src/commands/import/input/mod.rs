@@ -24,38 +24,57 @@ const BINARY_FORMATS: [(&[u8], &str, &str); 4] = [
     (b"BZh91AY", "compressed with bzip2", "bzip2 -dc"),
 ];
 
+/// The files of a directory or an object store that are not read as Parquet.
+const OTHER_EXTENSIONS: [&str; 4] = [".avro", ".json", ".jsonl", ".ndjson"];
+
 /// A file to import.
 pub(super) struct Input {
     path: PathBuf,
     /// A copy of a stream that must be read twice.
     copy: Option<NamedTempFile>,
-    parquet: Option<ParquetFile>,
+    /// Set for a file of a directory or an object store, and for any Parquet file.
+    listed: Option<ParquetFile>,
+    is_parquet: bool,
 }
 
 impl Input {
-    /// The file at `path`, standard input for `-`, or the Parquet files of a directory or URL.
+    /// The file at `path`, standard input for `-`, or the files of a directory or URL. Those are Parquet, unless their
+    /// extension or `format` says otherwise.
     pub(super) fn list(path: &Path, format: Option<FileFormat>) -> Result<Vec<Input>> {
-        let input = |path: PathBuf, parquet| Input {
+        let input = |path: PathBuf, listed, is_parquet| Input {
             path,
             copy: None,
-            parquet,
+            listed,
+            is_parquet,
         };
-        let is_parquet = format.map_or_else(|| is_parquet(path), |format| format == FileFormat::Parquet);
-        if !is_parquet || path == Path::new("-") {
-            return Ok(vec![input(path.to_owned(), None)]);
+        let is_listed = match format {
+            Some(FileFormat::Parquet) => true,
+            _ => is_parquet(path) && (format.is_none() || !path.is_file()),
+        };
+        if !is_listed || path == Path::new("-") {
+            return Ok(vec![input(path.to_owned(), None, false)]);
         }
         let files = tidemark_parquet::list(&path.to_string_lossy())?.into_iter();
-        Ok(files.map(|file| input(file.url().into(), Some(file))).collect())
+        let listed = |file: ParquetFile| {
+            let has_other_name = OTHER_EXTENSIONS
+                .iter()
+                .any(|end| file.url().trim_end_matches(".gz").ends_with(end));
+            let is_parquet = format.map_or(path.is_file() || !has_other_name, |format| {
+                format == FileFormat::Parquet
+            });
+            input(file.url().into(), Some(file), is_parquet)
+        };
+        Ok(files.map(listed).collect())
     }
 
     pub(super) fn parquet(&self) -> Option<&ParquetFile> {
-        self.parquet.as_ref()
+        self.listed.as_ref().filter(|_| self.is_parquet)
     }
 
-    /// The path after which the checkpoint is named. Streams and objects have none. That of a Parquet file is hidden,
+    /// The path after which the checkpoint is named. Streams and objects have none. That of a listed file is hidden,
     /// because query engines read every other file of a directory.
     pub(super) fn checkpoint(&self) -> Option<PathBuf> {
-        let Some(parquet) = &self.parquet else {
+        let Some(parquet) = &self.listed else {
             return self.file().map(Path::to_owned);
         };
         let path = parquet.path()?;
@@ -89,7 +108,7 @@ impl Input {
 
     /// The size in bytes, if it is known.
     pub(super) fn size(&self) -> Option<u64> {
-        match &self.parquet {
+        match &self.listed {
             Some(parquet) => Some(parquet.size),
             None => Some(std::fs::metadata(self.stored_at()?).ok()?.len()),
         }
@@ -115,10 +134,15 @@ impl Input {
     }
 
     fn bytes(&self) -> io::Result<Box<dyn Read>> {
+        if let Some(file) = self.listed.as_ref().filter(|file| file.path().is_none()) {
+            return Ok(Box::new(file.bytes()));
+        }
         Ok(match &self.copy {
             Some(copy) => Box::new(copy.reopen()?),
             None if self.is_stdin() => Box::new(io::stdin()),
-            None => Box::new(File::open(&self.path)?),
+            None => Box::new(File::open(
+                self.listed.as_ref().and_then(ParquetFile::path).unwrap_or(&self.path),
+            )?),
         })
     }
 
@@ -128,11 +152,18 @@ impl Input {
     }
 }
 
-/// Turns bytes into lines. A byte order mark overrides `encoding`.
+/// Turns bytes into lines; those of an Avro file are its records as JSON. A byte order mark overrides `encoding`.
 pub(super) fn open_text(bytes: Box<dyn Read>, encoding: Option<&'static Encoding>) -> Result<Lines> {
     let (mut head, mut bytes) = peek(bytes)?;
     if head.starts_with(b"\x1f\x8b") {
         (head, bytes) = peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?;
+    }
+    if head.starts_with(tidemark_avro::FILE_MAGIC) {
+        let records = tidemark_avro::JsonLines::new(bytes).map_err(|error| {
+            fatal(format!("cannot read the file as Avro: {error}"))
+                .hint("check that it is complete, and uncompressed or compressed with deflate or snappy")
+        })?;
+        return Ok(Lines::new(Box::new(records), UTF_8));
     }
     if let Some((_, what, tool)) = BINARY_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
         return Err(fatal(format!("the file is {what}, not text"))

@@ -26,7 +26,7 @@ fn all_of_influxdbs_formats_give_the_same_cells() {
 #[test]
 fn line_protocol_reports_bad_lines_and_continues() {
     let text = "m,id=1 a=\"x\ny\" 1\nm,id=1 a=\"open 2\nm,id=1 a=3 3\nm,id=1 a=4 4\nm,id=1 a=5 5\nm a=6 6\n";
-    let lines = read(text, &["--precision", "s", "--row", "d-{id}"]);
+    let lines = read(text, &["--precision", "s", "--force-time-unit", "--row", "d-{id}"]);
     let first = "d-1 1970-01-01T00:00:01Z a=x\ny";
     assert_lines(
         &lines,

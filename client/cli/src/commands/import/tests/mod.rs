@@ -25,7 +25,8 @@ struct Command {
 }
 
 fn open(bytes: &[u8], flags: &[&str]) -> Result<(Import, Source)> {
-    let import = Command::parse_from([&["import", "f", "--dry-run"], flags].concat()).import;
+    let mut import = Command::parse_from([&["import", "f", "--dry-run"], flags].concat()).import;
+    import.read.load_mapping()?;
     let lines = open_text(Box::new(Cursor::new(bytes.to_vec())), import.read.encoding)?;
     let source = Source::new("f", Some("f"), lines, &import.read)?;
     Ok((import, source))

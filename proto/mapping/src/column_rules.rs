@@ -1,0 +1,164 @@
+//! The rules of a mapping that go by a reading's name: `--columns`, `--exclude`, `--unquote` and `--rename`. All of
+//! them see the name before it is renamed.
+
+use crate::error::{MappingError, Result, excerpt};
+use crate::options::{Options, split_lists};
+use crate::record::{Notation, Reading, Record};
+use crate::schema::DEFAULT_ONLY;
+use tidemark_base::names::check_name;
+use tidemark_base::value::ValueType;
+
+/// Selects and renames readings. It tracks the names in `--columns` that match nothing, since a misspelled one discards
+/// its readings.
+#[derive(Debug, Default)]
+pub struct ColumnRules {
+    /// Each name, and whether it has matched a reading.
+    selected: Vec<(String, bool)>,
+    excluded: Vec<String>,
+    unquoted: Vec<String>,
+    renames: Vec<Rename>,
+    /// Reused for the result.
+    spare: Record,
+}
+
+/// `OLD=FAMILY:NEW`.
+#[derive(Debug)]
+struct Rename {
+    /// The text before and after the `*`, if there is one.
+    old: (String, Option<String>),
+    family: String,
+    new: String,
+}
+
+impl Rename {
+    fn parse(text: &str) -> Result<Rename> {
+        let parts = text
+            .rsplit_once('=')
+            .filter(|(old, new)| !old.is_empty() && !new.is_empty() && old.matches('*').count() < 2);
+        let (old, new) = parts.ok_or_else(|| {
+            MappingError::usage(format!("--rename {} is not valid", excerpt(text)))
+                .hint("write OLD=NEW or OLD=FAMILY:NEW, with at most one * in OLD")
+        })?;
+        let in_family = new
+            .split_once(':')
+            .filter(|(family, _)| check_name("family", family).is_ok());
+        let (family, new) = in_family.unwrap_or(("", new));
+        Ok(Rename {
+            old: old
+                .split_once('*')
+                .map_or((old.to_owned(), None), |(start, end)| (start.into(), Some(end.into()))),
+            family: family.to_owned(),
+            new: new.to_owned(),
+        })
+    }
+
+    /// The new name, if the rule applies. `FAMILY:` keeps the name.
+    fn apply(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let rest = name.strip_prefix(self.old.0.as_bytes())?;
+        let (matched, nested) = match &self.old.1 {
+            Some(end) => (rest.strip_suffix(end.as_bytes())?, &[][..]),
+            None => (
+                &[][..],
+                Some(rest).filter(|rest| rest.is_empty() || rest.starts_with(b"."))?,
+            ),
+        };
+        Some(match self.new.split_once('*') {
+            _ if self.new.is_empty() => name.to_vec(),
+            Some((start, end)) => [start.as_bytes(), matched, end.as_bytes(), nested].concat(),
+            None => [self.new.as_bytes(), nested].concat(),
+        })
+    }
+}
+
+impl ColumnRules {
+    /// `selects` is false if the format applies `--columns` itself.
+    ///
+    /// # Errors
+    /// If a rename is malformed.
+    pub fn new(options: &Options, selects: bool) -> Result<ColumnRules> {
+        let selected = split_lists(&options.columns).into_iter().filter(|_| selects);
+        Ok(ColumnRules {
+            selected: selected.map(|name| (name, false)).collect(),
+            excluded: split_lists(&options.exclude),
+            unquoted: split_lists(&options.unquote),
+            renames: options
+                .rename
+                .iter()
+                .map(|text| Rename::parse(text))
+                .collect::<Result<_>>()?,
+            spare: Record::default(),
+        })
+    }
+
+    /// Whether every record stays as it is.
+    pub fn is_empty(&self) -> bool {
+        self.selected.is_empty() && self.excluded.is_empty() && self.unquoted.is_empty() && self.renames.is_empty()
+    }
+
+    /// Changes the readings of a record.
+    pub fn apply(&mut self, record: &mut Record) {
+        if self.is_empty() {
+            return;
+        }
+        let mut result = std::mem::take(&mut self.spare);
+        result.clear();
+        for reading in record.readings() {
+            if !self.selects(&reading) {
+                continue;
+            }
+            let is_unquoted = reading.notation == Notation::Declared(ValueType::String)
+                && self.unquoted.iter().any(|pattern| matches(pattern, &reading));
+            let notation = if is_unquoted { Notation::Plain } else { reading.notation };
+            match (self.renames.iter()).find_map(|rename| Some((&rename.family[..], rename.apply(reading.name)?))) {
+                Some(("", name)) if reading.family.is_empty() && name.contains(&b':') => {
+                    result.push(DEFAULT_ONLY, &name, reading.text, notation)
+                }
+                Some(("", name)) => result.push(reading.family, &name, reading.text, notation),
+                Some((family, name)) => result.push(family, &name, reading.text, notation),
+                None => result.push(reading.family, reading.name, reading.text, notation),
+            }
+        }
+        record.swap_readings(&mut result);
+        self.spare = result;
+    }
+
+    fn selects(&mut self, reading: &Reading<'_>) -> bool {
+        let mut is_selected = self.selected.is_empty();
+        for (_, has_matched) in self.selected.iter_mut().filter(|(name, _)| matches(name, reading)) {
+            (*has_matched, is_selected) = (true, true);
+        }
+        is_selected && !self.excluded.iter().any(|pattern| matches(pattern, reading))
+    }
+
+    /// The names in `--columns` that have not matched a reading so far.
+    pub fn unmatched(&self) -> impl Iterator<Item = &str> {
+        let unmatched = self.selected.iter().filter(|(_, has_matched)| !has_matched);
+        unmatched.map(|(name, _)| name.as_str())
+    }
+}
+
+/// Whether `pattern`, which may start with `FAMILY:`, matches the reading's name or that of an object around it.
+fn matches(pattern: &str, reading: &Reading<'_>) -> bool {
+    let qualifier = pattern
+        .strip_prefix(reading.family)
+        .and_then(|rest| rest.strip_prefix(':'));
+    glob(pattern, reading.name) || qualifier.is_some_and(|qualifier| glob(qualifier, reading.name))
+}
+
+fn glob(pattern: &str, name: &[u8]) -> bool {
+    let is_end = |rest: &[u8]| rest.first().is_none_or(|next| *next == b'.');
+    let mut parts = pattern.split('*').map(str::as_bytes);
+    let Some(mut rest) = parts.next().and_then(|first| name.strip_prefix(first)) else {
+        return false;
+    };
+    let Some(last) = parts.next_back() else {
+        return is_end(rest);
+    };
+    for part in parts {
+        let Some(at) = memchr::memmem::find(rest, part) else {
+            return false;
+        };
+        rest = &rest[at + part.len()..];
+    }
+    (0..=rest.len()).any(|at| rest[at..].strip_prefix(last).is_some_and(is_end))
+}

@@ -1,0 +1,230 @@
+//! Turns JSON messages into records, the same for files, Kafka and HTTP.
+//!
+//! ```text
+//! message ─▶ documents ─▶ unwrap ─▶ decode ─▶ records ─▶ row key, time, column, values
+//! payload    document     wrappers, senml     reference  record, roles
+//! ```
+//! Each element of an array at the top is a document of its own, which `$` refers to.
+
+pub(crate) mod document;
+mod numbers;
+mod record;
+pub(crate) mod reference;
+mod roles;
+mod senml;
+pub(crate) mod wrappers;
+
+use self::document::{Document, Kind, NODES_MAX, NodeId};
+use self::numbers::{connect_decimals, replaced, sparkplug_integers};
+use self::record::RecordReader;
+use self::reference::{Reference, Resolver};
+use self::wrappers::{Archived, connect_payload, embedded, with_decoded};
+use crate::envelope::Envelope;
+use crate::error::{Result, excerpt, invalid};
+use crate::options::{MessageFormat, Options, split_lists};
+use crate::payload::{self, NAMES_BYTES_MAX, VALUES_MAX};
+use crate::record::Record;
+use crate::row_key::Template;
+use crate::time::ReadTime;
+use std::ops::ControlFlow::{self, Break, Continue};
+
+/// The memory of a node while its list grows, and what JSONPath adds to that.
+const NODE_BYTES: usize = 160;
+const PATH_NODE_BYTES: usize = 640;
+/// How many wrappers a message may have around it.
+const WRAPPERS_MAX: usize = 2;
+
+/// Receives the records of a message. It breaks to stop the message.
+pub type EachRecord<'a> = dyn FnMut(&mut Record, Result<()>) -> ControlFlow<()> + 'a;
+
+/// The JSON part of a mapping.
+#[derive(Debug)]
+pub struct JsonReader {
+    decode: Vec<Reference>,
+    records: Option<Reference>,
+    format: Option<MessageFormat>,
+    reader: RecordReader,
+    record: Record,
+    /// What the records of the current message may still take, in bytes.
+    allowance: usize,
+}
+
+impl JsonReader {
+    /// `stem` is the value of `{file}`, for a file. `is_literal` turns off the escapes of exports.
+    ///
+    /// # Errors
+    /// If a template or a path is malformed.
+    pub fn new(options: &Options, stem: Option<Option<&str>>, is_literal: bool) -> Result<JsonReader> {
+        let row = options.row.as_deref().unwrap_or("{row|#key}");
+        let row = stem.map_or_else(|| Template::for_messages(row), |stem| Template::new(row, stem))?;
+        let decode = split_lists(&options.decode);
+        Ok(JsonReader {
+            decode: decode
+                .iter()
+                .map(|text| Reference::parse(text))
+                .collect::<Result<_>>()?,
+            records: options.records.as_deref().map(Reference::parse).transpose()?,
+            format: options.message_format,
+            reader: RecordReader::new(options, row, is_literal)?,
+            record: Record::default(),
+            allowance: 0,
+        })
+    }
+
+    /// An upper bound of the memory for the documents of a message of this length.
+    pub(crate) fn memory_bytes(&self, length: usize) -> usize {
+        let has_paths = self.reader.has_paths() || self.records.iter().chain(&self.decode).any(Reference::has_paths);
+        let node_bytes = NODE_BYTES + if has_paths { PATH_NODE_BYTES } else { 0 };
+        let names = (length.saturating_mul(length) / 8).min(NAMES_BYTES_MAX);
+        (length / 2).min(NODES_MAX) * node_bytes + 4 * names
+    }
+
+    /// Calls `each` with every record of a message and whether it could be read. Its `line` is set in any case. Breaks
+    /// with the line at which `each` did.
+    pub fn read(
+        &mut self,
+        message: &[u8],
+        envelope: Envelope<'_>,
+        times: &mut dyn ReadTime,
+        each: &mut EachRecord<'_>,
+    ) -> ControlFlow<u64> {
+        // Values of the whole message can be repeated for each record, which would take quadratic time.
+        self.allowance = 256 * message.len() + 4 * NAMES_BYTES_MAX;
+        let mut pack = senml::Pack::default();
+        payload::documents(message, |line, document| {
+            self.record.line = line;
+            let read = self.read_document(document, (envelope, &mut pack, WRAPPERS_MAX), times, each);
+            read.map_break(|()| line)
+        })
+    }
+
+    fn read_document(
+        &mut self,
+        document: Result<Document<'_>>,
+        (envelope, pack, wrappers): (Envelope<'_>, &mut senml::Pack, usize),
+        times: &mut dyn ReadTime,
+        each: &mut EachRecord<'_>,
+    ) -> ControlFlow<()> {
+        let read = document.and_then(|document| {
+            let archived = Archived::of(&document);
+            let inner = archived
+                .as_ref()
+                .map(|archived| archived.body)
+                .or_else(|| connect_payload(&document));
+            let Some(inner) = inner.filter(|_| wrappers > 0) else {
+                return self.read_unwrapped(&document, (envelope, pack), times, each);
+            };
+            let envelope = archived.as_ref().map_or(envelope, |archived| Envelope {
+                time_micros: archived.time_micros,
+                key: archived.key,
+                headers: &archived.headers,
+            });
+            let mut pack = senml::Pack::default();
+            let body = match connect_decimals(&document, inner)? {
+                decimals if decimals.is_empty() => embedded(&document, inner)?,
+                decimals => replaced(&document, inner, decimals).into_bytes().into(),
+            };
+            let read = payload::documents(&body, |line, document| {
+                let read = self.read_document(document, (envelope, &mut pack, wrappers - 1), times, each);
+                read.map_break(|()| line)
+            });
+            Ok(read.map_break(drop))
+        });
+        read.unwrap_or_else(|error| each(&mut self.record, Err(error)))
+    }
+
+    fn read_unwrapped(
+        &mut self,
+        document: &Document<'_>,
+        (envelope, pack): (Envelope<'_>, &mut senml::Pack),
+        times: &mut dyn ReadTime,
+        each: &mut EachRecord<'_>,
+    ) -> Result<ControlFlow<()>> {
+        let is_container = matches!(document[0].kind, Kind::Object | Kind::Array);
+        let text = if self.format == Some(MessageFormat::Senml) {
+            let now_micros = envelope.time_micros.filter(|_| self.reader.uses_record_time);
+            match pack.resolve(document, now_micros)? {
+                Some(resolved) => resolved,
+                None => return Ok(Continue(())),
+            }
+        } else if !self.decode.is_empty() && is_container {
+            let (resolver, mut strings) = (Resolver::new(document, envelope), Vec::new());
+            for reference in &self.decode {
+                strings.extend(resolver.all(reference, 0)?.iter().copied());
+            }
+            with_decoded(document, strings)?
+        } else if self.format == Some(MessageFormat::Sparkplug) && is_container {
+            replaced(document, 0, sparkplug_integers(document))
+        } else {
+            return self.read_records(&Resolver::new(document, envelope), times, each);
+        };
+        self.read_records(&Resolver::new(&Document::parse(&text)?, envelope), times, each)
+    }
+
+    fn read_records(
+        &mut self,
+        resolver: &Resolver<'_>,
+        times: &mut dyn ReadTime,
+        each: &mut EachRecord<'_>,
+    ) -> Result<ControlFlow<()>> {
+        let document = resolver.document;
+        let Some(reference) = &self.records else {
+            return Ok(self.read_record(resolver, 0, times, each));
+        };
+        let mut records = Vec::new();
+        for id in resolver.all(reference, 0)?.iter().copied() {
+            let is_object = |id: NodeId| document[id].kind == Kind::Object;
+            match document[id].kind == Kind::Array && document.children(id).all(is_object) {
+                true => records.extend(document.children(id)),
+                false => records.push(id),
+            }
+            if records.len() > document.len() {
+                return Err(invalid(format!(
+                    "{} selects the same records repeatedly",
+                    excerpt(&reference.text)
+                )));
+            }
+        }
+        if records.is_empty() {
+            return Err(invalid(format!(
+                "the message has no records at {}",
+                excerpt(&reference.text)
+            )));
+        }
+        Ok(records
+            .into_iter()
+            .try_for_each(|id| self.read_record(resolver, id, times, each)))
+    }
+
+    fn read_record(
+        &mut self,
+        resolver: &Resolver<'_>,
+        id: NodeId,
+        times: &mut dyn ReadTime,
+        each: &mut EachRecord<'_>,
+    ) -> ControlFlow<()> {
+        let (node, line) = (&resolver.document[id], self.record.line);
+        self.record.clear();
+        if self.allowance == 0 {
+            return Continue(());
+        }
+        let mut result = match node.kind != Kind::Object && self.reader.needs_objects() {
+            true => Err(invalid(format!(
+                "the record is not a JSON object: {}",
+                excerpt(&node.text)
+            ))),
+            false => self.reader.fill(resolver, id, times, &mut self.record),
+        };
+        self.allowance = self.allowance.saturating_sub(self.record.size_hint());
+        if self.allowance == 0 {
+            let message = format!(
+                "the records repeat too much of the message, so the later ones are not stored; send at most {VALUES_MAX} values at a time"
+            );
+            result = Err(invalid(message));
+        }
+        let flow = each(&mut self.record, result);
+        // `each` may have exchanged the record.
+        self.record.line = line;
+        if flow.is_break() { Break(()) } else { Continue(()) }
+    }
+}

@@ -1,0 +1,387 @@
+//! Turns one JSON record into a [`Record`]: its row key, its time and its readings.
+
+use super::document::{Document, Kind, NodeId};
+use super::reference::{Found, Reference, Resolver};
+use super::roles::Roles;
+use crate::error::{MappingError, Result, excerpt, invalid};
+use crate::export::{CELL_COLUMNS, exported_column, exported_name, unescape_field};
+use crate::options::{Options, split_lists};
+use crate::payload::{NAMES_BYTES_MAX, VALUES_MAX, too_many};
+use crate::record::{Notation, Record};
+use crate::row_key::{Template, push_tags};
+use crate::schema::DEFAULT_ONLY;
+use crate::time::{ReadTime, Time};
+use std::borrow::Cow;
+use tidemark_base::limits::ROW_BYTES_MAX;
+use tidemark_base::value::ValueType;
+
+/// A template with its parsed references.
+#[derive(Debug)]
+struct Pattern(Template, Vec<Reference>);
+
+impl Pattern {
+    fn new(template: Template) -> Result<Pattern> {
+        let references = template.fields().map(Reference::parse).collect::<Result<_>>()?;
+        Ok(Pattern(template, references))
+    }
+}
+
+/// The part of a mapping that concerns one record.
+#[derive(Debug)]
+pub(super) struct RecordReader {
+    row: Pattern,
+    /// Empty if the time is found by its name.
+    time: Vec<Reference>,
+    column: Option<Pattern>,
+    /// Empty for the whole record.
+    values: Vec<Reference>,
+    pub(super) uses_record_time: bool,
+    /// `--force-time-unit`.
+    is_forced: bool,
+    /// `--literal`.
+    is_literal: bool,
+    roles: Roles,
+    /// The nodes that are used for the row key, the time or the column, and are therefore not readings.
+    used: Vec<NodeId>,
+    name: Vec<u8>,
+}
+
+impl RecordReader {
+    pub(super) fn new(options: &Options, row: Template, is_literal: bool) -> Result<RecordReader> {
+        let references = |lists| {
+            split_lists(lists)
+                .iter()
+                .map(|text| Reference::parse(text))
+                .collect::<Result<_>>()
+        };
+        let column = options.column.as_deref().map(Template::for_messages).transpose()?;
+        Ok(RecordReader {
+            row: Pattern::new(row)?,
+            time: references(&options.time_column)?,
+            column: column.map(Pattern::new).transpose()?,
+            values: references(&options.values)?,
+            uses_record_time: options.record_time,
+            is_forced: options.force_time_unit,
+            is_literal,
+            roles: Roles::default(),
+            used: Vec::new(),
+            name: Vec::new(),
+        })
+    }
+
+    pub(super) fn has_paths(&self) -> bool {
+        let columns = self.column.iter().flat_map(|column| &column.1);
+        let mut all = self.row.1.iter().chain(&self.time).chain(&self.values).chain(columns);
+        all.any(Reference::has_paths)
+    }
+
+    /// Whether only objects can be records.
+    pub(super) fn needs_objects(&self) -> bool {
+        self.values.is_empty() && self.column.is_none()
+    }
+
+    /// Puts the record at `id` into the empty `record`.
+    pub(super) fn fill(
+        &mut self,
+        resolver: &Resolver<'_>,
+        id: NodeId,
+        times: &mut dyn ReadTime,
+        record: &mut Record,
+    ) -> Result<()> {
+        let document = resolver.document;
+        self.used.clear();
+        self.roles.update(document, id);
+        let is_export = self.roles.is_export && self.needs_objects();
+        let is_escaped = is_export && !self.is_literal;
+        render(&self.row, (resolver, id), is_escaped, &mut self.used, &mut record.row)
+            .map_err(|error| error.context("the row key"))?;
+        if is_export {
+            return self.fill_export(resolver, id, times, record);
+        }
+        self.set_time(resolver, id, times, record)?;
+        record.time.check_is_set(self.is_forced)?;
+        self.name.clear();
+        if let Some(column) = &self.column {
+            render(column, (resolver, id), false, &mut self.used, &mut self.name)
+                .map_err(|error| error.context("the column"))?;
+        }
+        let mut readings = Readings {
+            document,
+            used: &self.used,
+            name: &mut self.name,
+            is_flat: self.column.is_none() && self.values.is_empty(),
+            record,
+        };
+        if self.values.is_empty() {
+            return readings.add(id, true);
+        }
+        let (mut selected, prefix) = (Vec::new(), readings.name.len());
+        for reference in &self.values {
+            selected.extend(resolver.all(reference, id)?.iter().take(VALUES_MAX + 1).copied());
+        }
+        if selected.is_empty() {
+            let names: Vec<String> = self.values.iter().map(|reference| excerpt(&reference.text)).collect();
+            return Err(invalid(format!("the record has no value at {}", names.join(" or "))));
+        }
+        let is_only = prefix > 0 && self.values.len() == 1 && selected.len() == 1;
+        for node in selected {
+            readings.name.truncate(prefix);
+            // The members of an object are named without it, and a single value gets the column's name.
+            if document[node].kind != Kind::Object && !is_only {
+                readings.append_name(node);
+            }
+            readings.add(node, true)?;
+        }
+        Ok(())
+    }
+
+    fn set_time(
+        &mut self,
+        resolver: &Resolver<'_>,
+        id: NodeId,
+        times: &mut dyn ReadTime,
+        record: &mut Record,
+    ) -> Result<()> {
+        let text = self.time_text(resolver, id)?;
+        record.has_default_time = !matches!(text, Some(Ok(_)));
+        let of_envelope = resolver.envelope.time_micros.filter(|_| self.uses_record_time);
+        record.time = match text.or(of_envelope.map(Err)) {
+            Some(Ok(text)) => times.read(&text, &[&record.row])?,
+            Some(Err(micros)) => Time::from_nanos(i128::from(micros) * 1_000)?,
+            None if resolver.envelope.time_micros.is_some() => {
+                let message = "the record has no time; name it with --time-column, or use the message's timestamp";
+                return Err(invalid(message).flags(&["--record-time"]));
+            }
+            None => return Err(invalid("the record has no time").hint("name it with --time-column")),
+        };
+        Ok(())
+    }
+
+    /// The record's time as text, or else as the microseconds of `#time`.
+    fn time_text<'a>(
+        &mut self,
+        resolver: &Resolver<'a>,
+        id: NodeId,
+    ) -> Result<Option<std::result::Result<Cow<'a, str>, i64>>> {
+        let (document, mut text) = (resolver.document, None::<Cow<'a, str>>);
+        let mut append = |part: Cow<'a, str>| {
+            text = Some(
+                text.take()
+                    .map_or(part.clone(), |start| format!("{start} {part}").into()),
+            );
+        };
+        for reference in &self.time {
+            match resolver.one(reference, id)? {
+                Some(Found::Node(node)) => {
+                    self.used.push(node);
+                    append(Cow::Borrowed(&document[node].text));
+                }
+                Some(Found::Text(bytes)) => append(String::from_utf8_lossy(&bytes).into_owned().into()),
+                Some(Found::Time(micros)) => return Ok(Some(Err(micros))),
+                // The other parts alone would be another time.
+                None => return Ok(None),
+            }
+        }
+        if self.time.is_empty() {
+            let mut own = self.roles.time(document, id)?.peekable();
+            let enclosing = (id > 0 && own.peek().is_none())
+                .then(|| resolver.enclosing_time(id))
+                .transpose()?;
+            for node in own.chain(enclosing.iter().flat_map(|nodes| nodes.iter().copied())) {
+                if document[node].kind == Kind::Null {
+                    return Ok(None);
+                }
+                self.used.push(node);
+                append(Cow::Borrowed(&document[node].text));
+            }
+        }
+        Ok(text.map(Ok))
+    }
+
+    fn fill_export(
+        &mut self,
+        resolver: &Resolver<'_>,
+        id: NodeId,
+        times: &mut dyn ReadTime,
+        record: &mut Record,
+    ) -> Result<()> {
+        let (document, is_literal) = (resolver.document, self.is_literal);
+        let notation = |id: NodeId| match document[id].kind {
+            Kind::String => Notation::Exported {
+                is_literal,
+                is_string: true,
+            },
+            // An export writes a `float64` with a fraction or an exponent.
+            Kind::Plain if document[id].text.parse::<i64>().is_ok() => Notation::Declared(ValueType::Int64),
+            _ => Notation::Plain,
+        };
+        if !self.roles.is_long {
+            self.set_time(resolver, id, times, record)?;
+            for member in document
+                .children(id)
+                .skip(2)
+                .filter(|id| document[*id].kind != Kind::Null)
+            {
+                let (family, qualifier) = exported_column(&document[member].name, !is_literal)?;
+                record.push(family, &qualifier, &document[member].text, notation(member));
+            }
+            return Ok(());
+        }
+        let [_, Some(family), Some(qualifier), Some(time), Some(value)] =
+            CELL_COLUMNS.map(|name| document.member(id, name))
+        else {
+            return Err(invalid(format!(
+                "a cell has exactly the members {}",
+                CELL_COLUMNS.join(", ")
+            )));
+        };
+        let (family, name) = (
+            &*document[family].text,
+            exported_name(&document[qualifier].text, !is_literal)?,
+        );
+        record.has_default_time = false;
+        record.time = times.read(&document[time].text, &[&record.row, family.as_bytes(), &name])?;
+        record.push(family, &name, &document[value].text, notation(value));
+        Ok(())
+    }
+}
+
+/// Appends a template's text to `out`. An object is written like the tags of line protocol.
+fn render(
+    Pattern(template, references): &Pattern,
+    (resolver, id): (&Resolver<'_>, NodeId),
+    is_escaped: bool,
+    used: &mut Vec<NodeId>,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    let (document, mut references) = (resolver.document, references.iter());
+    template.render_into(out, |name, out| {
+        let found = references
+            .next()
+            .map(|reference| resolver.one(reference, id))
+            .transpose()?
+            .flatten();
+        let node = match found {
+            Some(Found::Node(node)) => node,
+            Some(Found::Text(text)) => {
+                out.extend_from_slice(&text[..text.len().min(ROW_BYTES_MAX + 1)]);
+                return Ok(());
+            }
+            Some(Found::Time(_)) | None => return Err(absent(name)),
+        };
+        used.push(node);
+        match (document[node].kind, &*document[node].text) {
+            (_, text) if text.len() > 4 * ROW_BYTES_MAX => return Err(invalid(format!("{{{name}}} is too long"))),
+            (Kind::Array, _) => {
+                return Err(invalid(format!("{{{name}}} is an array")).hint(format!("use {{{name}.0}}")));
+            }
+            (Kind::Object, _) => {
+                let tags = document
+                    .children(node)
+                    .map(|tag| &document[tag])
+                    .filter(|tag| tag.kind != Kind::Null);
+                push_tags(out, &mut tags.map(|tag| (&*tag.name, &*tag.text)).collect::<Vec<_>>());
+            }
+            (_, "") => return Err(absent(name)),
+            (_, text) if is_escaped => out.extend(unescape_field(text)?),
+            (_, text) => out.extend_from_slice(text.as_bytes()),
+        }
+        Ok(())
+    })
+}
+
+fn absent(name: &str) -> MappingError {
+    let error = invalid(format!("the record has no value for {{{name}}}"));
+    match name {
+        "key" => error.hint("the message's key is {#key}"),
+        _ if name.contains("#key") => error.hint("if messages have no key, choose members with --row"),
+        _ => error,
+    }
+}
+
+/// Flattens values into the readings of a record.
+struct Readings<'a> {
+    document: &'a Document<'a>,
+    used: &'a [NodeId],
+    /// The column of the current node.
+    name: &'a mut Vec<u8>,
+    /// Whether a member at the top may name its family, as in `meta:site`.
+    is_flat: bool,
+    record: &'a mut Record,
+}
+
+impl Readings<'_> {
+    fn append(&mut self, part: &str) {
+        if !self.name.is_empty() {
+            self.name.push(b'.');
+        }
+        self.name.extend_from_slice(part.as_bytes());
+    }
+
+    /// Appends the name of a selected value: that of its member, followed by its positions in arrays.
+    fn append_name(&mut self, id: NodeId) {
+        match self.document.parent(id) {
+            Some(_) if self.document.is_member(id) => self.append(&self.document[id].name),
+            Some(array) => {
+                self.append_name(array);
+                let position = self
+                    .document
+                    .children(array)
+                    .take(VALUES_MAX)
+                    .take_while(|other| *other != id)
+                    .count();
+                self.append(&position.to_string());
+            }
+            None => {}
+        }
+    }
+
+    /// Adds a node under the current name. `is_top` is true for the record and for a selected value.
+    fn add(&mut self, id: NodeId, is_top: bool) -> Result<()> {
+        let (document, length) = (self.document, self.name.len());
+        let is_object = |id: NodeId| document[id].kind == Kind::Object;
+        let notation = match document[id].kind {
+            Kind::Null => return Ok(()),
+            Kind::Plain => Notation::Plain,
+            Kind::String => Notation::Declared(ValueType::String),
+            Kind::Array if document.children(id).any(is_object) => return self.push("", Notation::Records, false),
+            kind => {
+                for (position, child) in document
+                    .children(id)
+                    .enumerate()
+                    .filter(|(_, id)| !self.used.contains(id))
+                {
+                    match kind {
+                        Kind::Object => self.append(&document[child].name),
+                        _ => self.append(&position.to_string()),
+                    }
+                    match document[child].kind {
+                        Kind::Plain => self.push(&document[child].text, Notation::Plain, is_top)?,
+                        Kind::String => {
+                            self.push(&document[child].text, Notation::Declared(ValueType::String), is_top)?
+                        }
+                        _ => self.add(child, false)?,
+                    }
+                    self.name.truncate(length);
+                }
+                return Ok(());
+            }
+        };
+        self.push(&document[id].text, notation, false)
+    }
+
+    #[inline]
+    fn push(&mut self, text: &str, notation: Notation, is_top: bool) -> Result<()> {
+        if self.record.readings().len() == VALUES_MAX {
+            return Err(too_many("members"));
+        }
+        // Every reading repeats the names of the objects around it.
+        if self.record.names_bytes() + self.name.len() > NAMES_BYTES_MAX + self.document[0].text.len() {
+            return Err(invalid("the flattened names of the record are too long"));
+        }
+        let is_literal = !(is_top && self.is_flat) && self.name.contains(&b':');
+        self.record
+            .push(if is_literal { DEFAULT_ONLY } else { "" }, self.name, text, notation);
+        Ok(())
+    }
+}

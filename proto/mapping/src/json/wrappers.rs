@@ -1,0 +1,97 @@
+//! Messages inside other JSON: Kafka Connect's envelope, the records that Azure archives, and encoded members.
+
+use super::document::{Document, Kind, NodeId};
+use super::numbers::replaced;
+use crate::error::{Result, excerpt, invalid};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use std::borrow::Cow;
+
+/// The payload, if the document is what Kafka Connect's `JsonConverter` writes with schemas enabled.
+pub(crate) fn connect_payload(document: &Document<'_>) -> Option<NodeId> {
+    let mut members = document.children(0);
+    let (first, second, None) = (members.next()?, members.next()?, members.next()) else {
+        return None;
+    };
+    let (schema, payload) = match (&*document[first].name, &*document[second].name) {
+        ("schema", "payload") => (first, second),
+        ("payload", "schema") => (second, first),
+        _ => return None,
+    };
+    (document[schema].kind == Kind::Null || document.member(schema, "type").is_some()).then_some(payload)
+}
+
+/// The JSON that a node is, or that it holds as text or in Base64.
+pub(super) fn embedded<'a>(document: &'a Document<'_>, id: NodeId) -> Result<Cow<'a, [u8]>> {
+    let text = document[id].text.trim_start_matches('\u{feff}').trim_ascii();
+    if document[id].kind != Kind::String || text.starts_with(['{', '[']) {
+        return Ok(text.as_bytes().into());
+    }
+    let decoded = STANDARD
+        .decode(text)
+        .ok()
+        .filter(|bytes| std::str::from_utf8(bytes).is_ok());
+    decoded
+        .map(Cow::from)
+        .ok_or_else(|| invalid(format!("{} is neither JSON nor JSON in Base64", excerpt(text))))
+}
+
+/// The document's text, with the JSON in place of each of the strings `ids` that hold it.
+pub(super) fn with_decoded(document: &Document<'_>, mut ids: Vec<NodeId>) -> Result<String> {
+    ids.retain(|id| document[*id].kind == Kind::String);
+    ids.sort_unstable();
+    ids.dedup();
+    let mut replacements = Vec::new();
+    for id in ids {
+        let json = embedded(document, id)?;
+        let json = String::from_utf8_lossy(&json);
+        // Otherwise the text could end its string's object and add members to another.
+        Document::parse(&json).map_err(|error| error.context(&format!("member {}", excerpt(&document[id].name))))?;
+        replacements.push((id, json.into_owned()));
+    }
+    Ok(replaced(document, 0, replacements))
+}
+
+/// An event as Event Hubs Capture or a route of IoT Hub stores it.
+pub(super) struct Archived<'a> {
+    pub(super) body: NodeId,
+    pub(super) time_micros: Option<i64>,
+    pub(super) key: Option<&'a [u8]>,
+    /// Under the names that the event has in Kafka.
+    pub(super) headers: Vec<(&'a str, &'a [u8])>,
+}
+
+impl<'a> Archived<'a> {
+    pub(super) fn of(document: &'a Document<'_>) -> Option<Archived<'a>> {
+        let enqueued = &document[document.member(0, "EnqueuedTimeUtc")?].text;
+        let (system, body) = (document.member(0, "SystemProperties")?, document.member(0, "Body")?);
+        let own = document
+            .member(0, "Properties")
+            .into_iter()
+            .flat_map(|id| document.children(id));
+        let header = |id: NodeId| {
+            let name = match &*document[id].name {
+                "connectionDeviceId" => "iothub-connection-device-id",
+                "connectionModuleId" => "iothub-connection-module-id",
+                other => other,
+            };
+            (document[id].kind != Kind::Null).then(|| (name, document[id].text.as_bytes()))
+        };
+        let property = |name| document.member(system, name).map(|id| &*document[id].text);
+        let millis = property("x-opt-enqueued-time").and_then(|text| text.parse::<i64>().ok());
+        let exact = millis.and_then(|millis| Timestamp::from_millisecond(millis).ok());
+        // Capture writes the time in the American style, to the second.
+        let american = || {
+            let local = DateTime::strptime("%m/%d/%Y %I:%M:%S %p", &**enqueued).ok()?;
+            jiff::tz::Offset::UTC.to_timestamp(local).ok()
+        };
+        Some(Archived {
+            body,
+            time_micros: (exact.or_else(|| enqueued.parse().ok()).or_else(american)).map(Timestamp::as_microsecond),
+            key: property("x-opt-partition-key").map(str::as_bytes),
+            headers: own.chain(document.children(system)).filter_map(header).collect(),
+        })
+    }
+}
