@@ -1,5 +1,6 @@
 //! The command line.
 
+use crate::decoder::SchemaOptions;
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Parser, ValueEnum};
 use std::path::PathBuf;
@@ -9,6 +10,7 @@ use tidemark_mapping::MessageFormat;
 const HELP_TEMPLATE: &str = "{about}
 
 Examples:
+  tidemark-kafka --brokers kafka:9092 --topic uplinks --mapping chirpstack --dry-run
   tidemark-kafka --brokers kafka:9092 --topic readings --group tidemark --table telemetry --row '{device}' \\
       --dead-letter-topic readings-rejected --address east:7311 --region-addresses west:7311
   tidemark-kafka --brokers kafka:9093 --kafka-config sasl.properties --topic metrics --group tidemark \\
@@ -29,14 +31,24 @@ pub struct Arguments {
     #[arg(long = "topic", value_name = "TOPIC", required = true, value_parser = topic_name)]
     pub(crate) topics: Vec<String>,
     /// Consumer group; its members share the partitions and must have the same flags
-    #[arg(long)]
+    #[arg(
+        long,
+        required_unless_present = "dry_run",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) group: String,
     /// Table to write to
-    #[arg(long)]
+    #[arg(
+        long,
+        required_unless_present = "dry_run",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub(crate) table: String,
-    /// Format of the messages
-    #[arg(long, value_enum, default_value = "json")]
-    pub(crate) format: MessageFormat,
+    /// Print the cells of the next N messages [default: 10], and write and commit nothing
+    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "10")]
+    pub(crate) dry_run: Option<usize>,
     /// Existing topic for messages that cannot be stored; without it, such a message stops the process
     #[arg(long, value_name = "TOPIC", value_parser = topic_name)]
     pub(crate) dead_letter_topic: Option<String>,
@@ -52,10 +64,24 @@ pub struct Arguments {
     /// Address (host:port) at which to serve /metrics, without TLS or authentication
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) metrics_listen: Option<String>,
+    /// Format of the messages, unless they have a schema [default: json, or that of the mapping]
+    #[arg(long, value_enum, help_heading = "Messages")]
+    pub(crate) format: Option<MessageFormat>,
+    #[command(flatten, next_help_heading = "Messages")]
+    pub(crate) schema: SchemaOptions,
     #[command(flatten)]
     pub(crate) mapping: tidemark_mapping::Options,
     #[command(flatten, next_help_heading = "Connection options")]
     pub(crate) connection: Connection,
+}
+
+impl Arguments {
+    /// Completes the flags by `--mapping`.
+    pub(crate) fn load_mapping(&mut self) -> Result<()> {
+        self.mapping.message_format = self.format;
+        self.mapping = std::mem::take(&mut self.mapping).with_mapping()?;
+        Ok(())
+    }
 }
 
 /// When an offset is committed.

@@ -4,12 +4,13 @@ use crate::dead_letters::DeadLetters;
 use crate::destination::moved_to;
 use crate::failure::{Failure, is_bad_reading};
 use crate::metrics::Metrics;
+use crate::reader::MessageReader;
 use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_client::{RowMutation, WriteTicket, Writer};
-use tidemark_mapping::{Defaults, Mapper, Point};
+use tidemark_mapping::Point;
 
 /// The size at which a chunk is written without waiting for more messages.
 const FULL_BYTES: usize = 256 << 10;
@@ -65,31 +66,36 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Maps a message. One without a value, such as a tombstone, has no readings.
-    pub(crate) fn push(&mut self, mapper: &mut Mapper, message: OwnedMessage, header_bytes: usize) {
-        let (at, key, payload) = (
+    /// Maps a message.
+    pub(crate) fn push(
+        &mut self,
+        reader: &mut MessageReader,
+        message: OwnedMessage,
+        header_bytes: usize,
+    ) -> Result<(), Failure> {
+        let (at, lengths) = (
             self.messages.len(),
-            message.key(),
-            message.payload().unwrap_or_default(),
+            [message.key(), message.payload()].map(|part| part.map_or(0, <[u8]>::len)),
         );
-        self.bytes += OVERHEAD_BYTES + header_bytes + payload.len() + key.map_or(0, <[u8]>::len);
-        let time_micros = message.timestamp().to_millis().map(|ms| ms.saturating_mul(1_000));
-        if !payload.is_empty() {
-            mapper.map(payload, Defaults { time_micros, key }, |point| match point {
-                Ok(point) => {
+        self.bytes += OVERHEAD_BYTES + header_bytes + lengths.iter().sum::<usize>();
+        reader.read(&message, |point| match point {
+            // The server accepts or rejects a mutation as a whole, and each family has its own TTL.
+            Ok(point) => {
+                for cells in point.cells.chunk_by(|a, b| a.family_index == b.family_index) {
                     let source = Source {
                         message: at,
                         line: point.line,
-                        cells: point.cells.len(),
+                        cells: cells.len(),
                     };
-                    let row = mutation(&point);
+                    let row = mutation(&Point { cells, ..point });
                     self.bytes += OVERHEAD_BYTES + row.bytes_len();
                     self.rows.push((source, row));
                 }
-                Err(rejected) => self.rejections.add(at, rejected.line, &rejected.cause),
-            });
-        }
+            }
+            Err(rejected) => self.rejections.add(at, rejected.line, &rejected.cause),
+        })?;
         self.messages.push(message);
+        Ok(())
     }
 
     /// The approximate memory in use.

@@ -2,6 +2,7 @@
 
 use crate::failure::Failure;
 use crate::metrics::Metrics;
+use crate::peek::Positions;
 use crate::pipeline::Pipeline;
 use crate::topics::{self, REQUEST_TIMEOUT, TopicIds};
 use parking_lot::Mutex;
@@ -17,10 +18,11 @@ const TICK: Duration = Duration::from_millis(25);
 /// The most connection errors that are logged before the subscription.
 const EARLY_ERRORS_MAX: usize = 100;
 
-/// Reads the topics until `outcome` returns something or the pipeline fails, and leaves the group.
+/// Reads the topics until `outcome` returns something or the pipeline fails, and leaves the group. The partitions
+/// that are at a `corrupt` batch are paused.
 pub(crate) fn consume(
     config: &ClientConfig,
-    topics: &[String],
+    (topics, corrupt): (&[String], Positions),
     pipeline: Pipeline,
     topic_ids: Arc<TopicIds>,
     metrics: Arc<Metrics>,
@@ -30,6 +32,8 @@ pub(crate) fn consume(
     let member = Member {
         state: Mutex::new(State::Running(Box::new(pipeline))),
         topic_ids,
+        corrupt,
+        starts: Mutex::default(),
         metrics,
         is_verbose: debug.is_some(),
     };
@@ -99,28 +103,31 @@ fn poll(
     }
 }
 
-fn read_failure(consumer: &BaseConsumer<Member>, error: &KafkaError) -> Failure {
+pub(crate) fn is_corrupt(error: &KafkaError) -> bool {
     use RDKafkaErrorCode::{BadCompression, BadMessage, InvalidMessage, NotImplemented};
-    let detail = match error {
-        KafkaError::MessageConsumption(BadCompression | BadMessage | InvalidMessage | NotImplemented) => format!(
-            "a batch is corrupt or has an unknown format; the warning above has its offset, and the partitions are at \
-             {}; repair the broker's replica, or move the group's offset past the batch",
-            positions(consumer)
-        ),
-        _ => "check the topics and this client's permissions".to_owned(),
-    };
-    Failure::Transient(format!("cannot read from Kafka: {error}; {detail}"))
+    matches!(
+        error,
+        KafkaError::MessageConsumption(BadCompression | BadMessage | InvalidMessage | NotImplemented)
+    )
 }
 
-/// The next offset of each partition. rdkafka's errors do not name their partition.
-fn positions(consumer: &BaseConsumer<Member>) -> String {
-    let positions = consumer.position().unwrap_or_default();
-    let elements = positions.elements();
-    let texts = elements.iter().map(|it| match it.offset() {
-        Offset::Offset(next) => format!("{}/{}@{next}", it.topic(), it.partition()),
-        _ => format!("{}/{}@committed", it.topic(), it.partition()),
-    });
-    texts.collect::<Vec<_>>().join(", ")
+fn read_failure(consumer: &BaseConsumer<Member>, error: &KafkaError) -> Failure {
+    if !is_corrupt(error) {
+        let cause = format!("cannot read from Kafka: {error}; check the topics and this client's permissions");
+        return Failure::Transient(cause);
+    }
+    let (positions, starts) = (
+        consumer.position().unwrap_or_default(),
+        consumer.context().starts.lock(),
+    );
+    let positions = positions
+        .to_topic_map()
+        .into_iter()
+        .filter_map(|(key, position)| match position {
+            Offset::Offset(_) => Some((key, position)),
+            _ => starts.get(&key).map(|start| (key, *start)),
+        });
+    Failure::Corrupt(positions.collect())
 }
 
 /// librdkafka reconnects after these errors by itself.
@@ -144,6 +151,9 @@ struct Member {
     /// Only the polling thread takes the lock, and never holds it during a poll.
     state: Mutex<State>,
     topic_ids: Arc<TopicIds>,
+    corrupt: Positions,
+    /// Where each assigned partition has started.
+    starts: Mutex<Positions>,
     metrics: Arc<Metrics>,
     /// Whether the user has asked for librdkafka's debug log.
     is_verbose: bool,
@@ -161,7 +171,11 @@ impl Member {
             let found = committed.find_partition(partition.topic(), partition.partition());
             let found = found.ok_or(KafkaError::OffsetFetch(RDKafkaErrorCode::UnknownPartition))?;
             found.error()?;
-            partition.set_offset(self.topic_ids.start(found.topic(), found.offset(), found.metadata()))?;
+            let start = self.topic_ids.start(found.topic(), found.offset(), found.metadata());
+            self.starts
+                .lock()
+                .insert((found.topic().to_owned(), found.partition()), start);
+            partition.set_offset(start)?;
         }
         Ok(())
     }
@@ -205,6 +219,25 @@ impl ConsumerContext for Member {
             }),
             Rebalance::Error(error) => self.end(Some(Failure::Transient(error.to_string()))),
             _ => {}
+        }
+    }
+
+    fn post_rebalance(&self, consumer: &BaseConsumer<Member>, rebalance: &Rebalance<'_>) {
+        let (Rebalance::Assign(assigned), mut paused) = (rebalance, TopicPartitionList::new()) else {
+            return;
+        };
+        for ((topic, partition), start) in assigned.to_topic_map() {
+            // An operator may have moved the offset past the batch.
+            let corrupt = self.corrupt.get(&(topic.clone(), partition));
+            if corrupt.is_some_and(|corrupt| start.to_raw() <= corrupt.to_raw()) {
+                paused.add_partition(&topic, partition);
+            }
+        }
+        // Without the pause, the batch only ends this run too.
+        if paused.count() > 0
+            && let Err(error) = consumer.pause(&paused)
+        {
+            tracing::warn!("cannot pause {}: {error}", names(&paused));
         }
     }
 }
@@ -278,6 +311,8 @@ impl ClientContext for Member {
 /// Passes the messages of librdkafka to the log.
 pub(crate) struct Log;
 
+impl ConsumerContext for Log {}
+
 impl ClientContext for Log {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, text: &str) {
         // The consumer and the producer share their properties, and a failed connection is also reported as an error.
@@ -288,7 +323,9 @@ impl ClientContext for Log {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!("Kafka: {reason} ({error})");
+        if !matches!(error, KafkaError::Global(RDKafkaErrorCode::PartitionEOF)) {
+            tracing::warn!("Kafka: {reason} ({error})");
+        }
     }
 
     fn stats_raw(&self, _: &[u8]) {}

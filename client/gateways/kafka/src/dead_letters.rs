@@ -58,7 +58,11 @@ impl DeadLetters {
                     self.topic
                 ))
             })?;
-            self.metrics.dead_letters.inc();
+            // The first, second, fourth and so on, so that a wrong mapping is noticed and floods no log.
+            let count = self.metrics.dead_letters.inc() + 1;
+            if count.is_power_of_two() {
+                tracing::warn!("dead letter {count} has gone to the topic {}: {cause}", self.topic);
+            }
         }
         Ok(())
     }

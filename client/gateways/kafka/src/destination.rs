@@ -2,18 +2,22 @@
 
 use crate::failure::Failure;
 use std::time::Duration;
-use tidemark_client::{Client, ColumnTypes, ReplicationMode, Table};
+use tidemark_client::{Client, ColumnTypes, Family, ReplicationMode, Table};
+use tokio::sync::watch;
 
 /// How often the client is asked for its region, which sends no request.
 const REGION_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the table is fetched.
 const TABLE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The names and types of a table's families, in name order.
+pub(crate) type Families = Vec<(String, ColumnTypes)>;
+
 /// Where a run writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) region: String,
-    pub(crate) families: Vec<(String, ColumnTypes)>,
+    pub(crate) families: Families,
     /// Whether the table has a link, live or not.
     pub(crate) has_peers: bool,
     table_id: u64,
@@ -39,8 +43,15 @@ impl Destination {
 
     /// Resolves when the run must end, even if it is idle: its last writes may have been lost with their region.
     ///
-    /// A link that becomes live changes the revision, so `any_revision` is for a run without one.
-    pub(crate) async fn change(self, client: Client, table: Table, any_revision: bool) -> Failure {
+    /// A link that becomes live changes the revision, so `any_revision` is for a run without one. The types of
+    /// columns may change within a run, and are sent to `families`.
+    pub(crate) async fn change(
+        self,
+        client: Client,
+        table: Table,
+        any_revision: bool,
+        families: watch::Sender<Families>,
+    ) -> Failure {
         let table_change = async {
             loop {
                 tokio::time::sleep(TABLE_INTERVAL).await;
@@ -50,6 +61,7 @@ impl Destination {
                         if let Some(change) = self.difference(&now, any_revision) {
                             return Failure::Changed(change.to_owned());
                         }
+                        families.send_if_modified(|known| std::mem::replace(known, now.families) != *known);
                     }
                     Err(failure) => return failure,
                 }
@@ -62,10 +74,15 @@ impl Destination {
     }
 
     fn difference(&self, now: &Destination, any_revision: bool) -> Option<&'static str> {
+        let fixed =
+            |(name, types): &(String, ColumnTypes)| (name.clone(), types.at_creation(), types.is_default_family);
         let changes = [
             (now.table_id != self.table_id, "the table has been replaced"),
             (now.epoch != self.epoch, "the table's owner or mode has changed"),
-            (now.families != self.families, "the table's families have changed"),
+            (
+                !now.families.iter().map(fixed).eq(self.families.iter().map(fixed)),
+                "the table's families have changed",
+            ),
             (
                 any_revision && now.revision != self.revision,
                 "the table may have a live link again",
@@ -92,6 +109,12 @@ async fn region_change(table: &Table, region: &str) -> Failure {
     }
 }
 
+pub(crate) fn families_of(families: Vec<Family>) -> Families {
+    let mut families: Families = families.into_iter().map(|it| (it.name, it.types)).collect();
+    families.sort_by(|a, b| a.0.cmp(&b.0));
+    families
+}
+
 async fn describe(client: &Client, table: &str, region: &str) -> Result<Destination, Failure> {
     let info = client.admin().in_region(region)?.get_table(table).await?;
     if let Some(ownership) = &info.ownership
@@ -104,11 +127,9 @@ async fn describe(client: &Client, table: &str, region: &str) -> Result<Destinat
             ownership.owner
         )));
     }
-    let mut families: Vec<_> = info.families.into_iter().map(|it| (it.name, it.types)).collect();
-    families.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(Destination {
         region: region.to_owned(),
-        families,
+        families: families_of(info.families),
         has_peers: !info.peers.is_empty(),
         table_id: info.id,
         epoch: info.ownership.map(|ownership| ownership.epoch),

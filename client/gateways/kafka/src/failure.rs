@@ -1,5 +1,6 @@
 //! Why a run ends.
 
+use crate::peek::Positions;
 use tidemark_client::{ClientError, ErrorKind, Reason};
 
 /// What ended a run, with the cause for the log.
@@ -9,12 +10,27 @@ pub(crate) enum Failure {
     Changed(String),
     /// The table has no live link, so writes that ask for a receipt are rejected.
     NotReplicated,
+    /// A batch of one of these partitions is corrupt. They are at these offsets.
+    Corrupt(Positions),
     /// It may end by itself.
     Transient(String),
     /// It needs an operator. This ends a process that has yet to start its first run, and is retried otherwise.
     Setup(String),
     /// It ends the process.
     Fatal(String),
+}
+
+impl Failure {
+    /// The cause, for the log or for the end of the process.
+    pub(crate) fn into_error(self) -> anyhow::Error {
+        anyhow::Error::msg(match self {
+            Failure::Changed(cause) | Failure::Transient(cause) | Failure::Setup(cause) | Failure::Fatal(cause) => {
+                cause
+            }
+            Failure::NotReplicated => "the table has no live link".to_owned(),
+            Failure::Corrupt(_) => "a batch is corrupt or has an unknown format".to_owned(),
+        })
+    }
 }
 
 impl From<ClientError> for Failure {

@@ -14,6 +14,8 @@
 //! | `topics` | Checks that topics exist, and notices when one is replaced |
 //! | `consumer` | The poll loop and the callbacks of librdkafka |
 //! | `pipeline` | The messages of a run, from the poll to the commit |
+//! | `reader`, `decoder` | The cells of a message, which may be Avro or Protobuf |
+//! | `peek` | Reads outside the group: `--dry-run`, and the search for a corrupt batch |
 //! | `chunk`, `dead_letters` | Maps and writes messages, and sets aside those that cannot be stored |
 //! | `ledger` | Decides which offsets may be committed |
 //! | `failure`, `metrics` | Why a run ends, and what is exported |
@@ -22,12 +24,15 @@ mod arguments;
 mod chunk;
 mod consumer;
 mod dead_letters;
+mod decoder;
 mod destination;
 mod failure;
 mod ledger;
 mod metrics;
+mod peek;
 mod pipeline;
 mod properties;
+mod reader;
 mod service;
 mod topics;
 

@@ -29,6 +29,7 @@ pub(crate) struct Metrics {
     pub(crate) uncommitted: Gauge,
     pub(crate) lag: Gauge,
     pub(crate) partitions: Gauge,
+    pub(crate) corrupt_partitions: Gauge,
     pub(crate) unmatched_columns: Gauge,
     progress_at: Mutex<Option<Instant>>,
 }
@@ -36,7 +37,10 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// Records that offsets have been committed, or that there is nothing to read or commit.
     pub(crate) fn record_progress(&self) {
-        *self.progress_at.lock() = Some(Instant::now());
+        // The progress of the other partitions must not hide one that is stalled.
+        if self.corrupt_partitions.get() == 0 {
+            *self.progress_at.lock() = Some(Instant::now());
+        }
     }
 
     fn encode(&self) -> Result<String, std::fmt::Error> {
@@ -65,6 +69,11 @@ impl Metrics {
             ),
             ("lag_messages", "Messages not read yet", &self.lag),
             ("partitions", "Partitions assigned to this process", &self.partitions),
+            (
+                "corrupt_partitions",
+                "Partitions that are paused at a corrupt batch",
+                &self.corrupt_partitions,
+            ),
             (
                 "unmatched_columns",
                 "Names in --columns that no message has had",

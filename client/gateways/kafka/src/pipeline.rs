@@ -1,8 +1,10 @@
 //! The messages of one run, from the poll to the commit. All methods are called on the polling thread, and may block.
 
 use crate::chunk::{Chunk, Outputs};
+use crate::destination::Families;
 use crate::failure::Failure;
 use crate::ledger::{Ledger, Offsets};
+use crate::reader::MessageReader;
 use crate::topics::TopicIds;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
 use rdkafka::error::KafkaResult;
@@ -12,8 +14,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_client::{ErrorKind, Receipts, Table, Writer, WriterOptions};
-use tidemark_mapping::Mapper;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 /// The memory of incomplete chunks at which polling stops.
@@ -45,7 +47,9 @@ pub(crate) struct Pipeline {
     runtime: Handle,
     table: Table,
     writer: Writer,
-    mapper: Mapper,
+    reader: MessageReader,
+    /// The families with their current types.
+    families: watch::Receiver<Families>,
     outputs: Arc<Outputs>,
     confirmation: Confirmation,
     topic_ids: Arc<TopicIds>,
@@ -69,7 +73,7 @@ impl Pipeline {
     pub(crate) fn new(
         runtime: Handle,
         table: &Table,
-        mapper: Mapper,
+        (reader, families): (MessageReader, watch::Receiver<Families>),
         outputs: Outputs,
         confirmation: Confirmation,
         topic_ids: Arc<TopicIds>,
@@ -83,7 +87,8 @@ impl Pipeline {
             writer: runtime.block_on(async { table.writer(WriterOptions::default()) }),
             runtime,
             table,
-            mapper,
+            reader,
+            families,
             outputs: Arc::new(outputs),
             confirmation,
             topic_ids,
@@ -106,7 +111,7 @@ impl Pipeline {
         let (chunk, offsets) = &mut self.open;
         offsets.add(message.topic(), message.partition(), message.offset());
         let headers = message.headers().map_or(0, Headers::count);
-        chunk.push(&mut self.mapper, message.detach(), headers * HEADER_BYTES);
+        chunk.push(&mut self.reader, message.detach(), headers * HEADER_BYTES)?;
         if chunk.is_full() {
             self.write_open()?;
         }
@@ -118,6 +123,11 @@ impl Pipeline {
 
     /// Moves everything on that is ready, and commits if that is due.
     pub(crate) fn advance<C: ConsumerContext>(&mut self, consumer: &BaseConsumer<C>) -> Result<(), Failure> {
+        if self.families.has_changed().unwrap_or(false) {
+            self.reader
+                .mapper
+                .set_families(self.families.borrow_and_update().clone());
+        }
         let now = Instant::now();
         let is_wait_due = self.wait.is_none() && now >= self.wait_at;
         if is_wait_due {
@@ -216,7 +226,7 @@ impl Pipeline {
 
     /// A name may be misspelled, or its column may only be rare, so the ingest continues.
     fn report_unmatched_columns(&mut self) {
-        let names: Vec<&str> = self.mapper.unmatched_columns().collect();
+        let names: Vec<&str> = self.reader.mapper.unmatched_columns().collect();
         if !names.is_empty() && Instant::now() >= self.warn_columns_at {
             self.warn_columns_at = Instant::now() + WARN_INTERVAL;
             tracing::warn!(

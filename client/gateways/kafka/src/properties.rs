@@ -48,7 +48,15 @@ pub(crate) fn load(arguments: &Arguments) -> Result<ClientConfig> {
     };
     let mut config = combine(&file, &arguments.properties)?;
     config.set("bootstrap.servers", &arguments.brokers);
-    config.set("group.id", &arguments.group);
+    // librdkafka needs a name even if no group is joined.
+    config.set(
+        "group.id",
+        if arguments.group.is_empty() {
+            "tidemark-dry-run"
+        } else {
+            &arguments.group
+        },
+    );
     config.create_native_config().map_err(|error| match error {
         // Its own text would include the value, which may be a password.
         KafkaError::ClientConfig(_, cause, key, _) => anyhow!("the Kafka property {key} is invalid: {cause}"),

@@ -3,18 +3,20 @@
 use crate::arguments::{Arguments, Commit};
 use crate::chunk::Outputs;
 use crate::dead_letters::DeadLetters;
-use crate::destination::Destination;
+use crate::destination::{Destination, Families, families_of};
 use crate::failure::Failure;
 use crate::metrics::{self, Metrics};
+use crate::peek::{self, Positions};
 use crate::pipeline::{Confirmation, Pipeline, panicked};
+use crate::reader::MessageReader;
 use crate::topics::TopicIds;
 use crate::{consumer, properties};
 use anyhow::{Context, Result, bail, ensure};
 use rdkafka::ClientConfig;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ClientOptions};
-use tidemark_mapping::Mapper;
+use tidemark_client::{Client, ClientOptions, ColumnTypes, ValueType};
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,14 +27,17 @@ const BACKOFF: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A run that lasts this long resets the pause. It exceeds the time that a write or a dead letter takes to fail.
 const STABLE_AFTER: Duration = Duration::from_secs(120);
+/// How often a corrupt batch is read again, since its broker may have been repaired.
+const CORRUPT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Ingests until SIGTERM or SIGINT. Blocks, and must not be called within a Tokio runtime.
 ///
 /// # Errors
 ///
-/// Fails if the setup is wrong at the start, if the mapping does not fit the table, or if a message cannot be stored
-/// and there is no dead-letter topic. Everything else is logged and retried.
-pub fn serve(arguments: Arguments) -> Result<()> {
+/// Fails if the setup or the mapping is wrong at the start, or if a message cannot be stored and there is no
+/// dead-letter topic. Everything else is logged and retried.
+pub fn serve(mut arguments: Arguments) -> Result<()> {
+    arguments.load_mapping()?;
     let dead_letter_topic = arguments.dead_letter_topic.as_ref();
     ensure!(
         dead_letter_topic.is_none_or(|topic| !arguments.topics.contains(topic)),
@@ -40,6 +45,11 @@ pub fn serve(arguments: Arguments) -> Result<()> {
     );
     let (options, config) = (arguments.connection.options()?, properties::load(&arguments)?);
     let runtime = Runtime::new()?;
+    if let Some(count) = arguments.dry_run {
+        let families = runtime.block_on(preview_families(&arguments, options))?;
+        let reader = MessageReader::new(&arguments, families, runtime.handle()).map_err(Failure::into_error)?;
+        return peek::dry_run(&arguments, &config, reader, count);
+    }
     let metrics = Arc::new(Metrics::default());
     metrics.record_progress();
     if let Some(address) = &arguments.metrics_listen {
@@ -59,8 +69,54 @@ pub fn serve(arguments: Arguments) -> Result<()> {
         client: None,
         has_started: false,
         without_link: None,
+        corrupt: Positions::new(),
     };
     service.repeat()
+}
+
+/// The table's families. Without a table, those that the mapping names, with automatic types.
+async fn preview_families(arguments: &Arguments, options: ClientOptions) -> Result<Families> {
+    if !arguments.table.is_empty() {
+        let table = Client::connect(options)
+            .await?
+            .admin()
+            .get_table(&arguments.table)
+            .await;
+        return Ok(families_of(
+            table.context("omit --table to see the cells without a table")?.families,
+        ));
+    }
+    let (mapping, default) = (&arguments.mapping, arguments.mapping.family.as_deref().unwrap_or("m"));
+    let renamed = mapping
+        .rename
+        .iter()
+        .filter_map(|rule| Some(rule.rsplit_once('=')?.1.split_once(':')?.0));
+    let types = |name| ColumnTypes {
+        is_automatic: true,
+        is_default_family: name == default,
+        ..ColumnTypes::all(ValueType::Float64)
+    };
+    let names: BTreeSet<&str> = renamed.chain([default]).collect();
+    Ok(names.into_iter().map(|name| (name.to_owned(), types(name))).collect())
+}
+
+/// Resolves once one of the `corrupt` batches can be read, or Kafka does not tell.
+async fn repaired(config: ClientConfig, corrupt: Positions) -> Failure {
+    loop {
+        for ((topic, partition), offset) in &corrupt {
+            tracing::error!(
+                "the batch at offset {} of {topic}/{partition} is corrupt or has an unknown format, so that partition \
+                 is paused; repair the broker's replica, or stop the group and move its offset past the batch",
+                offset.to_raw().unwrap_or(0).max(0)
+            );
+        }
+        tokio::time::sleep(CORRUPT_INTERVAL).await;
+        let (config, positions) = (config.clone(), corrupt.clone());
+        let found = tokio::task::spawn_blocking(move || peek::find_corrupt(&config, &positions)).await;
+        if !matches!(found, Ok(Ok(found)) if found == corrupt) {
+            return Failure::Changed("a corrupt batch may have been repaired".to_owned());
+        }
+    }
 }
 
 fn stop_on_signal(runtime: &Handle) -> Result<watch::Receiver<bool>> {
@@ -97,6 +153,8 @@ struct Service {
     has_started: bool,
     /// The destination that last rejected a write for lack of a live link.
     without_link: Option<Destination>,
+    /// The partitions that are paused, with the offsets of their corrupt batches.
+    corrupt: Positions,
 }
 
 impl Service {
@@ -105,14 +163,14 @@ impl Service {
         loop {
             let started = Instant::now();
             let Err(failure) = self.run() else { return Ok(()) };
-            if started.elapsed() >= STABLE_AFTER || matches!(failure, Failure::Changed(_)) {
+            let has_paused_more = self.update_corrupt(&failure);
+            if started.elapsed() >= STABLE_AFTER || matches!(failure, Failure::Changed(_)) || has_paused_more {
                 backoff = BACKOFF;
             }
             let cause = match failure {
                 Failure::Fatal(cause) => bail!(cause),
                 Failure::Setup(cause) if !self.has_started => bail!(cause),
-                Failure::Changed(cause) | Failure::Transient(cause) | Failure::Setup(cause) => cause,
-                Failure::NotReplicated => "the table has no live link".to_owned(),
+                other => other.into_error(),
             };
             tracing::warn!("starting again from the committed offsets in {backoff:?}: {cause}");
             if self
@@ -123,6 +181,19 @@ impl Service {
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
+    }
+
+    /// Finds the partitions to pause in the next run. Returns whether there are more than before.
+    fn update_corrupt(&mut self, failure: &Failure) -> bool {
+        let (before, mut suspects) = (self.corrupt.len(), std::mem::take(&mut self.corrupt));
+        if let Failure::Corrupt(positions) = failure {
+            suspects = positions.clone().into_iter().chain(suspects).collect();
+        }
+        if !suspects.is_empty() {
+            self.corrupt = peek::find_corrupt(&self.config, &suspects).unwrap_or_default();
+        }
+        self.metrics.corrupt_partitions.set(self.corrupt.len() as i64);
+        self.corrupt.len() > before
     }
 
     fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
@@ -150,14 +221,8 @@ impl Service {
             return Ok(());
         };
         let confirmation = self.confirmation(&destination)?;
-        let Arguments {
-            format,
-            mapping,
-            topics,
-            ..
-        } = &self.arguments;
-        let mapper = Mapper::new(*format, mapping, destination.families.clone());
-        let mapper = mapper.map_err(|error| Failure::Fatal(error.to_string()))?;
+        let reader = MessageReader::new(&self.arguments, destination.families.clone(), &self.runtime)?;
+        let (families, current_families) = watch::channel(destination.families.clone());
         let connect = |topic: &str| DeadLetters::connect(&self.config, topic, self.metrics.clone());
         let outputs = Outputs {
             region: destination.region.clone(),
@@ -166,11 +231,26 @@ impl Service {
         };
         tracing::info!("writing to table {} in region {}", table.name(), destination.region);
         let (ids, metrics) = (self.topic_ids.clone(), self.metrics.clone());
-        let pipeline = Pipeline::new(self.runtime.clone(), &table, mapper, outputs, confirmation, ids.clone());
+        let pipeline = Pipeline::new(
+            self.runtime.clone(),
+            &table,
+            (reader, current_families),
+            outputs,
+            confirmation,
+            ids.clone(),
+        );
         let any_revision = confirmation == Confirmation::Impossible;
-        let mut change = self
-            .runtime
-            .spawn(destination.clone().change(client, table, any_revision));
+        let changed = destination.clone().change(client, table, any_revision, families);
+        let (has_corrupt, repaired) = (
+            !self.corrupt.is_empty(),
+            repaired(self.config.clone(), self.corrupt.clone()),
+        );
+        let mut change = self.runtime.spawn(async move {
+            tokio::select! {
+                failure = changed => failure,
+                failure = repaired, if has_corrupt => failure,
+            }
+        });
         let mut has_subscribed = false;
         let outcome = || {
             has_subscribed = true;
@@ -179,6 +259,7 @@ impl Service {
                 false => (*self.stop.borrow()).then_some(Ok(())),
             }
         };
+        let topics = (&self.arguments.topics[..], self.corrupt.clone());
         let result = consumer::consume(&self.config, topics, pipeline, ids, metrics, outcome);
         change.abort();
         self.metrics.partitions.set(0);

@@ -398,7 +398,7 @@ async fn topics_that_are_missing_recreated_or_extended_lose_nothing() -> Result<
 
 /// INV-85
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ingest_stops_exactly_at_a_corrupt_batch() -> Result<()> {
+async fn a_corrupt_batch_stops_only_its_partition() -> Result<()> {
     let fixture = Fixture::start().await?;
     let broker = &fixture.broker;
     let (topic, producer) = (broker.create_topic("readings", 1).await?, broker.producer("none")?);
@@ -408,12 +408,12 @@ async fn ingest_stops_exactly_at_a_corrupt_batch() -> Result<()> {
     broker.corrupt_last_batch(&topic)?;
     topic.produce(&producer, readings(11..20, &mut Cells::new())).await?;
 
-    let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings";
+    let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings --topic intact";
+    let intact = broker.create_topic("intact", 1).await?;
     let mut ingester = Ingester::start(&arguments)?;
-    wait_for("the error", TIMEOUT, || async {
-        Ok(ingester.log().contains("a batch is corrupt").then_some(()))
-    })
-    .await?;
+    ingester.wait_metric("corrupt_partitions", 1).await?;
+    intact.produce(&producer, readings(20..30, &mut expected)).await?;
+    broker.wait_committed("t", &intact).await?;
     ingester.kill().await?;
     ensure!(broker.committed("t", &topic)?[0] <= 10);
     fixture.expect_cells("t", &expected).await

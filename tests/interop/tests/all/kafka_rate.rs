@@ -18,12 +18,12 @@ const DEFAULT_DEVICES: u64 = 1_000_000;
 const DEFAULT_POINTS: u64 = 5;
 const TABLETS: u64 = 4;
 const PARTITIONS: i32 = 8;
-const FORMATS: [&str; 2] = ["json", "line-protocol"];
+const FORMATS: [&str; 3] = ["json", "nested-json", "line-protocol"];
 
 /// One message per point.
 fn messages(fleet: &Fleet, format: &str) -> impl Iterator<Item = Record> {
     let (names, mut generator) = (fleet.metric_names(), fleet.mixed_parts(1).remove(0));
-    let is_json = format == "json";
+    let (is_json, is_nested) = (format != "line-protocol", format == "nested-json");
     std::iter::from_fn(move || {
         let point = generator.point()?;
         let (row, micros) = (fleet::row(point.device), point.timestamp);
@@ -33,6 +33,9 @@ fn messages(fleet: &Fleet, format: &str) -> impl Iterator<Item = Record> {
         };
         let fields = names.iter().zip(point.values).map(field).collect::<Vec<_>>().join(",");
         let value = match is_json {
+            true if is_nested => {
+                format!(r#"{{"device":{{"id":"{row}"}},"uplink":{{"time":{micros},"port":2,"data":{{{fields}}}}}}}"#)
+            }
             true => format!("{{\"row\":\"{row}\",\"time\":{micros},{fields}}}"),
             false => format!("{row} {fields} {micros}000"),
         };
@@ -116,15 +119,15 @@ async fn kafka_ingest_is_compared_with_the_rust_client() -> Result<()> {
         for (format, topic) in FORMATS.into_iter().zip(&topics) {
             let cluster = start_regions(&fleet, commit == "peer").await?;
             let (brokers, address) = (broker.address(), cluster.world.regions[0].addresses().join(","));
-            let mapping = if format == "json" {
-                "--time-column time --time-unit us"
-            } else {
-                ""
+            let mapping = match format {
+                "json" => "--time-column time --time-unit us",
+                "nested-json" => "--row {device.id} --time-column uplink.time --time-unit us --values uplink.data",
+                _ => "--format line-protocol",
             };
             let (group, started) = (format!("{commit}-{format}"), Instant::now());
             let mut ingester = Ingester::start(&format!(
                 "--brokers {brokers} --topic {format} --group {group} --address {address} --table {TABLE} \
-                 --commit {commit} --format {format} {mapping}"
+                 --commit {commit} {mapping}"
             ))?;
             broker.wait_committed(&group, topic).await?;
             runs.push((format, started.elapsed().as_secs_f64()));

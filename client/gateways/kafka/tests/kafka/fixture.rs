@@ -120,11 +120,18 @@ impl Ingest {
         command.args(["--topic", TOPIC, "--group", GROUP, "--table", TABLE]);
         // A rebalance of the mock broker takes almost the session timeout.
         command.args(["-X", "session.timeout.ms=4000", "-X", "heartbeat.interval.ms=300"]);
-        command.args(["--metrics-listen", "127.0.0.1:0"]).args(flags);
+        command
+            .args(["--metrics-listen", "127.0.0.1:0", "--record-time"])
+            .args(flags);
         for (flag, region) in ["--address", "--region-addresses"].into_iter().zip(regions) {
             command.args([flag, &region.addresses().join(",")]);
         }
-        let child = command.stdin(Stdio::null()).stderr(log.reopen()?).spawn()?;
+        let output = std::fs::File::options().append(true).open(log.path())?;
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .spawn()?;
         Ok(Ingest { child, log })
     }
 
@@ -164,7 +171,7 @@ impl Ingest {
         Ok(())
     }
 
-    async fn exit(&mut self) -> Result<ExitStatus> {
+    pub async fn exit(&mut self) -> Result<ExitStatus> {
         let exit = tokio::time::timeout(TIMEOUT, self.child.wait()).await;
         Ok(exit.map_err(|_| anyhow!("the process did not exit"))??)
     }

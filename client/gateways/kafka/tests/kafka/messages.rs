@@ -131,3 +131,21 @@ async fn a_selected_column_is_reported_until_a_message_has_it() -> Result<()> {
     ingest.wait_metric("unmatched_columns", |names| names == 0).await?;
     ingest.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dry_run_shows_the_next_cells_and_changes_nothing() -> Result<()> {
+    let (world, broker) = (World::start(WorldOptions::one(1)).await?, Broker::start()?);
+    let client = connect(&world.regions[0]).await?;
+    create_table(&client).await?;
+    for message in [r#"{"old": 1}"#, r#"{"a": {"b": 2}}"#, r#"{"on": true}"#] {
+        broker.send(0, "pump", Some(message)).await?;
+    }
+    broker.commit(0, 1)?;
+    let mut first = Ingest::start(&broker, &world.regions, &["--dry-run", "1"])?;
+    ensure!(first.exit().await?.success());
+    ensure!(first.log().contains(r#""row":"pump","column":"m:a.b""#) && !first.log().contains("m:old"));
+    let all = Ingest::start(&broker, &world.regions, &["--dry-run"])?;
+    all.expect_failure("type.on=bool").await?;
+    ensure!(broker.committed()? == 1 && rows(&client, "").await?.is_empty());
+    Ok(())
+}
