@@ -44,6 +44,8 @@ def test_the_ingest_guide(start_node, tmp_path):
     assert cli(node, "export", "pumps", "--output", "csv").splitlines()[1:] == [
         '"pump,id=8,site=oslo",m,pressure,2026-03-01T12:00:00Z,3.9',
         '"pump,id=8,site=oslo",m,status,2026-03-01T12:00:00Z,ok',
+        "pump-6,m,motor.on,2026-03-01T12:00:00Z,true",
+        "pump-6,m,motor.rpm,2026-03-01T12:00:00Z,900.0",
         "pump-7,m,pressure,2026-03-01T12:00:10Z,4.4",
         "pump-7,m,pressure,2026-03-01T12:00:00Z,4.2",
         "pump-7,m,status,2026-03-01T12:00:00Z,ok",

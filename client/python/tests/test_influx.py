@@ -119,11 +119,25 @@ def test_a_partial_write_stores_the_valid_lines(server: Node, address: str) -> N
 def test_the_bucket_selects_the_table_and_the_family(server: Node, address: str) -> None:
     url, line = f"http://{address}", f"a v=1 {SECONDS}"
     cli(server, "table", "alter", "t", "--add-family", "n:type=float64")
-    for bucket in ["missing", "t", "t/missing"]:
+    for bucket in ["missing", "t/missing"]:
         status, body = failure(url, line, bucket=bucket)
         assert (status, body["code"]) == (404, "not found") and "tidemark table" in body["message"]
     write(url, line, bucket="t/n")
-    assert records(server) == [{"row": "a", "timestamp": TIME, "n:v": 1.0}]
+    write(url, line)
+    assert records(server) == [{"row": "a", "timestamp": TIME, "v": 1.0, "n:v": 1.0}]
+
+
+def test_json_and_new_fields_need_no_declaration(server: Node, address: str) -> None:
+    cli(server, "table", "alter", "t", "--set-family", "m:auto-types=true")
+    assert post(address, f'a up=true,fw="1.10" {SECONDS}'.encode()) == 204
+    message = json.dumps({"id": 7, "ts": SECONDS, "door": {"open": False}}).encode()
+    assert post(address, message, query="precision=s&row={id}") == 204
+    assert post(address, message, query="mapping=none") == 404
+    assert post(address, f"a up=2.5 {SECONDS + 1}".encode()) == 400
+    assert records(server) == [
+        {"row": "7", "timestamp": TIME, "door.open": False},
+        {"row": "a", "timestamp": TIME, "up": True, "fw": "1.10"},
+    ]
 
 
 def test_a_rejected_request_writes_nothing(server: Node, address: str) -> None:
@@ -155,7 +169,8 @@ def test_no_reading_is_changed_or_dropped_silently(server: Node, address: str) -
     assert records(server) == [{"row": "a", "timestamp": TIME, "count": 2**53 + 1, "status": "1.50"}]
     assert failure(url, ["c v=1", "c v=2"])[1]["line"] == 2
 
-    write(url, "d v=1 1700")
+    assert "in 1970" in failure(url, "d v=1 1700")[1]["message"]
+    assert post(address, b"d v=1 1700", query="precision=s&force_precision=true") == 204
     assert post(address, f"e v=1 {SECONDS}".encode(), query="precision=us&force_precision=true") == 204
     old = datetime.fromtimestamp(1700, timezone.utc)
     assert [record["timestamp"] for record in records(server)[-2:]] == [old, old]

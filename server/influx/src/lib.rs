@@ -1,4 +1,4 @@
-//! InfluxDB's write API: line protocol over HTTP (ADR 56).
+//! InfluxDB's write API: line protocol and JSON over HTTP (ADRs 56 and 70).
 //!
 //! ```text
 //! POST /api/v2/write -> authenticate -> check the grant -> read and expand the body -> map lines to cells -> write

@@ -13,6 +13,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::json;
 use std::convert::Infallible;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,10 +32,12 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// Time for open requests to finish after the shutdown signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The endpoints `/api/v2/write`, `/ping` and `/health`.
+/// The endpoints `/api/v2/write`, `/write`, `/ping` and `/health`.
 pub struct Influx {
     context: ServiceContext,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The directory of mapping files; empty for none.
+    mappings: Arc<Path>,
     body_bytes_max: usize,
     request_bytes_max: usize,
     requests: CounterFamily,
@@ -47,13 +50,14 @@ impl Influx {
     pub fn new(
         context: ServiceContext,
         metrics: &Metrics,
-        memory_bytes: usize,
+        (memory_bytes, mappings): (usize, &Path),
         is_ready: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Influx {
         let counter = |name, help| metrics.counter(name, help, &[]).unlabelled();
         Influx {
             context,
             is_ready: Box::new(is_ready),
+            mappings: mappings.into(),
             body_bytes_max: (memory_bytes / BUDGET_PER_BODY_BYTE).min(BODY_BYTES_MAX),
             // The listener gives one connection up to 3/4 of its budget, some of which is for its buffers.
             request_bytes_max: memory_bytes / 10 * 7,
@@ -89,9 +93,9 @@ impl Influx {
     ) -> Response<Bytes> {
         let is_read = head.method == Method::GET || head.method == Method::HEAD;
         match head.uri.path() {
-            "/api/v2/write" if head.method == Method::POST => {
+            "/api/v2/write" | "/write" if head.method == Method::POST => {
                 let limits = (self.body_bytes_max, self.request_bytes_max);
-                let written = write(&self.context, (info, open), (head, incoming), limits).await;
+                let written = write((&self.context, &self.mappings), (info, open), (head, incoming), limits).await;
                 let written = written.and_then(|outcome| {
                     self.cells.add(outcome.cells);
                     self.rejected_lines.add(outcome.rejected);
@@ -115,10 +119,10 @@ impl Influx {
             }
             path => {
                 let status = match path {
-                    "/api/v2/write" | "/ping" | "/health" => StatusCode::METHOD_NOT_ALLOWED,
+                    "/api/v2/write" | "/write" | "/ping" | "/health" => StatusCode::METHOD_NOT_ALLOWED,
                     _ => StatusCode::NOT_FOUND,
                 };
-                let message = "this listener serves only POST /api/v2/write, GET /ping and GET /health";
+                let message = "this listener serves only POST /api/v2/write and /write, GET /ping and GET /health";
                 HttpError::new(status, message).into_response()
             }
         }

@@ -1,21 +1,22 @@
-//! `POST /api/v2/write`: maps the lines of a request to cells and writes them.
+//! `POST /api/v2/write` and `POST /write`: maps the records of a request to cells and writes them.
 
 use crate::body::{self, Memory};
-use crate::request::{Parameters, authorization};
+use crate::request::{Parameters, authorization, for_http, wrong_mapping};
 use crate::response::HttpError;
 use http::StatusCode;
-use http::header::{CONTENT_LENGTH, ORIGIN, TRANSFER_ENCODING};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, ORIGIN, TRANSFER_ENCODING};
 use http::request::Parts;
 use hyper::body::Incoming;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_access::Permission;
 use tidemark_base::{Error, ErrorKind, Reason, TableSchema};
 use tidemark_listener::Request;
-use tidemark_mapping::{Defaults, Mapper, MessageFormat, Options, Point};
+use tidemark_mapping::{Envelope, Mapper, MessageFormat, Options, Point, excerpt};
 use tidemark_runtime::spawn_blocking;
 use tidemark_services::ServiceContext;
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
@@ -71,9 +72,9 @@ impl Outcome {
 }
 
 /// Handles a write whose body may have `bytes_max` bytes, both before and after expansion, and which may use
-/// `memory_max` bytes in all.
+/// `memory_max` bytes in all. `mappings` is the directory of mapping files.
 pub(crate) async fn write(
-    context: &ServiceContext,
+    (context, mappings): (&ServiceContext, &Arc<Path>),
     (info, open): (&ConnectionInfo, &Arc<Request>),
     (head, incoming): (&Parts, &mut Incoming),
     (bytes_max, memory_max): (usize, usize),
@@ -83,9 +84,10 @@ pub(crate) async fn write(
         let message = "requests from web pages are not accepted; send the request without an Origin header";
         return Err(HttpError::new(StatusCode::FORBIDDEN, message));
     }
-    let (access, header) = (&context.access, authorization(&head.headers));
+    let query = head.uri.query().unwrap_or_default();
+    let (access, header) = (&context.access, authorization(query, &head.headers));
     let caller = access.authenticate_for(info, header.as_deref(), ACTION).await?;
-    let parameters = Parameters::of(head.uri.query().unwrap_or_default(), &head.headers)?;
+    let parameters = Parameters::of(query, &head.headers)?;
     let table = Some(parameters.table.as_str());
     access.authorize(&caller, Permission::Write, table, ACTION).await?;
     // HTTP defines the body of such a request as empty, so its lines would be acknowledged without being read.
@@ -99,17 +101,26 @@ pub(crate) async fn write(
     // A body may arrive long after its headers.
     access.authorize(&caller, Permission::Write, table, ACTION).await?;
 
-    let (mut mapper, schema) = mapper(context, &parameters).await?;
-    let now_micros = context.clock.now_micros();
-    let clock_check = context.check_clock();
-    let is_gzip = parameters.is_gzip;
+    let (table, schema) = (parameters.table.clone(), schema(context, &parameters).await?);
+    let (now_micros, clock_check) = (context.clock.now_micros(), context.check_clock());
+    let (mappings, headers) = (mappings.clone(), head.headers.clone());
     let mapping = spawn_blocking(move || {
         let mut reserve = |bytes: usize| memory.reserve(bytes);
-        let payload = match is_gzip && !payload.is_empty() {
+        let payload = match parameters.is_gzip && !payload.is_empty() {
             true => body::expand(&payload, bytes_max, &mut reserve)?,
             false => payload,
         };
-        pack(&mut mapper, &schema, &payload, now_micros, reserve)
+        let mut mapper = mapper(&parameters.mapping(&mappings, &payload)?, &schema)?;
+        // A mapping must not be able to store the caller's secret.
+        let headers = headers.iter().filter(|(name, _)| *name != AUTHORIZATION);
+        let envelope = Envelope {
+            time_micros: Some(now_micros),
+            key: parameters.key.as_deref().map(str::as_bytes),
+            headers: &headers
+                .map(|(name, value)| (name.as_str(), value.as_bytes()))
+                .collect::<Vec<_>>(),
+        };
+        pack(&mut mapper, &schema, (&payload, envelope), reserve)
     });
     let packed = mapping
         .await
@@ -119,7 +130,18 @@ pub(crate) async fn write(
         clock_check?;
     }
 
-    let (mut ingest, mut outcome) = (Ingest::new(context.clone(), parameters.table, 0), packed.outcome);
+    if let Some((table, cause)) = context
+        .catalog
+        .view()
+        .table(&table)
+        .zip(packed.outcome.causes.values().next())
+    {
+        let (error, count) = (as_error(cause), packed.outcome.rejected);
+        context
+            .activity
+            .rejected(table.id, &error, count, context.clock.monotonic());
+    }
+    let (mut ingest, mut outcome) = (Ingest::new(context.clone(), table, 0), packed.outcome);
     for batch in packed.batches {
         let written = ingest.write(batch, WRITE_TIMEOUT).await;
         let written = written.map_err(|error| HttpError::of_write(redact(error)))?;
@@ -131,26 +153,44 @@ pub(crate) async fn write(
     Ok(outcome)
 }
 
-/// A mapper for the bucket, and the schema that it uses.
-async fn mapper(context: &ServiceContext, parameters: &Parameters) -> Result<(Mapper, Arc<TableSchema>), Error> {
-    let options = Options {
-        family: parameters.family.clone(),
-        time_unit: parameters.precision,
-        force_time_unit: parameters.force_precision,
-        ..Options::default()
+/// The reason and the column of a cause that the mapping has given.
+fn as_error(cause: &str) -> Error {
+    let (what, _advice) = cause.split_once(';').unwrap_or((cause, ""));
+    let reason = match what {
+        _ if what.contains("TYPE_MISMATCH") => Reason::TypeMismatch,
+        _ if what.contains(" replaces ") || what.contains("is not line protocol") => Reason::RequestInvalid,
+        _ if what.contains(" time") => Reason::TimestampInvalid,
+        _ => Reason::RequestInvalid,
     };
-    let found = context.with_table(&parameters.table, |table| {
-        let families = table.schema.families.iter();
-        let families = families.map(|family| (family.name.clone(), family.types.clone()));
-        let mapper = Mapper::new(MessageFormat::LineProtocol, &options, families.collect()).map_err(|error| {
-            Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, error.message).action(format!(
-                "use the bucket {0}/FAMILY with a family from: tidemark table describe {0}",
-                table.name
-            ))
-        })?;
-        Ok((mapper, table.schema.clone()))
+    let column = what.strip_prefix("column \"").and_then(|rest| rest.split_once('"'));
+    Error::invalid(reason, "").object(column.map(|(name, _)| format!("column {name}")).unwrap_or_default())
+}
+
+/// The table's schema, which has the bucket's family if the catalog has.
+async fn schema(context: &ServiceContext, parameters: &Parameters) -> Result<Arc<TableSchema>, Error> {
+    let found = context.with_table(&parameters.table, |table| match parameters.family() {
+        Some(family) if table.schema.family_named(family).is_none() => {
+            let (message, name) = (format!("the table has no family {}", excerpt(family)), &table.name);
+            let action = format!("use the bucket {name}/FAMILY with a family from: tidemark table describe {name}");
+            Err(Error::new(ErrorKind::NotFound, Reason::FamilyNotFound, message)
+                .action(action)
+                .into())
+        }
+        _ => Ok(table.schema.clone()),
     });
     found.await.map_err(|failure| redact(failure.error))
+}
+
+fn mapper(options: &Options, schema: &TableSchema) -> Result<Mapper, HttpError> {
+    let families = schema
+        .families
+        .iter()
+        .map(|family| (family.name.clone(), family.types.clone()));
+    let mut mapper = Mapper::new(options, families.collect()).map_err(wrong_mapping)?;
+    if options.message_format == Some(MessageFormat::LineProtocol) {
+        mapper.allow_updates();
+    }
+    Ok(mapper)
 }
 
 /// Removes the names of similar tables, which the caller may not be allowed to see.
@@ -201,7 +241,7 @@ impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
     fn push(&mut self, schema: &TableSchema, point: &Point<'_>) {
         // The mapper was made of this schema's families, in their order.
         let cells = point.cells.iter();
-        let cells = cells.map(|cell| (schema.families[cell.family_index].id, cell.qualifier, &cell.value));
+        let cells = cells.map(|cell| (&schema.families[cell.family_index], cell.qualifier, &cell.value));
         match self.batcher.push(point.line, point.row, point.timestamp, cells) {
             Ok(None) => {}
             Ok(Some(full)) => self.keep(full),
@@ -228,12 +268,11 @@ impl<R: FnMut(usize) -> Result<(), HttpError>> Packer<R> {
     }
 }
 
-/// Maps a body to batches. Points without a timestamp get `now_micros`.
+/// Maps a body to batches.
 fn pack(
     mapper: &mut Mapper,
     schema: &TableSchema,
-    payload: &[u8],
-    now_micros: i64,
+    (payload, envelope): (&[u8], Envelope<'_>),
     mut reserve: impl FnMut(usize) -> Result<(), HttpError>,
 ) -> Result<Packed, HttpError> {
     let open_bytes = (payload.len() * OPEN_BATCH_BYTES_PER_BYTE).min(OPEN_BATCH_BYTES_MAX);
@@ -248,18 +287,14 @@ fn pack(
         writing_bytes: open_bytes,
         refusal: None,
     });
-    let defaults = Defaults {
-        time_micros: Some(now_micros),
-        key: None,
-    };
     let admit = |bytes| packer.borrow_mut().admit(bytes);
     // Mapping breaks only after a refusal.
-    let _ = mapper.map_within(payload, defaults, admit, |mapped| {
+    let _ = mapper.map_within(payload, envelope, admit, |mapped| {
         let mut packer = packer.borrow_mut();
         match mapped {
-            Err(rejected) => packer.packed.outcome.reject(rejected.line, for_http(rejected.cause)),
+            Err(rejected) => packer.packed.outcome.reject(rejected.line, for_http(&rejected.cause)),
             Ok(point) => {
-                packer.packed.uses_server_time |= point.timestamp == now_micros;
+                packer.packed.uses_server_time |= Some(point.timestamp) == envelope.time_micros;
                 packer.push(schema, &point);
             }
         }
@@ -267,14 +302,6 @@ fn pack(
     let mut packer = packer.into_inner();
     packer.close();
     packer.refusal.map_or(Ok(packer.packed), Err)
-}
-
-/// Names this endpoint's parameters in a cause that is about the unit of times.
-fn for_http(cause: String) -> String {
-    match cause.starts_with("in the given unit") {
-        true => cause + "; correct the parameter precision, or add force_precision=true if it is right",
-        false => cause.replace("--time-unit", "the parameter precision"),
-    }
 }
 
 #[cfg(test)]
@@ -287,10 +314,22 @@ mod tests {
     fn packed(payload: &str, reserve: impl FnMut(usize) -> Result<(), HttpError>) -> Result<Packed, HttpError> {
         let types = ColumnTypes::all(ValueType::Float64);
         let mut schema = TableSchema::new(RegionId(1));
-        schema.families.push(FamilySettings::typed("m", 0, types.clone()));
-        let families = vec![("m".to_owned(), types)];
-        let mut mapper = Mapper::new(MessageFormat::LineProtocol, &Options::default(), families).unwrap();
-        pack(&mut mapper, &schema, payload.as_bytes(), NOW, reserve)
+        schema.families.push(FamilySettings::typed("m", 0, types));
+        let options = Options {
+            message_format: Some(MessageFormat::LineProtocol),
+            record_time: true,
+            ..Options::default()
+        };
+        let envelope = Envelope {
+            time_micros: Some(NOW),
+            ..Envelope::default()
+        };
+        pack(
+            &mut mapper(&options, &schema)?,
+            &schema,
+            (payload.as_bytes(), envelope),
+            reserve,
+        )
     }
 
     #[test]

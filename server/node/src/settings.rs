@@ -95,6 +95,8 @@ sections! {
     influx: InfluxSection {
         /// Address of the HTTP listener for InfluxDB line protocol, such as `127.0.0.1:8086`; empty for none.
         listen: String = String::new(),
+        /// Directory of mapping files: the parameter `mapping=NAME` of an HTTP write uses `NAME.toml`. Empty for none.
+        mappings: PathBuf = PathBuf::new(),
     }
     auth: AuthSection {
         /// File with the public keys that sign JWTs, as a JWK set or PEM; reloaded when it changes. If empty, JWTs are

@@ -180,6 +180,8 @@ pub(crate) fn spawn_tasks(
         admission: Arc::new(Admission::new(admission_limits(settings), status.clone())),
         read_index_waiters: ReadIndexWaiters::default(),
         inline_reads: InlineReads::default(),
+        adding_columns: Arc::default(),
+        activity: Arc::default(),
         calls: CallMetrics::new(&shared.metrics),
         identity: layers.identity.clone(),
         host: layers.host.clone(),
@@ -197,7 +199,7 @@ pub(crate) fn spawn_tasks(
     let influx = Influx::new(
         context.clone(),
         &shared.metrics,
-        influx_memory_bytes(settings),
+        (influx_memory_bytes(settings), &settings.raw.influx.mappings),
         is_ready,
     );
     if let Some((socket, listener)) = sockets.influx.zip(listeners.influx) {
