@@ -303,3 +303,40 @@ def test_reads_and_writes_follow_a_switchover_and_survive_a_frozen_primary(start
     cli(east, "dr", "failover", "t", "--yes")
     assert table.write(readings("c")).records == 4
     assert table.scan(columns=["t"]).to_arrow().num_rows == 1204
+
+
+def test_latest_limit_reverse_and_patterns_select_as_in_the_cli(node, create):
+    table = create()
+    table.write(readings("abcd"))
+    for flags, arguments in [
+        ("--latest 1", {"latest": 1}),
+        ("--limit 3", {"limit": 3}),
+        ("--reverse --limit 3 --latest 2", {"reverse": True, "limit": 3, "latest": 2}),
+        ("--row-regex [bd] --limit 1", {"row_regex": "[bd]", "limit": 1}),
+    ]:
+        cells = json.loads(cli(node, "scan", table.name, *flags.split(), "--output", "json"))
+        frame = table.scan(**arguments).to_pandas()
+        assert list(frame["row"]) == [cell["row"] for cell in cells]
+        assert set(zip(frame["timestamp"], frame["t"])) == {(pd.Timestamp(c["timestamp"]), c["value"]) for c in cells}
+
+
+def test_a_created_table_takes_a_time_index_and_integer_ids(node):
+    with tidemark.connect(node.address) as client:
+        families = ["m:type=float64,ttl=36500d,default=true", "meta:type=string,max-versions=1"]
+        table = client.create_table("created", families, split_at=["5"])
+        client.create_table("created", families, split_at=["5"], if_not_exists=True)
+        times = pd.date_range("2026-01-01", periods=48, freq="h", tz="Asia/Tokyo")
+        table.write(pd.DataFrame({"row": 7, "t": 1.0}, times))
+        table.write(pd.DataFrame({"row": [7], "meta:site": "oslo"}, times[:1]))
+        day = {"columns": ["m:t"], "since": "2026-01-02", "timezone": "Asia/Tokyo", "every": "1d"}
+        [total] = table.aggregate(["sum"], **day).to_pandas().to_dict("records")
+        assert (total["row"], str(total["timestamp"]), total["sum"]) == ("7", "2026-01-02 00:00:00+09:00", 24)
+        with pytest.raises(tidemark.TidemarkError, match="meta:site"):
+            table.scan(columns=["m:t"], where=[("meta:site", "=", "oslo")]).to_pandas()
+
+
+def test_generated_stubs_can_share_the_package(tmp_path):
+    (tmp_path / "tidemark" / "v1").mkdir(parents=True)
+    (tmp_path / "tidemark" / "v1" / "data_pb2.py").write_text("")
+    code = "import tidemark.v1.data_pb2; tidemark.connect"
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, timeout=LIMIT)

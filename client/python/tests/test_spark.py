@@ -169,3 +169,12 @@ def test_the_guide_runs(spark: SparkSession, options: dict[str, str], node: Node
     exec("\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), {})
     hourly = tidemark.connect(node.address).table("hourly").scan(rows=["device-0"]).to_arrow()
     assert hourly["mean"].to_pylist() == [10.25, 40.0]
+
+
+def test_a_job_creates_its_table_and_reads_the_latest_values(spark: SparkSession, options: dict[str, str]) -> None:
+    newest = {"latest": 1, "limit": 2, "reverse": True, "row_regex": "device-[0-7]", "columns": "starts"}
+    frame = spark.read.load(format="tidemark", **options, **newest)
+    target = {**options, "table": "newest"}
+    frame.write.format("tidemark").options(**target, create="m:type=int64").mode("append").save()
+    found = spark.read.load(format="tidemark", **target).collect()
+    assert sorted((it["row"], it["starts"]) for it in found) == [("device-6", 2**53 + 5), ("device-7", 2**53 + 5)]

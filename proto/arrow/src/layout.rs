@@ -11,6 +11,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use tidemark_base::column_types::default_family;
 pub use tidemark_base::escape::{escape, unescape};
 use tidemark_base::value::excerpt;
 use tidemark_base::{ColumnTypes, Error, Reason, Result, TableSchema, ValueType};
@@ -132,10 +133,10 @@ impl Families {
         })
     }
 
-    /// The family that a bare qualifier belongs to: the only visible one.
+    /// The family that a bare qualifier belongs to: the chosen one, or else the table's default.
     pub fn default_family(&self) -> Option<&str> {
-        let mut visible = self.visible();
-        visible.next().filter(|_| visible.next().is_none())
+        let all = self.all.iter().map(|(name, types)| (&name[..], types));
+        self.chosen.as_deref().or_else(|| default_family(all))
     }
 
     /// The types of a family. Fails with `FAMILY_NOT_FOUND`.

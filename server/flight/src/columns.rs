@@ -12,12 +12,13 @@ use tidemark_services::context::TableView;
 use tidemark_services::rpc::call::Call;
 use tidemark_services::{Failure, ServiceContext};
 
-/// Makes a wide scan name all its columns and their types. Returns other commands unchanged.
+/// Makes a wide scan name all its columns and their types. Replaces the limit of any scan.
 pub(crate) async fn resolve(
     context: &ServiceContext,
     call: &Call,
-    mut command: Command,
+    command: Command,
 ) -> std::result::Result<Command, Failure> {
+    let mut command = crate::keys::apply_limit(context, call, command).await?;
     if command.form != Form::Wide || command.aggregate.is_some() {
         return Ok(command);
     }
@@ -86,7 +87,9 @@ async fn discover(
     let request = v1::AggregateRequest {
         filter: Some(v1::Filter {
             families,
-            ..command.time_filter()
+            // Summaries of blocks make all versions cheaper than the newest.
+            latest: None,
+            ..command.base_filter()
         }),
         ..Groups::request(command)?
     };

@@ -56,6 +56,9 @@ pub(crate) async fn get_flight_info(
                 .push(endpoint.with_app_metadata(json!({"tablet": part.tablet.id.0, "leader": leader}).to_string()));
         }
     }
+    if command.reverse {
+        endpoints.reverse();
+    }
     let info = with_schema(&schema)?.with_descriptor(descriptor);
     Ok(info.with_endpoints(endpoints).with_ordered(true))
 }

@@ -11,12 +11,13 @@
 //! | [`command`] | The JSON of descriptors and tickets |
 //! | `columns` | Finds the columns of a selection, and checks their types |
 //! | `info` | Schemas, endpoints and tickets |
+//! | `keys` | The keys of the selected rows, for `limit` and `reverse` |
 //! | `list` | The list of tables |
 //! | `scan` | `DoGet` of cells |
 //! | `aggregate` | `DoGet` of aggregates |
 //! | `stream` | Record batches as a response stream with keepalives |
 //! | `put` | `DoPut` |
-//! | `action` | The `status` action |
+//! | `action` | The actions `status` and `create_table` |
 
 mod action;
 mod aggregate;
@@ -25,6 +26,7 @@ pub mod command;
 #[cfg(any(test, feature = "testing"))]
 pub mod decoders;
 mod info;
+mod keys;
 mod list;
 mod put;
 mod scan;

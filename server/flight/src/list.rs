@@ -67,7 +67,7 @@ async fn flight(context: &ServiceContext, call: &Call, table: String, families: 
         _ => (Names::new(), "declared"),
     };
     for family in families.visible() {
-        let declared = families.types(family)?.overrides.keys();
+        let declared = families.types(family)?.declared().into_keys();
         names.extend(declared.map(|qualifier| (family.to_owned(), qualifier.clone())));
     }
     let columns = names.iter().take(COLUMNS_MAX);

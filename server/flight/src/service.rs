@@ -12,7 +12,8 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use tidemark_base::{Error, Reason};
 use tidemark_services::access::{Authorization, authorize_later};
-use tidemark_services::rpc::call::{DATA_TIMEOUT, FORWARDED, QUERY_TIMEOUT, RpcResult, handle};
+use tidemark_services::admin::tables::TablesService;
+use tidemark_services::rpc::call::{ADMIN_TIMEOUT, DATA_TIMEOUT, FORWARDED, QUERY_TIMEOUT, RpcResult, handle};
 use tidemark_services::rpc::channel::MESSAGE_BYTES_MAX;
 use tidemark_services::rpc::errors::from_status;
 use tidemark_services::{Failure, ServiceContext};
@@ -93,17 +94,29 @@ impl FlightService for Service {
 
     async fn do_action(&self, request: Request<Action>) -> RpcResult<Messages<arrow_flight::Result>> {
         let (context, (metadata, authorization, message)) = (&self.context, authorize_later(request));
-        let work = |_| async move {
-            let table = action::parse(&message)?;
-            authorization.check_table(&table).await?;
-            let status = action::status(context, &table).await?;
-            Ok::<_, Failure>(stream::iter([Ok::<_, Status>(status)]))
+        let work = |call| async move {
+            if let Some(table) = table_of(&message.body) {
+                authorization.check_table(&table).await?;
+            }
+            let result = match action::parse(&message)? {
+                action::Parsed::Status(table) => {
+                    authorization.check_table(&table).await?;
+                    action::status(context, &table).await?
+                }
+                action::Parsed::CreateTable(request) => {
+                    TablesService::new(context.clone())
+                        .create_for(&authorization, &call, request)
+                        .await?;
+                    arrow_flight::Result::new("{}")
+                }
+            };
+            Ok::<_, Failure>(stream::iter([Ok::<_, Status>(result)]))
         };
-        explained(handle(context, "FlightService.DoAction", &metadata, DATA_TIMEOUT, work).await)
+        explained(handle(context, "FlightService.DoAction", &metadata, ADMIN_TIMEOUT, work).await)
     }
 
     async fn list_actions(&self, _: Request<Empty>) -> RpcResult<Messages<ActionType>> {
-        Ok(Response::new(stream::iter([Ok(action::status_type())]).boxed()))
+        Ok(Response::new(stream::iter(action::types().map(Ok)).boxed()))
     }
 
     async fn handshake(&self, _: Request<Streaming<HandshakeRequest>>) -> RpcResult<Messages<HandshakeResponse>> {

@@ -6,6 +6,8 @@
     frame = table.scan(prefix="device-1", since="-1h").to_pandas()
 """
 
+import pkgutil
+
 from ._client import Client, Partition, Scan, Table, Written, connect
 from ._errors import (
     AccessError,
@@ -15,6 +17,9 @@ from ._errors import (
     TidemarkError,
     UnavailableError,
 )
+
+# gRPC stubs that are generated from the .proto files live in `tidemark.v1`, in another directory.
+__path__ = pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "AccessError",

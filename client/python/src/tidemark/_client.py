@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import operator
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
@@ -108,6 +109,32 @@ class Client:
         [result] = self._router.run(None, names, self._router.timeout)
         return result
 
+    def create_table(
+        self, name: str, families: Iterable[str], *, split_at: Iterable[Key] = (), if_not_exists: bool = False
+    ) -> Table:
+        """Creates a table in the first region, and returns it. The caller must be an admin of it.
+
+        Args:
+            families: As for `tidemark table create --family`, such as `"m:type=float64,ttl=30d"`.
+            split_at: The first keys of the second and later tablets, in ascending order.
+            if_not_exists: Succeed if the table exists with the same families.
+        """
+        body = {
+            "table": name,
+            "families": [convert.family(text) for text in convert.several(families)],
+            "split_at": [convert.key(key) for key in convert.several(split_at)],
+            "if_not_exists": if_not_exists,
+        }
+        nodes, timeout = self._router.nodes, self._router.timeout
+
+        def create(call: Call[None]) -> Iterator[None]:
+            action = flight.Action("create_table", json.dumps(body).encode())
+            list(call.node.flight.do_action(action, call.node.options(timeout)))
+            yield None
+
+        list(Router([node for node in nodes if node.region == nodes[0].region], timeout).run(None, create, timeout))
+        return self.table(name)
+
     def read(self, partition: Partition) -> Iterator[pa.RecordBatch]:
         """Streams one partition. After a failure, it continues after the last batch, on any node or region."""
         return self._read(partition, None)
@@ -160,8 +187,12 @@ class Table:
         start: Key | None = None,
         end: Key | None = None,
         rows: Iterable[Key] | None = None,
+        row_regex: str | None = None,
         since: Time | None = None,
         until: Time | None = None,
+        latest: int | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
         columns: Iterable[str] | None = None,
         families: Iterable[str] | None = None,
         where: Iterable[Condition] | None = None,
@@ -173,6 +204,10 @@ class Table:
 
         Args:
             prefix, start, end, rows: Select row keys. `start` is included and `end` is not.
+            row_regex: Only the rows whose whole key matches.
+            latest: Only the newest N versions of each column, with their timestamps. `where` applies to those.
+            limit: Only the first N rows, each with all its selected records.
+            reverse: The rows descend by key; the records of a row still ascend. It is slow for many rows.
             since, until: A `datetime`, `date` or `numpy.datetime64`, ISO 8601 text, a relative time such as `"-15m"`,
                 or microseconds since 1970, which must be 0 or in the years 1980 to 2199. Without a zone it is UTC.
                 `since` is included and `until` is not.
@@ -189,6 +224,10 @@ class Table:
             "start": (start, convert.key),
             "end": (end, convert.key),
             "rows": (rows, lambda keys: [convert.key(key) for key in convert.several(keys)]),
+            "row_regex": (row_regex, str),
+            "latest": (latest, operator.index),
+            "limit": (limit, operator.index),
+            "reverse": (reverse or None, bool),
             "since": (since, convert.time),
             "until": (until, convert.time),
             "family": (self.family, str),
@@ -216,11 +255,15 @@ class Table:
         Args:
             functions: Any of `count`, `sum`, `mean`, `min`, `max`, `first` and `last`.
             every: The length of a time bucket, such as `"15m"` or `"1d"`. Default: one bucket.
-            timezone: The zone in which days start, such as `"Europe/Paris"`. Default: UTC.
+            timezone: The zone in which days start, such as `"Europe/Paris"` or `"+05:30"`. It is also that of the
+                result's timestamps, and of `since` and `until` if they have none. Default: UTC.
             by_row: False combines all rows.
             selection: The arguments of `scan`. `where` takes one condition, whose column is None.
         """
         options = {"functions": convert.several(functions), "every": every, "timezone": timezone, "by_row": by_row}
+        for bound in ("since", "until"):
+            if timezone and selection.get(bound) is not None:
+                selection[bound] = convert.in_zone(selection[bound], timezone)
         aggregate = {name: value for name, value in options.items() if value is not None}
         return Scan(self._client, {**self.scan(**selection)._command, "aggregate": aggregate})
 
@@ -238,7 +281,8 @@ class Table:
 
         Args:
             data: A pandas or Polars frame, an Arrow table, batch or reader, or an iterable of these. It needs `row`
-                and `timestamp`, which may be in a pandas index. A null, or a NaN in pandas, writes no cell.
+                and `timestamp`, which may be in a pandas index; a time index needs no name. Integer row keys become
+                decimal text. A null, or a NaN in pandas, writes no cell.
             family: The family of the columns that do not name one. Default: that of `Client.table`.
             wait_for_peer: Also wait until the peer regions have the data: 10 seconds per request if True, or this
                 many (at most 20). `PeerPendingError` means that all data is written, but not confirmed.

@@ -7,10 +7,13 @@ import operator
 import re
 import sys
 from collections.abc import Iterable, Iterator
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, tzinfo
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any
+from zoneinfo import ZoneInfo, available_timezones
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 if TYPE_CHECKING:
     import pandas
@@ -28,7 +31,10 @@ CHUNK_BYTES = 8 << 20
 _POOL = pa.system_memory_pool()
 #: The years 1980 to 2199.
 _PLAUSIBLE_MICROS = range(315_532_800_000_000, 7_258_118_400_000_000)
-_UNITS = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+#: Units of time, in nanoseconds.
+_UNITS = {"ns": 1, "us": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "min": 60 * 10**9, "h": 3600 * 10**9}
+_UNITS |= {"d": 24 * _UNITS["h"], "w": 7 * 24 * _UNITS["h"]}
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def key(value: Key) -> object:
@@ -60,14 +66,62 @@ def micros(value: Time) -> int:
         return _plausible(value)
     if not isinstance(value, datetime):
         value = datetime(value.year, value.month, value.day)
-    elapsed = (value if value.tzinfo else value.replace(tzinfo=UTC)) - datetime(1970, 1, 1, tzinfo=UTC)
+    elapsed = (value if value.tzinfo else value.replace(tzinfo=UTC)) - _EPOCH
     # Rounding a pandas.Timestamp up keeps both ends of a half-open range exact.
     return elapsed // timedelta(microseconds=1) + bool(getattr(value, "nanosecond", 0))
 
 
+def in_zone(value: Time, name: str) -> Time:
+    """Gives a time that has no zone this one."""
+    if isinstance(value, str):
+        value = parse_time(value)
+    if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].datetime64):
+        value = (_EPOCH + timedelta(microseconds=micros(value))).replace(tzinfo=None)
+    if not isinstance(value, date) or value != value or getattr(value, "tzinfo", None):
+        return value
+    local = _EPOCH + timedelta(microseconds=micros(value))
+    return local.replace(tzinfo=_zone(name), fold=getattr(value, "fold", 0))
+
+
+def _zone(name: str) -> tzinfo | None:
+    if name.startswith(("+", "-")):
+        return datetime.fromisoformat(f"2000-01-01T00:00{name}").tzinfo
+    if name not in available_timezones():
+        raise ValueError(f"{name!r} is not a known time zone; use a name such as Europe/Paris, or an offset")
+    return ZoneInfo(name)
+
+
+def duration(text: str) -> timedelta:
+    """Parses `15m` or `1h30m`."""
+    parts = re.findall(r"(\d+)([a-z]+)", text)
+    if not parts or "".join(map("".join, parts)) != text or not {unit for _, unit in parts} <= _UNITS.keys():
+        raise ValueError(f"{text!r} is not a duration; use a number and a unit: 15m, 30d, 500ms")
+    return timedelta(microseconds=sum(int(count) * _UNITS[unit] for count, unit in parts) // 1000)
+
+
+def family(text: str) -> dict[str, Any]:
+    """Parses the argument of `tidemark table create --family`. The server checks the names and the values."""
+    name, _, settings = text.partition(":")
+    result: dict[str, Any] = {"name": name, "column_types": {}}
+    for setting, _, value in (part.partition("=") for part in settings.split(",") if part):
+        if setting.startswith("type."):
+            result["column_types"][setting.removeprefix("type.")] = value
+        elif setting in ("ttl", "block"):
+            result[f"{setting}_ms"] = None if value == "none" else duration(value) // timedelta(milliseconds=1)
+        elif setting == "max-versions":
+            result["max_versions"] = None if value == "none" else int(value)
+        else:
+            result[setting.replace("-", "_")] = {"true": True, "false": False}.get(value, value)
+    return result
+
+
 def parse_time(text: str) -> datetime | int:
-    if relative := re.fullmatch(r"-(\d+)(ms|[smhdw])", text):
-        return datetime.now(UTC) - timedelta(**{_UNITS[relative[2]]: int(relative[1])})
+    """Parses the times that the command line takes."""
+    if text == "now" or re.fullmatch(r"[-+]\d+[a-z]\w*", text):
+        return datetime.now(UTC) + (timedelta() if text == "now" else duration(text[1:]) * int(f"{text[0]}1"))
+    if unix := re.fullmatch(r"(@?)(\d+(?:\.\d+)?)([mun]?s)", text):
+        number = int(Decimal(unix[2]) * _UNITS[unix[3]] // 1000)
+        return _EPOCH + timedelta(microseconds=number if unix[1] else _plausible(number))
     try:
         # `fromisoformat` would read 1701011200000 as 12 January 1701. Only eight digits are a date.
         return int(text) if re.fullmatch(r"(?!\d{8}$)\d+(\.\d*)?", text) else datetime.fromisoformat(text)
@@ -158,7 +212,7 @@ def chunks(data: object) -> Iterator[list[pa.RecordBatch]]:
     for whole in _batches(data):
         for offset in range(0, whole.num_rows, BATCH_RECORDS):
             part = whole.slice(offset, BATCH_RECORDS)
-            columns = [_plain(column) for column in part.columns]
+            columns = [_storable(name, _plain(column)) for name, column in zip(part.schema.names, part.columns)]
             schema = pa.schema([field.with_type(column.type) for field, column in zip(part.schema, columns)])
             for batch in _halve(pa.RecordBatch.from_arrays(columns, schema=schema)):
                 if chunk and (size >= CHUNK_BYTES or not schema.equals(chunk[0].schema, check_metadata=True)):
@@ -182,6 +236,7 @@ def repeated_records(chunk: list[pa.RecordBatch]) -> int:
 
 def _batches(data: Any) -> Iterator[pa.RecordBatch]:
     if "pandas" in sys.modules and isinstance(data, sys.modules["pandas"].DataFrame):
+        data = _with_key_names(data)
         named = [name for name in data.index.names if name is not None and name not in data.columns]
         data = pa.Table.from_pandas(data.reset_index(named) if named else data, preserve_index=False)
     if isinstance(data, pa.RecordBatch):
@@ -197,6 +252,34 @@ def _batches(data: Any) -> Iterator[pa.RecordBatch]:
             yield from _batches(item)
     else:
         raise TypeError(f"cannot write a {type(data).__name__}; pass a data frame, or Arrow tables or batches")
+
+
+def _with_key_names(frame: pandas.DataFrame) -> pandas.DataFrame:
+    """Names a frame's only time index `timestamp`, and rounds times that come from floats to microseconds."""
+    import pandas
+
+    levels = [frame.index.get_level_values(at) for at in range(frame.index.nlevels)]
+    times = [at for at, level in enumerate(levels) if isinstance(level, pandas.DatetimeIndex)]
+    if len(times) == 1 and "timestamp" not in [*frame.columns, *frame.index.names]:
+        frame = frame.rename_axis(["timestamp" if at in times else level.name for at, level in enumerate(levels)])
+    if "timestamp" in frame.index.names and "timestamp" not in frame.columns:
+        frame = frame.reset_index("timestamp")
+    column = frame.get("timestamp")
+    if isinstance(column, pandas.Series) and column.dtype.kind == "M" and column.dt.unit == "ns":
+        rounded = (column.dt.tz_convert("UTC") if column.dt.tz else column).dt.round("us")
+        # If rounding would merge readings, the server rejects the times instead.
+        if not rounded.equals(column) and rounded.nunique() == column.nunique():
+            frame = frame.assign(timestamp=rounded)
+    return frame
+
+
+def _storable(name: str, column: pa.Array) -> pa.Array:
+    """Converts integer row keys, and the decimals that SQL engines return for sums."""
+    if name == "row" and pa.types.is_integer(column.type):
+        return column.cast(pa.string())
+    if pa.types.is_decimal(column.type):
+        return column.cast(pa.int64()) if column.type.scale == 0 else pc.cast(column.cast(pa.string()), pa.float64())
+    return column
 
 
 def _plain(column: pa.Array) -> pa.Array:

@@ -35,8 +35,9 @@ __all__ = ["TidemarkDataSource", "register"]
 
 _CONNECTION = {"address", "table", "family", "token", "ca", "cert", "key", "timeout"}
 _FILTERS = {"prefix", "start", "end", "rows", "since", "until", "columns", "families", "where"}
-_READ = _FILTERS | {"form", "row_type", "consistency"}
-_WRITE = {"wait_for_peer", "allow_1970"}
+_COUNTS = {"latest", "limit"}
+_READ = _FILTERS | _COUNTS | {"row_regex", "reverse", "form", "row_type", "consistency"}
+_WRITE = {"wait_for_peer", "allow_1970", "create"}
 # Spark passes these options of a streaming query on to the sink.
 _SPARK = {"checkpointlocation", "queryname"}
 _CONDITION = re.compile(
@@ -70,12 +71,12 @@ class TidemarkDataSource(api.DataSource):
     def writer(self, schema: StructType, overwrite: bool) -> api.DataSourceArrowWriter:
         if overwrite:
             raise ValueError('Tidemark cannot overwrite a table; use mode("append"), which replaces equal coordinates')
-        return _BatchWriter(_Options(self.options, _WRITE))
+        return _BatchWriter(_Options(self.options, _WRITE).with_table())
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> api.DataSourceStreamArrowWriter:
         if overwrite:
             raise ValueError('Tidemark cannot overwrite a table; use outputMode("append") or outputMode("update")')
-        return _StreamWriter(_Options(self.options, _WRITE | _SPARK))
+        return _StreamWriter(_Options(self.options, _WRITE | _SPARK).with_table())
 
 
 class _Options:
@@ -92,6 +93,13 @@ class _Options:
 
     def table(self, client: Client) -> Table:
         return client.table(self.values["table"], **self.pick("family"))
+
+    def with_table(self) -> _Options:
+        """Creates the table if the option `create` has its families, separated by spaces."""
+        if families := self.values.get("create"):
+            with self.connect() as client:
+                client.create_table(self.values["table"], families.split(), if_not_exists=True)
+        return self
 
     def pick(self, *names: str) -> dict[str, Any]:
         return {name: self.values[name] for name in names if name in self.values}
@@ -114,6 +122,14 @@ class _Options:
             # Spark SQL would use the session's zone, which a data source cannot see.
             if isinstance(time := parse_time(selection[name]), datetime) and not time.tzinfo:
                 raise ValueError(f"the option {name!r} needs a time zone, as in {time.isoformat()}Z or +05:30")
+        for name in selection.keys() & _COUNTS:
+            if not selection[name].isdecimal():
+                raise ValueError(f"the option {name!r} must be a positive integer")
+            selection[name] = int(selection[name])
+        if "reverse" in selection:
+            if selection["reverse"].lower() not in ("true", "false"):
+                raise ValueError("the option 'reverse' must be true or false")
+            selection["reverse"] = selection["reverse"].lower() == "true"
         if "where" in selection:
             selection["where"] = _conditions(selection["where"])
         return selection

@@ -13,6 +13,7 @@ use arrow_array::RecordBatch;
 use arrow_schema::{DataType, Field, Schema, TimeUnit};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use tidemark_base::column_types::ColumnType;
 use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
 use tidemark_base::value::{column_name, excerpt};
 use tidemark_base::{Error, Reason, Result, Value, ValueType};
@@ -34,7 +35,7 @@ pub struct Decoder {
 /// The fields that hold cells, by their index in the schema.
 #[derive(Clone, Debug)]
 enum CellFields {
-    Wide(Vec<(usize, Column)>),
+    Wide(Vec<(usize, Column, ColumnType)>),
     Long {
         family: usize,
         qualifier: usize,
@@ -167,7 +168,8 @@ fn wide_fields(schema: &Schema, others: &[usize], families: &Families, family: O
         }
         // A field of the null type occupies no bytes, so it must not cost time per record either.
         if !field.data_type().is_null() {
-            columns.push((*index, column));
+            let column_type = families.types(&column.family)?.column(&column.qualifier);
+            columns.push((*index, column, column_type));
         }
     }
     Ok(CellFields::Wide(columns))
@@ -281,12 +283,12 @@ impl Records<'_> {
         let timestamp = micros(time, decoder.unit)?;
         match &decoder.fields {
             CellFields::Wide(columns) => {
-                for (field, column) in columns {
+                for (field, column, column_type) in columns {
                     if let Some(scalar) = self.arrays[*field].get(index) {
                         cells.push(Cell {
                             family: &column.family,
                             qualifier: Cow::Borrowed(&column.qualifier[..]),
-                            value: scalar.convert(column.value_type, &column.family, &column.qualifier)?,
+                            value: scalar.convert(*column_type, &column.family, &column.qualifier)?,
                         });
                     }
                 }
@@ -314,7 +316,7 @@ impl Records<'_> {
             let message = format!("column {} has several values", column_name(family, &qualifier));
             return Err(Error::invalid(Reason::RequestInvalid, message).action("set all value fields but one to null"));
         }
-        let value = scalar.convert(types.of(&qualifier), family, &qualifier)?;
+        let value = scalar.convert(types.column(&qualifier), family, &qualifier)?;
         Ok(Some(Cell {
             family,
             qualifier,

@@ -16,6 +16,7 @@ use arrow_array::{
 use arrow_buffer::{NullBuffer, ScalarBuffer};
 use arrow_schema::{DataType, TimeUnit};
 use bytes::Bytes;
+use tidemark_base::column_types::ColumnType;
 use tidemark_base::value::column_name;
 use tidemark_base::{Error, Reason, Result, Value, ValueType};
 
@@ -146,7 +147,15 @@ impl Values {
 impl Scalar<'_> {
     /// The same value in the type of a column. Fails with `TYPE_MISMATCH` if there is none.
     #[inline]
-    pub(super) fn convert(self, column: ValueType, family: &str, qualifier: &[u8]) -> Result<Value> {
+    pub(super) fn convert(self, column: ColumnType, family: &str, qualifier: &[u8]) -> Result<Value> {
+        let column = match self {
+            Scalar::Float(number) => column.type_for(ValueType::Float64, &number.to_be_bytes()),
+            Scalar::Int(number) => column.type_for(ValueType::Int64, &number.to_be_bytes()),
+            Scalar::Bool(flag) => column.type_for(ValueType::Bool, &[flag.into()]),
+            Scalar::Text(text) => column.type_for(ValueType::String, text.as_bytes()),
+            Scalar::Binary(_) if column.is_open => ValueType::Bytes,
+            Scalar::Binary(_) | Scalar::Huge(_) => column.current,
+        };
         let converted = match (self, column) {
             (Scalar::Float(number), ValueType::Float64) => Some(Value::Float64(number)),
             (Scalar::Int(number), ValueType::Int64) => Some(Value::Int64(number)),

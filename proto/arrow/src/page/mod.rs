@@ -25,7 +25,8 @@ use output::Output;
 use std::cell::Cell;
 use std::sync::Arc;
 use tidemark_base::aggregate::{Accumulator, Decoding, Summary, Values};
-use tidemark_base::value::excerpt;
+use tidemark_base::column_types::ColumnType;
+use tidemark_base::value::{column_name, excerpt, retype_command};
 use tidemark_base::{Error, FamilyId, Reason, Result, TimestampRange, ValueType};
 
 /// The most bytes of one wide record.
@@ -136,7 +137,9 @@ pub struct PageBuilder {
     row: Vec<u8>,
     extent: Extent,
     /// The type of the selected column and the cost of each of its cells, if it is needed.
-    column: Option<(ValueType, usize)>,
+    column: Option<(ColumnType, usize)>,
+    /// The index of its family in the selection, and its qualifier.
+    column_name: (usize, Vec<u8>),
     /// The bytes of the finished rows, before filtering.
     work_bytes: usize,
     /// True once a row was declined because the page is full.
@@ -171,6 +174,7 @@ impl PageBuilder {
             row: Vec::new(),
             extent: Extent::EMPTY,
             column: None,
+            column_name: (0, Vec::new()),
             work_bytes: 0,
             has_declined: Cell::new(false),
             end: None,
@@ -235,6 +239,14 @@ impl PageBuilder {
     /// The first window of a row that did not fit. It is at most half of what was read, so the retries end.
     fn first_window(&self) -> Result<Position> {
         let Extent { bytes, first, last } = self.extent;
+        // Each window would have newest versions of its own.
+        if self.selection.latest.is_some() {
+            let message = format!(
+                "the newest versions of row \"{}\" are too many for one page",
+                excerpt(&self.row)
+            );
+            return Err(Error::invalid(Reason::RowTooLarge, message).action("use a smaller latest, or a time range"));
+        }
         if self.start.is_instant(self.window) {
             let (row, limit) = (excerpt(&self.row), RECORD_BYTES_MAX >> 20);
             let message = format!("the record of row \"{row}\" at timestamp {first} is larger than {limit} MiB");
@@ -257,6 +269,18 @@ impl PageBuilder {
             last: self.extent.last.max(last),
         };
         !self.is_measuring()
+    }
+
+    /// The error for a value that was written before its column's type was changed.
+    #[cold]
+    fn other_type(&self, column: ValueType, own: ValueType, timestamp: i64) -> Error {
+        let (family, qualifier) = (&self.selection.families[self.column_name.0].name, &self.column_name.1);
+        let (name, row) = (column_name(family, qualifier), excerpt(&self.row));
+        let message =
+            format!("column {name} has type {column}, but row \"{row}\" has a {own} at timestamp {timestamp}");
+        let retype = retype_command(family, qualifier, ValueType::String);
+        let action = format!("read a later time, delete such values, or read all values as text after: {retype}");
+        Error::invalid(Reason::TypeMismatch, message).action(action)
     }
 
     fn record(&mut self, outcome: Result<()>) {
@@ -292,8 +316,12 @@ impl Accumulator for PageBuilder {
             Form::Long => long::record_bytes(row, &self.selection.families[family].name, qualifier),
         };
         let value_type = self.collector.select(family, qualifier);
-        self.column = value_type.map(|value_type| (value_type, cell_bytes));
+        let column = self.selection.families[family].types.column(qualifier);
+        self.column = value_type.map(|_| (column, cell_bytes));
+        self.column_name.0 = family;
+        qualifier.clone_into(&mut self.column_name.1);
         match value_type {
+            Some(_) if !column.is_plain() => Decoding::String,
             // Their sizes count even while the row is only measured.
             Some(ValueType::String | ValueType::Bytes) => Decoding::String,
             None => Decoding::Skip,
@@ -305,17 +333,16 @@ impl Accumulator for PageBuilder {
     }
 
     fn add_stored(&mut self, timestamp: i64, value: &[u8]) {
-        let Some((value_type, cell_bytes)) = self.column else {
+        let Some((column, cell_bytes)) = self.column else {
             return;
         };
+        let mut buffer = Vec::new();
+        let (value_type, value) = column.read(value, &mut buffer);
         let value_bytes = if value_type.is_numeric() { 0 } else { value.len() };
         if self.admit(cell_bytes + value_bytes, timestamp, timestamp) {
-            let outcome = match value_type.accepts(value) {
+            let outcome = match value_type == column.current && value_type.accepts(value) {
                 true => self.collector.add(timestamp, value),
-                false => Err(Error::internal(format!(
-                    "a stored value of row \"{}\" does not have its column's type {value_type}",
-                    excerpt(&self.row)
-                ))),
+                false => Err(self.other_type(column.current, value_type, timestamp)),
             };
             self.record(outcome);
         }

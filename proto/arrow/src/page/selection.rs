@@ -48,6 +48,33 @@ impl Condition {
         })
     }
 
+    /// Fails if the compared column is unlikely to have a value at the times of the returned ones. The result would
+    /// then be a few arbitrary readings, which look like an answer.
+    fn check_alignment(&self, table: &TableSchema, request: &Request) -> Result<()> {
+        let Some((column, family)) = self
+            .column
+            .as_ref()
+            .and_then(|it| Some((it, table.family_named(&it.family)?)))
+        else {
+            return Ok(());
+        };
+        let is_metadata =
+            family.max_versions.is_some() || family.layout.block_micros().is_none() && !column.value_type.is_numeric();
+        let differs = |other: &Column| {
+            other.family != column.family || (request.latest.is_some() && other.qualifier != column.qualifier)
+        };
+        if !request.columns.iter().any(differs) || !(is_metadata || request.latest.is_some()) {
+            return Ok(());
+        }
+        let name = column_name(&column.family, &column.qualifier);
+        let message =
+            format!("a condition on {name} would keep only the readings that have the same timestamp as its cell");
+        let action = format!(
+            "to select devices, first scan only {name} with this condition and latest=1, and pass the keys as rows"
+        );
+        Err(Error::invalid(Reason::FilterInvalid, message).action(action))
+    }
+
     fn check(&self, form: Form) -> Result<()> {
         let invalid =
             |message: String, action: &str| Err(Error::invalid(Reason::FilterInvalid, message).action(action));
@@ -95,6 +122,10 @@ pub struct Request {
     pub timestamps: TimestampRange,
     /// All of these must hold.
     pub conditions: Vec<Condition>,
+    /// Only the rows whose key matches. The caller has validated it.
+    pub row_regex: Option<String>,
+    /// Only the newest versions of each column. The conditions apply to those.
+    pub latest: Option<u32>,
 }
 
 /// A column that is returned or compared.
@@ -120,6 +151,8 @@ pub struct Selection {
     pub(super) sources: Vec<Source>,
     /// Each with the index of its source, if it has a column.
     pub(super) conditions: Vec<(Option<usize>, Condition)>,
+    row_regex: Option<String>,
+    pub(super) latest: Option<u32>,
     schema: SchemaRef,
 }
 
@@ -133,6 +166,11 @@ impl Selection {
         let columns: Vec<&Column> = request.columns.iter().chain(compared).collect();
         columns.iter().try_for_each(|column| check_type(&known, column))?;
         request.families.iter().try_for_each(|f| known.types(f).map(drop))?;
+
+        request
+            .conditions
+            .iter()
+            .try_for_each(|c| c.check_alignment(table, &request))?;
 
         let is_whole = |family: &String| form == Form::Long && request.families.contains(family);
         let is_read = |family: &&FamilySettings| {
@@ -167,6 +205,8 @@ impl Selection {
             row_type: request.row_type,
             timestamps: request.timestamps,
             conditions: conditions.collect(),
+            row_regex: request.row_regex.clone(),
+            latest: request.latest,
             families,
             sources,
         })
@@ -203,6 +243,8 @@ impl Selection {
             },
             timestamps: start.window(self.timestamps),
             value: self.engine_filter(),
+            row_regex: self.row_regex.clone(),
+            latest: self.latest,
             ..ReadFilter::default()
         };
         ReadSpec {

@@ -7,7 +7,7 @@ use crate::command::{Aggregate, Command, Condition, Key, Op, Operand, invalid};
 use crate::stream::{arrow_error, respond};
 use arrow_array::{ArrayRef, BinaryArray, RecordBatch, StringArray, TimestampMicrosecondArray};
 use arrow_flight::FlightData;
-use arrow_schema::{DataType, Field, Schema, SchemaRef};
+use arrow_schema::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use bytes::Bytes;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
@@ -153,7 +153,7 @@ impl Plan {
             families: whole_families(&families, command),
             columns: wire_columns.collect(),
             value: value_filter(&command.conditions)?,
-            ..command.time_filter()
+            ..command.base_filter()
         };
         convert::filter(Some(&filter), &table.schema, &table.name)?;
         let mut types: Vec<ValueType> = columns.iter().map(|column| column.value_type).collect();
@@ -195,7 +195,7 @@ impl Plan {
         }
         if self.aggregate.every.is_some() {
             let starts = TimestampMicrosecondArray::from_iter_values(keys().map(|key| key.bucket));
-            arrays.push(Arc::new(starts.with_timezone(TIME_ZONE)));
+            arrays.push(Arc::new(starts.with_timezone(zone(&self.aggregate))));
         }
         let names: Vec<String> = keys().map(|key| self.name(key)).collect::<Result<_>>()?;
         arrays.push(Arc::new(StringArray::from(names)));
@@ -247,10 +247,25 @@ pub(crate) async fn do_get(
     Ok(responses.await)
 }
 
+/// Buckets are labelled in the zone in which they start. In UTC, February in Tokyo would be 31 January.
+fn zone(aggregate: &Aggregate) -> &str {
+    aggregate
+        .timezone
+        .as_deref()
+        .filter(|zone| !zone.is_empty())
+        .unwrap_or(TIME_ZONE)
+}
+
 fn schema(aggregate: &Aggregate, row_type: RowType, types: &[ValueType]) -> Result<SchemaRef> {
     let mut fields = Vec::new();
     fields.extend(aggregate.by_row.then(|| row_field(row_type)));
-    fields.extend(aggregate.every.is_some().then(timestamp_field));
+    let start = DataType::Timestamp(TimeUnit::Microsecond, Some(zone(aggregate).into()));
+    fields.extend(
+        aggregate
+            .every
+            .is_some()
+            .then(|| timestamp_field().with_data_type(start)),
+    );
     fields.push(Field::new("column", DataType::Utf8, false));
     for (at, function) in aggregate.functions.iter().enumerate() {
         let field = values::field(*function, types);
@@ -263,7 +278,7 @@ fn schema(aggregate: &Aggregate, row_type: RowType, types: &[ValueType]) -> Resu
     Ok(Arc::new(Schema::new(fields)))
 }
 
-fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueFilter>> {
+pub(crate) fn value_filter(conditions: &[Condition]) -> Result<Option<v1::ValueFilter>> {
     use v1::compare::{Data, Op as Wire};
     let condition = match conditions {
         [] => return Ok(None),

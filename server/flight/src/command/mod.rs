@@ -53,6 +53,18 @@ pub struct Command {
     /// Only these rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rows: Option<Vec<Key>>,
+    /// Only the rows whose whole key matches this regular expression.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub row_regex: Option<String>,
+    /// Only this many rows that have a selected cell. A ticket has the bounds of those rows instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
+    /// The rows descend. The records of each row still ascend.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reverse: bool,
+    /// Only this many versions of each column, the newest within the time range.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest: Option<u32>,
     /// The first timestamp.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
@@ -201,6 +213,14 @@ impl Command {
             let message = format!("\"where\" has more than {CONDITIONS_MAX} conditions");
             return Err(Error::invalid(Reason::FilterInvalid, message).action("apply the others in the client"));
         }
+        if command.aggregate.is_some() && (command.limit.is_some() || command.reverse) {
+            return Err(
+                invalid("an aggregate has no limit or reverse").action("select rows with prefix, start and end")
+            );
+        }
+        if command.limit == Some(0) {
+            return Err(invalid("the limit is 0").action("give at least 1, or omit it"));
+        }
         let is_key = |condition: &Condition| matches!(condition.column.as_deref(), Some(ROW | TIMESTAMP));
         if command.conditions.iter().any(is_key) {
             let action = "use prefix, start, end, rows, since or until; name such a column as FAMILY:QUALIFIER";
@@ -272,9 +292,11 @@ impl Command {
         })
     }
 
-    /// A filter with only the time range.
-    pub(crate) fn time_filter(&self) -> v1::Filter {
+    /// A filter with everything but the columns and the conditions.
+    pub(crate) fn base_filter(&self) -> v1::Filter {
         v1::Filter {
+            row_regex: self.row_regex.clone().unwrap_or_default(),
+            latest: self.latest,
             timestamps: Some(v1::TimestampRange {
                 start: self.since.map(|time| time.0),
                 end: self.until.map(|time| time.0),
@@ -285,7 +307,7 @@ impl Command {
 
     /// Plans the read of the selected rows and timestamps, in all columns.
     pub(crate) async fn query(&self, context: &ServiceContext, call: &Call) -> std::result::Result<Query, Failure> {
-        let (ranges, filter) = (self.ranges()?, self.time_filter());
+        let (ranges, filter) = (self.ranges()?, self.base_filter());
         let selection = Selection {
             table: &self.table,
             ranges: &ranges,

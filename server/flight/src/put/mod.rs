@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_arrow::decode::{Decoder, Records};
 use tidemark_arrow::layout::{Families, WRONG_UNIT_MICROS};
-use tidemark_base::{Error, FamilyId, Reason, Result, TableSchema, limits};
+use tidemark_base::{Error, Reason, Result, TableSchema, limits};
 use tidemark_services::access::{Authorization, authorize_later};
 use tidemark_services::data::ingest::{Batcher, Ingest, NumberedBatch};
 use tidemark_services::rpc::call::{DATA_TIMEOUT, QUERY_TIMEOUT, RpcResult, STALL_TIMEOUT, handle};
@@ -198,8 +198,9 @@ impl Put {
                 self.check_unit(record.timestamp)?;
                 let schema = &self.schema;
                 let cells = cells.iter().map(|cell| {
-                    // The decoder knows only the families of this schema, and no family has the ID 0.
-                    let family = schema.family_named(cell.family).map_or(FamilyId(0), |family| family.id);
+                    let family = schema
+                        .family_named(cell.family)
+                        .expect("the decoder was made of this schema");
                     (family, &cell.qualifier[..], &cell.value)
                 });
                 self.batcher.push(self.received, record.row, record.timestamp, cells)

@@ -11,11 +11,13 @@ mod memory;
 mod position;
 
 use crate::columns::{families, named, whole_families};
-use crate::command::Command;
+use crate::command::{Command, Key};
+use crate::keys;
 use crate::stream::{self, Batches, encode};
 use arrow_array::RecordBatch;
 use arrow_flight::FlightData;
 use arrow_schema::SchemaRef;
+use bytes::Bytes;
 use memory::PageMemory;
 use position::PositionJson;
 use std::sync::Arc;
@@ -35,6 +37,8 @@ use tonic::transport::Channel;
 
 /// How long a page is retried after its first failure. It covers an election, and leaves time to try another region.
 const RETRY_MAX: Duration = Duration::from_secs(8);
+/// How many keys a reversed scan looks up at a time.
+const REVERSED_ROWS: u64 = 256;
 /// The pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -60,6 +64,8 @@ fn selection(table: &TableView, command: &Command) -> Result<Selection> {
         row_type: command.row_type,
         timestamps: TimestampRange::for_read(command.since.map(|time| time.0), command.until.map(|time| time.0))?,
         conditions,
+        row_regex: command.row_regex.clone().filter(|regex| !regex.is_empty()),
+        latest: command.latest,
     };
     Selection::new(&table.schema, request)
 }
@@ -81,7 +87,7 @@ pub(crate) async fn do_get(
     if command.form == Form::Long {
         command.families = Some(whole_families(&families(&query.table, &command)?, &command));
     }
-    let schema = selection.schema();
+    let (schema, is_resumed) = (selection.schema(), after.as_ref().is_some_and(|after| !after.is_null()));
     let scan = move |query: Query| Scan {
         ranges: query.parts.iter().flat_map(|part| part.ranges.clone()).collect(),
         query,
@@ -93,7 +99,14 @@ pub(crate) async fn do_get(
         let work = move |query, out| forward::serve(scan(query), start, out);
         return Ok(query.respond(stream::DO_GET, FlightData::default, work).await);
     }
-    Ok(stream::respond(query, schema, after, move |query, out| scan(query).run(start, out)).await)
+    let run = move |query, out| async move {
+        let scan = scan(query);
+        match scan.command.reverse {
+            true => scan.run_reversed(is_resumed.then_some(start), &out).await,
+            false => scan.run(start, &out).await,
+        }
+    };
+    Ok(stream::respond(query, schema, after, run).await)
 }
 
 /// The messages of a page.
@@ -124,7 +137,42 @@ struct Scan {
 }
 
 impl Scan {
-    async fn run(self, start: Position, out: Batches) -> std::result::Result<(), Failure> {
+    /// Reads the rows one by one, from the last. A position is within a row, or else just after the row that ended.
+    async fn run_reversed(mut self, after: Option<Position>, out: &Batches) -> std::result::Result<(), Failure> {
+        let mut rest = self.command.clone();
+        if let Some(after) = after {
+            let row = match after.timestamp {
+                i64::MIN => after.row.slice(..after.row.len().saturating_sub(1)),
+                _ => after.row.clone(),
+            };
+            if !self.ranges.iter().any(|range| range.contains(&row)) {
+                let error = Error::invalid(Reason::ResumeTokenInvalid, "\"after\" is not a position of this scan");
+                return Err(error.action("pass the app_metadata of the last batch unchanged").into());
+            }
+            self.run_row(&row, after, out).await?;
+            rest.end = Some(Key(row));
+        }
+        loop {
+            let mut rows = Vec::new();
+            let (context, call) = (&self.query.context, &self.query.call);
+            keys::for_each((context, call), (&rest, &[]), REVERSED_ROWS, |row| rows.push(row)).await?;
+            let Some(last) = rows.last().cloned() else {
+                return Ok(());
+            };
+            for row in rows {
+                self.run_row(&row, Position::row_start(&row), out).await?;
+            }
+            rest.end = Some(Key(last));
+        }
+    }
+
+    async fn run_row(&mut self, row: &Bytes, start: Position, out: &Batches) -> std::result::Result<(), Failure> {
+        // A leader on another node gets the command.
+        (self.ranges, self.command.rows) = (vec![RowRange::row(row)], Some(vec![Key(row.clone())]));
+        self.run(start, out).await
+    }
+
+    async fn run(&self, start: Position, out: &Batches) -> std::result::Result<(), Failure> {
         let mut page = self.page_with_retries(start).await?;
         loop {
             let EncodedPage {
@@ -133,7 +181,7 @@ impl Scan {
                 memory,
             } = page;
             let Some(next) = next else {
-                return send(&out, batches, memory).await;
+                return send(out, batches, memory).await;
             };
             if batches.is_empty() {
                 // A caller that resumes need not search the same rows again.
@@ -141,13 +189,13 @@ impl Scan {
                 batches.push(encode(&empty, &PositionJson::from(next.without_stride()))?);
             }
             if memory.is_large() {
-                send(&out, batches, memory).await?;
+                send(out, batches, memory).await?;
                 page = self.page_with_retries(next).await?;
                 continue;
             }
             // The page is delivered even if the next one fails, so that every attempt of the caller makes progress.
             let mut reading = std::pin::pin!(self.page_with_retries(next));
-            let mut sending = std::pin::pin!(send(&out, batches, memory));
+            let mut sending = std::pin::pin!(send(out, batches, memory));
             page = tokio::select! {
                 biased;
                 sent = &mut sending => {

@@ -181,6 +181,12 @@ fn any_request() -> impl Strategy<Value = Request> {
             conditions.truncate(1);
             columns = conditions[0].column.iter().cloned().collect();
         }
+        // A condition on metadata is rejected together with columns of other families.
+        let mut compared = conditions.iter().filter_map(|condition| condition.column.clone());
+        if let Some(metadata) = compared.find(|column| column.family == "cells" && !column.value_type.is_numeric()) {
+            columns.retain(|column| column.family == metadata.family && column.name != metadata.name);
+            columns.push(metadata);
+        }
         let whole = if form == Form::Long { kind } else { 0 };
         Request {
             columns,

@@ -41,6 +41,8 @@ fn request(form: Form) -> Request {
         row_type: RowType::String,
         timestamps: TimestampRange::ALL,
         conditions: Vec::new(),
+        row_regex: None,
+        latest: None,
     }
 }
 

@@ -1,0 +1,84 @@
+//! Finds the keys of the rows that a command selects, for `limit` and `reverse`.
+
+use crate::aggregate::value_filter;
+use crate::columns::{families, named, whole_families};
+use crate::command::{Command, Condition, Key};
+use bytes::Bytes;
+use futures::StreamExt;
+use tidemark_base::{Error, Reason, Result, RowRange};
+use tidemark_proto::v1;
+use tidemark_services::context::TableView;
+use tidemark_services::data::scan::scan;
+use tidemark_services::rpc::call::Call;
+use tidemark_services::rpc::errors::from_status;
+use tidemark_services::{Failure, ServiceContext};
+
+/// Calls `each` with the first `count` keys in the command's order. The rows have a cell that satisfies `conditions`.
+pub(crate) async fn for_each(
+    (context, call): (&ServiceContext, &Call),
+    (command, conditions): (&Command, &[Condition]),
+    count: u64,
+    mut each: impl FnMut(Bytes) + Send,
+) -> std::result::Result<(), Failure> {
+    let filter = |table: &TableView| Ok(filter(table, command, conditions)?);
+    let request = v1::ScanRequest {
+        table: command.table.clone(),
+        ranges: command.ranges()?,
+        filter: Some(context.with_table(&command.table, filter).await?),
+        rows_limit: count,
+        reverse: command.reverse,
+        consistency: v1::Consistency::from(command.consistency).into(),
+        ..v1::ScanRequest::default()
+    };
+    let mut messages = scan(context, call, request).await?;
+    while let Some(message) = messages.next().await {
+        let rows = message.map_err(|status| from_status(&status))?.rows;
+        rows.into_iter().for_each(|row| each(row.key));
+    }
+    Ok(())
+}
+
+fn filter(table: &TableView, command: &Command, conditions: &[Condition]) -> Result<v1::Filter> {
+    let families = families(table, command)?;
+    let (mut columns, mut whole) = (named(&families, command)?, whole_families(&families, command));
+    if conditions.len() > 1 {
+        let error = Error::invalid(Reason::FilterInvalid, "a scan with a limit takes only one condition");
+        return Err(error.action("omit the limit, and stop reading early"));
+    }
+    let mut conditions = conditions.to_vec();
+    if let Some(name) = conditions.first_mut().and_then(|condition| condition.column.take()) {
+        (columns, whole) = (vec![families.resolve(&name, None)?], Vec::new());
+    }
+    let columns = columns.into_iter().map(|column| v1::Column {
+        family: column.family,
+        qualifier: column.qualifier,
+    });
+    Ok(v1::Filter {
+        families: whole,
+        columns: columns.collect(),
+        value: value_filter(&conditions)?,
+        cells_per_row: Some(1),
+        strip_values: true,
+        ..command.base_filter()
+    })
+}
+
+/// Replaces a command's limit by the bounds of the rows within it, so that each tablet's ticket stands alone.
+pub(crate) async fn apply_limit(
+    context: &ServiceContext,
+    call: &Call,
+    mut command: Command,
+) -> std::result::Result<Command, Failure> {
+    let Some(limit) = command.limit.take() else {
+        return Ok(command);
+    };
+    let (mut count, mut last) = (0, None);
+    let each = |key| (count, last) = (count + 1, Some(key));
+    for_each((context, call), (&command, &command.conditions), limit, each).await?;
+    match last.filter(|_| count == limit) {
+        Some(last) if command.reverse => command.start = Some(Key(last)),
+        Some(last) => command.end = RowRange::row(&last).end.map(Key),
+        None => {}
+    }
+    Ok(command)
+}
