@@ -190,11 +190,64 @@ async fn show(status: Status, context: &Context) -> Result<()> {
                 .collect(),
         )?;
     }
-    printer.finish()
+    printer.finish()?;
+    let notes: Vec<(String, Value)> = links.iter().flat_map(notes).collect();
+    if context.format == OutputFormat::Table && !notes.is_empty() {
+        println!();
+        print_record(
+            context.format,
+            &notes
+                .iter()
+                .map(|(link, note)| (&link[..], note.clone()))
+                .collect::<Vec<_>>(),
+        )?;
+    }
+    Ok(())
 }
 
-/// The output fields of a link. To save width, the table format shows only one of the three watermarks:
-/// `complete_through`, which operators compare with the time of an outage.
+/// What the table format says about a link in words, below the table.
+fn notes(link: &LinkStatus) -> Vec<(String, Value)> {
+    let texts = [
+        ("cause", link.cause.clone()),
+        ("next step", link.action.clone()),
+        ("warning", link.warning.clone()),
+        (
+            "the copy waits for",
+            link.sync
+                .as_ref()
+                .map(|sync| sync.waiting_for.join(", "))
+                .unwrap_or_default(),
+        ),
+        (
+            "rows in quarantine",
+            Some(link.rows_quarantined)
+                .filter(|rows| *rows > 0)
+                .map(|rows| rows.to_string())
+                .unwrap_or_default(),
+        ),
+        (
+            "incomplete",
+            if link.incomplete {
+                "this region may lack data"
+            } else {
+                ""
+            }
+            .to_owned(),
+        ),
+    ];
+    let given = texts.into_iter().filter(|(_, text)| !text.is_empty());
+    given
+        .map(|(what, text)| {
+            (
+                format!("{} with {}", link.table, link.peer),
+                format!("{what}: {text}").into(),
+            )
+        })
+        .collect()
+}
+
+/// The output fields of a link. The table format shows only those that fit, among them the watermark that operators
+/// compare with the time of an outage.
 fn fields(format: OutputFormat, link: &LinkStatus, ownership: Option<&Ownership>) -> Vec<(&'static str, Value)> {
     let sync = link.sync.as_ref();
     let mut fields = vec![
@@ -231,11 +284,17 @@ fn fields(format: OutputFormat, link: &LinkStatus, ownership: Option<&Ownership>
         ("warning", link.warning.as_str().into()),
     ];
     if format == OutputFormat::Table {
-        // `copy_waiting_for` and `warning` give these figures in words.
-        let repeated = ["copy_percent", "copy_bytes_sent", "copy_seconds_left", "salvaged_cells"];
-        fields.retain(|(name, _)| {
-            !["acknowledged_through", "applied_through"].contains(name) && !repeated.contains(name)
-        });
+        let shown = [
+            "table",
+            "peer",
+            "owner",
+            "state",
+            "lag_ms",
+            "backlog_bytes",
+            "rpo_ms",
+            "complete_through",
+        ];
+        fields.retain(|(name, _)| shown.contains(name));
     }
     fields
 }

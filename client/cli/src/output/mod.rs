@@ -3,6 +3,8 @@
 //! All formats stream. Tables are printed in pages of [`TABLE_ROWS`] records, each with its own column widths. JSON is
 //! a single array. `null` is an empty field in tables and CSV.
 
+mod table;
+
 use crate::failure::Result;
 use crate::syntax::bytes::escape;
 use crate::syntax::time::format_time;
@@ -127,11 +129,15 @@ impl<W: Write> Printer<W> {
     }
 
     fn print_table(&mut self) -> Result<()> {
-        let held = std::mem::take(&mut self.held);
-        let mut table = bare_table();
-        table.set_header(&self.columns);
-        for record in &held {
-            table.add_row(record.iter().map(text));
+        let records = std::mem::take(&mut self.held)
+            .into_iter()
+            .map(|record| record.iter().map(text).collect());
+        let (table, omitted) = table::fitted(&self.columns, records.collect(), table::width());
+        if !omitted.is_empty() && self.records <= TABLE_ROWS as u64 {
+            say(format!(
+                "note: there is no room for {}; use --output csv or a wider terminal",
+                omitted.join(", ")
+            ));
         }
         if let Sink::Plain(out) = &mut self.out {
             writeln!(out, "{table}")?;
@@ -182,11 +188,8 @@ pub(crate) fn print_record(format: OutputFormat, fields: &[(&str, Value)]) -> Re
     let record: Vec<Value> = fields.iter().map(|(_, value)| value.clone()).collect();
     match format {
         OutputFormat::Table => {
-            let mut table = bare_table();
-            for (name, value) in fields {
-                table.add_row([(*name).to_owned(), text(value)]);
-            }
-            writeln!(out, "{table}")?;
+            let pairs = fields.iter().map(|(name, value)| [(*name).to_owned(), text(value)]);
+            writeln!(out, "{}", table::pairs(pairs, table::width()))?;
         }
         OutputFormat::Json | OutputFormat::Jsonl => writeln!(out, "{}", object(&columns, &record))?,
         OutputFormat::Csv => {
@@ -197,12 +200,6 @@ pub(crate) fn print_record(format: OutputFormat, fields: &[(&str, Value)]) -> Re
     }
     out.flush()?;
     Ok(())
-}
-
-fn bare_table() -> comfy_table::Table {
-    let mut table = comfy_table::Table::new();
-    table.load_preset(comfy_table::presets::NOTHING);
-    table
 }
 
 /// Formats a JSON object in column order. `serde_json` would sort the keys.
