@@ -16,8 +16,8 @@ const GAP_MIN_MS = 30_000;
 const TIME_AXIS = { format: duration, steps: STEPS.duration, floor: 100 };
 const SIZE_AXIS = { format: bytes, steps: STEPS.bytes, floor: 4096 };
 const PLOTS = [
-  { field: 'lag_ms', title: 'Lag', note: 'lost if this region dies', ...TIME_AXIS },
-  { field: 'rpo_ms', title: 'RPO', note: 'lost if the peer dies', ...TIME_AXIS },
+  { field: 'lag_ms', title: 'Outgoing lag', note: 'lost if this region dies', ...TIME_AXIS },
+  { field: 'rpo_ms', title: 'Incoming lag', note: 'lost if the peer dies', ...TIME_AXIS },
   { field: 'backlog_bytes', title: 'Backlog', note: 'kept for the peer', ...SIZE_AXIS },
 ];
 
@@ -56,7 +56,7 @@ function losses(tables) {
       bound(link.lag_ms, link.lag_exact), bound(link.rpo_ms, link.rpo_exact), backlog(link),
     ]);
   });
-  return table(['Table', 'Would be lost', 'Peer', 'Link', '>Lag', '>RPO', '>Backlog'], rows);
+  return table(['Table', 'Would be lost', 'Peer', 'Link', '>Outgoing lag', '>Incoming lag', '>Backlog'], rows);
 }
 
 function health({ problems, operations, nodes, tablets, replication_factor, catalog_stale, isStale }) {

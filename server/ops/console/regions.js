@@ -7,7 +7,7 @@ const [WIDTH, BOX_WIDTH, BOX_HEIGHT, ROW_HEIGHT] = [560, 164, 104, 120];
 const DOTS_MAX = 9;
 
 // A link's state describes the outgoing direction, so it does not show that the peer has stopped shipping.
-const RPO_WARN_MS = 30_000;
+const INCOMING_WARN_MS = 30_000;
 
 const shorten = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
 
@@ -54,8 +54,8 @@ function peerRow({ name, addresses }, index, tables) {
       label(22, `lag ${highest(links, 'lag')}`, '.figure'),
       arrow(level, from, to, y + 32),
       label(56, state, `.state.${level}`),
-      arrow(worst([level, links.some((link) => link.rpo_ms > RPO_WARN_MS) && 'warning']), to, from, y + 72),
-      label(92, `RPO ${highest(links, 'rpo')}`, '.figure'),
+      arrow(worst([level, links.some((link) => link.rpo_ms > INCOMING_WARN_MS) && 'warning']), to, from, y + 72),
+      label(92, `lag ${highest(links, 'rpo')}`, '.figure'),
     ],
   ];
 }

@@ -1,8 +1,8 @@
-// The tables with their families.
+// The tables with their families, their write rate and their recent rejections.
 
 import { attempt } from './api.js';
-import { card, empty, failure, fill, h, muted, table, tableLink } from './dom.js';
-import { bytes, count, number } from './format.js';
+import { badge, card, empty, failure, fill, h, muted, table, tableLink } from './dom.js';
+import { bytes, count, duration, number } from './format.js';
 
 const COLUMN_TYPES_MAX = 8;
 
@@ -26,15 +26,29 @@ function familyRow(family) {
   ];
 }
 
-function tableCard({ name, tablets, disk_bytes, peers, families }) {
+function rejectionsTable(rejections) {
+  const rows = rejections.map(({ reason, column, count: rejected, age_ms }) =>
+    [badge('warning', reason), column && h('code', {}, column), number(rejected), `${duration(age_ms)} ago`]);
+  return rows.length > 0 && table(['Rejected in the last hour', 'Column', '>Rows', '>Last'], rows);
+}
+
+// A node that does not respond may be taking writes, so the figures are then lower bounds.
+function writeRate({ rows_per_second, is_complete }) {
+  if (rows_per_second === 0) return is_complete ? 'no writes in the last minute' : 'write rate unknown';
+  return `${is_complete ? '' : 'at least '}${number(Number(rows_per_second.toPrecision(2)))} rows/s`;
+}
+
+function tableCard({ name, tablets, disk_bytes, activity, peers, families }) {
   const facts = [
+    writeRate(activity),
     count(tablets, 'tablet'),
-    disk_bytes === null ? 'size unknown' : `${bytes(disk_bytes)} in data files`,
+    disk_bytes === null ? 'size unknown' : `${bytes(disk_bytes)} in files, ${bytes(activity.memory_bytes)} in memory`,
     peers.length ? `replicated with ${peers.join(', ')}` : 'not replicated',
   ];
   const browse = h('a', { href: tableLink(name).getAttribute('href') }, 'Browse rows');
   const headings = ['Family', 'Type', 'Layout', 'Compression', '>TTL', '>Versions'];
-  return card(tableLink(name), [muted(facts.join(' · ')), browse], table(headings, families.map(familyRow)));
+  return card(tableLink(name), [muted(facts.join(' · ')), browse], table(headings, families.map(familyRow)),
+    rejectionsTable(activity.rejections));
 }
 
 export function tablesPage() {

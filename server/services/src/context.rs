@@ -66,6 +66,10 @@ pub struct ServiceContext {
     pub read_index_waiters: ReadIndexWaiters,
     /// Whether small reads have recently been served from memory.
     pub inline_reads: InlineReads,
+    /// Held while a write adds columns to the catalog.
+    pub adding_columns: Arc<tokio::sync::Mutex<()>>,
+    /// The recent writes and rejections of each table.
+    pub activity: Arc<crate::data::activity::Activity>,
     /// Request metrics.
     pub calls: CallMetrics,
     /// This node's identity.
@@ -209,7 +213,7 @@ pub fn may_be_stale_view(error: &Error) -> bool {
     )
 }
 
-fn catalog_unavailable(cause: &str) -> Error {
+pub(crate) fn catalog_unavailable(cause: &str) -> Error {
     let message = format!("the catalog is unavailable, so this node's view of it may be stale: {cause}");
     Error::unavailable(Reason::CatalogUnavailable, message, CATALOG_RETRY)
         .object("catalog")

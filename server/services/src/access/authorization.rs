@@ -98,6 +98,15 @@ impl Authorization {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
+    /// The rights of the same caller under the rule of the method with this HTTP path.
+    pub(crate) fn for_method(&self, path: &str) -> Result<Authorization> {
+        let method = super::rules::find(path).ok_or_else(|| Error::internal(format!("{path} has no rule")))?;
+        let of = |call: &Arc<Checked>| {
+            Authorization::new(call.access.clone(), call.clock.clone(), call.caller.clone(), method)
+        };
+        Ok(self.0.as_ref().map(of).unwrap_or_default())
+    }
+
     pub(crate) fn caller(&self) -> Caller {
         self.0
             .as_ref()
@@ -199,7 +208,7 @@ impl Authorization {
     }
 
     /// Writes the audit record, if the call is an admin action.
-    pub(super) async fn finish(&self, outcome: impl FnOnce() -> String) {
+    pub(crate) async fn finish(&self, outcome: impl FnOnce() -> String) {
         let Some(call) = &self.0 else { return };
         let Some(action) = call.state.lock().action.take() else {
             return;

@@ -178,6 +178,9 @@ fn family_change(change: &v1::FamilyChange) -> Value {
         "max_versions": change.max_versions,
         "remove_ttl": change.remove_ttl,
         "remove_max_versions": change.remove_max_versions,
+        "column_types": change.column_types.len(),
+        "auto_types": change.auto_types,
+        "is_default": change.is_default,
     })
 }
 

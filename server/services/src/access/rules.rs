@@ -127,7 +127,7 @@ rules! {
     }
     "tidemark.internal.v1" Internode {
         Join | RaftStream | Ping | ReplicationReport | ProposeCatalog | ApplyRemote | CallTablet | Scrub => NODE,
-        SetSchema | Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,
+        Activity | SetSchema | Quarantine | DiscardQuarantine | InspectReplicas | ForceLeader => NODE,
     }
     "tidemark.region.v1" Region {
         Clock => only(Need::Peer),

@@ -49,6 +49,25 @@ impl TablesService {
         TablesService { context }
     }
 
+    /// Creates a table for a call of another service. It is authorized and audited like `Tables.CreateTable`.
+    pub async fn create_for(
+        &self,
+        caller: &Authorization,
+        call: &Call,
+        request: v1::CreateTableRequest,
+    ) -> std::result::Result<(), Failure> {
+        let authorization = caller.for_method("/tidemark.v1.Tables/CreateTable")?;
+        authorization.check(&request).await?;
+        let created = self.create(call, request).await;
+        let outcome = || {
+            created
+                .as_ref()
+                .map_or_else(|failure| failure.error.reason().to_string(), |_| "OK".to_owned())
+        };
+        authorization.finish(outcome).await;
+        created.map(drop)
+    }
+
     async fn create(&self, call: &Call, request: v1::CreateTableRequest) -> std::result::Result<v1::Table, Failure> {
         check_name("table", &request.name)?;
         if request.split_at.len() >= limits::TABLETS_AT_CREATE_MAX {

@@ -7,10 +7,12 @@
 //! | `loss` | What a loss of this region would lose. Pure |
 //! | `history` | Lag, RPO and backlog over the last day. Pure |
 //! | `snapshot` | One survey of the region, which all open consoles share |
+//! | `activity` | What each table has received lately |
 //! | `dr` | Whether a failover is safe, from a survey of all regions |
 //! | `cells` | Row keys, the newest cells of a row, and downsampled readings |
 //! | `text` | Arbitrary bytes as text, and back |
 
+mod activity;
 mod cells;
 mod dr;
 mod history;

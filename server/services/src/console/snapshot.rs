@@ -1,5 +1,6 @@
 //! Surveys the region once, as `cluster health`, `replication status` and `node list` do, and encodes the result.
 
+use super::activity::Reports;
 use super::loss::{self, Level, TableLinks};
 use super::text::escape;
 use crate::admin::replication::wire_link;
@@ -29,9 +30,10 @@ pub(super) struct Snapshot {
 
 pub(super) async fn take(context: &ServiceContext) -> Snapshot {
     let started = context.clock.monotonic();
-    let (survey, listed) = tokio::join!(
+    let (survey, listed, activity) = tokio::join!(
         health::survey(context, HEALTH_TIMEOUT),
-        nodes::list(context, NODES_TIMEOUT)
+        nodes::list(context, NODES_TIMEOUT),
+        Reports::collect(context)
     );
     let (view, status) = (context.catalog.view(), cluster::status(context, &survey.observed, true));
     let waited = context.clock.monotonic().saturating_sub(started);
@@ -70,7 +72,7 @@ pub(super) async fn take(context: &ServiceContext) -> Snapshot {
         taken_at: context.clock.monotonic(),
         overview,
         tablets: json!({"tablets": status.tablets.iter().map(tablet).collect::<Value>()}),
-        tables: json!({"tables": schemas(&view, &status.tablets)}),
+        tables: json!({"tables": schemas(&view, &status.tablets, &activity)}),
         links,
     }
 }
@@ -150,7 +152,7 @@ fn tablet(status: &v1::TabletStatus) -> Value {
     })
 }
 
-fn schemas(view: &CatalogView, tablets: &[v1::TabletStatus]) -> Value {
+fn schemas(view: &CatalogView, tablets: &[v1::TabletStatus], activity: &Reports) -> Value {
     // Only a leader reports a size, so a table with a leaderless tablet has none.
     let mut sizes: BTreeMap<&String, Option<u64>> = BTreeMap::new();
     for tablet in tablets {
@@ -164,6 +166,7 @@ fn schemas(view: &CatalogView, tablets: &[v1::TabletStatus]) -> Value {
             "tablets": table.tablets,
             "peers": table.peers,
             "disk_bytes": sizes.get(&table.name),
+            "activity": activity.of_table(record.id),
             "families": table.families.iter().map(family).collect::<Value>(),
         })
     });
@@ -173,9 +176,17 @@ fn schemas(view: &CatalogView, tablets: &[v1::TabletStatus]) -> Value {
 fn family(family: &v1::Family) -> Value {
     // `VALUE_TYPE_FLOAT64` becomes `float64`.
     let short = |name: &str| name.rsplit('_').next().unwrap_or(name).to_lowercase();
-    let columns = family.column_types.iter().map(
-        |column| json!({"qualifier": escape(&column.qualifier), "type": short(column.value_type().as_str_name())}),
-    );
+    let added = family.added_types.iter();
+    let initial = family
+        .column_types
+        .iter()
+        .filter(|own| added.clone().all(|it| it.qualifier != own.qualifier));
+    let columns = initial
+        .chain(added.clone())
+        .filter(|column| column.value_type != family.value_type)
+        .map(
+            |column| json!({"qualifier": escape(&column.qualifier), "type": short(column.value_type().as_str_name())}),
+        );
     json!({
         "name": family.name,
         "type": short(family.value_type().as_str_name()),

@@ -1,5 +1,6 @@
 //! The public `Data` service. Each RPC delegates to a submodule.
 
+pub mod activity;
 pub mod aggregate;
 pub mod count;
 pub mod digest;
@@ -7,6 +8,7 @@ pub mod export;
 pub mod ingest;
 pub mod inline_reads;
 pub mod load;
+mod new_columns;
 pub mod partition;
 pub mod peer_wait;
 pub mod query;

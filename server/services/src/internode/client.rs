@@ -207,6 +207,13 @@ impl NodeClients {
         })
     }
 
+    /// Fetches what each table has received on a node lately.
+    pub(crate) async fn activity(&self, node: NodeId) -> Result<wire::ActivityResponse> {
+        let header = self.header(node);
+        let mut client = self.bulk_client(node)?;
+        call_with_timeout(node, REPORT_TIMEOUT, client.activity(wire::ActivityRequest { header })).await
+    }
+
     /// Fetches a node's replication report.
     pub async fn replication_report(&self, node: NodeId) -> Result<NodeReport> {
         let request = wire::ReplicationReportRequest {

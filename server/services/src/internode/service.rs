@@ -159,6 +159,11 @@ impl Internode for InternodeService {
         }))
     }
 
+    async fn activity(&self, request: Request<wire::ActivityRequest>) -> RpcResult<wire::ActivityResponse> {
+        self.check_header(request.into_inner().header)?;
+        Ok(Response::new(crate::data::activity::report(&self.context)))
+    }
+
     async fn replication_report(
         &self,
         request: Request<wire::ReplicationReportRequest>,

@@ -108,7 +108,7 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ),
     (
         "Internode",
-        "Join RaftStream Ping ReplicationReport ProposeCatalog ApplyRemote CallTablet",
+        "Join RaftStream Ping Activity ReplicationReport ProposeCatalog ApplyRemote CallTablet",
         &[&[OwnNode]],
     ),
     (

@@ -242,6 +242,8 @@ impl Node {
             admission: Arc::new(Admission::new(limits(), info.clone())),
             read_index_waiters: ReadIndexWaiters::default(),
             inline_reads: InlineReads::default(),
+            adding_columns: Arc::default(),
+            activity: Arc::default(),
             calls: CallMetrics::new(&metrics),
             identity,
             host: host.clone(),
