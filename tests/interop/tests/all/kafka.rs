@@ -242,7 +242,8 @@ async fn bad_messages_are_dead_lettered_and_a_replay_changes_nothing() -> Result
     let cells = [("a", 0, 1), ("c", 3, 3), ("d", 4, 4)];
     let expected = Cells::from(cells.map(|(row, offset, n)| ((row.to_owned(), "n".to_owned(), START_MS + offset), n)));
 
-    let arguments = fixture.create_table("t", &broker.address()).await? + " --topic readings --dead-letter-topic dead";
+    let arguments = fixture.create_table("t", &broker.address()).await?
+        + " --topic readings --dead-letter-topic dead --record-time";
     let mut ingester = Ingester::start(&arguments)?;
     broker.wait_committed("t", &topic).await?;
     ingester.wait_metric("dead_letters_total", 3).await?;
