@@ -68,7 +68,7 @@ pub struct Options {
     #[arg(long, value_name = "PATH", help_heading = "Messages")]
     #[serde(deserialize_with = "list")]
     pub decode: Vec<String>,
-    /// Where the records of a JSON message are, such as readings or '$.data[*]' [default: the message]
+    /// Where the records of a JSON message are, such as readings or '$.devices.*' [default: the message]
     #[arg(long, value_name = "PATH", help_heading = "Messages")]
     pub records: Option<String>,
     /// Comma-separated paths of a JSON record's readings; objects are flattened [default: the record]
