@@ -40,6 +40,8 @@ impl ReadMode {
     pub(super) fn options(self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.fill_cache(self != ReadMode::Bulk);
+        // Otherwise a seek in the head would skip the files that lack the row of its target.
+        options.set_total_order_seek(true);
         if self == ReadMode::MemoryOnly {
             options.set_read_tier(ReadTier::BlockCache);
         }

@@ -262,9 +262,9 @@ impl RocksShared {
             entries.set_compaction_filter_factory(FilterFactory(filter.clone()));
             ColumnFamilyDescriptor::new(name, entries)
         }));
-        let series = |compression, block_bytes: Option<usize>| {
+        let series = |compression, change: fn(&mut BlockBasedOptions)| {
             let mut blocks = self.blocks();
-            blocks.set_block_size(block_bytes.unwrap_or(self.settings.block_bytes));
+            change(&mut blocks);
             self.column_family(self.settings.memtable_bytes, blocks, compression)
         };
         all.extend(series::column_families(series, filter)?);

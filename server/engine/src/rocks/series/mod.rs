@@ -37,7 +37,7 @@ use super::db::{GENERATIONS_KEY, RocksEngine};
 use super::read::{ReadMode, ReadView};
 use super::shared::SERIES_CF_INDEX;
 use crate::api::EngineError;
-use crate::series::record_key::{head_key, parse_partition, partition_prefix};
+use crate::series::record_key::{RECORD_TAIL_BYTES, head_key, parse_partition, partition_prefix};
 use crate::series::seal_policy::HeadLoad;
 use crate::series::time_spans::TimeSpans;
 use arc_swap::ArcSwap;
@@ -208,7 +208,13 @@ impl RocksEngine {
     fn head_keys(&self, generation: u64, view: &ReadView<'_>) -> Keys<'_> {
         let mut options = view.mode.options();
         options.set_iterate_lower_bound(head_key(generation, view.lower.unwrap_or_default()));
-        options.set_iterate_upper_bound(match view.upper {
+        // With both bounds inside one row, every seek has that row, so the files' row filters apply.
+        let row = view.lower.zip(view.only_row()).map(|(lower, length)| &lower[..length]);
+        let row_end = row.map(|row| [row, &[u8::MAX; RECORD_TAIL_BYTES]].concat());
+        let upper = view.upper.into_iter().chain(row_end.as_deref()).min();
+        let is_within_row = row.zip(upper).is_some_and(|(row, upper)| upper.starts_with(row));
+        options.set_total_order_seek(!is_within_row);
+        options.set_iterate_upper_bound(match upper {
             Some(upper) => head_key(generation, upper),
             None => head_key(generation + 1, &[]),
         });

@@ -1,6 +1,7 @@
 //! The options, merge operators and compaction filters of the series column families.
 
 use super::{BLOCKS, DIRECTORY, HEAD, JOURNAL};
+use crate::key::escaped_len;
 use crate::rocks::filter::FilterState;
 use crate::series::Merger;
 use crate::series::directory::merge_entries;
@@ -9,7 +10,7 @@ use crate::series::merge_operator::merge_values;
 use crate::series::record_key::{PARTITION_PREFIX_BYTES, RecordKey, group_family, parse_block_key, split_head_key};
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
-use rocksdb::{ColumnFamilyDescriptor, CompactionDecision, MergeOperands, Options};
+use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, CompactionDecision, MergeOperands, Options, SliceTransform};
 use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,18 +32,24 @@ const JOURNAL_OPTIONS: &str = "num_levels=2;level0_file_num_compaction_trigger=1
 
 const DIRECTORY_OPTIONS: &str = "level0_file_num_compaction_trigger=2";
 
-/// Describes the column families. `base` gives the common options for a compression and an optional SST block size.
+/// About one in a hundred sorted runs that lack a row is read in vain.
+const FILTER_BITS_PER_ROW: f64 = 10.0;
+
+/// Describes the column families. `base` gives the common options for a compression, and lets the caller change those
+/// of the SST blocks.
 pub(in crate::rocks) fn column_families(
-    base: impl Fn(Compression, Option<usize>) -> Options,
+    base: impl Fn(Compression, fn(&mut BlockBasedOptions)) -> Options,
     filter: &Arc<FilterState>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     // Files end at a generation or partition, so that those can be dropped without a compaction.
     let cut_at = |options: &str, bytes: usize| {
         format!("{options};sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={bytes}}}")
     };
-    let point_reads = || base(Compression::Lz4, Some(POINT_READ_BLOCK_BYTES));
 
-    let mut head = point_reads().get_options_from_string(cut_at(HEAD_OPTIONS, size_of::<u64>()))?;
+    let mut head = base(Compression::Lz4, for_reads_of_rows);
+    let mut head = head.get_options_from_string(cut_at(HEAD_OPTIONS, size_of::<u64>()))?;
+    let (row, has_row) = (|key| head_row(key).unwrap_or(key), |key: &[u8]| head_row(key).is_some());
+    head.set_prefix_extractor(SliceTransform::create(c"tidemark.row", row, Some(has_row)));
     let state = filter.clone();
     let merge = move |key: &[u8], existing: Option<&[u8]>, operands: &MergeOperands| {
         let values: Vec<&[u8]> = existing.into_iter().chain(operands.iter()).collect();
@@ -59,12 +66,12 @@ pub(in crate::rocks) fn column_families(
 
     // Blocks are already encoded compactly. Only zstd finds the redundancy between them, mostly names.
     let blocks = cut_at(BLOCKS_OPTIONS, PARTITION_PREFIX_BYTES);
-    let blocks = base(Compression::Zstd, None).get_options_from_string(blocks)?;
+    let blocks = base(Compression::Zstd, |_| {}).get_options_from_string(blocks)?;
 
-    let mut directory = point_reads().get_options_from_string(DIRECTORY_OPTIONS)?;
+    let mut directory = base(Compression::Lz4, for_point_reads).get_options_from_string(DIRECTORY_OPTIONS)?;
     directory.set_merge_operator_associative("tidemark.directory", merge_directory);
 
-    let journal = base(Compression::None, None).get_options_from_string(JOURNAL_OPTIONS)?;
+    let journal = base(Compression::None, |_| {}).get_options_from_string(JOURNAL_OPTIONS)?;
     let filtered = [(HEAD, head), (BLOCKS, blocks), (DIRECTORY, directory)].map(|(name, mut options)| {
         let state = filter.clone();
         options.set_compaction_filter_factory(SeriesFilterFactory { name, state });
@@ -74,6 +81,24 @@ pub(in crate::rocks) fn column_families(
         .into_iter()
         .chain([ColumnFamilyDescriptor::new(JOURNAL, journal)])
         .collect())
+}
+
+fn for_point_reads(blocks: &mut BlockBasedOptions) {
+    blocks.set_block_size(POINT_READ_BLOCK_BYTES);
+}
+
+/// A spill of a large fleet holds only some of its rows. The filter lets a read of one row skip the other sorted runs.
+fn for_reads_of_rows(blocks: &mut BlockBasedOptions) {
+    for_point_reads(blocks);
+    blocks.set_bloom_filter(FILTER_BITS_PER_ROW, false);
+    blocks.set_partition_filters(true);
+    blocks.set_whole_key_filtering(false);
+}
+
+/// The generation and row that a head key starts with.
+fn head_row(key: &[u8]) -> Option<&[u8]> {
+    let (_, record) = split_head_key(key).ok()?;
+    key.get(..size_of::<u64>() + escaped_len(record).ok()?)
 }
 
 fn merge_directory(_key: &[u8], existing: Option<&[u8]>, operands: &MergeOperands) -> Option<Vec<u8>> {
