@@ -12,7 +12,7 @@ use self::protobuf::Protobuf;
 use self::registry::Registry;
 use crate::failure::Failure;
 use anyhow::{Context, Result, bail, ensure};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use std::borrow::Cow;
 use std::path::PathBuf;
 use tidemark_avro::MessageSchema;
@@ -28,9 +28,9 @@ pub(crate) struct SchemaOptions {
     /// Protobuf message type [default: the one that the Confluent prefix names, or else the file's only one]
     #[arg(long, value_name = "NAME", requires = "schema")]
     message_type: Option<String>,
-    /// Whether Avro messages have the Confluent prefix [default: detected in each message]
-    #[arg(long, value_enum, requires = "schema")]
-    prefix: Option<Prefix>,
+    /// The ID of the Avro schema in the messages' Confluent prefix, or none if they have no prefix
+    #[arg(long, value_name = "ID", requires = "schema", value_parser = Prefix::parse)]
+    schema_id: Option<Prefix>,
     /// URL of a Confluent schema registry for Avro messages; it may have USER:PASSWORD@
     #[arg(
         long,
@@ -42,10 +42,20 @@ pub(crate) struct SchemaOptions {
     schema_registry: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+/// What the user says that Avro messages start with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Prefix {
-    Confluent,
+    Id(u32),
     None,
+}
+
+impl Prefix {
+    fn parse(text: &str) -> Result<Prefix, &'static str> {
+        match text {
+            "none" => Ok(Prefix::None),
+            _ => text.parse().map(Prefix::Id).map_err(|_| "expected a number or none"),
+        }
+    }
 }
 
 /// The text of a message, or why it has none.
@@ -54,8 +64,7 @@ pub(crate) type Decoded<'a> = Result<Cow<'a, [u8]>, String>;
 /// Converts the payloads of messages.
 pub(crate) enum Decoder {
     Text,
-    /// With the schema ID of the first message that had one.
-    Avro(MessageSchema, Option<Prefix>, Option<u32>),
+    Avro(MessageSchema, Option<Prefix>),
     Registry(Registry),
     Protobuf(Protobuf),
 }
@@ -82,9 +91,10 @@ impl Decoder {
                     "--message-type applies only to Protobuf"
                 );
                 let text = std::fs::read_to_string(path).map_err(anyhow::Error::from);
-                text.and_then(|text| Ok(Decoder::Avro(MessageSchema::new(&text, &[])?, options.prefix, None)))
+                text.and_then(|text| Ok(Decoder::Avro(MessageSchema::new(&text, &[])?, options.schema_id)))
             }
             Some("proto" | "desc" | "binpb" | "pb") => {
+                ensure!(options.schema_id.is_none(), "--schema-id applies only to Avro");
                 Protobuf::load(path, options.message_type.as_deref()).map(Decoder::Protobuf)
             }
             _ => bail!(
@@ -105,7 +115,7 @@ impl Decoder {
                 Err("the message has Confluent's prefix; add --schema-registry or --schema".into())
             }
             (Decoder::Text, None) => return Ok(Ok(payload.into())),
-            (Decoder::Avro(schema, prefix, id), _) => avro(schema, *prefix, id, payload),
+            (Decoder::Avro(schema, prefix), _) => avro(schema, *prefix, payload),
             (Decoder::Registry(registry), Some((id, rest))) => match registry.schema(id)? {
                 Ok(schema) => schema
                     .to_json(rest)
@@ -125,29 +135,28 @@ fn is_json(bytes: &[u8]) -> bool {
     bytes.starts_with(b"{") && serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok()
 }
 
-/// A value may start with a zero byte too, so a message that has one is tried both ways.
-fn avro(
-    schema: &MessageSchema,
-    prefix: Option<Prefix>,
-    first_id: &mut Option<u32>,
-    payload: &[u8],
-) -> Result<Vec<u8>, String> {
-    let prefixed = split_prefix(payload).filter(|_| prefix != Some(Prefix::None));
-    let with = prefixed.map(|(_, rest)| schema.to_json(rest));
-    let without = (prefix != Some(Prefix::Confluent)).then(|| schema.to_json(payload));
-    match (with, without) {
-        (Some(Ok(_)), Some(Ok(_))) => Err("the message fits with and without Confluent's prefix; add --prefix".into()),
-        // Avro has no field tags, so a message of another schema can fit and have its values in other fields.
-        (Some(Ok(json)), _) => match prefixed.map(|(id, _)| (id, *first_id.get_or_insert(id))) {
-            Some((id, first)) if id != first => Err(format!(
-                "the message has schema {id}, but --schema was used for schema {first}; use --schema-registry"
-            )),
-            _ => Ok(json),
-        },
-        (_, Some(Ok(json))) => Ok(json),
-        (Some(Err(error)), _) | (_, Some(Err(error))) => Err(format!("the message does not fit the schema: {error}")),
-        (None, None) => Err("the message lacks Confluent's prefix".into()),
-    }
+/// Avro has no field tags, so a message of another schema can fit and have its values in other fields. A prefix is
+/// therefore accepted only with the ID that the user gave.
+fn avro(schema: &MessageSchema, prefix: Option<Prefix>, payload: &[u8]) -> Result<Vec<u8>, String> {
+    let body = match (prefix, split_prefix(payload)) {
+        (Some(Prefix::Id(given)), Some((id, body))) if id == given => body,
+        (Some(Prefix::Id(given)), Some((id, _))) => {
+            return Err(format!(
+                "the message has schema {id}, but --schema-id is {given}; use --schema-registry"
+            ));
+        }
+        (Some(Prefix::Id(_)), None) => return Err("the message lacks Confluent's prefix".into()),
+        // A value may start with a zero byte too.
+        (None, Some((id, body))) if schema.to_json(body).is_ok() => {
+            return Err(format!(
+                "the message seems to have Confluent's prefix; add --schema-id {id} if the file is that schema, or \
+                 --schema-id none if the messages have no prefix"
+            ));
+        }
+        (None | Some(Prefix::None), _) => payload,
+    };
+    let json = schema.to_json(body);
+    json.map_err(|error| format!("the message does not fit the schema: {error}"))
 }
 
 #[cfg(test)]

@@ -27,13 +27,23 @@ fn text(decoder: &mut Decoder, parts: &[&[u8]]) -> String {
 fn avro_is_read_with_and_without_the_prefix() {
     with_schema("r.avsc", AVRO, |decoder| {
         let (message, json) = (b"\x00\x0astate", r#"{"n":0,"s":"state"}"#);
-        assert_eq!(
-            [text(decoder, &[message]), text(decoder, &[PREFIX, message])],
-            [json; 2]
-        );
-        assert!(text(decoder, &[&[0, 0, 0, 0, 8], message]).contains("use --schema-registry"));
+        let ambiguous = b"\x00\x0aabc\x00\x00";
+        let give = |decoder: &mut Decoder, id| match decoder {
+            Decoder::Avro(_, prefix) => *prefix = Prefix::parse(id).ok(),
+            _ => unreachable!(),
+        };
+        assert_eq!(text(decoder, &[message]), json);
         assert!(text(decoder, &[message, b"x"]).contains("does not fit"));
-        assert!(text(decoder, &[b"\x00\x0aabc\x00\x00"]).contains("add --prefix"));
+        assert!(text(decoder, &[PREFIX, message]).contains("add --schema-id 7"));
+        assert!(text(decoder, &[ambiguous]).contains("--schema-id none"));
+
+        give(decoder, "7");
+        assert!(text(decoder, &[&[0, 0, 0, 0, 8], message]).contains("use --schema-registry"));
+        assert_eq!(text(decoder, &[PREFIX, message]), json);
+        assert!(text(decoder, &[b"\x02\x00"]).contains("lacks Confluent's prefix"));
+
+        give(decoder, "none");
+        assert_eq!(text(decoder, &[ambiguous]), r#"{"n":0,"s":"abc\u0000\u0000"}"#);
     });
 }
 
