@@ -44,6 +44,9 @@ pub use scrub::{ScrubFinding, ScrubReport};
 pub use sync::{LinkOptions, ResyncPlan, SyncStatus};
 pub use verify::{Difference, Verification, VerifyPage, VerifyTotals};
 
+/// The longest that a node reads a table to list its columns.
+const COLUMN_SCAN_TIMEOUT: Duration = Duration::from_secs(3_600);
+
 /// The on-disk compression of a column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Compression {
@@ -461,10 +464,13 @@ impl Admin {
     }
 
     /// Changes a table's schema. A drop, a TTL or a version limit needs all regions of a replicated table.
+    /// Turning on `auto_types` first reads the newest cell of each column, for up to an hour.
     pub async fn alter_table(&self, name: &str, change: TableChange) -> Result<TableInfo> {
+        let scans = change.set_families.iter().any(|set| set.auto_types == Some(true));
+        let longer = if scans { COLUMN_SCAN_TIMEOUT } else { Duration::ZERO };
         let request = convert::alter(name, change);
         let alter = |t: Target, r| async move { Ok(t.tables().alter_table(t.request(r)).await?.into_inner()) };
-        self.execute(Idempotency::None, request, alter)
+        self.execute_longer(longer, Idempotency::None, request, alter)
             .await
             .map(TableInfo::from)
     }
@@ -648,13 +654,29 @@ impl Admin {
         F: Fn(Target, R) -> Fut,
         Fut: Future<Output = std::result::Result<T, Failure>>,
     {
+        self.execute_longer(Duration::ZERO, idempotency, request, rpc).await
+    }
+
+    /// Like [`Admin::execute`], for a request that may take `longer` than the others.
+    async fn execute_longer<R, T, F, Fut>(
+        &self,
+        longer: Duration,
+        idempotency: Idempotency,
+        request: R,
+        rpc: F,
+    ) -> Result<T>
+    where
+        R: Clone,
+        F: Fn(Target, R) -> Fut,
+        Fut: Future<Output = std::result::Result<T, Failure>>,
+    {
         let call = Call {
             table: None,
             row: None,
             idempotency,
             region: self.region,
-            timeout: self.shared.options.request_timeout * 2,
-            deadline: self.shared.deadline(),
+            timeout: self.shared.options.request_timeout * 2 + longer,
+            deadline: self.shared.deadline() + longer,
         };
         let response = self.shared.call(call, |target| rpc(target, request.clone())).await;
         response.map_err(|error| match error.reason() == Reason::UnknownOutcome {

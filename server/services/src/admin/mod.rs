@@ -3,6 +3,7 @@
 pub mod access;
 pub mod cluster;
 pub mod dr;
+mod existing_columns;
 pub mod health;
 mod late;
 pub(crate) mod nodes;

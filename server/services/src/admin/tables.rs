@@ -5,11 +5,12 @@
 //! committed, and the first requests to the tablet wait for a leader as usual.
 
 use super::dr::run_to_end;
+use super::existing_columns::keep_types;
 use crate::access::{Authorization, authorize};
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::data::read::replica_choice;
-use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
+use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, full_scan_timeout, handle};
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{ReplicaChoice, leader_of};
 use futures::stream::{self, StreamExt};
@@ -94,11 +95,15 @@ impl TablesService {
     }
 
     async fn alter(&self, call: &Call, request: v1::AlterTableRequest) -> std::result::Result<v1::Table, Failure> {
+        let mut set = convert::family_changes(&request.set_families)?;
+        for change in &mut set {
+            keep_types(&self.context, call, &request.name, change).await?;
+        }
         let command = Command::AlterTable {
             request_id: RequestId::random(&self.context.rng_source),
             name: request.name.clone(),
             add: convert::family_specs(&request.add_families)?,
-            set: convert::family_changes(&request.set_families)?,
+            set,
             drop: request.drop_families,
             max_future_micros: request.max_future_ms.map(convert::max_future_micros).transpose()?,
             max_rpo: tidemark_catalog::MaxRpoChange {
@@ -259,7 +264,8 @@ impl Tables for TablesService {
     async fn alter_table(&self, request: Request<v1::AlterTableRequest>) -> RpcResult<v1::Table> {
         let (metadata, message) = authorize(request).await?;
         let work = |call| async move { self.alter(&call, message).await };
-        handle(&self.context, "Tables.AlterTable", &metadata, ADMIN_TIMEOUT, work).await
+        let timeout = full_scan_timeout(&metadata);
+        handle(&self.context, "Tables.AlterTable", &metadata, timeout, work).await
     }
 
     async fn split_table(&self, request: Request<v1::SplitTableRequest>) -> RpcResult<v1::Table> {

@@ -7,11 +7,8 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::syntax::family;
 use crate::syntax::time::{duration_arg, format_duration};
 use clap::{Args, ValueEnum};
-use futures::TryStreamExt;
-use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_base::limits::TYPE_OVERRIDES_MAX;
-use tidemark_client::{Family, FamilyChange, Filter, ScanRequest, Table, TableChange, TableInfo};
+use tidemark_client::{Family, TableChange, TableInfo};
 
 /// Add, change or drop column families, or change the table's settings
 #[derive(Debug, Args)]
@@ -91,9 +88,9 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
     let before = admin.get_table(&alter.table).await?;
     for (text, Family { name, .. }) in alter.set_family.iter().zip(&named) {
         let current = find(&before, name)?;
-        let mut set = family::parse_change(text, current)?;
+        let set = family::parse_change(text, current)?;
         if set.auto_types == Some(true) && !current.types.is_automatic {
-            keep_types(&context.table(&alter.table).await?, current, &mut set).await?;
+            eprintln!("finding the columns of family {name}, which keep their types");
         }
         change.set_families.push(set);
     }
@@ -107,30 +104,6 @@ pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
         eprintln!("the change also goes to {peers}; to wait until it has arrived: tidemark replication wait {table}");
     }
     Ok(after)
-}
-
-/// Gives the columns that have cells their present type, so that no stray value can choose another for them.
-async fn keep_types(table: &Table, family: &Family, change: &mut FamilyChange) -> Result<()> {
-    eprintln!("finding the columns of family {}, which keep their types", family.name);
-    let filter = Filter::new().families([&family.name]).latest(1).strip_values();
-    let mut rows = std::pin::pin!(table.scan(ScanRequest::all().filter(filter)));
-    let (declared, mut found) = (family.types.declared(), BTreeSet::new());
-    // The server refuses more than the limit.
-    while found.len() <= TYPE_OVERRIDES_MAX
-        && let Some(row) = rows.try_next().await?
-    {
-        let names = row.cells.iter().map(|cell| &cell.qualifier);
-        for name in names.filter(|name| !declared.contains_key(name)) {
-            if !found.contains(&name[..]) {
-                found.insert(name.to_vec());
-            }
-        }
-    }
-    found.retain(|name| change.column_types.iter().all(|(given, _)| given != name));
-    change
-        .column_types
-        .extend(found.into_iter().map(|name| (name, family.types.default)));
-    Ok(())
 }
 
 fn find<'a>(table: &'a TableInfo, name: &str) -> Result<&'a Family> {
