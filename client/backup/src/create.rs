@@ -387,7 +387,7 @@ impl Job<'_> {
         loop {
             let mut page = match self.table.export(&self.info, &rest, options.clone()).await {
                 // The pages so far stay in their objects, where nothing refers to them.
-                Err(error) if error.reason() == Reason::HoldExpired && attempts < ROW_ATTEMPTS => {
+                Err(error) if error.reason() == Reason::PinExpired && attempts < ROW_ATTEMPTS => {
                     (piece, options, attempts) = (empty.clone(), first.clone(), attempts + 1);
                     continue;
                 }

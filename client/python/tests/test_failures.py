@@ -50,7 +50,7 @@ def fail(kind="UNAVAILABLE", reason="NO_LEADER", when=lambda *_: True):
 
 def test_a_scan_that_breaks_before_every_batch_has_no_duplicates_or_gaps(fake):
     east, seen = fake(), set()
-    east.on_batch = fail("BUSY", "SCANS_BUSY", lambda n: n not in seen and not seen.add(n))
+    east.on_batch = fail("BUSY", "NODE_BUSY", lambda n: n not in seen and not seen.add(n))
     assert numbers(table(east)) == ALL
     assert seen == set(ALL)
 
@@ -130,13 +130,13 @@ def test_writes_follow_the_owner_and_carry_the_highest_epoch(fake):
 
     # East has not heard of the failover, and only the epoch stops it from taking writes.
     west.status.update(owner="west", epoch=3, writable=True)
-    east.on_put = fail(reason="EPOCH_AHEAD")
+    east.on_put = fail(reason="WRITES_FENCED")
     t.write(DATA)
     assert west.commands == [{"table": "t", "epoch": 3}]
 
     def recover(command):
         west.on_status = west.on_put = lambda *_: None
-        raise error("UNAVAILABLE", "EPOCH_AHEAD")
+        raise error("UNAVAILABLE", "WRITES_FENCED")
 
     west.on_status = west.on_put = fail()
     east.on_put = recover
@@ -165,7 +165,7 @@ def test_the_only_region_explains_why_it_takes_no_writes(fake, kind, reason):
 def test_a_write_from_a_generator_repeats_only_the_failed_request(fake, monkeypatch):
     monkeypatch.setattr(_convert, "CHUNK_BYTES", 1)
     east = fake()
-    east.on_put = fail("UNKNOWN_OUTCOME", "LEADER_CHANGED", lambda _: len(east.commands) == 2)
+    east.on_put = fail("UNKNOWN_OUTCOME", "INTERRUPTED", lambda _: len(east.commands) == 2)
     assert table(east).write(batch for batch in DATA.to_batches(1)) == tidemark.Written(3, 3)
     assert pa.concat_tables(east.written) == DATA
 

@@ -62,7 +62,7 @@ def test_dictionaries_and_the_long_form_round_trip(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    ("table", "time", "reason"), [("past", -1, "TIMESTAMP_INVALID"), ("future", 3 * START, "TIMESTAMP_TOO_FAR_AHEAD")]
+    ("table", "time", "reason"), [("past", -1, "TIMESTAMP_INVALID"), ("future", 3 * START, "TIMESTAMP_INVALID")]
 )
 def test_an_error_names_its_record_and_keeps_earlier_ones(node: Node, table: str, time: int, reason: str) -> None:
     cli(node, "table", "create", table, "--family", FAMILY)
@@ -74,7 +74,7 @@ def test_an_error_names_its_record_and_keeps_earlier_ones(node: Node, table: str
 
 def test_an_oversized_batch_is_not_a_transient_error(node: Node) -> None:
     cli(node, "table", "create", "large", "--family", FAMILY)
-    with pytest.raises(pa.ArrowInvalid, match="MESSAGE_TOO_LARGE.*max_chunksize"):
+    with pytest.raises(pa.ArrowInvalid, match="REQUEST_TOO_LARGE.*max_chunksize"):
         put(node, "large", readings(25, status=["x" * (1 << 20)] * 25))
 
 

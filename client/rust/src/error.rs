@@ -276,7 +276,7 @@ impl Failure {
         Failure {
             error: ClientError::new(
                 ErrorKind::Unavailable,
-                Reason::LeaderChanged,
+                Reason::Interrupted,
                 "the tablet's leader changed, and the previous leader did not respond",
             ),
             delivery: Delivery::Lost,

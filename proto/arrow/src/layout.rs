@@ -218,7 +218,7 @@ pub fn timestamp_field() -> Field {
     Field::new(TIMESTAMP, data_type, false)
 }
 
-/// The schema of the wide form. Fails with `QUALIFIERS_TOO_MANY` above [`COLUMNS_MAX`], and with `REQUEST_INVALID` if a
+/// The schema of the wide form. Fails with `FILTER_INVALID` above [`COLUMNS_MAX`], and with `REQUEST_INVALID` if a
 /// column occurs twice, or two field names are equal apart from case: SQL engines would read one field for both.
 pub fn wide_schema(row_type: RowType, columns: &[Column]) -> Result<SchemaRef> {
     if columns.len() > COLUMNS_MAX {
@@ -262,7 +262,7 @@ pub fn long_schema(row_type: RowType) -> SchemaRef {
 /// The error for a selection of more than [`COLUMNS_MAX`] columns in the wide form.
 pub fn too_many_columns() -> Error {
     let message = format!("the selection has more than {COLUMNS_MAX} columns");
-    Error::invalid(Reason::QualifiersTooMany, message).action("use the long form, or name the columns that you need")
+    Error::invalid(Reason::FilterInvalid, message).action("use the long form, or name the columns that you need")
 }
 
 /// A row key as a value of a [`RowType::String`] field. Fails with `TYPE_MISMATCH` if it is not UTF-8.

@@ -17,7 +17,7 @@ pub fn check_name(what: &str, name: &str) -> Result<()> {
     }
     let shown: String = name.chars().take(NAME_BYTES_MAX + 8).collect();
     Err(
-        Error::invalid(Reason::NameInvalid, format!("{what} name {shown:?} is invalid"))
+        Error::invalid(Reason::RequestInvalid, format!("{what} name {shown:?} is invalid"))
             .action("start with a letter or _, followed by at most 63 letters, digits, _, . or -"),
     )
 }

@@ -52,12 +52,12 @@ impl RowRange {
         let end = checked_end("row", &self.start, self.end.as_ref())?;
         if self.start.is_empty() && end.is_none() && !all_rows {
             let message = "a range delete without a start or end key would erase the whole table";
-            return Err(Error::invalid(Reason::RangeUnbounded, message)
+            return Err(Error::invalid(Reason::RequestInvalid, message)
                 .action("give a range; to erase the table, set `all_rows` (in Rust, call `delete_all_rows`)"));
         }
         if self.is_empty() {
             let message = "the end key of the range delete is empty or equal to its start key";
-            return Err(Error::invalid(Reason::RangeEmpty, message)
+            return Err(Error::invalid(Reason::RequestInvalid, message)
                 .action("the end key is exclusive; omit it to delete through the last row"));
         }
         Ok(())
@@ -125,7 +125,7 @@ pub fn checked_end(what: &str, start: &[u8], end: Option<&Bytes>) -> Result<Opti
 
 fn inverted(what: &str, start: &str, end: &str) -> Error {
     let message = format!("the {what} range starts at {start}, after its end at {end}");
-    Error::invalid(Reason::RangeInverted, message).action("swap the bounds: a range is [start, end)")
+    Error::invalid(Reason::RequestInvalid, message).action("swap the bounds: a range is [start, end)")
 }
 
 /// The least byte string greater than every string with that prefix; `None` if there is none (empty or all 0xff).
@@ -172,7 +172,7 @@ impl TimestampRange {
     /// Converts the bounds `[start, end)` of a delete. Equal bounds are an error.
     pub fn for_delete(start: Option<i64>, end: Option<i64>) -> Result<TimestampRange> {
         TimestampRange::half_open(start, end)?.ok_or_else(|| {
-            Error::invalid(Reason::RangeEmpty, "an empty timestamp range deletes nothing")
+            Error::invalid(Reason::RequestInvalid, "an empty timestamp range deletes nothing")
                 .action("the end is exclusive: to delete the timestamp t, use [t, t + 1)")
         })
     }
@@ -236,19 +236,19 @@ mod tests {
         assert_eq!(rows("r", Some("")).for_read().unwrap(), rows("r", None));
         assert!(rows("r", Some("r")).for_read().unwrap().is_empty());
         let inverted = rows("r", Some("q")).for_read().unwrap_err();
-        assert_eq!(inverted.reason(), Reason::RangeInverted);
+        assert_eq!(inverted.reason(), Reason::RequestInvalid);
     }
 
     #[test]
     fn an_empty_key_never_widens_a_delete() {
         let reason = |range: RowRange, all_rows| range.check_delete(all_rows).err().map(|error| error.reason());
-        assert_eq!(reason(RowRange::prefix(b""), false), Some(Reason::RangeUnbounded));
-        assert_eq!(reason(rows("", Some("")), false), Some(Reason::RangeUnbounded));
+        assert_eq!(reason(RowRange::prefix(b""), false), Some(Reason::RequestInvalid));
+        assert_eq!(reason(rows("", Some("")), false), Some(Reason::RequestInvalid));
         assert_eq!(reason(RowRange::all(), true), None);
         for all_rows in [false, true] {
-            assert_eq!(reason(rows("r", Some("")), all_rows), Some(Reason::RangeEmpty));
-            assert_eq!(reason(rows("r", Some("r")), all_rows), Some(Reason::RangeEmpty));
-            assert_eq!(reason(rows("r", Some("q")), all_rows), Some(Reason::RangeInverted));
+            assert_eq!(reason(rows("r", Some("")), all_rows), Some(Reason::RequestInvalid));
+            assert_eq!(reason(rows("r", Some("r")), all_rows), Some(Reason::RequestInvalid));
+            assert_eq!(reason(rows("r", Some("q")), all_rows), Some(Reason::RequestInvalid));
             assert_eq!(reason(rows("r", None), all_rows), None);
             assert_eq!(reason(rows("", Some("r")), all_rows), None);
         }
@@ -261,9 +261,9 @@ mod tests {
         assert_eq!(delete(Some(5), Some(6)).unwrap(), TimestampRange::one(5));
         assert!(read(Some(5), Some(5)).unwrap().to < 0);
         assert!(read(None, Some(i64::MIN)).unwrap().to < 0);
-        assert_eq!(delete(Some(5), Some(5)).unwrap_err().reason(), Reason::RangeEmpty);
-        assert_eq!(read(Some(6), Some(5)).unwrap_err().reason(), Reason::RangeInverted);
-        assert_eq!(delete(Some(6), Some(5)).unwrap_err().reason(), Reason::RangeInverted);
+        assert_eq!(delete(Some(5), Some(5)).unwrap_err().reason(), Reason::RequestInvalid);
+        assert_eq!(read(Some(6), Some(5)).unwrap_err().reason(), Reason::RequestInvalid);
+        assert_eq!(delete(Some(6), Some(5)).unwrap_err().reason(), Reason::RequestInvalid);
     }
 
     #[test]

@@ -163,7 +163,7 @@ impl ReadSpec {
     pub fn normalize(&mut self) -> Result<()> {
         if self.ranges.len() > limits::READ_RANGES_MAX {
             return Err(Error::invalid(
-                Reason::RangesTooMany,
+                Reason::RequestTooLarge,
                 format!("{} row ranges in one read", self.ranges.len()),
             )
             .action(format!("request at most {} at a time", limits::READ_RANGES_MAX)));

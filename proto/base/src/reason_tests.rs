@@ -6,18 +6,17 @@ use strum::{EnumMessage, IntoEnumIterator};
 
 /// The sections of the reference page, each with its first reason.
 const SECTIONS: &[(Reason, &str)] = &[
-    (Reason::AddressInvalid, "Invalid requests"),
-    (Reason::BatchAmbiguous, "Packed batches"),
-    (Reason::BatchTooLarge, "Size limits"),
-    (Reason::EpochAhead, "Writes"),
-    (Reason::ClientStalled, "Overload and timeouts"),
-    (Reason::ClockSkew, "Tablets and storage"),
-    (Reason::CompressionUnsupported, "Tables and families"),
-    (Reason::BootstrapInvalid, "Catalog"),
-    (Reason::GroupFailed, "Nodes and internode RPC"),
-    (Reason::AddressesInvalid, "Peers and links"),
-    (Reason::AckAhead, "Shipping and quarantine"),
-    (Reason::DigestMalformed, "Client library"),
+    (Reason::RequestInvalid, "Invalid requests"),
+    (Reason::RowTooLarge, "Limits"),
+    (Reason::TableNotFound, "Names"),
+    (Reason::CellExpired, "Writes"),
+    (Reason::NodeBusy, "Overload and timeouts"),
+    (Reason::NotLeader, "Tablets and storage"),
+    (Reason::CatalogNotReady, "Catalog and nodes"),
+    (Reason::PeerNotFound, "Replication"),
+    (Reason::NotPrimary, "Disaster recovery"),
+    (Reason::AccessDenied, "Security"),
+    (Reason::OptionsInvalid, "Client library"),
     (Reason::Internal, "Other"),
 ];
 

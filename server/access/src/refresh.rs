@@ -46,7 +46,7 @@ impl Refresher {
     pub(crate) async fn refresh(&self, barrier: impl Future<Output = Result<()>>) -> Result<()> {
         let Ok(_waiting) = self.waiters.try_acquire() else {
             let message = "too many requests with unknown credentials or missing grants are being checked";
-            return Err(Error::new(ErrorKind::Busy, Reason::RequestsBusy, message).retry_after(INTERVAL));
+            return Err(Error::new(ErrorKind::Busy, Reason::NodeBusy, message).retry_after(INTERVAL));
         };
         let before = self.begun.load(Ordering::SeqCst);
         let mut state = self.state.lock().await;
@@ -66,7 +66,7 @@ impl Refresher {
         }
         let message = "this node knows of no token or grant that allows the request, and cannot check for new ones \
             because the catalog is unavailable";
-        Err(Error::unavailable(Reason::CatalogUnavailable, message, INTERVAL)
+        Err(Error::unavailable(Reason::NoQuorum, message, INTERVAL)
             .object("catalog")
             .action("retry; if the error persists, a majority of the catalog's nodes is down: tidemark cluster status"))
     }
@@ -106,7 +106,7 @@ mod tests {
         let (results, barriers) = flood(WAITERS_MAX + 7, Duration::from_secs(3_600)).await;
         let errors: Vec<Error> = results.into_iter().map(Result::unwrap_err).collect();
         assert!(errors.iter().all(|error| error.kind().is_retryable()));
-        let busy = errors.iter().filter(|error| error.reason() == Reason::RequestsBusy);
+        let busy = errors.iter().filter(|error| error.reason() == Reason::NodeBusy);
         assert_eq!((busy.count(), barriers), (7, 2));
     }
 }

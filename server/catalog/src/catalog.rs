@@ -127,7 +127,7 @@ impl Catalog {
         codec::decode_envelope(&command).map_err(|malformed| {
             Error::new(
                 ErrorKind::Unsupported,
-                Reason::CatalogCommand,
+                Reason::Unsupported,
                 format!("not a catalog command: {malformed}"),
             )
             .action("run one release of tidemarkd on all nodes of the region")
@@ -224,7 +224,7 @@ async fn perform_leader_duties(executor: &Executor, status: &GroupStatus) {
 fn not_started(error: &ConsensusError) -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        Reason::CatalogNotStarted,
+        Reason::ReplicaFailed,
         format!("the catalog's group did not start: {error}"),
     )
     .object("catalog")

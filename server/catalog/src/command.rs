@@ -409,7 +409,7 @@ pub enum Command {
     },
     /// Joins a sync round: binds the members to their clusters, creates the table if necessary, and adds or replaces
     /// links. Returns [`CommandOutput::Table`]. No effect if the table has joined this round already. Rejected if it
-    /// has joined a later one (`SYNC_SUPERSEDED`), or if its links no longer fit the plan (`SYNC_OUTDATED`).
+    /// has joined a later one (`SUPERSEDED`), or if its links no longer fit the plan (`SYNC_OUTDATED`).
     JoinRound {
         /// The table.
         table: String,
@@ -431,7 +431,7 @@ pub enum Command {
         /// What has been reached.
         step: RoundStep,
     },
-    /// Changes a table's owner or mode. Rejected (`OWNERSHIP_CHANGED`) if the change's condition does not hold.
+    /// Changes a table's owner or mode. Rejected (`OPERATION_OUTDATED`) if the change's condition does not hold.
     ChangeOwnership {
         /// The table.
         #[serde(with = "serde_adapter")]

@@ -95,7 +95,7 @@ fn access_policies() {
 
 #[test]
 fn responses() {
-    let rejection = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500)).action("start n2");
+    let rejection = Error::unavailable(Reason::CatalogNotReady, "n2", Duration::from_millis(500)).action("start n2");
     let example = |name, outcome| {
         let bytes = codec::encode_response(&Response { revision: 3, outcome });
         ("catalog-command", name, bytes.to_vec())

@@ -64,7 +64,7 @@ impl Executor {
                 bytes.len(),
                 crate::limits::COMMAND_BYTES_MAX
             );
-            return Err(Error::invalid(Reason::CommandTooLarge, message).action("use fewer or shorter split keys"));
+            return Err(Error::invalid(Reason::RequestTooLarge, message).action("use fewer or shorter split keys"));
         }
         let done = tokio::time::timeout(EXECUTE_TIMEOUT, self.attempt_until_done(bytes, &mut attempts)).await;
         let response = match done {
@@ -120,7 +120,7 @@ impl Executor {
             let error = match result {
                 Ok(response) => match &response.outcome {
                     // Each such attempt adds a log entry, so honour the retry delay of the rejection.
-                    Err(error) if [Reason::CatalogNotReady, Reason::NodesMissing].contains(&error.reason()) => {
+                    Err(error) if error.reason() == Reason::CatalogNotReady => {
                         pause = error.delay().unwrap_or(pause);
                         error.clone()
                     }
@@ -136,7 +136,7 @@ impl Executor {
             };
             match error.kind() {
                 ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded => attempts.uncertain = true,
-                kind if kind.is_retryable() && error.reason() != Reason::CatalogStopped => {}
+                kind if kind.is_retryable() && error.reason() != Reason::ReplicaStopped => {}
                 _ => return Err(error),
             }
             attempts.last = Some(error);
@@ -152,7 +152,7 @@ impl Executor {
                 encoded = self.forward.propose_at(node, bytes.clone()) => encoded?,
                 () = self.leader_changes(node) => {
                     let message = format!("the catalog's leader changed before {node} responded");
-                    return Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message));
+                    return Err(Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message));
                 }
             },
             None => return Err(no_leader()),
@@ -217,10 +217,10 @@ impl Executor {
             Err(ProposeError::NotLeader { leader }) => Err(not_leader(leader)),
             Err(ProposeError::Busy) => {
                 let message = "the catalog has too many pending commands, or its log's disk is full";
-                Err(Error::new(ErrorKind::Busy, Reason::CatalogBusy, message).retry_after(Duration::from_millis(200)))
+                Err(Error::new(ErrorKind::Busy, Reason::NodeBusy, message).retry_after(Duration::from_millis(200)))
             }
             Err(ProposeError::Unknown(message)) => {
-                Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message))
+                Err(Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message))
             }
             Err(ProposeError::Stopped(message)) => Err(stopped(&message)),
         }
@@ -237,11 +237,9 @@ impl Executor {
                     "catalog change committed, but timed out waiting for revision {revision} on {}",
                     self.node
                 );
-                Err(
-                    Error::new(ErrorKind::UnknownOutcome, Reason::CatalogApplyTimeout, message)
-                        .object(self.node.to_string())
-                        .action("retry, and check the nodes: tidemark cluster status"),
-                )
+                Err(Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message)
+                    .object(self.node.to_string())
+                    .action("retry, and check the nodes: tidemark cluster status"))
             }
         }
     }
@@ -270,7 +268,7 @@ impl Attempts {
                 "{name} timed out after {} s; it may or may not have been applied",
                 EXECUTE_TIMEOUT.as_secs()
             );
-            return Error::new(ErrorKind::UnknownOutcome, Reason::CatalogTimeout, message)
+            return Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message)
                 .action("check whether it was applied before retrying");
         }
         let error = self.last.unwrap_or_else(no_leader);
@@ -284,7 +282,7 @@ impl Attempts {
 pub(crate) fn stopped(message: &str) -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        Reason::CatalogStopped,
+        Reason::ReplicaStopped,
         format!("the catalog has stopped on this node: {message}"),
     )
     .object("catalog")
@@ -293,7 +291,7 @@ pub(crate) fn stopped(message: &str) -> Error {
 
 fn attempt_timed_out() -> Error {
     let message = format!("the catalog did not respond within {} s", ATTEMPT_TIMEOUT.as_secs());
-    Error::new(ErrorKind::UnknownOutcome, Reason::CatalogTimeout, message)
+    Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message)
 }
 
 fn not_leader(leader: Option<NodeId>) -> Error {
@@ -301,12 +299,12 @@ fn not_leader(leader: Option<NodeId>) -> Error {
         Some(node) => format!("the catalog's leader is {node}"),
         None => "the catalog has no leader at the moment".to_owned(),
     };
-    Error::new(ErrorKind::NotLeader, Reason::CatalogNotLeader, message).object("catalog")
+    Error::new(ErrorKind::NotLeader, Reason::NotLeader, message).object("catalog")
 }
 
 fn no_leader() -> Error {
     let message = "the catalog has no leader: a majority of its voters is unreachable";
-    Error::unavailable(Reason::CatalogNoLeader, message, Duration::from_millis(500))
+    Error::unavailable(Reason::NoQuorum, message, Duration::from_millis(500))
         .object("catalog")
         .action("start the missing nodes; to find them: tidemark cluster status")
 }

@@ -148,7 +148,7 @@ impl Ownership {
         match is_consistent {
             true => Ok(()),
             false => Err(Error::invalid(
-                Reason::MessageUnsupported,
+                Reason::Unsupported,
                 "the epochs of a table's owner are inconsistent",
             )),
         }
@@ -188,7 +188,7 @@ impl Ownership {
 
     /// The state after region `by` has decided on a mode and an owner. `Ownership::default()` precedes the first one.
     ///
-    /// Fails with `OWNERSHIP_CHANGED` once the 65,535 epochs are used up.
+    /// Fails with `OPERATION_OUTDATED` once the 65,535 epochs are used up.
     pub fn next(
         &self,
         by: RegionId,
@@ -198,7 +198,7 @@ impl Ownership {
     ) -> Result<Ownership> {
         let epoch = next_epoch(self.epoch, by, forced).ok_or_else(|| {
             let message = "the table has used all its ownership epochs";
-            Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message)
+            Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message)
                 .action("copy it into a new table: tidemark backup create, then tidemark backup restore")
         })?;
         Ok(self.merge(&Ownership {

@@ -328,18 +328,16 @@ impl TableRecord {
         self.sync.as_ref().filter(|round| round.phase != SyncPhase::Done)
     }
 
-    /// Whether the table has joined the round `id`. Fails with `SYNC_SUPERSEDED` if it has joined a later one.
+    /// Whether the table has joined the round `id`. Fails with `SUPERSEDED` if it has joined a later one.
     pub fn has_joined(&self, id: u64) -> Result<bool> {
         let latest = self.sync.as_ref().map_or(0, |round| round.id);
         if latest <= id {
             return Ok(latest == id);
         }
         let message = "a later sync round of the table has started";
-        Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::SyncSuperseded, message)
-                .object(format!("table {}", self.name))
-                .action(format!("follow it: tidemark replication status {}", self.name)),
-        )
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::Superseded, message)
+            .object(format!("table {}", self.name))
+            .action(format!("follow it: tidemark replication status {}", self.name)))
     }
 
     /// The ownership in force. A complete active-active table without links has none: this region takes all its writes.
@@ -418,14 +416,14 @@ pub struct PeerRecord {
 }
 
 impl PeerRecord {
-    /// Rejects (`PEER_MISMATCH`) a cluster other than the one that the peer is bound to.
+    /// Rejects (`PEER_NOT_FOUND`) a cluster other than the one that the peer is bound to.
     pub fn check_cluster(&self, cluster_id: &str) -> Result<()> {
         let Some(bound) = self.cluster_id.as_ref().filter(|bound| *bound != cluster_id) else {
             return Ok(());
         };
         let name = &self.name;
         let message = format!("peer {name} is bound to cluster {bound}; cluster {cluster_id} only has the same name");
-        Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message)
             .object(format!("peer {name}"))
             .action(format!(
                 "check the peer addresses in both regions; if {name} was rebuilt, run for each of its tables: \

@@ -111,12 +111,9 @@ fn checked(bytes: &[u8]) -> std::result::Result<&[u8], &'static str> {
 }
 
 fn corrupt(path: &Path, message: String) -> Error {
-    Error::corruption(
-        Reason::CatalogCorrupt,
-        format!("{} is corrupt: {message}", path.display()),
-    )
-    .object(path.display().to_string())
-    .action(crate::REJOIN_ACTION)
+    Error::corruption(Reason::DataCorrupt, format!("{} is corrupt: {message}", path.display()))
+        .object(path.display().to_string())
+        .action(crate::REJOIN_ACTION)
 }
 
 fn io_error(path: &Path, what: &str, error: &io::Error) -> Error {
@@ -126,7 +123,7 @@ fn io_error(path: &Path, what: &str, error: &io::Error) -> Error {
     };
     Error::new(
         kind,
-        Reason::CatalogIo,
+        Reason::ReplicaFailed,
         format!("cannot {what} {}: {error}", path.display()),
     )
     .object(path.display().to_string())

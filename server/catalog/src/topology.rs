@@ -38,7 +38,7 @@ pub enum NodeLiveness {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeChange {
-    /// Rejected if the node's replicas cannot move (`QUORUM_LOST`, `NO_PLACE`).
+    /// Rejected if the node's replicas cannot move (`NO_QUORUM`, `LIMIT_REACHED`).
     SetState(NodeState),
     /// Records an observation.
     SetLiveness(NodeLiveness),
@@ -107,7 +107,7 @@ pub enum TabletChange {
         /// A row inside the tablet, other than its first.
         #[serde(with = "serde_adapter")]
         at: Bytes,
-        /// Rejected (`TABLETS_TOO_MANY`) if the table would have more tablets than this, running splits included.
+        /// Rejected (`LIMIT_REACHED`) if the table would have more tablets than this, running splits included.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tablets_max: Option<usize>,
     },

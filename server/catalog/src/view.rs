@@ -157,13 +157,13 @@ impl CatalogView {
         Some(all)
     }
 
-    /// The node with that ID; otherwise `NODE_REMOVED` or `NODE_NOT_FOUND`.
+    /// The node with that ID; otherwise `NODE_REMOVED` or `OBJECT_NOT_FOUND`.
     pub fn node_or_error(&self, node: NodeId) -> Result<&NodeRecord> {
         self.check_not_removed(node)?;
         self.nodes.get(&node).ok_or_else(|| {
             Error::new(
                 ErrorKind::NotFound,
-                Reason::NodeNotFound,
+                Reason::ObjectNotFound,
                 format!("there is no node {node}"),
             )
             .object(node.to_string())
@@ -171,7 +171,7 @@ impl CatalogView {
         })
     }
 
-    /// Fails with `TABLETS_TOO_MANY` unless each node can run one more replica for each time that it is named
+    /// Fails with `LIMIT_REACHED` unless each node can run one more replica for each time that it is named
     /// (INV-103).
     pub(crate) fn check_room(&self, nodes: impl Iterator<Item = NodeId>) -> Result<()> {
         let mut added: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -188,7 +188,7 @@ impl CatalogView {
                 );
                 let action = "use fewer tablets, add nodes, or restart the nodes with 2 MiB more of node.memory and 21 \
                     more open files (LimitNOFILE) for each further replica";
-                let error = Error::new(ErrorKind::FailedPrecondition, Reason::TabletsTooMany, message);
+                let error = Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message);
                 return Err(error.object(id.to_string()).action(action));
             }
         }

@@ -124,7 +124,7 @@ mod tests {
             (ErrorKind::InvalidArgument, Reason::FamilyNotFound, 503, "1"),
             (ErrorKind::UnknownOutcome, Reason::ConnectionLost, 503, "1"),
             (ErrorKind::StorageFull, Reason::DiskFull, 503, "5"),
-            (ErrorKind::Busy, Reason::WritesBusy, 429, "1"),
+            (ErrorKind::Busy, Reason::NodeBusy, 429, "1"),
         ] {
             let delay = Duration::from_millis(if retry_after == "5" { 5_000 } else { 100 });
             let response = HttpError::of_write(Error::new(kind, reason, "m").retry_after(delay)).into_response();

@@ -443,7 +443,7 @@ async fn start_catalog(
     })
     .await
     .map_err(|e| match e.reason() {
-        Reason::CatalogCorrupt => anyhow!("cannot start the catalog: {}. {}", e.message(), data.rejoin_advice()),
+        Reason::DataCorrupt => anyhow!("cannot start the catalog: {}. {}", e.message(), data.rejoin_advice()),
         _ => anyhow!("cannot start the catalog: {e}"),
     })
 }

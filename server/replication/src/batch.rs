@@ -149,7 +149,7 @@ pub fn decompress(codec: ShipCodec, packed: &Bytes, declared: u64) -> Result<Byt
         .filter(|bytes| *bytes <= SHIP_BATCH_BYTES_MAX)
         .ok_or_else(|| {
             Error::invalid(
-                Reason::ShipBatchTooLarge,
+                Reason::RequestTooLarge,
                 format!("a ship batch of {declared} bytes exceeds the limit of {SHIP_BATCH_BYTES_MAX}"),
             )
             .action("lower ship_bytes_max in the sending region")
@@ -183,7 +183,7 @@ fn decompress_lz4(packed: &[u8], declared: usize) -> Result<Vec<u8>> {
 /// The error for a batch that was corrupted in transit or built incorrectly. Nothing was applied; the origin re-reads
 /// its feed and retries.
 pub(crate) fn corrupt(why: &str) -> Error {
-    Error::invalid(Reason::ShipBatchCorrupt, format!("corrupt ship batch: {why}"))
+    Error::invalid(Reason::MessageMalformed, format!("corrupt ship batch: {why}"))
 }
 
 #[cfg(test)]
@@ -272,10 +272,10 @@ mod tests {
             assert_eq!(decompress(codec, &packed, 100_000).unwrap(), batch);
             let reason = |declared| decompress(codec, &packed, declared).unwrap_err().reason();
             for wrong in [0, 99_999, 100_001, SHIP_BATCH_BYTES_MAX as u64] {
-                assert_eq!(reason(wrong), Reason::ShipBatchCorrupt);
+                assert_eq!(reason(wrong), Reason::MessageMalformed);
             }
-            assert_eq!(reason(SHIP_BATCH_BYTES_MAX as u64 + 1), Reason::ShipBatchTooLarge);
-            assert_eq!(reason(u64::MAX), Reason::ShipBatchTooLarge);
+            assert_eq!(reason(SHIP_BATCH_BYTES_MAX as u64 + 1), Reason::RequestTooLarge);
+            assert_eq!(reason(u64::MAX), Reason::RequestTooLarge);
         }
     }
 

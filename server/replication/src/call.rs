@@ -40,7 +40,7 @@ macro_rules! methods {
                 self as u32
             }
 
-            /// The method with this wire code. Fails with `MESSAGE_UNSUPPORTED` if this release has none.
+            /// The method with this wire code. Fails with `UNSUPPORTED` if this release has none.
             pub fn from_code(code: u32) -> Result<$name> {
                 match code {
                     $($code => Ok($name::$variant),)*
@@ -173,7 +173,7 @@ impl TabletMethod {
 
 pub(crate) fn unsupported(code: u32) -> Error {
     let message = format!("this release does not implement replication method {code}");
-    Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message).action("upgrade the node")
+    Error::new(ErrorKind::Unsupported, Reason::Unsupported, message).action("upgrade the node")
 }
 
 /// Encodes a request or response. `()` is the empty body.
@@ -184,11 +184,8 @@ pub fn to_body(message: &impl Message) -> Bytes {
 /// Decodes a request or response. Fields of type `Bytes` share the memory of `body`.
 pub fn from_body<M: Message + Default>(body: Bytes) -> Result<M> {
     M::decode(body).map_err(|error| {
-        Error::invalid(
-            Reason::MessageUnsupported,
-            format!("malformed replication call: {error}"),
-        )
-        .action("check that the nodes and regions run compatible releases")
+        Error::invalid(Reason::Unsupported, format!("malformed replication call: {error}"))
+            .action("check that the nodes and regions run compatible releases")
     })
 }
 
@@ -259,8 +256,7 @@ pub(crate) fn is_leader_change(error: &Error) -> bool {
         || matches!(
             error.reason(),
             Reason::NoLeader
-                | Reason::LeaderMoved
-                | Reason::TabletStopped
+                | Reason::ReplicaStopped
                 | Reason::PeerUnreachable
                 | Reason::TlsFailed
                 | Reason::ConnectionLost

@@ -101,7 +101,7 @@ pub(crate) async fn read(
     let found = position.and_then(|at| Some((ids.iter().position(|id| id.0 == at.tablet)?, at)));
     let (index, position) = found.ok_or_else(|| {
         let why = "the page token is not of this table's late writes, or its tablet has split since";
-        Error::invalid(Reason::ResumeTokenInvalid, why).action("start again without a token")
+        Error::invalid(Reason::RequestInvalid, why).action("start again without a token")
     })?;
     let page: TabletPage = call_tablet(tablets, clock, ids[index], TabletMethod::LateWrites, &position).await?;
     let mut visible = page.visible.into_iter();
@@ -170,7 +170,7 @@ pub(crate) async fn clear(
         let count = cleared.load(Ordering::Relaxed) + lists.iter().map(|(_, list)| list.count()).sum::<u64>();
         if count != expected && !lists.is_empty() {
             let why = format!("table {table} has {count} late writes, not {expected}");
-            let error = Error::new(ErrorKind::FailedPrecondition, Reason::LateWritesChanged, why);
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, why);
             return Err(error.action(format!("list them again: tidemark dr late-writes {table}")));
         }
         for (tablet, list) in lists {

@@ -210,7 +210,7 @@ pub trait PeerLink: Send + Sync {
     }
     /// Delivers a batch and returns once the peer has committed all of it. Batches may arrive in any order.
     ///
-    /// Fails with `SHIP_TIMEOUT` if the peer makes no progress for `timeout`. A slow transfer does not time out.
+    /// Fails with `INTERRUPTED` if the peer makes no progress for `timeout`. A slow transfer does not time out.
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped>;
     /// Like [`PeerLink::ship`], for a chunk of a copy. It shares the bandwidth fairly with the table's feed.
     async fn ship_copy(&self, chunk: ShipCopy, timeout: Duration) -> Result<()>;

@@ -346,9 +346,9 @@ impl Replicator {
 
     /// Handles [`crate::PeerLink::ship`]. Returns when every affected tablet has committed its part. Safe to retry.
     ///
-    /// Errors: FAILED_PRECONDITION (LINK_MISSING, PEER_NOT_FOUND, PEER_MISMATCH, MOVE_UNCONFIRMED,
+    /// Errors: FAILED_PRECONDITION (LINK_MISSING, PEER_NOT_FOUND, PEER_NOT_FOUND, MOVE_UNCONFIRMED,
     /// ORIGIN_ROLLED_BACK, TARGET_ROLLED_BACK), BUSY, UNAVAILABLE (QUARANTINE_FULL,
-    /// STREAM_WINDOW, NO_LEADER), INVALID_ARGUMENT (SHIP_BATCH_CORRUPT, SHIP_BATCH_TOO_LARGE).
+    /// TABLET_BEHIND, NO_LEADER), INVALID_ARGUMENT (MESSAGE_MALFORMED, REQUEST_TOO_LARGE).
     pub async fn on_ship(&self, ship: Ship) -> Result<Shipped> {
         let memory = self.admit_ship(&ship)?;
         self.on_admitted_ship(ship, memory).await
@@ -375,7 +375,7 @@ impl Replicator {
 
     /// Compares a table with a peer, and repairs it if requested, for a few seconds. Safe to retry.
     ///
-    /// Errors: FAILED_PRECONDITION (NOT_REPLICATED; VERIFY_BLOCKED if the regions cannot reach a common cut).
+    /// Errors: FAILED_PRECONDITION (NOT_REPLICATED; LINK_NOT_READY if the regions cannot reach a common cut).
     pub async fn verify(&self, request: &VerifyRequest) -> Result<VerifyPage> {
         self.check_home()?;
         self.inner.verifier.verify(request).await

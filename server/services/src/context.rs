@@ -123,7 +123,7 @@ impl ServiceContext {
     ///
     /// If the table or a family is not found, the local view may be stale: another node may have just created it. The
     /// view is then refreshed and `work` runs once more. If the refresh fails and the object is still missing, the
-    /// error is `CATALOG_UNAVAILABLE`, because only an up-to-date view proves that something does not exist.
+    /// error is `NO_QUORUM`, because only an up-to-date view proves that something does not exist.
     pub async fn with_table<T>(
         &self,
         name: &str,
@@ -189,7 +189,7 @@ impl ServiceContext {
     /// Waits, with a timeout, until the local view includes every catalog change committed before the call. Returns
     /// true if the view is then newer than `revision`.
     ///
-    /// Fails with `CATALOG_UNAVAILABLE` if the catalog cannot be reached, in which case the view may be arbitrarily
+    /// Fails with `NO_QUORUM` if the catalog cannot be reached, in which case the view may be arbitrarily
     /// stale.
     pub async fn refresh_catalog(&self, revision: u64) -> Result<bool> {
         match tokio::time::timeout(CATALOG_REFRESH_TIMEOUT, self.catalog.read_barrier()).await {
@@ -215,7 +215,7 @@ pub fn may_be_stale_view(error: &Error) -> bool {
 
 pub(crate) fn catalog_unavailable(cause: &str) -> Error {
     let message = format!("the catalog is unavailable, so this node's view of it may be stale: {cause}");
-    Error::unavailable(Reason::CatalogUnavailable, message, CATALOG_RETRY)
+    Error::unavailable(Reason::NoQuorum, message, CATALOG_RETRY)
         .object("catalog")
         .action("retry; if the error persists, a majority of the catalog's nodes is down: tidemark cluster status")
 }

@@ -15,25 +15,25 @@ pub(crate) fn engine(descriptor: &TabletDescriptor, error: EngineError) -> Error
 pub fn engine_error(error: EngineError) -> Error {
     match error {
         EngineError::Invalid(text) => Error::invalid(Reason::RequestInvalid, text),
-        EngineError::Pattern(text) => Error::invalid(Reason::RegexInvalid, text).action(
+        EngineError::Pattern(text) => Error::invalid(Reason::FilterInvalid, text).action(
             "use a simpler expression, in the syntax of the Rust regex crate on raw bytes: \\xFF matches one byte",
         ),
-        EngineError::NotANumber(text) => Error::invalid(Reason::NotANumber, text)
+        EngineError::NotANumber(text) => Error::invalid(Reason::TypeMismatch, text)
             .action("select only columns that hold numbers, or compare with a text operand (--value-text)"),
         EngineError::TooManyTombstones(_) => Error::invalid(Reason::RowTooLarge, error.to_string())
             .action("read a shorter time range, or raise node.memory; garbage collection removes the tombstones later"),
-        EngineError::TombstoneMemoryBusy => Error::new(ErrorKind::Busy, Reason::ReadsBusy, error.to_string())
+        EngineError::TombstoneMemoryBusy => Error::new(ErrorKind::Busy, Reason::NodeBusy, error.to_string())
             .action("retry after the delay, with fewer concurrent requests")
             .retry_after(Duration::from_millis(200)),
         EngineError::Corruption(text) => Error::unavailable(Reason::ReplicaDamaged, text, Duration::from_millis(200))
             .action("retry; another replica takes over. If the error persists: tidemark cluster health"),
-        EngineError::Inconsistent(text) => Error::corruption(Reason::TabletCorrupt, text)
+        EngineError::Inconsistent(text) => Error::corruption(Reason::DataCorrupt, text)
             .action("compare the replicas, which replaces one that differs: tidemark table scrub TABLE"),
         EngineError::NoSpace(text) => disk_full(text),
         EngineError::Poisoned(text) => {
-            Error::unavailable(Reason::TabletPoisoned, text, Duration::from_secs(1)).action("see the node's log")
+            Error::unavailable(Reason::ReplicaFailed, text, Duration::from_secs(1)).action("see the node's log")
         }
-        EngineError::Io(text) => Error::unavailable(Reason::TabletIo, text, Duration::from_secs(1)),
+        EngineError::Io(text) => Error::unavailable(Reason::ReplicaFailed, text, Duration::from_secs(1)),
         EngineError::NotInMemory(text) => {
             Error::internal(format!("a read that may use the disk failed as memory-only: {text}"))
         }
@@ -68,7 +68,7 @@ pub(crate) fn propose(descriptor: &TabletDescriptor, error: ProposeError, no_spa
     let error = match error {
         ProposeError::NotLeader { leader } => return not_leader(descriptor, leader),
         ProposeError::Busy if no_space => disk_full("the Raft log's disk is full; nothing was written"),
-        ProposeError::Busy => Error::new(ErrorKind::Busy, Reason::TabletBusy, "too many writes are in flight")
+        ProposeError::Busy => Error::new(ErrorKind::Busy, Reason::NodeBusy, "too many writes are in flight")
             .retry_after(Duration::from_millis(50)),
         ProposeError::Unknown(text) => unknown_outcome(text),
         ProposeError::Stopped(text) => stopped(text),
@@ -91,14 +91,14 @@ pub(crate) fn consensus(descriptor: &TabletDescriptor, error: ConsensusError) ->
     let text = error.to_string();
     let error = match error {
         ConsensusError::NoSpace(_) => disk_full(text),
-        _ => Error::unavailable(Reason::TabletNotStarted, text, Duration::from_secs(1)),
+        _ => Error::unavailable(Reason::ReplicaFailed, text, Duration::from_secs(1)),
     };
     error.object(descriptor.to_string())
 }
 
 /// The tablet is not running on this node. The request had no effect.
 pub(crate) fn stopped(text: impl Into<String>) -> Error {
-    Error::unavailable(Reason::TabletStopped, text, Duration::from_millis(200))
+    Error::unavailable(Reason::ReplicaStopped, text, Duration::from_millis(200))
 }
 
 /// The tablet is sealed. The request had no effect, and belongs to the children.
@@ -114,7 +114,7 @@ pub(crate) fn unknown_outcome(text: impl Into<String>) -> Error {
 
 /// The proposal queue is full. The request had no effect.
 pub(crate) fn queue_full(descriptor: &TabletDescriptor) -> Error {
-    Error::new(ErrorKind::Busy, Reason::TabletBusy, "the tablet's write queue is full")
+    Error::new(ErrorKind::Busy, Reason::NodeBusy, "the tablet's write queue is full")
         .object(descriptor.to_string())
         .retry_after(Duration::from_millis(50))
 }
@@ -129,7 +129,7 @@ pub(crate) fn clock_skew(reason: &str) -> Error {
 /// The tablet has not applied its first schema yet, so it cannot accept writes.
 pub(crate) fn schema_pending() -> Error {
     Error::unavailable(
-        Reason::SchemaPending,
+        Reason::TabletBehind,
         "the tablet has not received its schema yet",
         Duration::from_millis(100),
     )
@@ -152,6 +152,6 @@ pub(crate) fn family_not_found(family: FamilyId) -> Error {
 /// The token belongs to a different request. This one had no effect.
 pub(crate) fn token_reused() -> Error {
     let message = "the token was already used for a different request; this one was not applied";
-    Error::new(ErrorKind::FailedPrecondition, Reason::TokenReused, message)
+    Error::new(ErrorKind::FailedPrecondition, Reason::RequestIdReused, message)
         .action("generate a new token for each request, and reuse it only for retries")
 }

@@ -74,6 +74,6 @@ fn epoch_ahead(source: &str, seen: u32, known: u32) -> Error {
         epoch_number(seen),
         epoch_number(known)
     );
-    Error::unavailable(Reason::EpochAhead, message, RETRY_DELAY)
+    Error::unavailable(Reason::WritesFenced, message, RETRY_DELAY)
         .action("retry; if the error persists: tidemark dr status")
 }

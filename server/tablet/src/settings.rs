@@ -62,7 +62,7 @@ impl Default for TabletSettings {
 impl TabletSettings {
     /// Rejects invalid values, naming the field.
     pub fn validate(&self) -> Result<()> {
-        let reject = |text: &str| Err(Error::invalid(Reason::SettingsInvalid, text));
+        let reject = |text: &str| Err(Error::invalid(Reason::RequestInvalid, text));
         if !(4 << 10..=16 << 20).contains(&self.proposal_bytes_max) {
             return reject("proposal_bytes_max must be 4 KiB..=16 MiB");
         }

@@ -188,7 +188,7 @@ impl Oracle {
 
     /// What a read returns. The ranges must be sorted and disjoint, as in a normalised spec.
     ///
-    /// A value that makes a numeric filter fail with `NOT_A_NUMBER` is left out; that error is tested elsewhere.
+    /// A value that makes a numeric filter fail with `TYPE_MISMATCH` is left out; that error is tested elsewhere.
     pub fn read(&self, spec: &ReadSpec, schema: &TableSchema, now_micros: i64) -> Vec<VisibleCell> {
         let mut rows: BTreeMap<Bytes, Vec<VisibleCell>> = BTreeMap::new();
         for cell in self.visible(schema, now_micros) {

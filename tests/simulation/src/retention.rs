@@ -239,7 +239,7 @@ async fn set(client: &Client, all: &[Client], wanted: &Family, control: &Control
     while let Err(error) = alter(client, wanted).await {
         tracing::debug!(%error, "retrying");
         // An interrupted command has left one region stricter. As the error advises, the others follow it first.
-        if (error.kind(), error.reason()) == (ErrorKind::FailedPrecondition, Reason::FamilySettingsMismatch)
+        if (error.kind(), error.reason()) == (ErrorKind::FailedPrecondition, Reason::TableMismatch)
             && let Ok(strictest) = strictest(all, &wanted.name).await
         {
             let _ = alter(client, &strictest).await;

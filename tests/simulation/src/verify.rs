@@ -95,7 +95,7 @@ fn clients_learn(history: &History) -> Result<()> {
     for operation in history.operations.iter().filter(|operation| operation.call >= healed) {
         let (client, error) = (operation.client, operation.error.as_deref().unwrap_or_default());
         let reads = failed_reads.entry(client).or_default();
-        *reads += u64::from(error.contains("FAMILY_ID_NOT_FOUND"));
+        *reads += u64::from(error.contains("ROUTING_OUTDATED"));
         ensure!(
             *reads <= UNKNOWN_FAMILY_READS_MAX,
             "O14 liveness: client {client} has failed {reads} times since the heal with {error}"

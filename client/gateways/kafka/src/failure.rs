@@ -54,13 +54,8 @@ pub(crate) fn is_bad_reading(reason: Reason) -> bool {
         reason,
         Reason::CellExpired
             | Reason::TimestampInvalid
-            | Reason::TimestampTooFarAhead
             | Reason::TypeMismatch
-            | Reason::RowEmpty
-            | Reason::RowKeyTooLarge
+            | Reason::RowInvalid
             | Reason::RowTooLarge
-            | Reason::RowTooManyMutations
-            | Reason::QualifierTooLarge
-            | Reason::ValueTooLarge
     )
 }

@@ -330,7 +330,7 @@ class Table:
                 writer.done_writing()
                 result = results.read()
             if result is None:
-                raise UnavailableError("the write was not acknowledged", "UNKNOWN_OUTCOME", "STREAM_ABORTED")
+                raise UnavailableError("the write was not acknowledged", "UNKNOWN_OUTCOME", "INTERRUPTED")
             yield int(json.loads(result.to_pybytes())["cells"])
 
         [cells] = router.run(self.name, put, limit, write=True)

@@ -220,7 +220,7 @@ impl Admin {
     }
 
     /// Revokes the grants with exactly this scope. Wider grants stay, and cause a warning. For a region it fails with
-    /// `GRANT_IN_USE` if principals rely on grants imported from there; see [`Admin::revoke_with`].
+    /// `IN_USE` if principals rely on grants imported from there; see [`Admin::revoke_with`].
     pub async fn revoke(
         &self,
         principal: &str,

@@ -223,7 +223,7 @@ impl Admin {
     /// Records that a drill is about to move the table, so that [`Ownership::failback`] names its present owner.
     ///
     /// # Errors
-    /// [`Reason::OwnershipChanged`] unless this handle's region owns the table in `epoch`.
+    /// [`Reason::OperationOutdated`] unless this handle's region owns the table in `epoch`.
     pub async fn begin_drill(&self, table: &str, epoch: u32) -> Result<()> {
         self.set_failback(table, epoch, true).await
     }

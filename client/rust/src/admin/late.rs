@@ -99,7 +99,7 @@ impl Admin {
     }
 
     /// Permanently deletes a table's list of late writes. The table's data does not change. Fails with
-    /// `LATE_WRITES_CHANGED` if the list has grown beyond `seen`. An unpinned handle uses the first region.
+    /// `OPERATION_OUTDATED` if the list has grown beyond `seen`. An unpinned handle uses the first region.
     pub async fn clear_late_writes(&self, table: &str, seen: LateTotals) -> Result<()> {
         let request = v1::ClearLateWritesRequest {
             table: table.to_owned(),

@@ -92,7 +92,7 @@ impl Admin {
     }
 
     /// Starts moving all replicas off a node. The drain is complete when [`NodePlacement::waiting_for`] is empty. Fails
-    /// with `NO_PLACE` or `QUORUM_LOST` if the replicas cannot move.
+    /// with `LIMIT_REACHED` or `NO_QUORUM` if the replicas cannot move.
     pub async fn drain_node(&self, node: u64) -> Result<()> {
         self.set_node_state(node, v1::NodeState::Draining).await
     }

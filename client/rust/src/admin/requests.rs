@@ -56,7 +56,7 @@ impl Admin {
         })
     }
 
-    /// Ends a request, whose caller gets `REQUEST_CANCELLED`. Fails with `REQUEST_NOT_FOUND` if it has ended.
+    /// Ends a request, whose caller gets `REQUEST_CANCELLED`. Fails with `OBJECT_NOT_FOUND` if it has ended.
     pub async fn cancel_request(&self, id: &str) -> Result<()> {
         let request = v1::CancelRequestRequest { id: id.to_owned() };
         let cancel = |t: Target, r| async move { Ok(t.cluster().cancel_request(t.request(r)).await?.into_inner()) };

@@ -114,7 +114,7 @@ impl Admin {
     /// Compares a table with a peer for a few seconds. Writes may continue in all regions.
     ///
     /// Pass an empty `resume` first, and then each page's [`VerifyPage::next`] until there is none. A failed call can
-    /// be repeated with the same token. It fails with `VERIFY_BLOCKED` while the link is not streaming.
+    /// be repeated with the same token. It fails with `LINK_NOT_READY` while the link is not streaming.
     pub async fn verify_replication(&self, verification: &Verification, resume: &[u8]) -> Result<VerifyPage> {
         let request = v1::VerifyReplicationRequest {
             table: verification.table.clone(),

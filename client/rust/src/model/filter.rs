@@ -106,7 +106,7 @@ impl Filter {
     ///
     /// | operand | columns |
     /// |---|---|
-    /// | a number | `float64` and `int64`, exactly; untyped ones if they hold decimal text, else `NOT_A_NUMBER` |
+    /// | a number | `float64` and `int64`, exactly; untyped ones if they hold decimal text, else `TYPE_MISMATCH` |
     /// | text or bytes | `string` and untyped, bytewise |
     /// | a bool | `bool`; `string` and untyped as the text `true` or `false` |
     ///

@@ -176,11 +176,11 @@ pub(crate) fn unpack(packed: &Bytes, families: &[FamilyView]) -> Result<Vec<Row>
             });
         }
     });
-    walked.map_err(|e| ClientError::new(ErrorKind::Corruption, Reason::PackedCellsMalformed, e.to_string()))?;
+    walked.map_err(|e| ClientError::new(ErrorKind::Corruption, Reason::MessageMalformed, e.to_string()))?;
     match unknown {
         Some(family) => Err(ClientError::new(
             ErrorKind::Unavailable,
-            Reason::FamilyIdNotFound,
+            Reason::RoutingOutdated,
             format!("the response contains family {family}, which is not in the cached routing"),
         )),
         None => Ok(rows),

@@ -5,8 +5,8 @@ use tidemark_proto::v1;
 
 /// The timestamps in `[start, end)`, in microseconds since the Unix epoch. Rust ranges convert into it.
 ///
-/// A request with an inverted range fails with `RANGE_INVERTED`. If `start == end`, a read returns nothing and a delete
-/// fails with `RANGE_EMPTY`.
+/// A request with an inverted range fails with `REQUEST_INVALID`. If `start == end`, a read returns nothing and a delete
+/// fails with `REQUEST_INVALID`.
 ///
 /// ```
 /// use tidemark_client::{Filter, RowMutation};

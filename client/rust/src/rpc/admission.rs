@@ -126,7 +126,7 @@ impl Shared {
             ),
             Refusal::Paused => (
                 ErrorKind::Busy,
-                Reason::FailingBack,
+                Reason::NotSent,
                 "writes are paused while the client returns to a preferred region",
             ),
             Refusal::Incomplete => (

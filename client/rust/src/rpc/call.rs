@@ -340,7 +340,7 @@ struct FailedAttempt {
 pub(crate) fn no_tablet(table: &str) -> Failure {
     Failure::local(ClientError::new(
         ErrorKind::Unavailable,
-        Reason::RoutingIncomplete,
+        Reason::RoutingOutdated,
         format!("the routing for table {table} has no tablet for this row"),
     ))
 }

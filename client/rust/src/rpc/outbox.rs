@@ -183,7 +183,7 @@ fn no_response() -> Failure {
 
 fn unknown(message: String) -> Failure {
     Failure {
-        error: ClientError::new(ErrorKind::UnknownOutcome, Reason::StreamAborted, message),
+        error: ClientError::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message),
         delivery: Delivery::Responded,
         leader: None,
     }

@@ -97,7 +97,7 @@ pub(crate) fn pause_after(error: &ClientError, backoffs: &mut u32, policy: &Retr
 
 /// Whether the write was rejected because the table's owner is changing. Region and routing are not at fault.
 pub(crate) fn is_owner_change(error: &ClientError) -> bool {
-    matches!(error.reason(), Reason::WritesFenced | Reason::EpochAhead)
+    error.reason() == Reason::WritesFenced
 }
 
 /// A random number in `0.0..1.0`.
@@ -112,11 +112,7 @@ pub(crate) fn suggests_stale_routing(failure: &Failure) -> bool {
 
 /// Whether the table's families or tablets may differ from those in the routing view.
 pub(crate) fn suggests_stale_schema(failure: &Failure) -> bool {
-    names_missing_object(failure)
-        || matches!(
-            failure.error.reason(),
-            Reason::FamilyIdNotFound | Reason::RoutingIncomplete | Reason::TabletSplit
-        )
+    names_missing_object(failure) || matches!(failure.error.reason(), Reason::RoutingOutdated | Reason::TabletSplit)
 }
 
 /// Whether the target may not be the tablet's leader, and the failure names no other.
@@ -221,7 +217,7 @@ mod tests {
         };
         let reasons = [
             Reason::WritesFenced,
-            Reason::EpochAhead,
+            Reason::WritesFenced,
             Reason::Internal,
             Reason::Internal,
             Reason::WritesFenced,

@@ -448,5 +448,5 @@ impl Shared {
 
 fn region_not_found(region: impl std::fmt::Display) -> ClientError {
     let message = format!("region {region} is not configured in this client");
-    ClientError::new(ErrorKind::InvalidArgument, Reason::RegionNotFound, message)
+    ClientError::new(ErrorKind::InvalidArgument, Reason::RequestInvalid, message)
 }

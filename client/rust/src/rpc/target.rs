@@ -84,11 +84,7 @@ impl Target {
     pub(crate) fn unpack(&self, packed: &Bytes) -> std::result::Result<Vec<Row>, Failure> {
         let view = self.view.as_ref().ok_or_else(|| {
             let text = "the response contains packed cells, which were not requested";
-            Failure::local(ClientError::new(
-                ErrorKind::Corruption,
-                Reason::PackedCellsUnexpected,
-                text,
-            ))
+            Failure::local(ClientError::new(ErrorKind::Corruption, Reason::MessageMalformed, text))
         })?;
         unpack(packed, &view.families).map_err(Failure::local)
     }

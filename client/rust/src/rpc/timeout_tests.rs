@@ -120,7 +120,7 @@ async fn a_leader_transfer_lets_the_old_leader_report_a_non_idempotent_write() {
     let target = shared.target_of(0, old_view, Some(0), Duration::from_secs(5)).unwrap();
     shared.set_routing(led_by("b:1", 2));
     assert_eq!(run_for(&shared, &target, 800).await, Ok(()));
-    assert_eq!(run_for(&shared, &target, 2_000).await, Err(Reason::LeaderChanged));
+    assert_eq!(run_for(&shared, &target, 2_000).await, Err(Reason::Interrupted));
 }
 
 /// This grace period lets a rejected connection prove that a non-idempotent write was never sent.

@@ -169,6 +169,6 @@ fn groups(packed: &[u8]) -> Result<Vec<AggregateGroup>> {
             stats,
         });
     });
-    unpacked.map_err(|e| ClientError::new(ErrorKind::Corruption, Reason::PackedCellsMalformed, e.to_string()))?;
+    unpacked.map_err(|e| ClientError::new(ErrorKind::Corruption, Reason::MessageMalformed, e.to_string()))?;
     Ok(groups)
 }

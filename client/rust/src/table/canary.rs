@@ -22,7 +22,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// Fails with `REGION_NOT_FOUND` for a region that the client does not know, and with `OPTIONS_INVALID` if a region
+    /// Fails with `REQUEST_INVALID` for a region that the client does not know, and with `OPTIONS_INVALID` if a region
     /// is repeated or all weights are 0. The previous weights then stay.
     ///
     /// ```no_run

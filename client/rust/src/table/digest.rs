@@ -154,7 +154,7 @@ impl Table {
                     "timed out reading a range of table {} that has at most one visible row",
                     self.name
                 );
-                let error = ClientError::new(ErrorKind::DeadlineExceeded, Reason::DigestTooSlow, message);
+                let error = ClientError::new(ErrorKind::DeadlineExceeded, Reason::RpcTimeout, message);
                 let action = "retry with a timeout of 40 s, or after deleted and expired cells have been collected";
                 return Err(error.with_action(action));
             }
@@ -216,7 +216,7 @@ fn keys_between(first: &Bytes, last: &Bytes) -> Vec<Bytes> {
 fn hash(bytes: &[u8]) -> Result<[u8; 16]> {
     bytes.try_into().map_err(|_| {
         let message = format!("the digest has {} bytes, expected 16", bytes.len());
-        ClientError::new(ErrorKind::Internal, Reason::DigestMalformed, message)
+        ClientError::new(ErrorKind::Internal, Reason::MessageMalformed, message)
     })
 }
 

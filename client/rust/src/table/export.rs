@@ -48,7 +48,7 @@ pub struct ExportOptions {
     pub inside: Option<ExportPosition>,
 }
 
-/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `HOLD_EXPIRED`.
+/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `PIN_EXPIRED`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExportPosition(v1::ExportPosition);
 

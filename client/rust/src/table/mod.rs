@@ -194,7 +194,7 @@ impl Table {
     pub async fn mutate_rows(&self, rows: &[RowMutation]) -> Result<()> {
         if let Some(row) = rows.iter().find(|row| !row.is_idempotent()) {
             let message = format!("the mutation of row {:?} is not idempotent", row.row());
-            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::NotIdempotent, message);
+            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::RequestInvalid, message);
             return Err(error.with_action("use only puts with explicit timestamps, or use mutate_row or a Writer"));
         }
         if let [row] = rows {
@@ -235,8 +235,8 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// Fails with `RANGE_UNBOUNDED` if the range has no bounds, such as an empty prefix (see
-    /// [`Table::delete_all_rows`]), and with `RANGE_EMPTY` if its end key is empty.
+    /// Fails with `REQUEST_INVALID` if the range has no bounds, such as an empty prefix (see
+    /// [`Table::delete_all_rows`]), and with `REQUEST_INVALID` if its end key is empty.
     pub async fn delete_range(&self, range: RowRange, timestamps: impl Into<TimestampRange>) -> Result<Written> {
         range.check_delete(false)?;
         self.write_range_delete(range, timestamps.into()).await
@@ -391,7 +391,7 @@ impl Table {
             let message = "check_and_mutate can only mutate the row that it checks";
             return Err(ClientError::new(
                 ErrorKind::InvalidArgument,
-                Reason::RowMismatch,
+                Reason::RequestInvalid,
                 message,
             ));
         }

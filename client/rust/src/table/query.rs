@@ -164,7 +164,7 @@ async fn within<T>(
 fn truncated() -> Failure {
     let message = "the stream ended before the result was complete";
     Failure {
-        error: ClientError::new(ErrorKind::Unavailable, Reason::ScanInterrupted, message),
+        error: ClientError::new(ErrorKind::Unavailable, Reason::Interrupted, message),
         delivery: Delivery::Lost,
         leader: None,
     }

@@ -58,7 +58,7 @@ impl ScanRequest {
     }
 
     /// Scans the union of up to 10,000 ranges, in key order. An empty list matches no rows. An empty end key means the
-    /// end of the table. If a range is inverted, the request fails with `RANGE_INVERTED`.
+    /// end of the table. If a range is inverted, the request fails with `REQUEST_INVALID`.
     pub fn ranges(ranges: impl IntoIterator<Item = RowRange>) -> ScanRequest {
         let ranges: tidemark_base::Result<Vec<RowRange>> = ranges.into_iter().map(|range| range.for_read()).collect();
         ScanRequest {
@@ -106,7 +106,7 @@ impl ScanRequest {
 
     /// Continues an earlier scan from a [`RowChunk::resume_token`](crate::RowChunk::resume_token), for example in
     /// another process. The table, ranges, filter, limit and direction must be the same, or the scan fails with
-    /// `RESUME_TOKEN_INVALID`. [`Table::scan`](crate::Table::scan) returns an interrupted row from its start. Counts
+    /// `REQUEST_INVALID`. [`Table::scan`](crate::Table::scan) returns an interrupted row from its start. Counts
     /// and aggregations ignore the token.
     pub fn resume(mut self, token: impl Into<Bytes>) -> ScanRequest {
         self.resume_token = token.into();

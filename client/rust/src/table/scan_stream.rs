@@ -387,7 +387,7 @@ impl Scanner {
 /// The failure for a stream that ended cleanly in the middle of a row. The rest of the tablet must be scanned again.
 fn truncated_row(shared: &Shared, target: &Target) -> Failure {
     let message = "the scan stream ended in the middle of a row";
-    let error = ClientError::new(ErrorKind::Unavailable, Reason::ScanInterrupted, message);
+    let error = ClientError::new(ErrorKind::Unavailable, Reason::Interrupted, message);
     Failure {
         error: error.at(&shared.regions[target.region].name(), &target.address),
         delivery: Delivery::Responded,

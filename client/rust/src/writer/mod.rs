@@ -194,7 +194,7 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// Fails with the reason `WRITER_CLOSED` if the writer has been closed. The mutation is then not written.
+    /// Fails with the reason `REQUEST_INVALID` if the writer has been closed. The mutation is then not written.
     pub async fn write(&self, mutation: RowMutation) -> Result<WriteTicket> {
         // A mutation that is larger than the buffer reserves all of it.
         let bytes = mutation.bytes_len().min(self.bytes_max);
@@ -262,7 +262,7 @@ impl Future for WriteTicket {
 fn closed() -> ClientError {
     ClientError::new(
         ErrorKind::FailedPrecondition,
-        Reason::WriterClosed,
+        Reason::RequestInvalid,
         "the writer is closed",
     )
     .with_action("create a new writer")
@@ -272,7 +272,7 @@ fn closed() -> ClientError {
 fn stopped() -> ClientError {
     ClientError::new(
         ErrorKind::UnknownOutcome,
-        Reason::WriterStopped,
+        Reason::Interrupted,
         "the writer stopped before the write completed",
     )
 }

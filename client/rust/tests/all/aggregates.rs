@@ -35,5 +35,5 @@ async fn a_stream_that_never_completes_is_an_error() {
     // Each stream has every remaining group, and then only a keepalive, but never the last message.
     region.state.lock().scan_ends = std::iter::once(4).chain([1; 10_000]).collect();
     let error = aggregate(&region, Duration::from_secs(2)).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::ScanInterrupted, "{error}");
+    assert_eq!(error.reason(), Reason::Interrupted, "{error}");
 }

@@ -63,7 +63,7 @@ async fn invalid_weights_change_nothing() {
     let (_east, _west, table) = halves().await;
     table.set_region_weights(&[("east", 0), ("west", 1)]).unwrap();
     let reason = |weights: &[(&str, u32)]| table.set_region_weights(weights).unwrap_err().reason();
-    assert_eq!(reason(&[("east", 1), ("north", 0)]), Reason::RegionNotFound);
+    assert_eq!(reason(&[("east", 1), ("north", 0)]), Reason::RequestInvalid);
     assert_eq!(reason(&[("east", 0)]), Reason::OptionsInvalid);
     assert_eq!(reason(&[("east", 1), ("east", 2)]), Reason::OptionsInvalid);
     assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "west");

@@ -275,7 +275,7 @@ async fn a_client_without_retries_discovers_a_new_family() {
     let scan = || reader.scan(ScanRequest::all()).try_collect::<Vec<Row>>();
     assert_eq!(put().await.unwrap_err().reason(), Reason::FamilyNotFound);
     put().await.unwrap();
-    assert_eq!(scan().await.unwrap_err().reason(), Reason::FamilyIdNotFound);
+    assert_eq!(scan().await.unwrap_err().reason(), Reason::RoutingOutdated);
     for _ in 0..2 {
         assert_eq!(scan().await.unwrap()[0].cells.len(), 2);
     }

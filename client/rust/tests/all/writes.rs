@@ -111,7 +111,7 @@ async fn mutate_rows_partitions_by_tablet_and_retries() {
     let error = table.mutate_rows(&non_idempotent).await.unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::InvalidArgument, Reason::NotIdempotent)
+        (ErrorKind::InvalidArgument, Reason::RequestInvalid)
     );
     assert_eq!(
         region.value("row-0", "q", 7),
@@ -343,9 +343,9 @@ async fn an_invalid_row_does_not_fail_its_batch() {
         write("bad").await.unwrap(),
     );
     good.await.unwrap();
-    assert_eq!(bad.await.unwrap_err().reason(), Reason::ValueTooLarge);
-    assert_eq!(later.await.unwrap_err().reason(), Reason::ValueTooLarge);
-    assert_eq!(empty.await.unwrap_err().reason(), Reason::RowEmpty);
+    assert_eq!(bad.await.unwrap_err().reason(), Reason::RowTooLarge);
+    assert_eq!(later.await.unwrap_err().reason(), Reason::RowTooLarge);
+    assert_eq!(empty.await.unwrap_err().reason(), Reason::RowInvalid);
     assert!(writer.close().await.is_err());
 }
 
@@ -357,8 +357,8 @@ async fn each_clone_of_a_writer_sees_an_error_once() {
     let other = writer.clone();
     let bad = RowMutation::new("bad").put("m", "q", 7, "v");
     let _ticket = writer.write(bad).await.unwrap();
-    assert_eq!(other.flush().await.unwrap_err().reason(), Reason::ValueTooLarge);
-    assert_eq!(writer.flush().await.unwrap_err().reason(), Reason::ValueTooLarge);
+    assert_eq!(other.flush().await.unwrap_err().reason(), Reason::RowTooLarge);
+    assert_eq!(writer.flush().await.unwrap_err().reason(), Reason::RowTooLarge);
     for observer in [&writer, &other, &writer.clone()] {
         observer.flush().await.unwrap();
     }

@@ -22,7 +22,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Compares a stored value. Fails with `NOT_A_NUMBER` if an untyped value must be a number and is not.
+    /// Compares a stored value. Fails with `TYPE_MISMATCH` if an untyped value must be a number and is not.
     #[inline]
     pub(super) fn holds(&self, value_type: ValueType, stored: &[u8]) -> Result<bool> {
         if !self.filter.applies_to(value_type) {
@@ -104,7 +104,7 @@ impl Condition {
 fn not_a_number(stored: &[u8]) -> Error {
     let value = excerpt(stored);
     let message = format!("a condition compares numbers, but an untyped column holds \"{value}\"");
-    Error::invalid(Reason::NotANumber, message).action("compare with text, or select only numeric columns")
+    Error::invalid(Reason::TypeMismatch, message).action("compare with text, or select only numeric columns")
 }
 
 /// The input of [`Selection::new`].

@@ -41,7 +41,7 @@ pub fn time_zone(name: &str) -> Result<TimeZone> {
     };
     zone.ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         let shown: String = name.chars().take(64).collect();
-        Error::invalid(Reason::TimeZoneUnknown, format!("unknown time zone {shown:?}"))
+        Error::invalid(Reason::FilterInvalid, format!("unknown time zone {shown:?}"))
             .action("use an IANA name such as Europe/Paris, or an offset such as +05:30")
     })
 }
@@ -63,7 +63,7 @@ impl Buckets {
         };
         if length <= 0 {
             return Err(
-                Error::invalid(Reason::BucketInvalid, "the bucket length is not positive")
+                Error::invalid(Reason::FilterInvalid, "the bucket length is not positive")
                     .action("use at least one microsecond, or omit the length for a single bucket"),
             );
         }
@@ -268,11 +268,11 @@ mod tests {
         for interval in [Micros(0), Micros(-1), Days(0)] {
             assert_eq!(
                 Buckets::new(interval, None).unwrap_err().reason(),
-                Reason::BucketInvalid
+                Reason::FilterInvalid
             );
         }
         for name in ["Mars/Olympus", "UTC+2", "Etc/Unknown", ""] {
-            assert_eq!(time_zone(name).unwrap_err().reason(), Reason::TimeZoneUnknown, "{name}");
+            assert_eq!(time_zone(name).unwrap_err().reason(), Reason::FilterInvalid, "{name}");
         }
     }
 }

@@ -118,9 +118,9 @@ impl BatchBuilder {
     pub fn begin_row(&mut self, row: &[u8]) -> Result<()> {
         self.is_open = false;
         if row.is_empty() {
-            return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
+            return Err(Error::invalid(Reason::RowInvalid, "a row key must not be empty"));
         }
-        check_len(Reason::RowKeyTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)?;
+        check_len(Reason::RowTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)?;
         if self.rows >= limits::BATCH_ROWS_MAX {
             return Err(too_large(
                 Reason::BatchTooLarge,
@@ -157,12 +157,12 @@ impl BatchBuilder {
     /// Adds a put. `timestamp` in microseconds, or [`SERVER_TIMESTAMP`].
     pub fn put(&mut self, family: FamilyId, qualifier: &[u8], timestamp: i64, value: &[u8]) -> Result<()> {
         check_len(
-            Reason::QualifierTooLarge,
+            Reason::RowTooLarge,
             "qualifier",
             qualifier.len(),
             limits::QUALIFIER_BYTES_MAX,
         )?;
-        check_len(Reason::ValueTooLarge, "value", value.len(), limits::VALUE_BYTES_MAX)?;
+        check_len(Reason::RowTooLarge, "value", value.len(), limits::VALUE_BYTES_MAX)?;
         if timestamp < SERVER_TIMESTAMP {
             return Err(
                 Error::invalid(Reason::TimestampInvalid, format!("timestamp {timestamp} is negative"))
@@ -198,7 +198,7 @@ impl BatchBuilder {
     pub fn delete(&mut self, scope: Scope<'_>, timestamps: TimestampRange) -> Result<()> {
         if timestamps.from > timestamps.to {
             return Err(Error::invalid(
-                Reason::RangeEmpty,
+                Reason::RequestInvalid,
                 "an empty timestamp range deletes nothing",
             ));
         }
@@ -208,14 +208,14 @@ impl BatchBuilder {
             Scope::Row => (OP_DELETE_ROW, None, None),
             Scope::RowRange { .. } => {
                 return Err(Error::invalid(
-                    Reason::ScopeInvalid,
+                    Reason::RowInvalid,
                     "a row range cannot be deleted inside a row mutation",
                 ));
             }
         };
         if let Some(qualifier) = qualifier {
             check_len(
-                Reason::QualifierTooLarge,
+                Reason::RowTooLarge,
                 "qualifier",
                 qualifier.len(),
                 limits::QUALIFIER_BYTES_MAX,
@@ -245,12 +245,12 @@ impl BatchBuilder {
         let row = &self.row;
         if row.mutations == 0 {
             return Err(Error::invalid(
-                Reason::RowWithoutMutations,
+                Reason::RowInvalid,
                 "a row mutation must have at least one mutation",
             ));
         }
         check_len(
-            Reason::RowTooManyMutations,
+            Reason::RowTooLarge,
             "row (mutations)",
             row.mutations,
             limits::ROW_MUTATIONS_MAX,
@@ -280,20 +280,15 @@ impl BatchBuilder {
 
     /// Adds the delete of a row range as a row of its own.
     pub fn push_range_delete(&mut self, range: &RowRange, timestamps: TimestampRange) -> Result<()> {
+        check_len(Reason::RowTooLarge, "row key", range.start.len(), limits::ROW_BYTES_MAX)?;
         check_len(
-            Reason::RowKeyTooLarge,
-            "row key",
-            range.start.len(),
-            limits::ROW_BYTES_MAX,
-        )?;
-        check_len(
-            Reason::RowKeyTooLarge,
+            Reason::RowTooLarge,
             "row key",
             range.end.as_ref().map_or(0, |e| e.len()),
             limits::ROW_BYTES_MAX,
         )?;
         if range.is_empty() || timestamps.from > timestamps.to {
-            return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
+            return Err(Error::invalid(Reason::RequestInvalid, "an empty range deletes nothing"));
         }
         check_len(
             Reason::BatchTooLarge,
@@ -359,7 +354,7 @@ impl BatchBuilder {
             return Ok(index);
         }
         check_len(
-            Reason::FamiliesTooMany,
+            Reason::LimitReached,
             "batch (families)",
             self.families.len() + 1,
             limits::FAMILIES_MAX,

@@ -38,7 +38,7 @@ pub(super) fn check_row(
         return check_expanded(summary.expanded_bytes).map(|()| false);
     };
     if row.is_empty() {
-        return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
+        return Err(Error::invalid(Reason::RowInvalid, "a row key must not be empty"));
     }
     if mutations.remaining == 0 {
         return Err(malformed(Malformed("a row mutation must have at least one mutation")));
@@ -146,7 +146,7 @@ pub(super) fn check_expanded(bytes: usize) -> Result<()> {
 
 pub(super) fn malformed(error: Malformed) -> Error {
     Error::invalid(
-        Reason::BatchMalformed,
+        Reason::MessageMalformed,
         format!("the packed batch is malformed: {}", error.0),
     )
 }

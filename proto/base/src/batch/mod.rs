@@ -203,7 +203,7 @@ impl Eq for PackedBatch {}
 
 impl PackedBatch {
     /// Validates untrusted bytes: checksum, grammar and every limit. Errors are [`crate::ErrorKind::InvalidArgument`],
-    /// with reasons such as `BATCH_MALFORMED`, `BATCH_TOO_LARGE`, `ROW_TOO_LARGE` and `TIMESTAMP_INVALID`.
+    /// with reasons such as `MESSAGE_MALFORMED`, `BATCH_TOO_LARGE`, `ROW_TOO_LARGE` and `TIMESTAMP_INVALID`.
     pub fn parse(bytes: Bytes) -> Result<PackedBatch> {
         if bytes.len() > limits::BATCH_BYTES_MAX {
             return Err(too_large(
@@ -220,7 +220,7 @@ impl PackedBatch {
         let (content, sum) = bytes.split_at(body_end);
         if crc32c::crc32c(content).to_le_bytes() != sum {
             return Err(Error::invalid(
-                Reason::BatchChecksum,
+                Reason::MessageMalformed,
                 "the packed batch's checksum does not match its bytes",
             )
             .action("it was corrupted in transit or encoded incorrectly: rebuild it and resend"));

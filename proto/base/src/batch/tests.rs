@@ -65,7 +65,7 @@ fn other_formats_are_rejected() {
         content[1] = format;
         assert_eq!(
             PackedBatch::parse(with_checksum(content)).unwrap_err().reason(),
-            Reason::BatchMalformed
+            Reason::MessageMalformed
         );
     }
 }
@@ -167,7 +167,7 @@ fn invalid_dictionary_indexes_are_rejected() {
         (&[&[1, 0, 65][..], &[b'q'; 65]].concat(), put(&[OP_PUT_INDEXED, 0])),
     ] {
         let error = PackedBatch::parse(content(columns, &body)).unwrap_err();
-        assert_eq!(error.reason(), Reason::BatchMalformed, "{columns:?} {body:?}");
+        assert_eq!(error.reason(), Reason::MessageMalformed, "{columns:?} {body:?}");
     }
 }
 
@@ -260,7 +260,7 @@ fn limits_at_their_edges() {
     for (len, good) in [(max - 1, true), (max, true), (max + 1, false)] {
         assert_eq!(one_put(b"r", b"q", 1, &long(len)).is_ok(), good, "value of {len}");
     }
-    assert_eq!(one_put(b"", b"q", 1, b"").unwrap_err().reason(), Reason::RowEmpty);
+    assert_eq!(one_put(b"", b"q", 1, b"").unwrap_err().reason(), Reason::RowInvalid);
     assert_eq!(
         one_put(b"r", b"q", -2, b"").unwrap_err().reason(),
         Reason::TimestampInvalid

@@ -20,7 +20,7 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImportedGrants {
-    /// The revocation is rejected (`GRANT_IN_USE`) if a principal would lose access.
+    /// The revocation is rejected (`IN_USE`) if a principal would lose access.
     #[default]
     Refuse,
     /// Those imported so far keep their effect.
@@ -235,7 +235,7 @@ impl AccessPolicy {
             self.label(first)
         );
         Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::GrantInUse, message).action(
+            Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message).action(
                 "add --keep-imported if the region is lost or retired, or --drop-imported if it is no longer trusted",
             ),
         )
@@ -249,7 +249,7 @@ impl AccessPolicy {
             false => Vec::from_iter(held).join(", "),
         };
         let message = format!("{} has no such grant; it has {held}", self.label(principal));
-        Error::new(ErrorKind::NotFound, Reason::GrantNotFound, message)
+        Error::new(ErrorKind::NotFound, Reason::ObjectNotFound, message)
             .action("give the permission and the scope as they appear in: tidemark access list")
     }
 
@@ -309,7 +309,7 @@ impl Records {
         };
         if self.tokens.values().any(is_taken) {
             let message = format!("an active token is named {name}; its secret cannot be shown again");
-            return Err(Error::new(ErrorKind::AlreadyExists, Reason::TokenExists, message)
+            return Err(Error::new(ErrorKind::AlreadyExists, Reason::InUse, message)
                 .object(format!("token {name}"))
                 .action(format!(
                     "choose another name; if the secret is lost, first run: tidemark token revoke {name}"
@@ -343,13 +343,11 @@ fn check_room(used: usize, what: &str) -> Result<()> {
         return Ok(());
     }
     let message = format!("this region has recorded {ACCESS_ENTRIES_MAX} {what}, which is the limit");
-    Err(
-        Error::new(ErrorKind::FailedPrecondition, Reason::AccessPolicyFull, message)
-            .action("make the change in a peer region; give large or changing sets of clients JWTs with a group"),
-    )
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message)
+        .action("make the change in a peer region; give large or changing sets of clients JWTs with a group"))
 }
 
 fn no_token() -> Error {
     let message = "the token is unknown or revoked";
-    Error::new(ErrorKind::NotFound, Reason::TokenNotFound, message).action("list the tokens: tidemark token list")
+    Error::new(ErrorKind::NotFound, Reason::ObjectNotFound, message).action("list the tokens: tidemark token list")
 }

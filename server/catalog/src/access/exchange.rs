@@ -59,7 +59,7 @@ impl SharedPolicy {
     pub fn decode(bytes: &[u8]) -> Result<SharedPolicy> {
         // The parser's message is left out, because it can quote the peer's input at any length.
         codec::decode_access(bytes).map_err(|_| {
-            Error::invalid(Reason::MessageUnsupported, "the peer's access policy is malformed")
+            Error::invalid(Reason::Unsupported, "the peer's access policy is malformed")
                 .action("check that the regions run compatible releases")
         })
     }

@@ -197,7 +197,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Rejects (`GRANT_INVALID`) a permission that does not fit the principal or the scope.
+    /// Rejects (`REQUEST_INVALID`) a permission that does not fit the principal or the scope.
     pub(super) fn check(&self) -> Result<()> {
         self.principal.check()?;
         let Privilege { permission, table } = &self.privilege;
@@ -216,5 +216,5 @@ impl Grant {
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid(Reason::GrantInvalid, message)
+    Error::invalid(Reason::RequestInvalid, message)
 }

@@ -293,7 +293,7 @@ impl AccessPolicy {
             },
             count => format!("{count} tokens from different regions are named {token}"),
         };
-        Err(Error::new(ErrorKind::NotFound, Reason::TokenNotFound, message)
+        Err(Error::new(ErrorKind::NotFound, Reason::ObjectNotFound, message)
             .action("use a name or an ID from: tidemark token list"))
     }
 

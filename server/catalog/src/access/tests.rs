@@ -162,9 +162,9 @@ fn changes_are_validated_and_idempotent() {
         ("jwt:a\nb", Read, T),
         ("alice", Read, T),
     ] {
-        assert_eq!(reason(east.grant(principal, permission, table)), Reason::GrantInvalid);
+        assert_eq!(reason(east.grant(principal, permission, table)), Reason::RequestInvalid);
     }
-    assert_eq!(reason(east.revoke("cert:a", Read, T)), Reason::GrantNotFound);
+    assert_eq!(reason(east.revoke("cert:a", Read, T)), Reason::ObjectNotFound);
     east.grant("cert:a", Read, T).unwrap();
     let granted = east.policy.clone();
     east.grant("cert:a", Read, T).unwrap();
@@ -181,18 +181,15 @@ fn changes_are_validated_and_idempotent() {
 fn a_name_means_the_active_token_and_grants_do_not_pass_to_its_successor() {
     let (mut east, mut west) = pair();
     east.create_token(token("svc", 1, None), "t").unwrap();
-    assert_eq!(
-        reason(east.create_token(token("svc", 2, None), "u")),
-        Reason::TokenExists
-    );
+    assert_eq!(reason(east.create_token(token("svc", 2, None), "u")), Reason::InUse);
     east.run(AccessChange::RevokeToken([1; 32])).unwrap();
-    assert_eq!(reason(east.grant("token:svc", Read, T)), Reason::TokenNotFound);
+    assert_eq!(reason(east.grant("token:svc", Read, T)), Reason::ObjectNotFound);
     east.create_token(token("svc", 2, None), "u").unwrap();
     assert_eq!(east.holds("token:svc"), ["write on table u"]);
 
     west.create_token(token("svc", 3, None), "t").unwrap();
     east.pull(&west);
-    assert_eq!(reason(east.grant("token:svc", Admin, None)), Reason::TokenNotFound);
+    assert_eq!(reason(east.grant("token:svc", Admin, None)), Reason::ObjectNotFound);
     let error = east.policy.find_token("tmk_secret", 0).unwrap_err();
     assert!(!error.to_string().contains("tmk_secret"));
 }
@@ -409,7 +406,7 @@ fn revoking_a_region_requires_a_decision_about_its_grants() {
     east.grant("cert:all", Admin, None).unwrap();
     west.pull(&east);
     let (before, privilege) = (west.holds("cert:all"), Privilege::new(Replicate, T));
-    assert_eq!(reason(west.revoke("region:east", Replicate, T)), Reason::GrantInUse);
+    assert_eq!(reason(west.revoke("region:east", Replicate, T)), Reason::InUse);
 
     west.revoke_with("region:east", privilege.clone(), ImportedGrants::Keep)
         .unwrap();

@@ -354,7 +354,7 @@ fn link_changes_have_their_names() {
 
 #[test]
 fn responses_have_the_documented_text() {
-    let rejection = Error::unavailable(Reason::NodesMissing, "n2", Duration::from_millis(500))
+    let rejection = Error::unavailable(Reason::CatalogNotReady, "n2", Duration::from_millis(500))
         .object("table t")
         .action("start n2");
     let golden = [
@@ -365,7 +365,7 @@ fn responses_have_the_documented_text() {
         (
             Err(rejection),
             concat!(
-                r#""error":{"kind":"UNAVAILABLE","reason":"NODES_MISSING","object":"table t","message":"n2","#,
+                r#""error":{"kind":"UNAVAILABLE","reason":"CATALOG_NOT_READY","object":"table t","message":"n2","#,
                 r#""action":"start n2","retry_after_ms":500}"#
             ),
         ),

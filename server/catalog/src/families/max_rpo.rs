@@ -65,7 +65,7 @@ impl MaxRpoChange {
 }
 
 fn invalid(message: &str) -> Error {
-    Error::invalid(Reason::MaxRpoInvalid, message).action("for example: tidemark table alter TABLE --max-rpo 30s")
+    Error::invalid(Reason::SchemaInvalid, message).action("for example: tidemark table alter TABLE --max-rpo 30s")
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(after(throttling, None, Some(false)), Ok(Some(limit(5_000, false))));
         assert_eq!(after(throttling, Some(0), None), Ok(Some(None)));
         for (ms, throttle) in [(None, Some(true)), (Some(MS_MIN - 1), None), (Some(MS_MAX + 1), None)] {
-            assert_eq!(after(None, ms, throttle), Err(Reason::MaxRpoInvalid));
+            assert_eq!(after(None, ms, throttle), Err(Reason::SchemaInvalid));
         }
     }
 }

@@ -215,5 +215,5 @@ impl TableFamilies {
 
 fn malformed(why: &str) -> Error {
     let message = format!("the families that another region sent are invalid: {why}");
-    Error::invalid(Reason::FamilyMismatch, message).action("check that all regions run compatible releases")
+    Error::invalid(Reason::TableMismatch, message).action("check that all regions run compatible releases")
 }

@@ -106,7 +106,7 @@ fn check(request: &Request<'_>) -> Result<()> {
         && request.max_future_micros.is_none()
         && request.max_rpo == MaxRpoChange::default()
     {
-        return Err(Error::invalid(Reason::NothingToChange, "the request changes nothing")
+        return Err(Error::invalid(Reason::RequestInvalid, "the request changes nothing")
             .object(format!("table {}", request.name))
             .action("specify a change: tidemark table alter --help"));
     }

@@ -9,7 +9,7 @@ use tidemark_base::{Error, ErrorKind, Reason, Result};
 pub(crate) fn apply(state: &mut CatalogState, cluster_id: &str, config: Option<&BootstrapConfig>) -> Result<Outcome> {
     let Some(config) = config else {
         return Err(Error::invalid(
-            Reason::BootstrapInvalid,
+            Reason::RequestInvalid,
             "the bootstrap command does not specify a region",
         ));
     };

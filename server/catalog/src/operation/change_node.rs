@@ -66,7 +66,7 @@ pub fn check_may_leave(view: &CatalogView, id: NodeId) -> Result<()> {
     let no_place = |message: String| {
         let zone = view.nodes.get(&id).map_or("", |node| &node.zone);
         let action = format!("first add a node: tidemarkd --data-dir DIR --zone {zone} --join ADDRESS");
-        reject(Reason::NoPlace, message, action)
+        reject(Reason::LimitReached, message, action)
     };
     if staying.is_empty() {
         return no_place(format!("{id} is the last active node"));
@@ -80,7 +80,7 @@ pub fn check_may_leave(view: &CatalogView, id: NodeId) -> Result<()> {
                 tablet.replicas.len()
             );
             let action = "start the missing nodes; if they are lost for good, see: tidemark cluster recover --help";
-            return reject(Reason::QuorumLost, message, action.to_owned());
+            return reject(Reason::NoQuorum, message, action.to_owned());
         }
         if staying.len() < count {
             let left = staying.len();

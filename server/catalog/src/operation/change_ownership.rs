@@ -143,7 +143,7 @@ pub(super) fn take_over(ours: &Ownership, here: (RegionId, &str)) -> Result<Owne
 fn conflict(table: &TableRecord, why: &str) -> Error {
     let name = &table.name;
     let message = format!("cannot change the ownership of table {name}: {why}");
-    Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message)
+    Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message)
         .object(format!("table {name}"))
         .action(format!("check its state: tidemark dr status {name}"))
 }

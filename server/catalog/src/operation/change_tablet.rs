@@ -78,18 +78,14 @@ fn begin_split(view: &mut CatalogView, record: &TabletRecord, at: &Bytes, limit:
             "the split key is too long, or is not a row after the first of {}",
             record.id
         );
-        return Err(Error::invalid(Reason::SplitInvalid, message).action("use a row of 1 to 4,096 bytes"));
+        return Err(Error::invalid(Reason::RequestInvalid, message).action("use a row of 1 to 4,096 bytes"));
     }
     let count = |tablet: &TabletRecord| 1 + usize::from(matches!(tablet.operation, Some(Operation::Split { .. })));
     let in_table: usize = view.tablets_of(record.table).map(count).sum();
     let in_region: usize = view.tablets.values().map(count).sum();
     if limit.is_some_and(|limit| in_table >= limit) || in_region >= TABLETS_MAX {
         let message = format!("no further split: the table has {in_table} tablets, and the region {in_region}");
-        return Err(Error::new(
-            ErrorKind::FailedPrecondition,
-            Reason::TabletsTooMany,
-            message,
-        ));
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message));
     }
     view.check_room(record.replicas.iter().copied())?;
     let (left, right) = (TabletId(view.next_tablet), TabletId(view.next_tablet + 1));

@@ -36,7 +36,7 @@ pub(super) fn set(families: &mut TableFamilies, at: usize, columns: &[(Bytes, Va
     for (qualifier, value_type) in columns {
         let refusal = |message: String, action: &str| {
             let object = format!("column {}", column_name(&settings.name, qualifier));
-            Error::invalid(Reason::TypesInvalid, message)
+            Error::invalid(Reason::SchemaInvalid, message)
                 .object(object)
                 .action(action)
         };

@@ -85,7 +85,7 @@ fn check(request: &Request<'_>) -> Result<()> {
     check_name("table", request.name)?;
     if request.families.len() > FAMILIES_MAX {
         return Err(Error::invalid(
-            Reason::FamiliesTooMany,
+            Reason::LimitReached,
             format!("a table has at most {FAMILIES_MAX} families"),
         )
         .object(format!("table {}", request.name))
@@ -103,16 +103,16 @@ fn check_splits(split_at: &[Bytes]) -> Result<()> {
             "{} split keys would create more than {TABLETS_AT_CREATE_MAX} tablets",
             split_at.len()
         );
-        return Err(Error::invalid(Reason::TabletsTooMany, message).action("use fewer split keys"));
+        return Err(Error::invalid(Reason::LimitReached, message).action("use fewer split keys"));
     }
     for (at, row) in split_at.iter().enumerate() {
         if row.is_empty() || row.len() > ROW_BYTES_MAX {
             let message = format!("split key {at} has {} bytes, not 1 to {ROW_BYTES_MAX}", row.len());
-            return Err(Error::invalid(Reason::SplitInvalid, message).action(action));
+            return Err(Error::invalid(Reason::RequestInvalid, message).action(action));
         }
         if at > 0 && *row <= split_at[at - 1] {
             let message = format!("split key {at} is not greater than the one before it");
-            return Err(Error::invalid(Reason::SplitInvalid, message).action(action));
+            return Err(Error::invalid(Reason::RequestInvalid, message).action(action));
         }
     }
     Ok(())
@@ -144,7 +144,7 @@ fn check_capacity(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     let full = |what: &str, max: usize| {
         Err(Error::new(
             ErrorKind::FailedPrecondition,
-            Reason::CatalogFull,
+            Reason::LimitReached,
             format!("a region can have at most {max} {what}"),
         )
         .action("drop tables that are not needed: tidemark table list"))
@@ -170,7 +170,7 @@ fn check_capacity(state: &CatalogState, request: &Request<'_>) -> Result<()> {
         false => format!("these seeds have not registered yet: {}", missing.join(", ")),
     };
     Err(
-        Error::unavailable(Reason::NodesMissing, message, Duration::from_millis(500))
+        Error::unavailable(Reason::CatalogNotReady, message, Duration::from_millis(500))
             .action("start every node once, then retry: tidemark cluster status"),
     )
 }

@@ -10,14 +10,12 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     if !table.links.is_empty() {
         let peers: Vec<&str> = table.links.keys().map(String::as_str).collect();
         let message = format!("table {name} is replicated with {}", peers.join(", "));
-        return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::TableReplicated, message)
-                .object(format!("table {name}"))
-                .action(format!(
-                    "disable replication first: tidemark replication disable {name} --peer {}",
-                    peers[0]
-                )),
-        );
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message)
+            .object(format!("table {name}"))
+            .action(format!(
+                "disable replication first: tidemark replication disable {name} --peer {}",
+                peers[0]
+            )));
     }
     let id = table.id;
     // INV-104. The grants of a replicated table also apply to the peers' copies, and a restore that failed is repeated.

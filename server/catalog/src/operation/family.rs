@@ -22,22 +22,20 @@ pub(crate) fn check_spec(spec: &FamilySpec) -> Result<()> {
     let object = format!("family {}", spec.name);
     if spec.ttl_micros.is_some_and(|ttl| ttl < TTL_MICROS_MIN) {
         return Err(
-            Error::invalid(Reason::TtlTooShort, "the time to live must be at least 1 ms")
+            Error::invalid(Reason::SchemaInvalid, "the time to live must be at least 1 ms")
                 .object(object)
                 .action("use a longer ttl, or none to keep cells forever"),
         );
     }
     if spec.max_versions == Some(0) {
-        return Err(
-            Error::invalid(Reason::MaxVersionsInvalid, "max_versions must be at least 1")
-                .object(object)
-                .action("use 1 or more, or none to keep all versions"),
-        );
+        return Err(Error::invalid(Reason::SchemaInvalid, "max_versions must be at least 1")
+            .object(object)
+            .action("use 1 or more, or none to keep all versions"));
     }
     let block = spec.layout.and_then(Layout::block_micros);
     if block.is_some_and(|block| !(SERIES_BLOCK_MICROS_MIN..=SERIES_BLOCK_MICROS_MAX).contains(&block)) {
         return Err(Error::invalid(
-            Reason::TimeBlockInvalid,
+            Reason::SchemaInvalid,
             "the time block of a series family must be between 10 ms and 31 days",
         )
         .object(object)
@@ -60,7 +58,7 @@ pub(crate) fn check_added(family: &str, types: &ColumnTypes) -> Result<()> {
     } else {
         return Ok(());
     };
-    Err(Error::invalid(Reason::TypesInvalid, message)
+    Err(Error::invalid(Reason::SchemaInvalid, message)
         .object(format!("family {family}"))
         .action("create the family with the type of most of its columns, such as type=float64"))
 }
@@ -77,7 +75,7 @@ pub(crate) fn check_distinct<'a>(names: impl Iterator<Item = &'a str>) -> Result
     for name in names {
         if !seen.insert(name) {
             return Err(
-                Error::invalid(Reason::FamilyDuplicate, "a family is named twice in one request")
+                Error::invalid(Reason::SchemaInvalid, "a family is named twice in one request")
                     .object(format!("family {name}"))
                     .action("name each family once"),
             );
@@ -92,7 +90,7 @@ pub(crate) fn check_max_future(max_future_micros: i64) -> Result<()> {
         return Ok(());
     }
     Err(Error::invalid(
-        Reason::MaxFutureInvalid,
+        Reason::SchemaInvalid,
         "max_future must be between 0 and a hundred years",
     )
     .action("use a value such as 1d"))
@@ -102,7 +100,7 @@ pub(crate) fn check_max_future(max_future_micros: i64) -> Result<()> {
 pub(crate) fn add(families: &mut TableFamilies, table: &str, spec: &FamilySpec) -> Result<()> {
     if families.family(&spec.name).is_some() {
         let message = format!("table {table} already has a family {}", spec.name);
-        return Err(Error::new(ErrorKind::AlreadyExists, Reason::FamilyExists, message)
+        return Err(Error::new(ErrorKind::AlreadyExists, Reason::InUse, message)
             .object(format!("family {}", spec.name))
             .action("change it instead: tidemark table alter"));
     }
@@ -131,7 +129,7 @@ pub(crate) fn insert(table: &mut TableFamilies, family: FamilyRecord) -> Result<
     let (settings, generation) = (&family.settings, family.generation);
     if table.live.len() >= FAMILIES_MAX {
         let message = format!("a table has at most {FAMILIES_MAX} families");
-        return Err(Error::invalid(Reason::FamiliesTooMany, message)
+        return Err(Error::invalid(Reason::LimitReached, message)
             .object(format!("family {}", settings.name))
             .action("drop a family, or use qualifiers instead"));
     }
@@ -184,7 +182,7 @@ fn check_types(table: &TableFamilies, family: &FamilySettings) -> Result<()> {
     } else {
         return Ok(());
     };
-    Err(Error::invalid(Reason::TypesInvalid, message)
+    Err(Error::invalid(Reason::SchemaInvalid, message)
         .object(format!("family {}", family.name))
         .action("use the most common type as the family's type, or one family for each type"))
 }
@@ -197,11 +195,9 @@ fn check_lifetime_limit(table: &TableFamilies, name: &str, generation: u32) -> R
         return Ok(());
     }
     let message = format!("a table can have at most {FAMILIES_EVER_MAX} families, including dropped ones");
-    Err(
-        Error::new(ErrorKind::FailedPrecondition, Reason::FamiliesEverTooMany, message)
-            .object(format!("family {name}"))
-            .action("create a new table and move the data there"),
-    )
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message)
+        .object(format!("family {name}"))
+        .action("create a new table and move the data there"))
 }
 
 /// The id must differ from that of every family that the table ever had: cells of a dropped one may still be stored.
@@ -216,7 +212,7 @@ fn check_collision(table: &TableFamilies, family: &FamilySettings, generation: u
         return Ok(());
     }
     let message = format!("the id of family {} collides with that of another family", family.name);
-    Err(Error::invalid(Reason::FamilyIdInUse, message)
+    Err(Error::invalid(Reason::InUse, message)
         .object(format!("family {}", family.name))
         .action("choose another name"))
 }

@@ -25,7 +25,7 @@ pub(crate) fn apply(state: &mut CatalogState, record: &PeerRecord) -> Result<Out
     }
     if old.is_none() && peers.len() >= PEERS_MAX {
         let message = format!("a region can have at most {PEERS_MAX} peers");
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeersTooMany, message));
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message));
     }
     peers.insert(record.name.clone(), record.clone());
     Ok(Outcome::changed(CommandOutput::Done))
@@ -66,7 +66,7 @@ pub(super) fn bind(state: &mut CatalogState, member: &RoundMember, may_rebind: b
     } else if record.region != member.region {
         let (known, given) = (record.region.0, member.region.0);
         let message = format!("peer {name} is registered with region ID {known}, not {given}");
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message)
             .object(format!("peer {name}"))
             .action("correct the registration: tidemark peer add"));
     }
@@ -89,7 +89,7 @@ fn binding(state: &CatalogState, record: &PeerRecord) -> Result<Option<String>> 
     }
     let table = &table.name;
     let message = format!("this is another cluster or region ID than that of the {name} that replicates table {table}");
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message)
         .object(format!("peer {name}"))
         .action(format!(
             "correct the addresses; if {name} was rebuilt, stop its old nodes, repeat this command, and run: tidemark \
@@ -103,12 +103,12 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
     let object = format!("peer {name}");
     if region_id == 0 || record.region == RegionId::REPAIR {
         let message = format!("region ID {region_id} is reserved");
-        return Err(Error::invalid(Reason::RegionInvalid, message).object(object));
+        return Err(Error::invalid(Reason::RequestInvalid, message).object(object));
     }
     if *name == state.view.region_name || record.region == state.view.region {
         let (own, own_id) = (&state.view.region_name, state.view.region.0);
         let message = format!("the name or region ID is this region's own ({own}, {own_id})");
-        return Err(Error::invalid(Reason::PeerIsSelf, message)
+        return Err(Error::invalid(Reason::RequestInvalid, message)
             .object(object)
             .action("use the region.name and region.id from the other region's settings"));
     }
@@ -119,7 +119,7 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
         .find(|peer| peer.region == record.region && peer.name != *name)
     {
         let message = format!("region ID {region_id} belongs to peer {}", other.name);
-        return Err(Error::new(ErrorKind::AlreadyExists, Reason::RegionInUse, message)
+        return Err(Error::new(ErrorKind::AlreadyExists, Reason::InUse, message)
             .object(object)
             .action("list the peers: tidemark peer list"));
     }
@@ -129,11 +129,11 @@ fn check(state: &CatalogState, record: &PeerRecord) -> Result<()> {
         .is_some_and(|id| id.len() > CLUSTER_ID_BYTES_MAX)
     {
         let message = format!("a cluster ID has at most {CLUSTER_ID_BYTES_MAX} bytes");
-        return Err(Error::invalid(Reason::PeerInvalid, message));
+        return Err(Error::invalid(Reason::RequestInvalid, message));
     }
     if record.addresses.is_empty() || record.addresses.len() > PEER_ADDRESSES_MAX {
         return Err(Error::invalid(
-            Reason::AddressesInvalid,
+            Reason::RequestInvalid,
             format!("a peer must have 1 to {PEER_ADDRESSES_MAX} addresses"),
         )
         .object(object)

@@ -56,19 +56,19 @@ pub(crate) fn join(state: &mut CatalogState, mut record: NodeRecord) -> Result<O
 /// Adds or replaces the record. An unchanged registration keeps its original time.
 pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<Outcome> {
     if record.id.0 == 0 {
-        return Err(Error::invalid(Reason::NodeIdInvalid, "node ID 0 is reserved").object("node 0"));
+        return Err(Error::invalid(Reason::RequestInvalid, "node ID 0 is reserved").object("node 0"));
     }
     check_name("zone", &record.zone)?;
     check_address(&record.address)?;
     if record.version.len() > VERSION_BYTES_MAX {
         return Err(Error::invalid(
-            Reason::VersionTooLong,
+            Reason::RequestInvalid,
             format!("a version has at most {VERSION_BYTES_MAX} bytes"),
         ));
     }
     if record.incarnation.len() > INCARNATION_BYTES_MAX {
         let message = format!("an incarnation has at most {INCARNATION_BYTES_MAX} bytes");
-        return Err(Error::invalid(Reason::IncarnationTooLong, message));
+        return Err(Error::invalid(Reason::RequestInvalid, message));
     }
     state.view.check_not_removed(record.id)?;
     record.home = home(&state.view, &record);
@@ -85,7 +85,7 @@ pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<
         }
     } else if nodes.len() >= NODES_MAX {
         let message = format!("a region can have at most {NODES_MAX} nodes");
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodesTooMany, message));
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message));
     }
     nodes.insert(record.id, record);
     Ok(Outcome::changed(CommandOutput::Done))
@@ -118,7 +118,7 @@ pub fn check_address(address: &str) -> Result<()> {
     }
     let shown: String = address.chars().take(80).collect();
     Err(
-        Error::invalid(Reason::AddressInvalid, format!("{shown:?} is not an address"))
+        Error::invalid(Reason::RequestInvalid, format!("{shown:?} is not an address"))
             .action("use host:port, for example 10.0.0.5:7400 or [::1]:7400"),
     )
 }

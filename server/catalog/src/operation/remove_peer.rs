@@ -9,7 +9,7 @@ pub(crate) fn apply(state: &mut CatalogState, name: &str) -> Result<Outcome> {
     state.view.peer_or_error(name)?;
     if let Some(table) = state.view.tables.values().find(|table| table.links.contains_key(name)) {
         let message = format!("table {} is replicated with peer {name}", table.name);
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerInUse, message)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message)
             .object(format!("peer {name}"))
             .action(format!(
                 "disable replication first: tidemark replication disable {0} --peer {name}; if {name} was rebuilt, \

@@ -35,11 +35,9 @@ pub(crate) fn apply(state: &mut CatalogState, id: TableId, name: &str, history: 
              enable {name} --peer NAME --mode {mode}",
             peer = peers[0]
         );
-        return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::TableReplicated, message)
-                .object(format!("table {old}"))
-                .action(action),
-        );
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::InUse, message)
+            .object(format!("table {old}"))
+            .action(action));
     }
     name.clone_into(&mut table.name);
     table.renamed = true;

@@ -21,7 +21,7 @@ pub(crate) fn apply(
     let record = table_mut(state, table)?;
     let link = record.links.get_mut(peer).ok_or_else(|| {
         let message = format!("table {table} is not replicated with peer {peer}");
-        Error::new(ErrorKind::NotFound, Reason::LinkNotFound, message)
+        Error::new(ErrorKind::NotFound, Reason::NotReplicated, message)
             .object(format!("table {table}"))
             .action(format!("enable it: tidemark replication enable {table} --peer {peer}"))
     });

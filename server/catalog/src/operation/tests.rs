@@ -227,8 +227,8 @@ fn registration_is_idempotent() {
     fixture.run(register(1, "b", 9)).unwrap();
     assert_eq!(fixture.state.view.nodes[&NodeId(1)].zone, "b");
     assert_eq!(fixture.state.view.nodes[&NodeId(1)].registered_ms, 9);
-    fixture.rejected(register(0, "a", 1), Reason::NodeIdInvalid);
-    fixture.rejected(register(4, "no zone", 1), Reason::NameInvalid);
+    fixture.rejected(register(0, "a", 1), Reason::RequestInvalid);
+    fixture.rejected(register(4, "no zone", 1), Reason::RequestInvalid);
     let with = |address: &str, version: &str| Command::RegisterNode {
         id: NodeId(4),
         address: address.into(),
@@ -237,10 +237,10 @@ fn registration_is_idempotent() {
         now_ms: 1,
         incarnation: String::new(),
     };
-    fixture.rejected(with("nowhere", "1"), Reason::AddressInvalid);
+    fixture.rejected(with("nowhere", "1"), Reason::RequestInvalid);
     fixture.rejected(
         with("h:1", &"v".repeat(limits::VERSION_BYTES_MAX + 1)),
-        Reason::VersionTooLong,
+        Reason::RequestInvalid,
     );
     fixture
         .run(with("h:1", &"v".repeat(limits::VERSION_BYTES_MAX)))
@@ -267,7 +267,7 @@ fn a_node_id_belongs_to_one_incarnation() {
     let record = &fixture.state.view.nodes[&NodeId(4)];
     assert_eq!((record.address.as_str(), record.incarnation.as_str()), ("h:2", "first"));
     let long = "i".repeat(limits::INCARNATION_BYTES_MAX + 1);
-    fixture.rejected(registration("h:2", &long), Reason::IncarnationTooLong);
+    fixture.rejected(registration("h:2", &long), Reason::RequestInvalid);
 }
 
 /// Checks INV-32.
@@ -312,9 +312,9 @@ fn a_table_is_created_with_its_tablets() {
 #[test]
 fn names_families_and_splits_are_checked() {
     let mut fixture = Fixture::ready();
-    fixture.rejected(Create::new("1t", &[]).command(), Reason::NameInvalid);
-    fixture.rejected(Create::new("t", &["a b"]).command(), Reason::NameInvalid);
-    fixture.rejected(Create::new("t", &["m", "m"]).command(), Reason::FamilyDuplicate);
+    fixture.rejected(Create::new("1t", &[]).command(), Reason::RequestInvalid);
+    fixture.rejected(Create::new("t", &["a b"]).command(), Reason::RequestInvalid);
+    fixture.rejected(Create::new("t", &["m", "m"]).command(), Reason::SchemaInvalid);
     for (splits, ok) in [
         (vec!["b", "a"], false),
         (vec!["a", "a"], false),
@@ -323,7 +323,7 @@ fn names_families_and_splits_are_checked() {
     ] {
         let outcome = fixture.run(Create::new("s", &[]).split(&splits).command());
         assert_eq!(outcome.is_ok(), ok, "{splits:?}");
-        assert!(outcome.is_ok() || outcome.unwrap_err().reason() == Reason::SplitInvalid);
+        assert!(outcome.is_ok() || outcome.unwrap_err().reason() == Reason::RequestInvalid);
     }
     let spec = |ttl, max| FamilySpec {
         ttl_micros: ttl,
@@ -337,9 +337,9 @@ fn names_families_and_splits_are_checked() {
         }
         .command()
     };
-    fixture.rejected(with(spec(Some(999), None)), Reason::TtlTooShort);
-    fixture.rejected(with(spec(Some(-1), None)), Reason::TtlTooShort);
-    fixture.rejected(with(spec(None, Some(0))), Reason::MaxVersionsInvalid);
+    fixture.rejected(with(spec(Some(999), None)), Reason::SchemaInvalid);
+    fixture.rejected(with(spec(Some(-1), None)), Reason::SchemaInvalid);
+    fixture.rejected(with(spec(None, Some(0))), Reason::SchemaInvalid);
     fixture.run(with(spec(Some(1_000), Some(1)))).unwrap();
     let future = |micros| {
         Create {
@@ -348,8 +348,8 @@ fn names_families_and_splits_are_checked() {
         }
         .command()
     };
-    fixture.rejected(future(-1), Reason::MaxFutureInvalid);
-    fixture.rejected(future(limits::MAX_FUTURE_MICROS_MAX + 1), Reason::MaxFutureInvalid);
+    fixture.rejected(future(-1), Reason::SchemaInvalid);
+    fixture.rejected(future(limits::MAX_FUTURE_MICROS_MAX + 1), Reason::SchemaInvalid);
     fixture.run(future(limits::MAX_FUTURE_MICROS_MAX)).unwrap();
 }
 
@@ -367,7 +367,7 @@ fn limits_at_n_minus_1_n_and_n_plus_1() {
         assert_eq!(outcome.is_ok(), ok, "{count} families: {outcome:?}");
     }
     fixture.run(add_family("last").command("a")).unwrap();
-    fixture.rejected(add_family("more").command("b"), Reason::FamiliesTooMany);
+    fixture.rejected(add_family("more").command("b"), Reason::LimitReached);
     for (count, table, ok) in [
         (TABLETS_AT_CREATE_MAX - 2, "d", true),
         (TABLETS_AT_CREATE_MAX - 1, "e", true),
@@ -408,7 +408,7 @@ fn a_table_waits_for_every_seed() {
     let error = fixture.run(Create::new("t", &[]).command()).unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
-        (ErrorKind::Unavailable, Reason::NodesMissing)
+        (ErrorKind::Unavailable, Reason::CatalogNotReady)
     );
     assert!(error.message().contains("n2, n3"), "{error}");
     fixture.run(register(2, "b", 1)).unwrap();
@@ -445,7 +445,7 @@ fn a_dropped_family_comes_back_as_another_one() {
     assert_eq!(schema.dropped, [old], "tablets learn what can never come back (R17)");
     assert!(!schema.is_dropped(family.settings.id) && !schema.is_unknown(family.settings.id));
     assert_eq!(fixture.table("t").revision, 3);
-    fixture.rejected(add_family("m").command("t"), Reason::FamilyExists);
+    fixture.rejected(add_family("m").command("t"), Reason::InUse);
     fixture.rejected(drop_family("x").command("t"), Reason::FamilyNotFound);
     // Drop and re-create in one request.
     fixture
@@ -481,7 +481,7 @@ fn a_layout_is_immutable() {
     };
     let (least, most) = (limits::SERIES_BLOCK_MICROS_MIN, limits::SERIES_BLOCK_MICROS_MAX);
     for bad in [least - 1, most + 1, 0, i64::MIN] {
-        fixture.rejected(create("t", series(bad)), Reason::TimeBlockInvalid);
+        fixture.rejected(create("t", series(bad)), Reason::SchemaInvalid);
     }
     for (name, good) in [("t0", least), ("t1", least + 1), ("t2", most - 1), ("t3", most)] {
         fixture.run(create(name, series(good))).unwrap();
@@ -525,7 +525,7 @@ fn altering_a_family_changes_its_settings() {
     let revision = fixture.table("t").revision;
     fixture.run(set(FamilySpec::new("m")).command("t")).unwrap();
     assert_eq!(fixture.table("t").revision, revision, "nothing changed");
-    fixture.rejected(Alter::default().command("t"), Reason::NothingToChange);
+    fixture.rejected(Alter::default().command("t"), Reason::RequestInvalid);
     fixture.rejected(set(limited).command("nope"), Reason::TableNotFound);
     fixture.rejected(set(FamilySpec::new("x")).command("t"), Reason::FamilyNotFound);
     let future = Alter {
@@ -616,12 +616,12 @@ fn unknown_tables_suggest_names() {
 fn peer_names_and_region_ids_are_unique() {
     let mut fixture = Fixture::ready();
     fixture.run(peer("west", 2)).unwrap();
-    fixture.rejected(peer("east", 3), Reason::PeerIsSelf);
-    fixture.rejected(peer("other", 1), Reason::PeerIsSelf);
-    fixture.rejected(peer("other", 2), Reason::RegionInUse);
-    fixture.rejected(peer("other", 0), Reason::RegionInvalid);
-    fixture.rejected(peer("other", RegionId::REPAIR.0), Reason::RegionInvalid);
-    fixture.rejected(peer("no name", 3), Reason::NameInvalid);
+    fixture.rejected(peer("east", 3), Reason::RequestInvalid);
+    fixture.rejected(peer("other", 1), Reason::RequestInvalid);
+    fixture.rejected(peer("other", 2), Reason::InUse);
+    fixture.rejected(peer("other", 0), Reason::RequestInvalid);
+    fixture.rejected(peer("other", RegionId::REPAIR.0), Reason::RequestInvalid);
+    fixture.rejected(peer("no name", 3), Reason::RequestInvalid);
     let with = |addresses: Vec<String>| {
         Command::PutPeer(PeerRecord {
             name: "west".into(),
@@ -630,12 +630,12 @@ fn peer_names_and_region_ids_are_unique() {
             cluster_id: None,
         })
     };
-    fixture.rejected(with(vec![]), Reason::AddressesInvalid);
+    fixture.rejected(with(vec![]), Reason::RequestInvalid);
     fixture.rejected(
         with(vec!["a:1".into(); limits::PEER_ADDRESSES_MAX + 1]),
-        Reason::AddressesInvalid,
+        Reason::RequestInvalid,
     );
-    fixture.rejected(with(vec!["a".into()]), Reason::AddressInvalid);
+    fixture.rejected(with(vec!["a".into()]), Reason::RequestInvalid);
     fixture.run(with(vec!["a:1".into(), "b:1".into()])).unwrap();
     assert_eq!(fixture.state.view.peers["west"].addresses.len(), 2);
     fixture.run(peer("west", 5)).unwrap();
@@ -648,9 +648,9 @@ fn a_linked_table_or_peer_cannot_be_removed() {
     let mut fixture = Fixture::ready();
     fixture.run(Create::new("t", &["m"]).command()).unwrap();
     fixture.link_west();
-    fixture.rejected(Command::DropTable { name: "t".into() }, Reason::TableReplicated);
-    fixture.rejected(Command::RemovePeer { name: "west".into() }, Reason::PeerInUse);
-    fixture.rejected(peer("west", 7), Reason::PeerInUse);
+    fixture.rejected(Command::DropTable { name: "t".into() }, Reason::InUse);
+    fixture.rejected(Command::RemovePeer { name: "west".into() }, Reason::InUse);
+    fixture.rejected(peer("west", 7), Reason::InUse);
     fixture.run(drop_family("m").command("t")).unwrap();
     fixture.run(link(LinkChange::Remove)).unwrap();
     fixture.run(Command::DropTable { name: "t".into() }).unwrap();

@@ -235,12 +235,15 @@ fn a_region_grows_to_five_nodes_and_shrinks_to_three_new_ones() {
         "{:?}",
         region.leaders()
     );
-    assert_eq!(region.set_state(3, NodeState::Decommissioning), Some(Reason::NoPlace));
+    assert_eq!(
+        region.set_state(3, NodeState::Decommissioning),
+        Some(Reason::LimitReached)
+    );
     region.join("c");
     for node in 1..=3 {
         assert_eq!(region.set_state(node, NodeState::Decommissioning), None);
     }
-    assert_eq!(region.set_state(4, NodeState::Draining), Some(Reason::NoPlace));
+    assert_eq!(region.set_state(4, NodeState::Draining), Some(Reason::LimitReached));
     region.settle();
     assert_eq!((region.replicas(), region.view().removed.len()), (vec![30; 3], 3));
     assert_eq!(region.voters, [4, 5, 6].map(NodeId));
@@ -279,7 +282,7 @@ fn a_drain_is_rejected_without_a_quorum() {
     region.silent = [(NodeId(1), MINUTE), (NodeId(2), MINUTE)].into();
     region.join("abc");
     region.settle();
-    assert_eq!(region.set_state(1, NodeState::Draining), Some(Reason::QuorumLost));
+    assert_eq!(region.set_state(1, NodeState::Draining), Some(Reason::NoQuorum));
 }
 
 #[test]

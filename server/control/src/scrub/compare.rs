@@ -124,7 +124,7 @@ impl Scrubber {
             async move {
                 match reply.await {
                     Ok(reply) if reply.hash.is_some() => Some((node, Ok(reply))),
-                    Err(error) if error.reason() == Reason::TabletCorrupt => Some((node, Err(error.message().into()))),
+                    Err(error) if error.reason() == Reason::DataCorrupt => Some((node, Err(error.message().into()))),
                     // A replica with a damaged file has marked itself.
                     Ok(_) | Err(_) => None,
                 }

@@ -197,7 +197,7 @@ impl Scrubber {
 
     fn replica(&self, id: TabletId) -> Result<Tablet> {
         let message = || format!("{} runs no replica of {id}", self.node);
-        let stopped = || Error::unavailable(Reason::TabletStopped, message(), Duration::from_millis(200));
+        let stopped = || Error::unavailable(Reason::ReplicaStopped, message(), Duration::from_millis(200));
         self.tablets.get(id).ok_or_else(stopped)
     }
 

@@ -116,7 +116,7 @@ mod tests {
     use tidemark_base::read::CompareOp::{Equal, Greater, Less, NotEqual};
     use tidemark_base::{ColumnTypes, Value};
 
-    /// Evaluates the filter on a column of the value's type. `None` is `NOT_A_NUMBER`.
+    /// Evaluates the filter on a column of the value's type. `None` is `TYPE_MISMATCH`.
     fn matches(filter: &ValueFilter, value: impl Into<Value>) -> Option<bool> {
         let value = value.into();
         let family = FamilySettings::typed("m", 0, ColumnTypes::default().with("q", value.value_type()));

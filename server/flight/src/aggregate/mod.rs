@@ -226,11 +226,8 @@ pub(crate) async fn do_get(
     let mut request = plan.request.take();
     if let Some(after) = &command.after {
         let position = Position::deserialize(after).map_err(|_| {
-            Error::invalid(
-                Reason::ResumeTokenInvalid,
-                "\"after\" is not a position in an aggregate",
-            )
-            .action("use the app_metadata of the last batch that this ticket returned")
+            Error::invalid(Reason::RequestInvalid, "\"after\" is not a position in an aggregate")
+                .action("use the app_metadata of the last batch that this ticket returned")
         })?;
         request = request.and_then(|request| position.resume(request));
     }
@@ -328,7 +325,7 @@ fn interval(text: &str) -> Result<Interval> {
     };
     interval.ok_or_else(|| {
         let message = format!("\"{}\" is not a bucket length", excerpt(text.as_bytes()));
-        Error::invalid(Reason::BucketInvalid, message)
+        Error::invalid(Reason::FilterInvalid, message)
             .action("use a count and one of the units us, ms, s, m, h, d, w, month, quarter and y, as in 15m")
     })
 }
@@ -344,7 +341,7 @@ mod tests {
         assert_eq!(interval("1d").unwrap(), Interval::BucketDays(1));
         assert_eq!(interval("2quarters").unwrap(), Interval::BucketMonths(6));
         for text in ["", "h", "60", "-1h", "1.5h", "1M", "9999999999999h", "400000000y"] {
-            assert_eq!(interval(text).unwrap_err().reason(), Reason::BucketInvalid, "{text}");
+            assert_eq!(interval(text).unwrap_err().reason(), Reason::FilterInvalid, "{text}");
         }
     }
 }

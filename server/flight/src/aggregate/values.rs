@@ -22,7 +22,7 @@ pub(super) fn field(function: Function, types: &[ValueType]) -> Field {
     Field::new(name, data_type, function != Function::Count)
 }
 
-/// The values of a [`field`]. Fails with `RESULT_INEXACT` instead of rounding an integer.
+/// The values of a [`field`]. Fails with `TYPE_MISMATCH` instead of rounding an integer.
 pub(super) fn array(function: Function, field: &Field, groups: &[(GroupKey, Stats)]) -> Result<ArrayRef> {
     Ok(match field.data_type() {
         DataType::Utf8 => {
@@ -93,5 +93,5 @@ fn inexact(field: &Field, key: &GroupKey, number: Number) -> Error {
         _ => ("float64", "aggregate the int64 columns separately from the others"),
     };
     let message = format!("the {function} of {family}:{qualifier} is {number}, which {type_name} cannot hold exactly");
-    Error::invalid(Reason::ResultInexact, message).action(format!("{action}, or use `tidemark aggregate`"))
+    Error::invalid(Reason::TypeMismatch, message).action(format!("{action}, or use `tidemark aggregate`"))
 }

@@ -198,7 +198,7 @@ impl Command {
         }
     }
 
-    /// Parses a command or a ticket. Fails with `REQUEST_INVALID` or `MESSAGE_TOO_LARGE`.
+    /// Parses a command or a ticket. Fails with `REQUEST_INVALID` or `REQUEST_TOO_LARGE`.
     pub fn parse(json: &[u8]) -> Result<Command> {
         let command: Command = parse_json("command", json)?;
         if command
@@ -206,7 +206,7 @@ impl Command {
             .as_ref()
             .is_some_and(|after| parsed_bytes(after.to_string().as_bytes()) > AFTER_BYTES_MAX)
         {
-            let error = Error::invalid(Reason::ResumeTokenInvalid, "\"after\" is not a position");
+            let error = Error::invalid(Reason::RequestInvalid, "\"after\" is not a position");
             return Err(error.action("pass the app_metadata of the last batch unchanged"));
         }
         if command.conditions.len() > CONDITIONS_MAX {
@@ -262,7 +262,9 @@ impl Command {
             None => ranges.extend((!bounds.is_empty()).then(|| wire_range(&bounds))),
             Some(rows) if rows.len() > READ_RANGES_MAX => {
                 let message = format!("\"rows\" has more than {READ_RANGES_MAX} keys");
-                return Err(Error::invalid(Reason::RowsTooMany, message).action("use a prefix, or several requests"));
+                return Err(
+                    Error::invalid(Reason::RequestTooLarge, message).action("use a prefix, or several requests")
+                );
             }
             Some(rows) => {
                 for Key(row) in rows {
@@ -350,7 +352,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result
     if json.len() > COMMAND_BYTES_MAX || parsed_bytes(json) > PARSED_BYTES_MAX {
         let (text, parsed) = (COMMAND_BYTES_MAX >> 20, PARSED_BYTES_MAX >> 20);
         let message = format!("the {what} is larger than {text} MiB, or would take more than {parsed} MiB once parsed");
-        return Err(Error::invalid(Reason::MessageTooLarge, message).action("name fewer rows or columns at a time"));
+        return Err(Error::invalid(Reason::RequestTooLarge, message).action("name fewer rows or columns at a time"));
     }
     serde_json::from_slice(json).map_err(|e| {
         invalid(format!("the {what} is invalid: {e}")).action("correct its JSON: docs/reference/flight.md")

@@ -101,7 +101,7 @@ proptest! {
     ) {
         let command = Command { prefix, start, end, rows, ..Command::table("t") };
         if let (Some(start), Some(end)) = (&command.start, &command.end) && start.0 > end.0 {
-            prop_assert_eq!(command.ranges().unwrap_err().reason(), Reason::RangeInverted);
+            prop_assert_eq!(command.ranges().unwrap_err().reason(), Reason::RequestInvalid);
             return Ok(());
         }
         let expected = command.prefix.as_ref().is_none_or(|prefix| row.starts_with(&prefix.0))

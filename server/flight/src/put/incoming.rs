@@ -45,13 +45,13 @@ impl Incoming {
         self.dictionary_bytes.values().sum()
     }
 
-    /// Fails with `REQUEST_INVALID` or `MESSAGE_TOO_LARGE`, after which the stream must end.
+    /// Fails with `REQUEST_INVALID` or `REQUEST_TOO_LARGE`, after which the stream must end.
     pub(crate) fn decode(&mut self, data: &FlightData) -> Result<Payload> {
         if data.data_header.is_empty() {
             return Ok(Payload::Other);
         }
         if data.data_header.len() > HEADER_BYTES_MAX {
-            let error = Error::invalid(Reason::MessageTooLarge, "the header of a message exceeds 4 MiB");
+            let error = Error::invalid(Reason::RequestTooLarge, "the header of a message exceeds 4 MiB");
             return Err(error.action("use fewer fields, or the long form"));
         }
         // Arrow's reader panics on some inconsistent headers.
@@ -93,7 +93,7 @@ impl Incoming {
         *bytes = body.len().max(viewed) + DICTIONARY_BYTES_MIN + if dictionary.isDelta() { *bytes } else { 0 };
         if self.held_bytes() > MESSAGE_BYTES_MAX {
             let message = format!("the dictionaries of the stream exceed {} MiB", MESSAGE_BYTES_MAX >> 20);
-            return Err(Error::invalid(Reason::MessageTooLarge, message).action("send plain strings instead"));
+            return Err(Error::invalid(Reason::RequestTooLarge, message).action("send plain strings instead"));
         }
         read_dictionary(&body, dictionary, &schema, &mut self.dictionaries, &version).map_err(malformed)?;
         Ok(Payload::Other)
@@ -147,7 +147,7 @@ fn check_buffers<'a>(
             "the views of a record batch refer to more than {} MiB",
             VIEWED_BYTES_MAX >> 20
         );
-        return Err(Error::invalid(Reason::MessageTooLarge, message).action("send smaller batches"));
+        return Err(Error::invalid(Reason::RequestTooLarge, message).action("send smaller batches"));
     }
     Ok(viewed as usize)
 }
@@ -158,7 +158,7 @@ pub(super) fn receive_error(status: &Status) -> Error {
     if status.code() == Code::OutOfRange {
         let message = format!("a record batch exceeds {} MiB", MESSAGE_BYTES_MAX >> 20);
         let action = "send smaller batches; in pyarrow, pass max_chunksize to write_table";
-        return Error::invalid(Reason::MessageTooLarge, message).action(action);
+        return Error::invalid(Reason::RequestTooLarge, message).action(action);
     }
     from_write_status(status).error
 }
@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(reason(&mut incoming, &messages), None);
         assert_eq!(reason(&mut incoming, &messages[1..]), None);
         incoming.dictionary_bytes.insert(-1, 1);
-        assert_eq!(reason(&mut incoming, &messages[1..]), Some(Reason::MessageTooLarge));
+        assert_eq!(reason(&mut incoming, &messages[1..]), Some(Reason::RequestTooLarge));
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn views_count_the_text_that_they_share() {
-        for (count, expected) in [(16, None), (257, Some(Reason::MessageTooLarge))] {
+        for (count, expected) in [(16, None), (257, Some(Reason::RequestTooLarge))] {
             let mut views = StringViewBuilder::new();
             let block = views.append_block(vec![b'x'; 1 << 20].into());
             (0..count).for_each(|_| views.try_append_view(block, 0, 1 << 20).unwrap());

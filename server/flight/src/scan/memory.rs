@@ -21,7 +21,7 @@ pub(super) struct PageMemory {
 }
 
 impl PageMemory {
-    /// After a large page, it takes the slot before the next one is read. Fails with `SCANS_BUSY`.
+    /// After a large page, it takes the slot before the next one is read. Fails with `NODE_BUSY`.
     pub(super) async fn reserve(scan: &Scan) -> Result<PageMemory> {
         let mut memory = PageMemory::default();
         if scan.was_large.load(Relaxed) {
@@ -48,7 +48,7 @@ impl PageMemory {
         }
     }
 
-    /// Makes room for a page of this size, or fails with `SCANS_BUSY`.
+    /// Makes room for a page of this size, or fails with `NODE_BUSY`.
     pub(super) async fn cover(&mut self, scan: &Scan, bytes: usize) -> Result<()> {
         let limits = self.limits();
         let is_large = bytes > limits.page_bytes + limits.row_bytes;

@@ -146,7 +146,7 @@ impl Scan {
                 _ => after.row.clone(),
             };
             if !self.ranges.iter().any(|range| range.contains(&row)) {
-                let error = Error::invalid(Reason::ResumeTokenInvalid, "\"after\" is not a position of this scan");
+                let error = Error::invalid(Reason::RequestInvalid, "\"after\" is not a position of this scan");
                 return Err(error.action("pass the app_metadata of the last batch unchanged").into());
             }
             self.run_row(&row, after, out).await?;

@@ -52,11 +52,11 @@ pub(super) fn parse(after: Option<&serde_json::Value>, table: TableId) -> Result
     };
     let json = PositionJson::deserialize(after).map_err(|e| {
         let message = format!("\"after\" is not a position of a scan: {e}");
-        Error::invalid(Reason::ResumeTokenInvalid, message).action("pass the app_metadata of the last batch unchanged")
+        Error::invalid(Reason::RequestInvalid, message).action("pass the app_metadata of the last batch unchanged")
     })?;
     if json.table.is_some_and(|id| id != table.0) {
         let message = "the table was dropped and created again during the scan";
-        return Err(Error::invalid(Reason::ResumeTokenInvalid, message).action("start the scan again"));
+        return Err(Error::invalid(Reason::RequestInvalid, message).action("start the scan again"));
     }
     Ok(json.into())
 }
@@ -88,7 +88,7 @@ mod tests {
             json!({"row": "r", "table": 2}),
         ] {
             let error = parse(Some(&json), TableId(1)).unwrap_err();
-            assert_eq!(error.reason(), Reason::ResumeTokenInvalid);
+            assert_eq!(error.reason(), Reason::RequestInvalid);
         }
     }
 }

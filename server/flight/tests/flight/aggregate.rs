@@ -75,7 +75,7 @@ async fn results_keep_the_type_of_their_columns_and_are_never_rounded() -> Resul
     assert_eq!(read(&mut flight, &command("a", &["note"])).await?, strings);
     for inexact in [command("a", &["count", "temp"]), command("b", &["count"])] {
         let status = status(read(&mut flight, &inexact).await)?;
-        assert!(status.message().starts_with("RESULT_INEXACT"), "{status}");
+        assert!(status.message().starts_with("TYPE_MISMATCH"), "{status}");
     }
     Ok(())
 }

@@ -120,7 +120,7 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
     let many = (0..4_097).fold(RowMutation::new("many"), |row, n| row.put("m", format!("c{n}"), 1, 1.0));
     cluster.client.table("t").mutate_row(many).await?;
     for (command, parts) in [
-        (json!({"table": "t"}), ["QUALIFIERS_TOO_MANY", "long form"]),
+        (json!({"table": "t"}), ["FILTER_INVALID", "long form"]),
         (json!({"table": "u"}), ["TABLE_NOT_FOUND", "ListFlights"]),
         (json!({"table": "t", "prefx": "d"}), ["REQUEST_INVALID", "`prefix`"]),
         (
@@ -129,11 +129,11 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
         ),
         (
             json!({"table": "t", "since": {"micros": 2}, "until": 0, "form": "long"}),
-            ["RANGE_INVERTED", "swap"],
+            ["REQUEST_INVALID", "swap"],
         ),
         (
             json!({"table": "t", "aggregate": {"every": "often"}}),
-            ["BUCKET_INVALID", "15m"],
+            ["FILTER_INVALID", "15m"],
         ),
     ] {
         let planning = status(flight.get_flight_info(descriptor(&command)).await)?;

@@ -283,7 +283,7 @@ async fn a_conflict_that_all_replicas_share_is_reported_and_discards_none() {
     // Without a majority that is intact, no comparison can blame a replica while the cells are being planted.
     (0..3).for_each(|n| region.plant(n, &[n as u8]));
     (0..3).for_each(|n| region.plant(n, b"the same coordinate and commit timestamp"));
-    assert_eq!(read_error(&leader), Reason::TabletCorrupt);
+    assert_eq!(read_error(&leader), Reason::DataCorrupt);
     region.wait_metric("tidemark_scrub_unresolved_slices_total", 3).await;
     assert_eq!(region.metric(CORRUPTIONS), [0; 3]);
     region.stop().await;

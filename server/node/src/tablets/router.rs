@@ -63,7 +63,7 @@ impl TabletRouter {
         tokio::select! {
             response = request => response,
             () = self.leader_moves(tablet, node) => Err(Error::unavailable(
-                Reason::LeaderMoved,
+                Reason::ReplicaStopped,
                 format!("the leader of {tablet} moved away from {node}"),
                 Duration::from_millis(50),
             )),

@@ -104,5 +104,5 @@ async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send
 }
 
 fn corrupt_chunk(why: impl std::fmt::Display) -> Error {
-    Error::invalid(Reason::ChunkCorrupt, format!("a copied chunk is corrupt: {why}"))
+    Error::invalid(Reason::MessageMalformed, format!("a copied chunk is corrupt: {why}"))
 }

@@ -141,7 +141,7 @@ impl Setback {
     /// True if the setback clears by itself: a sweep, an election, a busy peer or a round that is being replaced.
     pub(super) fn is_wait(&self) -> bool {
         let error = self.error();
-        matches!(error.reason(), Reason::SyncPending | Reason::SyncSuperseded)
+        matches!(error.reason(), Reason::SyncPending | Reason::Superseded)
             || Cause::from_error(error).backoff(error) != Backoff::Exponential
     }
 
@@ -243,8 +243,8 @@ mod tests {
         let of_peer = |kind, reason: Reason| Setback::Peer(Error::new(kind, reason, "m"));
         for wait in [
             of_peer(ErrorKind::Unavailable, Reason::SyncPending),
-            of_peer(ErrorKind::FailedPrecondition, Reason::SyncSuperseded),
-            of_peer(ErrorKind::Busy, Reason::ReceiverBusy),
+            of_peer(ErrorKind::FailedPrecondition, Reason::Superseded),
+            of_peer(ErrorKind::Busy, Reason::NodeBusy),
             of_peer(ErrorKind::Unavailable, Reason::NoLeader),
         ] {
             assert_eq!(wait.retry_delay(9, Duration::ZERO, &settings), WAIT_DELAY_MIN);

@@ -71,7 +71,7 @@ pub(crate) async fn read(
     let found = position.and_then(|at| Some((ids.iter().position(|id| id.0 == at.tablet)?, at)));
     let (index, position) = found.ok_or_else(|| {
         Error::invalid(
-            Reason::ResumeTokenInvalid,
+            Reason::RequestInvalid,
             "the page token is not of this table's salvage list, or its tablet has split since",
         )
         .action("start again without a token")

@@ -3,7 +3,7 @@
 //! ```text
 //! ShipCopy -> registered peer, same round, link token and table IDs?    else SYNC_PENDING or FAILED_PRECONDITION
 //!          -> memory available?                                         else BUSY
-//!          -> decompress, validate every block                          else CHUNK_CORRUPT
+//!          -> decompress, validate every block                          else MESSAGE_MALFORMED
 //!          -> commit timestamps within the clock offset?                else PEER_CLOCK_AHEAD (R8)
 //!          -> clip -> each tablet's leader                              BUSY during a write stall
 //! ```
@@ -226,12 +226,12 @@ fn targets(view: &CatalogView, from: &RegionIdentity, scope: &CopyScope) -> Resu
     let table = view.table(&scope.table);
     let table = table.ok_or_else(|| rejected(Reason::LinkMissing, "has no such table"))?;
     if table.id != TableId(scope.to_table) {
-        return Err(rejected(Reason::LinkStale, "has another table of this name"));
+        return Err(rejected(Reason::LinkBroken, "has another table of this name"));
     }
     let round = table.sync.as_ref().filter(|round| round.id >= scope.round);
     let round = round.ok_or_else(pending)?;
     if round.id > scope.round {
-        return Err(rejected(Reason::SyncSuperseded, "has joined a later sync round"));
+        return Err(rejected(Reason::Superseded, "has joined a later sync round"));
     }
     let link = table.links.get(&from.name).filter(|link| !link.expired);
     let link = link.ok_or_else(|| rejected(Reason::LinkMissing, "has no live link with the sender"))?;
@@ -239,10 +239,10 @@ fn targets(view: &CatalogView, from: &RegionIdentity, scope: &CopyScope) -> Resu
         return Err(pending());
     }
     if (link.peer, link.token, link.peer_table) != (from.region, scope.token, Some(TableId(scope.from_table))) {
-        return Err(rejected(Reason::LinkStale, "has another link with the sender"));
+        return Err(rejected(Reason::LinkBroken, "has another link with the sender"));
     }
     if round.phase == SyncPhase::Done {
-        return Err(rejected(Reason::SyncSuperseded, "has ended the sync round"));
+        return Err(rejected(Reason::Superseded, "has ended the sync round"));
     }
     check_not_rolled_back(view, link, &from.name)?;
     let rows = scope.rows();
@@ -274,7 +274,7 @@ fn partition(chunk: &Chunk, tablets: &[Target], parts: &mut Vec<(TabletId, Chunk
 }
 
 fn busy(message: &str) -> Error {
-    Error::new(ErrorKind::Busy, Reason::ReceiverBusy, message).retry_after(RETRY_DELAY)
+    Error::new(ErrorKind::Busy, Reason::NodeBusy, message).retry_after(RETRY_DELAY)
 }
 
 /// Serves [`TabletMethod::CopyFilter`].

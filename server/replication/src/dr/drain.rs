@@ -26,7 +26,7 @@ struct DrainRequest {
 /// Serves [`TabletMethod::Drain`].
 pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     let request: DrainRequest = from_body(body)?;
-    let invalid = |_| Error::invalid(Reason::RegionInvalid, "the region ID is out of range");
+    let invalid = |_| Error::invalid(Reason::RequestInvalid, "the region ID is out of range");
     let peer = RegionId(u16::try_from(request.peer).map_err(invalid)?);
     let drained = tokio::time::timeout(CALL_WAIT_MAX, tablet.wait_drained(peer, request.revision)).await;
     Ok(to_body(&drained.ok().transpose()?.is_some()))

@@ -147,7 +147,7 @@ fn is_transient(error: &Error) -> bool {
 
 /// The error of a command that another change of the ownership prevents.
 fn conflict(table: &str, message: String) -> Error {
-    Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message)
+    Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message)
         .object(format!("table {table}"))
         .action(format!("check its state: tidemark dr status {table}"))
 }

@@ -72,7 +72,7 @@ impl Owners {
                 .await;
             if owned(&catalog.view(), table)?.1.epoch < request.epoch {
                 let message = format!("{} cannot fetch the table's owner from {}", view.region_name, from.name);
-                return Err(Error::unavailable(Reason::EpochAhead, message, super::RETRY_DELAY));
+                return Err(Error::unavailable(Reason::WritesFenced, message, super::RETRY_DELAY));
             }
         }
         // INV-80: the target learns of the decision by calling the owner, so it must be able to.

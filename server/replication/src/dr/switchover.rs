@@ -310,7 +310,7 @@ impl Owners {
 fn link_with<'a>(table: &'a TableRecord, peer: &str) -> Result<&'a LinkRecord> {
     table.links.get(peer).ok_or_else(|| {
         let message = format!("table {} is not replicated with a region of that name", table.name);
-        Error::new(ErrorKind::NotFound, Reason::LinkNotFound, message)
+        Error::new(ErrorKind::NotFound, Reason::NotReplicated, message)
             .object(format!("table {}", table.name))
             .action(format!("list its regions: tidemark dr status {}", table.name))
     })
@@ -335,13 +335,13 @@ fn check_link(table: &str, at: &str, peer: &str, link: &LinkRecord) -> Result<()
         _ => return Ok(()),
     };
     let message = format!("the link from {at} to {peer} {what}");
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message).action(action))
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message).action(action))
 }
 
 /// Fails unless the target's copy is complete and continues the history of `ours`, the table in region `here`.
 fn check_copy(target: &MemberState, ours: &TableRecord, here: &str) -> Result<()> {
     let (name, table) = (&target.name, &ours.name);
-    let stale = |message| Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message);
+    let stale = |message| Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message);
     if let Some(theirs) = &target.table {
         theirs.check((RegionId(target.region), name), CopyUse::Promote)?;
     }

@@ -137,7 +137,7 @@ impl LinkAdmin {
             }
             proposal.plan.request = request;
             attempts += 1;
-            let lost_race = |error: &Error| matches!(error.reason(), Reason::SyncOutdated | Reason::SyncSuperseded);
+            let lost_race = |error: &Error| matches!(error.reason(), Reason::SyncOutdated | Reason::Superseded);
             match self.begin(&proposal).await {
                 Err(error) if lost_race(&error) && attempts < PLAN_ATTEMPTS_MAX => {}
                 begun => return begun.map(|()| proposal),
@@ -284,7 +284,7 @@ fn is_rejection(error: &Error) -> bool {
             | ErrorKind::Unsupported
             | ErrorKind::PermissionDenied
     );
-    is_definite && !matches!(error.reason(), Reason::SyncOutdated | Reason::SyncSuperseded)
+    is_definite && !matches!(error.reason(), Reason::SyncOutdated | Reason::Superseded)
 }
 
 /// The error of a command whose round is still freezing.

@@ -108,7 +108,7 @@ impl LinkAdmin {
         let peers = table.live_links().map(|(peer, link)| async move {
             let state = match link.carries_schema() {
                 true => within(CHECK_TIMEOUT, self.sync_retention(peer, request)).await,
-                false => Err(refusal(Reason::LinkStale, "the link is not established".to_owned())),
+                false => Err(refusal(Reason::LinkBroken, "the link is not established".to_owned())),
             };
             state.map_err(|error| absent(name, peer, &error))
         });
@@ -137,7 +137,7 @@ impl LinkAdmin {
         let lacking = ours.retention_lacking_in(&theirs);
         match lacking.iter().any(|change| scope.covers(change)) {
             true => Err(refusal(
-                Reason::FamilySettingsMismatch,
+                Reason::TableMismatch,
                 "another command has changed the same setting".to_owned(),
             )),
             false => Ok(()),
@@ -178,14 +178,14 @@ impl LinkAdmin {
         let link = table.links.get(peer).filter(|link| link.carries_schema());
         let Some(link) = link.filter(|link| theirs.is_some_and(|theirs| theirs.token == link.token)) else {
             return Err(refusal(
-                Reason::LinkStale,
+                Reason::LinkBroken,
                 format!("it has no working link with {peer}"),
             ));
         };
         // A request that was delayed beyond a failover must not reach the new owner's writes.
         if epoch_of(table) > request.epoch {
             let message = "the table's owner has changed meanwhile".to_owned();
-            return Err(refusal(Reason::OwnershipChanged, message));
+            return Err(refusal(Reason::OperationOutdated, message));
         }
         let scope = RetentionScope {
             drop: request.drop,
@@ -248,7 +248,7 @@ fn check_raise(table: &str, change: &FamilyChange, regions: &[MemberState], now_
             "to keep them, run in region {keeping}: tidemark replication resync {table} --peer {strict} --yes; to \
              delete them: tidemark table alter {table} --{lowering}; then repeat this command"
         );
-        return Err(refusal(Reason::FamilySettingsMismatch, message).action(action));
+        return Err(refusal(Reason::TableMismatch, message).action(action));
     }
     Ok(())
 }
@@ -294,7 +294,7 @@ fn unfinished(table: &str, here: &str, region: &str, error: &Error) -> Error {
         "table {table} was altered in {here}, but {region} has not confirmed the change: {}",
         error.message()
     );
-    Error::new(ErrorKind::UnknownOutcome, Reason::FamilySettingsMismatch, message)
+    Error::new(ErrorKind::UnknownOutcome, Reason::TableMismatch, message)
         .object(format!("table {table}"))
         .action(format!(
             "see how to finish or undo it, once {region} responds: tidemark replication status {table}"

@@ -20,7 +20,7 @@ pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shi
         Err(error) if error.reason() == Reason::OriginRolledBack => Some(RolledBack::Here),
         Err(error) if error.reason() == Reason::TargetRolledBack => Some(RolledBack::Peer),
         // INV-59: the peer knows a child of this tablet. That is possible only if the tablet is sealed.
-        Err(error) if error.reason() == Reason::StreamSuperseded => {
+        Err(error) if error.reason() == Reason::Superseded => {
             tablet.confirmed_feed_end(READ_INDEX_TIMEOUT).await?;
             (!tablet.is_sealed()).then_some(RolledBack::Here)
         }

@@ -160,7 +160,7 @@ impl Receiver {
         permit.ok_or_else(|| {
             Error::new(
                 ErrorKind::Busy,
-                Reason::ReceiverBusy,
+                Reason::NodeBusy,
                 "this node's memory budget for incoming replication is exhausted",
             )
             .retry_after(BUSY_DELAY)
@@ -321,7 +321,7 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
     check_current(view, link, ship)?;
     if link.state != LinkState::Enabled {
         let why = format!("region {} has not finished enabling replication", view.region_name);
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkPreparing, why)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotReady, why)
             .object(format!("table {}", ship.table)));
     }
     check_table_ids(view, table, link, ship)?;
@@ -348,7 +348,7 @@ fn check_current(view: &CatalogView, link: &LinkRecord, ship: &Ship) -> Result<(
         (false, _) => "the message belongs to another link than the one",
     };
     let message = format!("{why} in region {}", view.region_name);
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, message).object(format!("table {}", ship.table)))
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message).object(format!("table {}", ship.table)))
 }
 
 /// INV-42: table names are matched only when the link is created. Rejects a message from or for an earlier table of the
@@ -363,7 +363,7 @@ fn check_table_ids(view: &CatalogView, table: &TableRecord, link: &LinkRecord, s
         "the message is from {} in region {there} to {} in region {here}, but the link joins {linked} and {}",
         ship.from_table, ship.to_table, table.id
     );
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, why).object(format!("table {}", ship.table)))
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, why).object(format!("table {}", ship.table)))
 }
 
 /// Checks that the calling region is registered as a peer with exactly this name, ID and cluster (INV-45).
@@ -377,20 +377,14 @@ pub(crate) fn check_peer(view: &CatalogView, from: &RegionIdentity) -> Result<()
 }
 
 fn unknown_peer(view: &CatalogView, from: &RegionIdentity, registered: Option<RegionId>) -> Error {
-    let (reason, why) = match registered {
-        Some(number) => (
-            Reason::PeerMismatch,
-            format!(
-                "region {} has registered {} with region ID {}, not {}",
-                view.region_name, from.name, number.0, from.region.0
-            ),
+    let why = match registered {
+        Some(number) => format!(
+            "region {} has registered {} with region ID {}, not {}",
+            view.region_name, from.name, number.0, from.region.0
         ),
-        None => (
-            Reason::PeerNotFound,
-            format!("region {} has no peer named {}", view.region_name, from.name),
-        ),
+        None => format!("region {} has no peer named {}", view.region_name, from.name),
     };
-    Error::new(ErrorKind::FailedPrecondition, reason, why)
+    Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, why)
         .object(format!("peer {}", from.name))
         .action(format!(
             "register it in region {}: tidemark peer add {} --region-id {} --addresses HOST:PORT",
@@ -417,7 +411,7 @@ async fn unpack(ship: &Ship, link: u64) -> Result<ShipBatch> {
     };
     if decoded.coalescible_len() < decoded.records.len() {
         let message = "the records of a ship batch expand to more than can be applied at once";
-        return Err(Error::invalid(Reason::ShipBatchTooLarge, message));
+        return Err(Error::invalid(Reason::RequestTooLarge, message));
     }
     // INV-44: only the start of a stream may precede the first record. Any other gap would be marked as applied and
     // never shipped again.

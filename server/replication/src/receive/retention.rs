@@ -131,7 +131,7 @@ fn late_raise(table: &str, family: &FamilyRecord, here: &str, peer: &str) -> Err
 }
 
 fn hold(message: String) -> Error {
-    Error::new(ErrorKind::Busy, Reason::FamilySettingsMismatch, message).retry_after(RETRY_DELAY)
+    Error::new(ErrorKind::Busy, Reason::TableMismatch, message).retry_after(RETRY_DELAY)
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1_500);
 impl Replicator {
     /// Handles [`crate::PeerLink::ship_copy`]. Returns when every affected tablet has committed its part.
     ///
-    /// Errors: UNAVAILABLE (SYNC_PENDING, PEER_CLOCK_AHEAD, NO_LEADER), BUSY, FAILED_PRECONDITION (SYNC_SUPERSEDED,
-    /// and as [`Replicator::on_ship`]), INVALID_ARGUMENT (CHUNK_CORRUPT).
+    /// Errors: UNAVAILABLE (SYNC_PENDING, PEER_CLOCK_AHEAD, NO_LEADER), BUSY, FAILED_PRECONDITION (SUPERSEDED,
+    /// and as [`Replicator::on_ship`]), INVALID_ARGUMENT (MESSAGE_MALFORMED).
     pub async fn on_ship_copy(&self, message: ShipCopy) -> Result<()> {
         let memory = self.admit_copy(&message)?;
         self.on_admitted_copy(message, memory).await
@@ -66,7 +66,7 @@ impl Replicator {
         across_splits(&inner.catalog, read).await
     }
 
-    /// Empties the table's list of late writes. Fails with `LATE_WRITES_CHANGED` unless it is empty or has `expected`
+    /// Empties the table's list of late writes. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected`
     /// mutations, with the omitted ones. Not atomic across tablets.
     pub async fn clear_late_writes(&self, table: &str, expected: u64) -> Result<()> {
         let inner = &self.inner;

@@ -86,9 +86,7 @@ impl Replicator {
             for (peer, facts) in peers.iter().filter(|(peer, _)| record.links.contains_key(**peer)) {
                 let response = match facts {
                     Ok(tables) => tables.get(&record.name).map_or(Response::NoTable, Response::Facts),
-                    Err(error) if matches!(error.reason(), Reason::PeerMismatch | Reason::PeerNotFound) => {
-                        Response::Mismatch(error.message())
-                    }
+                    Err(error) if error.reason() == Reason::PeerNotFound => Response::Mismatch(error.message()),
                     Err(error) => Response::Failed(error.message()),
                 };
                 responses.insert(peer.as_str(), response);

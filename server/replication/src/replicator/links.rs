@@ -66,13 +66,13 @@ impl Replicator {
         self.inner.admin.set_link(table, peer, LinkChange::Pause).await
     }
 
-    /// Resumes shipping where it was paused. Fails with `LINK_STALE` if the link has expired.
+    /// Resumes shipping where it was paused. Fails with `LINK_BROKEN` if the link has expired.
     pub async fn resume(&self, table: &str, peer: &str) -> Result<()> {
         let view = self.inner.catalog.view();
         let record = view.table_or_error(table)?;
         if let Some(link) = record.links.get(peer).filter(|link| link.expired) {
             let cause = Cause::expired(record, link, &view.region_name, peer);
-            let error = Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, cause.message(peer));
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, cause.message(peer));
             return Err(error.action(cause.action(table, peer)));
         }
         self.inner.admin.set_link(table, peer, LinkChange::Resume).await

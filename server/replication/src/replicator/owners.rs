@@ -28,7 +28,7 @@ impl Replicator {
     /// Makes this region the table's owner without the owner's consent (R21). No effect with `dry_run`, or if it is
     /// known to be the owner and its copy is usable. It waits a few seconds at most for peers that do not respond.
     ///
-    /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OWNERSHIP_CHANGED, NOT_REPLICATED.
+    /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OPERATION_OUTDATED, NOT_REPLICATED.
     pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
         self.check_home()?;
         let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
@@ -93,7 +93,7 @@ impl Replicator {
     /// of the table. A retry joins the running switchover, and a dropped call does not leave the table fenced.
     ///
     /// `drain_timeout` bounds the wait for the lag, and then the pause of writes; zero selects 10 s, and the limit is
-    /// 10 minutes. Errors: SWITCHOVER_ABORTED, SWITCHOVER_PENDING, OWNERSHIP_CHANGED, NOT_REPLICATED, LINK_NOT_FOUND.
+    /// 10 minutes. Errors: SWITCHOVER_ABORTED, SWITCHOVER_PENDING, OPERATION_OUTDATED, NOT_REPLICATED, NOT_REPLICATED.
     pub async fn switchover(&self, table: &str, to: &str, drain_timeout: Duration) -> Result<SwitchoverOutcome> {
         self.check_home()?;
         self.inner.owners.switchover(table, to, drain_timeout).await
@@ -101,7 +101,7 @@ impl Replicator {
 
     /// Records that a drill is about to move the table, or else ends its pending failback (ADR 64).
     ///
-    /// Errors: OWNERSHIP_CHANGED (unless this region owns the table in `epoch`), NOT_REPLICATED.
+    /// Errors: OPERATION_OUTDATED (unless this region owns the table in `epoch`), NOT_REPLICATED.
     pub async fn set_failback(&self, table: &str, epoch: u32, drill: bool) -> Result<()> {
         self.check_home()?;
         let id = owned(&self.inner.catalog.view(), table)?.0.id;
@@ -111,7 +111,7 @@ impl Replicator {
 
     /// Changes the table's mode and keeps its owner. Returns once all its regions enforce the mode. Safe to retry.
     ///
-    /// Errors: PEER_UNREACHABLE (nothing has changed), SWITCHOVER_PENDING, OWNERSHIP_CHANGED, NOT_REPLICATED.
+    /// Errors: PEER_UNREACHABLE (nothing has changed), SWITCHOVER_PENDING, OPERATION_OUTDATED, NOT_REPLICATED.
     pub async fn set_mode(&self, table: &str, mode: ReplicationMode) -> Result<Ownership> {
         self.check_home()?;
         self.inner.owners.set_mode(table, mode).await

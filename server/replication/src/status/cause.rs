@@ -134,21 +134,17 @@ impl Cause {
                 message: format!("{}: {}", error.reason(), error.message()),
                 action: error.next_action().to_owned(),
             },
-            (Reason::FamilySettingsMismatch, ErrorKind::Busy) => Cause::RetentionDiffers {
+            (Reason::TableMismatch, ErrorKind::Busy) => Cause::RetentionDiffers {
                 message: error.message().to_owned(),
                 action: error.next_action().to_owned(),
             },
             (Reason::QuarantineFull, _) => Cause::QuarantineFull(message),
             (Reason::PeerClockAhead, _) => Cause::ClockQuarantine(message),
-            (Reason::LinkPreparing, _) => Cause::LinkPreparing(message),
-            (Reason::LinkStale, _) => Cause::TableMismatch(message),
-            (Reason::LinkMissing | Reason::PeerNotFound | Reason::PeerMismatch | Reason::TableNotFound, _) => {
-                Cause::LinkMissing(message)
-            }
+            (Reason::LinkNotReady, _) => Cause::LinkPreparing(message),
+            (Reason::LinkBroken, _) => Cause::TableMismatch(message),
+            (Reason::LinkMissing | Reason::PeerNotFound | Reason::TableNotFound, _) => Cause::LinkMissing(message),
             (_, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => Cause::LinkMissing(message),
-            (_, ErrorKind::Busy) | (Reason::StreamWindow | Reason::PeerNotLinked | Reason::TabletSplit, _) => {
-                Cause::PeerBusy(message)
-            }
+            (_, ErrorKind::Busy) | (Reason::TabletBehind | Reason::TabletSplit, _) => Cause::PeerBusy(message),
             (
                 _,
                 ErrorKind::Unavailable
@@ -166,13 +162,7 @@ impl Cause {
         let transient = matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::UnknownOutcome)
             || matches!(
                 error.reason(),
-                Reason::NoLeader
-                    | Reason::LeaderMoved
-                    | Reason::TabletStopped
-                    | Reason::TabletSplit
-                    | Reason::SchemaPending
-                    | Reason::StreamWindow
-                    | Reason::PeerNotLinked
+                Reason::NoLeader | Reason::ReplicaStopped | Reason::TabletSplit | Reason::TabletBehind
             );
         match self {
             Cause::LinkPreparing(_) => Backoff::Short,
@@ -347,7 +337,7 @@ mod tests {
             Cause::QuarantineFull(_)
         ));
         assert!(matches!(
-            Cause::from_error(&unavailable(Reason::StreamWindow)),
+            Cause::from_error(&unavailable(Reason::TabletBehind)),
             Cause::PeerBusy(_)
         ));
         let down = Cause::from_error(&unavailable(Reason::PeerUnreachable));
@@ -355,10 +345,10 @@ mod tests {
         let missing = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, "m"));
         assert!(missing.action("t", "west").contains("replication resync t --peer west"));
         assert!(matches!(
-            Cause::from_error(&Error::invalid(Reason::ShipBatchCorrupt, "m")),
+            Cause::from_error(&Error::invalid(Reason::MessageMalformed, "m")),
             Cause::Rejected(_)
         ));
-        let stale = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkStale, "m"));
+        let stale = Cause::from_error(&Error::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, "m"));
         assert!(matches!(stale, Cause::TableMismatch(_)) && stale.blocks());
     }
 
@@ -372,19 +362,19 @@ mod tests {
             (ErrorKind::NotLeader, Reason::NotLeader),
             (ErrorKind::Unavailable, Reason::NoLeader),
             (ErrorKind::UnknownOutcome, Reason::UnknownOutcome),
-            (ErrorKind::Unavailable, Reason::PeerNotLinked),
-            (ErrorKind::Unavailable, Reason::StreamWindow),
-            (ErrorKind::FailedPrecondition, Reason::LinkPreparing),
+            (ErrorKind::Unavailable, Reason::TabletBehind),
+            (ErrorKind::Unavailable, Reason::TabletBehind),
+            (ErrorKind::FailedPrecondition, Reason::LinkNotReady),
         ] {
             assert_eq!(backoff(kind, reason), Backoff::Short, "{reason}");
         }
-        assert_eq!(backoff(ErrorKind::Busy, Reason::ReceiverBusy), Backoff::Moderate);
+        assert_eq!(backoff(ErrorKind::Busy, Reason::NodeBusy), Backoff::Moderate);
         for (kind, reason) in [
             (ErrorKind::Unavailable, Reason::PeerUnreachable),
-            (ErrorKind::DeadlineExceeded, Reason::ShipTimeout),
+            (ErrorKind::DeadlineExceeded, Reason::Interrupted),
             (ErrorKind::StorageFull, Reason::DiskFull),
             (ErrorKind::FailedPrecondition, Reason::LinkMissing),
-            (ErrorKind::FailedPrecondition, Reason::LinkStale),
+            (ErrorKind::FailedPrecondition, Reason::LinkBroken),
             (ErrorKind::Unavailable, Reason::QuarantineFull),
         ] {
             assert_eq!(backoff(kind, reason), Backoff::Exponential, "{reason}");

@@ -254,7 +254,7 @@ impl NodeReport {
     pub fn decode(bytes: &[u8]) -> Result<NodeReport> {
         serde_json::from_slice(bytes).map_err(|error| {
             Error::invalid(
-                Reason::ReportMalformed,
+                Reason::MessageMalformed,
                 format!("malformed replication report: {error}"),
             )
         })

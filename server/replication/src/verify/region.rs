@@ -114,7 +114,7 @@ pub(super) fn no_tablet() -> Error {
 
 /// The error when the state of a link prevents a comparison.
 pub(super) fn blocked(table: &str, why: String) -> Error {
-    Error::new(ErrorKind::FailedPrecondition, Reason::VerifyBlocked, why)
+    Error::new(ErrorKind::FailedPrecondition, Reason::LinkNotReady, why)
         .object(format!("table {table}"))
         .action(format!(
             "in each region, follow the advice of: tidemark replication status {table}; then verify again"

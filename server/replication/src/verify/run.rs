@@ -92,7 +92,7 @@ fn starting_point(request: &VerifyRequest) -> Result<Progress> {
 /// True if a new cut may succeed. Every step is safe to repeat: a repair that has taken effect leaves no difference.
 fn is_transient(error: &Error) -> bool {
     let is_lost = matches!(error.kind(), ErrorKind::UnknownOutcome | ErrorKind::DeadlineExceeded);
-    error.kind().is_retryable() || is_lost || error.reason() == Reason::HoldExpired
+    error.kind().is_retryable() || is_lost || error.reason() == Reason::PinExpired
 }
 
 /// A region of the table.
@@ -240,14 +240,14 @@ impl<'a> Run<'a> {
         if let Some(family) = differing_family(&held[HERE].families, &held[PEER].families) {
             // Schema changes reach the peer by themselves, so this is retried.
             let why = format!("the regions differ in family {family} or its TTL");
-            return Err(Error::unavailable(Reason::VerifyBlocked, why, RETRY_DELAY));
+            return Err(Error::unavailable(Reason::LinkNotReady, why, RETRY_DELAY));
         }
         cut.epoch = held[HERE].epoch;
         if let Some(at) = held.iter().position(|held| held.epoch != cut.epoch) {
             // A region in an earlier epoch can still write below any cut, and a cut there would miss the later epoch.
             let (here, other) = (&self.members[HERE].name, &self.members[at].name);
             let why = format!("regions {here} and {other} do not both know the table's latest change of owner");
-            return Err(Error::unavailable(Reason::VerifyBlocked, why, RETRY_DELAY));
+            return Err(Error::unavailable(Reason::LinkNotReady, why, RETRY_DELAY));
         }
         let greatest = held.iter().map(|held| held.hlc).max().unwrap_or(0);
         let source = self.source.map(|side| self.member(side).region);

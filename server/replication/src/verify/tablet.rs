@@ -53,14 +53,15 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
 pub(crate) async fn repair(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
     let Repair { cut, chunk } = from_body(body)?;
     let chunk = Chunk::decode(chunk).and_then(|chunk| chunk.validate().map(|()| chunk));
-    let chunk = chunk.map_err(|error| Error::invalid(Reason::ChunkCorrupt, format!("malformed repair: {error}")))?;
+    let chunk =
+        chunk.map_err(|error| Error::invalid(Reason::MessageMalformed, format!("malformed repair: {error}")))?;
     tablet.repair(chunk, cut.repair_ts(), cut.held_until_hlc).await?;
     Ok(Bytes::new())
 }
 
 /// The error after which the coordinator chooses a new cut.
 fn stale_cut(tablet: &Tablet, why: &str) -> Error {
-    Error::unavailable(Reason::HoldExpired, why, Duration::from_millis(100)).object(tablet.descriptor().to_string())
+    Error::unavailable(Reason::PinExpired, why, Duration::from_millis(100)).object(tablet.descriptor().to_string())
 }
 
 /// The schema, if it has this revision. A sync round copies entries below any cut, so it rules out a comparison.

@@ -78,7 +78,7 @@ async fn rejections_name_the_next_command_and_change_nothing() {
     );
     east.add_peer(&west).await;
     let action = "run in region west: tidemark peer add east --region-id 1 --addresses east.example:7311";
-    rejected(enable().await.unwrap_err(), Reason::NotRegisteredAtPeer, action);
+    rejected(enable().await.unwrap_err(), Reason::PeerNotFound, action);
     west.add_peer(&east).await;
     assert!(east.replicator.resync("t", "west", true).await.unwrap().creates_table);
     assert_eq!(link_state(&east, "t", "west"), None);
@@ -102,7 +102,7 @@ async fn rejections_name_the_next_command_and_change_nothing() {
     east.catalog.execute(Command::PutPeer(wrong)).await.unwrap();
     rejected(
         enable().await.unwrap_err(),
-        Reason::PeerMismatch,
+        Reason::PeerNotFound,
         "tidemark peer add west --region-id 2",
     );
     east.stop().await;

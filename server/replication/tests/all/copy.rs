@@ -252,12 +252,12 @@ async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
             with(&|message| message.from.name = "south".into()),
             Reason::PeerNotFound,
         ),
-        (with(&|message| message.scope.token += 1), Reason::LinkStale),
-        (with(&|message| message.scope.from_table += 1), Reason::LinkStale),
-        (with(&|message| message.scope.to_table += 1), Reason::LinkStale),
+        (with(&|message| message.scope.token += 1), Reason::LinkBroken),
+        (with(&|message| message.scope.from_table += 1), Reason::LinkBroken),
+        (with(&|message| message.scope.to_table += 1), Reason::LinkBroken),
         (with(&|message| message.scope.round += 1), Reason::SyncPending),
-        (with(&|message| message.scope.round -= 1), Reason::SyncSuperseded),
-        (with_bytes("not a chunk".into()), Reason::ChunkCorrupt),
+        (with(&|message| message.scope.round -= 1), Reason::Superseded),
+        (with_bytes("not a chunk".into()), Reason::MessageMalformed),
         (with_bytes(ahead.bytes().clone()), Reason::PeerClockAhead),
     ] {
         assert_eq!(
@@ -269,7 +269,7 @@ async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
     wire.chunks_max.store(0, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     let late = west.replicator.on_ship_copy(good).await.unwrap_err();
-    assert_eq!(late.reason(), Reason::SyncSuperseded);
+    assert_eq!(late.reason(), Reason::Superseded);
     east.stop().await;
     west.stop().await;
 }

@@ -82,9 +82,9 @@ async fn a_cluster_with_the_same_name_cannot_change_the_links() {
         .await
         .unwrap();
     let rejected = west.replicator.on_release_table(release_from(&east)).await;
-    assert_eq!(rejected.unwrap_err().reason(), Reason::PeerMismatch);
+    assert_eq!(rejected.unwrap_err().reason(), Reason::PeerNotFound);
     let rejected = west.replicator.enable("t", "east").await;
-    assert_eq!(rejected.unwrap_err().reason(), Reason::PeerMismatch);
+    assert_eq!(rejected.unwrap_err().reason(), Reason::PeerNotFound);
     east.stop().await;
     west.stop().await;
 }

@@ -80,7 +80,7 @@ async fn a_message_for_an_earlier_table_is_rejected() {
         east.replicator.enable("t", "west").await.unwrap();
         west.table_ready("t").await;
         let rejected = west.replicator.on_ship(late).await.unwrap_err();
-        assert_eq!(rejected.reason(), Reason::LinkStale, "{rejected}");
+        assert_eq!(rejected.reason(), Reason::LinkBroken, "{rejected}");
         assert!(west.cells("t").is_empty() && west.row_entries("t").is_empty());
         let now = delayed_message(&east, table_id(&east), table_id(&west));
         let rpo = west.replicator.node_report().rpo;
@@ -125,7 +125,7 @@ async fn families_with_other_limits_are_rejected_and_nothing_changes() {
     west.create_table("t", &["m"], &[]).await;
     east.set_family("t", month.clone()).await;
     let rejected = east.replicator.enable("t", "west").await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::FamilySettingsMismatch);
+    assert_eq!(rejected.reason(), Reason::TableMismatch);
     assert_eq!(
         rejected.message(),
         "family m: ttl is none in region west and 30d in region east"

@@ -184,7 +184,7 @@ async fn a_switchover_outlives_its_driver() {
     east.table_ready("t").await;
     assert!(rejects(&east, WriteKind::Plain) && rejects(&west, WriteKind::Plain));
     let error = east.replicator.switchover("t", "east", LONG).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::OwnershipChanged, "{error}");
+    assert_eq!(error.reason(), Reason::OperationOutdated, "{error}");
     hold(&wires, "east", "west", false);
     until_owner(&west, &[&east, &west]).await;
     assert_eq!(west.cells("t"), east.cells("t"));

@@ -93,37 +93,37 @@ async fn unknown_peers_and_corrupt_messages_are_rejected() {
     );
     assert_eq!(
         reason(&|ship| ship.from.region = RegionId(3)).await,
-        Reason::PeerMismatch
+        Reason::PeerNotFound
     );
     assert_eq!(
         reason(&|ship| ship.from.cluster_id = "twin".into()).await,
-        Reason::PeerMismatch
+        Reason::PeerNotFound
     );
     assert_eq!(reason(&|ship| ship.table = "u".into()).await, Reason::LinkMissing);
-    assert_eq!(reason(&|ship| ship.from_table.0 += 1).await, Reason::LinkStale);
-    assert_eq!(reason(&|ship| ship.to_table.0 += 1).await, Reason::LinkStale);
-    assert_eq!(reason(&|ship| ship.first_seq = 0).await, Reason::ShipBatchCorrupt);
-    assert_eq!(reason(&|ship| ship.first_seq = 2).await, Reason::ShipBatchCorrupt);
-    assert_eq!(reason(&|ship| ship.last_seq = 3).await, Reason::ShipBatchCorrupt);
+    assert_eq!(reason(&|ship| ship.from_table.0 += 1).await, Reason::LinkBroken);
+    assert_eq!(reason(&|ship| ship.to_table.0 += 1).await, Reason::LinkBroken);
+    assert_eq!(reason(&|ship| ship.first_seq = 0).await, Reason::MessageMalformed);
+    assert_eq!(reason(&|ship| ship.first_seq = 2).await, Reason::MessageMalformed);
+    assert_eq!(reason(&|ship| ship.last_seq = 3).await, Reason::MessageMalformed);
     // INV-44: the records in the gap would be lost permanently.
     let mut gap = ship(&west, &[write(&east, 9, "a")]);
     gap.first_seq = 5;
     let hole = ship(&west, &[write(&east, 1, "a"), write(&east, 3, "z")]);
     for lossy in [gap, hole] {
         let error = west.replicator.on_ship(lossy).await.unwrap_err();
-        assert_eq!(error.reason(), Reason::ShipBatchCorrupt);
+        assert_eq!(error.reason(), Reason::MessageMalformed);
     }
-    assert_eq!(reason(&|ship| ship.records_bytes += 1).await, Reason::ShipBatchCorrupt);
+    assert_eq!(reason(&|ship| ship.records_bytes += 1).await, Reason::MessageMalformed);
     assert_eq!(
         reason(&|ship| ship.codec = ShipCodec::Zstd).await,
-        Reason::ShipBatchCorrupt
+        Reason::MessageMalformed
     );
     assert_eq!(
         reason(&|ship| ship.codec = ShipCodec::Lz4).await,
-        Reason::ShipBatchCorrupt
+        Reason::MessageMalformed
     );
     let too_large = reason(&|ship| ship.records_bytes = SHIP_BATCH_BYTES_MAX as u64 + 1).await;
-    assert_eq!(too_large, Reason::ShipBatchTooLarge);
+    assert_eq!(too_large, Reason::RequestTooLarge);
     let busy = rejected(&|ship| ship.records_bytes = u64::MAX).await;
     assert_eq!((busy.kind(), busy.delay().is_some()), (ErrorKind::Busy, true));
     let unlinked = rejected(&|ship| ship.table = "u".into()).await;

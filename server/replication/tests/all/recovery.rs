@@ -36,7 +36,7 @@ async fn a_rolled_back_owner_decides_nothing_until_it_is_repaired() {
             .starts_with("run in region west: tidemark replication resync t --peer east")
     );
     let refusal = east.replicator.resync("t", "west", false).await.unwrap_err();
-    assert_eq!(refusal.reason(), Reason::ResyncWrongRegion);
+    assert_eq!(refusal.reason(), Reason::WouldLoseData);
 
     west.replicator.resync("t", "east", false).await.unwrap();
     settle(&[&east, &west]).await;

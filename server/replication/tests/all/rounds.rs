@@ -96,7 +96,7 @@ async fn a_table_with_rows_is_copied_and_only_the_new_region_is_incomplete() {
     let again = east.replicator.enable("t", "west").await.unwrap();
     assert!(again.warnings[0].contains("still running") && link(&east, "west").token == token);
     let rejected = west.replicator.resync("t", "east", false).await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::ResyncWrongRegion);
+    assert_eq!(rejected.reason(), Reason::WouldLoseData);
     assert_eq!(west.phase("t"), Some(SyncPhase::Copied));
     assert!(is_incomplete(&west) && !is_incomplete(&east));
     wires.wire("east", "west").refuse(None);
@@ -148,7 +148,7 @@ async fn a_third_region_is_linked_with_both_others() {
     let (wires, east, west) = linked(103).await;
     let (north, first) = (start_north(&wires, &[&east]).await, link(&east, "west"));
     let rejected = east.replicator.enable("t", "north").await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::NotRegisteredAtPeer);
+    assert_eq!(rejected.reason(), Reason::PeerNotFound);
     let action = "run in region north: tidemark peer add west --region-id 2 --addresses west.example:7311";
     assert_eq!(rejected.next_action(), action);
     north.add_peer(&west).await;

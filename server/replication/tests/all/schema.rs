@@ -184,7 +184,7 @@ async fn an_interrupted_drop_takes_no_newer_cells_and_none_are_acknowledged() {
     assert!(warning.contains("in region west: tidemark table alter t --drop-family m"));
     until_held(&west).await;
     let error = east.replicator.resync("t", "west", false).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::FamilyMismatch, "{error}");
+    assert_eq!(error.reason(), Reason::TableMismatch, "{error}");
     // Another command does not take the drop along.
     east.add_family("t", "n").await;
     east.alter_everywhere("t", Vec::new(), &["n"]).await.unwrap();
@@ -221,7 +221,7 @@ async fn interrupted_lower_limits_take_no_cells_and_a_resync_undoes_them() {
         );
     }
     let error = east.replicator.resync("t", "west", false).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::FamilySettingsMismatch, "{error}");
+    assert_eq!(error.reason(), Reason::TableMismatch, "{error}");
     resync_and_expect(&west, &east, 3).await;
     east.stop().await;
     west.stop().await;
@@ -242,7 +242,7 @@ async fn a_region_that_missed_a_raise_does_not_apply_it_late() {
     partition(&wires, "east", "west", false);
     until_pending(&west, &["set-family m:ttl=9h in west"]).await;
     let error = west.alter_everywhere("t", vec![ttl(9 * HOUR)], &[]).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::FamilySettingsMismatch, "{error}");
+    assert_eq!(error.reason(), Reason::TableMismatch, "{error}");
     resync_and_expect(&east, &west, 1).await;
     east.stop().await;
     west.stop().await;

@@ -319,7 +319,7 @@ async fn what_cannot_be_compared_is_never_reported_as_equal() {
     for (region, peer) in [(&east, "west"), (&west, "east")] {
         region.replicator.pause(TABLE, peer).await.unwrap();
         let error = east.replicator.verify(&request(None)).await.unwrap_err();
-        assert_eq!(error.reason(), Reason::VerifyBlocked, "{error}");
+        assert_eq!(error.reason(), Reason::LinkNotReady, "{error}");
         assert!(error.next_action().contains("resume"), "{error}");
         region.replicator.resume(TABLE, peer).await.unwrap();
     }
@@ -388,7 +388,7 @@ async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
     let warns = |link: &tidemark_replication::LinkReport| link.warning.contains("2 late writes");
     west.until_status(TABLE, "the warning", warns).await;
     let rejected = west.replicator.clear_late_writes(TABLE, 1).await.unwrap_err();
-    assert_eq!(rejected.reason(), Reason::LateWritesChanged);
+    assert_eq!(rejected.reason(), Reason::OperationOutdated);
     west.replicator.clear_late_writes(TABLE, 2).await.unwrap();
     let page = west.replicator.late_writes(TABLE, Bytes::new()).await.unwrap();
     assert_eq!(page.totals.unwrap().count(), 0);

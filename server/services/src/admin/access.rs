@@ -45,7 +45,7 @@ impl AccessService {
     async fn resolve(&self, principal: &str) -> Result<Principal> {
         if tidemark_access::token::looks_secret(principal) {
             return Err(
-                Error::invalid(Reason::GrantInvalid, "the principal looks like a secret")
+                Error::invalid(Reason::RequestInvalid, "the principal looks like a secret")
                     .action("name a token (token:NAME), or the subject or a group of a JWT"),
             );
         }
@@ -176,12 +176,12 @@ impl AccessService {
         let (secret, hash) = tidemark_access::token::generate();
         if request.name.starts_with(tidemark_access::token::PREFIX) {
             let message = "a token's name must not look like a secret";
-            return Err(Error::invalid(Reason::NameInvalid, message));
+            return Err(Error::invalid(Reason::RequestInvalid, message));
         }
         tidemark_base::names::check_name("token", &request.name)?;
         if request.ttl_ms == Some(0) {
             return Err(Error::invalid(
-                Reason::GrantInvalid,
+                Reason::RequestInvalid,
                 "a token's lifetime must be positive",
             ));
         }
@@ -222,7 +222,7 @@ impl AccessService {
 
     async fn end_certificate(&self, request: v1::RevokeCertificateRequest) -> Result<v1::RevokeCertificateResponse> {
         let fingerprint = <[u8; 32]>::try_from(&request.fingerprint[..])
-            .map_err(|_| Error::invalid(Reason::GrantInvalid, "a certificate's fingerprint has 32 bytes"))?;
+            .map_err(|_| Error::invalid(Reason::RequestInvalid, "a certificate's fingerprint has 32 bytes"))?;
         self.check_not_own(&fingerprint)?;
         let view = self.change(AccessChange::RevokeCertificate(fingerprint)).await?;
         let warnings = self.warnings(self.unreached(&view).await);
@@ -236,7 +236,7 @@ impl AccessService {
             return Ok(());
         }
         let message = format!("{} still uses this certificate", self.context.identity.node);
-        Err(Error::invalid(Reason::GrantInvalid, message)
+        Err(Error::invalid(Reason::RequestInvalid, message)
             .action("first give every node that uses it a new one: tidemark cert node"))
     }
 }

@@ -82,7 +82,7 @@ impl DisasterRecovery for DrService {
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
             let mode = convert::dr::mode(message.mode)?;
-            let mode = mode.ok_or_else(|| Error::invalid(Reason::RequestRejected, "the request names no mode"))?;
+            let mode = mode.ok_or_else(|| Error::invalid(Reason::MessageMalformed, "the request names no mode"))?;
             self.context.refresh_catalog(0).await?;
             let replicator = self.context.replicator.clone();
             let ownership = run_to_end(async move { replicator.set_mode(&message.table, mode).await }).await?;
@@ -171,7 +171,7 @@ fn drain_timeout(ms: u64) -> Result<Duration> {
         _ if ms == 0 => Ok(DRAIN_TIMEOUT),
         timeout if timeout <= DRAIN_TIMEOUT_MAX => Ok(timeout),
         _ => Err(Error::invalid(
-            Reason::RequestRejected,
+            Reason::MessageMalformed,
             format!("the drain timeout must not exceed {DRAIN_TIMEOUT_MAX:?}"),
         )),
     }

@@ -42,7 +42,7 @@ pub(super) async fn set_state(
         v1::NodeState::Active => NodeState::Active,
         v1::NodeState::Draining => NodeState::Draining,
         v1::NodeState::Decommissioning => NodeState::Decommissioning,
-        v1::NodeState::Unspecified => return Err(Error::invalid(Reason::RequestRejected, "the state is missing")),
+        v1::NodeState::Unspecified => return Err(Error::invalid(Reason::MessageMalformed, "the state is missing")),
     };
     let (node, change) = (NodeId(request.node), NodeChange::SetState(state));
     context.catalog.execute(Command::ChangeNode { node, change }).await?;

@@ -41,7 +41,7 @@ pub async fn list(
         limit if limit <= ENTRIES_MAX => limit,
         limit => {
             let message = format!("limit {limit} exceeds the maximum of {ENTRIES_MAX} entries");
-            return Err(Error::invalid(Reason::LimitTooLarge, message).into());
+            return Err(Error::invalid(Reason::RequestTooLarge, message).into());
         }
     };
     let (tablets, peers) = tablets_and_peers(context, &request.table, &request.peer).await?;
@@ -79,28 +79,28 @@ pub async fn discard(
     if !request.accept_loss {
         let message = "discarded rows are permanently lost in this region: the peer does not resend them";
         return Err(
-            Error::new(ErrorKind::FailedPrecondition, Reason::LossNotAccepted, message)
+            Error::new(ErrorKind::FailedPrecondition, Reason::WouldLoseData, message)
                 .object(format!("table {table}"))
                 .action("review them with tidemark replication quarantine list, then retry with --accept-loss")
                 .into(),
         );
     }
     if peer.is_empty() {
-        return Err(Error::invalid(Reason::PeerMissing, "the request does not specify a peer").into());
+        return Err(Error::invalid(Reason::RequestInvalid, "the request does not specify a peer").into());
     }
     if request.ids.len() > ENTRIES_MAX {
         let message = format!(
             "{} entry IDs exceed the maximum of {ENTRIES_MAX} per request",
             request.ids.len()
         );
-        return Err(Error::invalid(Reason::EntriesTooMany, message).into());
+        return Err(Error::invalid(Reason::RequestTooLarge, message).into());
     }
     let (tablets, peers) = tablets_and_peers(context, table, peer).await?;
     let region = *peers.keys().next().ok_or_else(|| not_linked(table, peer))?;
     let named = record_ids_by_tablet(&request.ids, region)?;
     if let Some(foreign_id) = named.keys().find(|id| tablets.iter().all(|(tablet, _)| tablet != *id)) {
         let message = format!("{foreign_id} does not belong to table {table}, or has split");
-        return Err(Error::invalid(Reason::EntryInvalid, message)
+        return Err(Error::invalid(Reason::RequestInvalid, message)
             .action("use the IDs from: tidemark replication quarantine list")
             .into());
     }
@@ -189,7 +189,7 @@ async fn page(
         return replica.quarantine(region, limit).await;
     }
     let leader = leader_of(context, *tablet);
-    let mut last = Error::unavailable(Reason::NoReplica, format!("no known replica of {tablet}"), RETRY_DELAY);
+    let mut last = Error::unavailable(Reason::NoQuorum, format!("no known replica of {tablet}"), RETRY_DELAY);
     for node in leader
         .into_iter()
         .chain(replicas.iter().copied().filter(|node| Some(*node) != leader))
@@ -327,7 +327,7 @@ fn record_ids_by_tablet(ids: &[String], region: RegionId) -> Result<BTreeMap<Tab
         let Some((tablet, stream, seq)) = parse_id(id).filter(|(_, stream, _)| stream.region == region) else {
             let truncated: String = id.chars().take(64).collect();
             let message = format!("{truncated:?} is not an entry ID of this peer");
-            return Err(Error::invalid(Reason::EntryInvalid, message)
+            return Err(Error::invalid(Reason::RequestInvalid, message)
                 .action("use the IDs from: tidemark replication quarantine list"));
         };
         record_ids.entry(tablet).or_default().push((stream, seq));
@@ -352,6 +352,6 @@ mod tests {
             assert_eq!(parse_id(bad), None, "{bad}");
         }
         let other = record_ids_by_tablet(&[id], RegionId(3)).unwrap_err();
-        assert_eq!(other.reason(), Reason::EntryInvalid, "an entry of another peer");
+        assert_eq!(other.reason(), Reason::RequestInvalid, "an entry of another peer");
     }
 }

@@ -23,7 +23,7 @@ pub(super) async fn recover(
     if request.addresses.len() > ADDRESSES_MAX {
         let message = format!("the request has more than {ADDRESSES_MAX} addresses");
         return Err(
-            Error::invalid(Reason::AddressInvalid, message).action("name only the surviving nodes in --address")
+            Error::invalid(Reason::RequestInvalid, message).action("name only the surviving nodes in --address")
         );
     }
     let recoverer = Recoverer {

@@ -378,7 +378,7 @@ async fn fetch_identity(context: &ServiceContext, record: &PeerRecord) -> tidema
             "the region at these addresses is named {}, not {}",
             identity.region.name, record.name
         );
-        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+        return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message)
             .object(format!("peer {}", record.name))
             .action(format!(
                 "use the name {}, or correct the addresses",

@@ -80,7 +80,7 @@ pub(super) async fn cancel(
         }
         _ => {
             let message = format!("no request {:.40?} is running in this region", request.id);
-            Err(Error::new(ErrorKind::NotFound, Reason::RequestNotFound, message)
+            Err(Error::new(ErrorKind::NotFound, Reason::ObjectNotFound, message)
                 .action("it may have ended; list the others: tidemark request list"))
         }
     }

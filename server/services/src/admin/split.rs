@@ -22,7 +22,7 @@ pub(super) async fn split_table(context: &ServiceContext, call: &Call, name: &st
     if keys.len() >= limits::TABLETS_AT_CREATE_MAX {
         let message = format!("{} split keys are too many for one request", keys.len());
         let action = format!("specify at most {}", limits::TABLETS_AT_CREATE_MAX - 1);
-        return Err(Error::invalid(Reason::TabletsTooMany, message).action(action));
+        return Err(Error::invalid(Reason::LimitReached, message).action(action));
     }
     keys.iter().try_for_each(|key| convert::row_key(key))?;
     let keys: BTreeSet<&Bytes> = keys.iter().collect();
@@ -75,7 +75,7 @@ async fn check_backlogs(context: &ServiceContext, name: &str, keys: &BTreeSet<&B
                  {budget} bytes"
             );
             let action = format!("let {peer} catch up, raise the link's budget, or split at fewer keys");
-            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::BacklogTooLarge, message).action(action));
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message).action(action));
         }
     }
     Ok(())

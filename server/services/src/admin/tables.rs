@@ -74,7 +74,7 @@ impl TablesService {
         if request.split_at.len() >= limits::TABLETS_AT_CREATE_MAX {
             let message = format!("{} split keys would create too many tablets", request.split_at.len());
             let action = format!("specify at most {}", limits::TABLETS_AT_CREATE_MAX - 1);
-            return Err(Error::invalid(Reason::TabletsTooMany, message).action(action).into());
+            return Err(Error::invalid(Reason::LimitReached, message).action(action).into());
         }
         request.split_at.iter().try_for_each(|row| convert::row_key(row))?;
         let max_future = match request.max_future_ms {

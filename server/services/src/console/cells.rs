@@ -133,7 +133,7 @@ fn single_row(row: &str) -> Result<v1::RowRange> {
 fn bucket_micros(time: &Range<i64>) -> Result<i64> {
     const ROUND_SECONDS: [i64; 14] = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1_800, 3_600, 7_200, 21_600, 86_400];
     let span = time.end.checked_sub(time.start).filter(|span| *span > 0);
-    let span = span.ok_or_else(|| Error::invalid(Reason::RangeInverted, "the time range is empty or too long"))?;
+    let span = span.ok_or_else(|| Error::invalid(Reason::RequestInvalid, "the time range is empty or too long"))?;
     let least = (span - 1) / BUCKETS_MAX + 1;
     let mut round = ROUND_SECONDS.iter().map(|seconds| seconds * 1_000_000);
     Ok(round.find(|micros| *micros >= least).unwrap_or(least))

@@ -29,7 +29,7 @@ fn check_count(count: usize) -> Result<()> {
         return Ok(());
     }
     let message = format!("a request can have at most {PRIVILEGES_MAX} permissions");
-    Err(Error::invalid(Reason::GrantInvalid, message))
+    Err(Error::invalid(Reason::RequestInvalid, message))
 }
 
 fn privilege(code: i32, table: Option<&str>) -> Result<Privilege> {
@@ -40,7 +40,7 @@ fn privilege(code: i32, table: Option<&str>) -> Result<Privilege> {
     match permissions.find(|permission| wire_permission(*permission) as i32 == code) {
         Some(permission) => Ok(Privilege::new(permission, table)),
         None => Err(Error::invalid(
-            Reason::GrantInvalid,
+            Reason::RequestInvalid,
             format!("permission {code} is unknown"),
         )),
     }

@@ -15,7 +15,7 @@ pub fn spec(request: &v1::AggregateRequest) -> Result<AggregateSpec> {
         Ok(v1::NumberFormat::Integer) => NumberForm::Integer,
         Err(_) => {
             let message = format!("unknown number format {}", request.format);
-            return Err(Error::invalid(Reason::NumberFormUnsupported, message).action("use text, float or integer"));
+            return Err(Error::invalid(Reason::RequestInvalid, message).action("use text, float or integer"));
         }
     };
     let zone = Some(request.timezone.as_str()).filter(|name| !name.is_empty());
@@ -118,9 +118,9 @@ mod tests {
             change(&mut request);
             spec(&request).unwrap_err().reason()
         };
-        assert_eq!(reason(|r| r.format = 9), Reason::NumberFormUnsupported);
-        assert_eq!(reason(|r| r.timezone = "Paris".into()), Reason::TimeZoneUnknown);
+        assert_eq!(reason(|r| r.format = 9), Reason::RequestInvalid);
+        assert_eq!(reason(|r| r.timezone = "Paris".into()), Reason::FilterInvalid);
         let empty = reason(|r| r.interval = Some(v1::aggregate_request::Interval::BucketMicros(0)));
-        assert_eq!(empty, Reason::BucketInvalid);
+        assert_eq!(empty, Reason::FilterInvalid);
     }
 }

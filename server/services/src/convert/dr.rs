@@ -12,7 +12,7 @@ pub(crate) fn mode(code: i32) -> Result<Option<ReplicationMode>> {
         Ok(v1::ReplicationMode::ActiveActive) => Ok(Some(ReplicationMode::ActiveActive)),
         Ok(v1::ReplicationMode::ActivePassive) => Ok(Some(ReplicationMode::ActivePassive)),
         Err(_) => Err(Error::invalid(
-            Reason::RequestRejected,
+            Reason::MessageMalformed,
             format!("unknown replication mode {code}"),
         )),
     }

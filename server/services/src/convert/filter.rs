@@ -25,7 +25,7 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         return Ok(ReadFilter::default());
     };
     at_most(
-        Reason::FamiliesTooMany,
+        Reason::LimitReached,
         "list of families",
         filter.families.len(),
         limits::FAMILIES_MAX,
@@ -73,12 +73,7 @@ fn columns(
     table: &str,
 ) -> Result<QualifierFilter> {
     let count = filter.columns.len();
-    at_most(
-        Reason::QualifiersTooMany,
-        "list of columns",
-        count,
-        limits::READ_RANGES_MAX,
-    )?;
+    at_most(Reason::FilterInvalid, "list of columns", count, limits::READ_RANGES_MAX)?;
     if qualifier(filter.qualifier.as_ref())? != QualifierFilter::Any {
         return Err(invalid("a list of columns cannot be combined with a qualifier filter").action("use one of them"));
     }
@@ -106,7 +101,7 @@ fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
         Some(Filter::Exact(list)) => {
             let list = &list.qualifiers;
             at_most(
-                Reason::QualifiersTooMany,
+                Reason::FilterInvalid,
                 "list of qualifiers",
                 list.len(),
                 limits::READ_RANGES_MAX,
@@ -130,7 +125,7 @@ fn qualifier(filter: Option<&v1::QualifierFilter>) -> Result<QualifierFilter> {
 
 fn qualifier_bytes(bytes: &Bytes) -> Result<Bytes> {
     at_most(
-        Reason::QualifierTooLarge,
+        Reason::RowTooLarge,
         "qualifier",
         bytes.len(),
         limits::QUALIFIER_BYTES_MAX,
@@ -158,7 +153,7 @@ fn comparison(compare: &v1::Compare) -> Result<ValueFilter> {
         Some(Data::Operand(bytes)) => bytes,
         None => Bytes::new(),
     };
-    at_most(Reason::ValueTooLarge, "operand", operand.len(), limits::VALUE_BYTES_MAX)?;
+    at_most(Reason::RowTooLarge, "operand", operand.len(), limits::VALUE_BYTES_MAX)?;
     Ok(ValueFilter::Compare(op, operand))
 }
 
@@ -178,7 +173,7 @@ fn compare_op(code: i32) -> Result<CompareOp> {
 /// Checks that the expression compiles, which takes about a millisecond at most.
 fn regex(what: &str, source: &str) -> Result<String> {
     at_most(
-        Reason::RegexTooLarge,
+        Reason::FilterInvalid,
         "regular expression",
         source.len(),
         limits::REGEX_BYTES_MAX,
@@ -286,7 +281,7 @@ mod tests {
                 row_regex: "a".repeat(limits::REGEX_BYTES_MAX + 1),
                 ..base()
             }),
-            Reason::RegexTooLarge
+            Reason::FilterInvalid
         );
         assert_eq!(
             reason(v1::Filter {
@@ -307,7 +302,7 @@ mod tests {
                 families: vec!["m".into(); limits::FAMILIES_MAX + 1],
                 ..base()
             }),
-            Reason::FamiliesTooMany
+            Reason::LimitReached
         );
     }
 }

@@ -32,9 +32,9 @@ use tidemark_proto::v1;
 /// Validates a row key: 1 to [`limits::ROW_BYTES_MAX`] bytes.
 pub fn row_key(row: &[u8]) -> Result<()> {
     if row.is_empty() {
-        return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
+        return Err(Error::invalid(Reason::RowInvalid, "a row key must not be empty"));
     }
-    at_most(Reason::RowKeyTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)
+    at_most(Reason::RowTooLarge, "row key", row.len(), limits::ROW_BYTES_MAX)
 }
 
 /// Converts the row range of a read.
@@ -42,7 +42,7 @@ pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
     let end = range.end.clone();
     for key in std::iter::once(&range.start).chain(&end) {
         // A bound may be one byte longer than a key, to express the successor of the longest key.
-        at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX + 1)?;
+        at_most(Reason::RowTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX + 1)?;
     }
     let start = range.start.clone();
     RowRange { start, end }.for_read()
@@ -51,7 +51,7 @@ pub fn row_range(range: &v1::RowRange) -> Result<RowRange> {
 /// Converts at most [`limits::READ_RANGES_MAX`] row ranges.
 pub fn row_ranges(ranges: &[v1::RowRange]) -> Result<Vec<RowRange>> {
     at_most(
-        Reason::RangesTooMany,
+        Reason::RequestTooLarge,
         "list of row ranges",
         ranges.len(),
         limits::READ_RANGES_MAX,
@@ -79,7 +79,7 @@ pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
     }
     <[u8; limits::TOKEN_BYTES]>::try_from(bytes).map(Some).map_err(|_| {
         Error::invalid(
-            Reason::TokenInvalid,
+            Reason::RequestInvalid,
             format!("invalid idempotency token length: {} bytes", bytes.len()),
         )
         .action(format!(
@@ -167,11 +167,11 @@ mod tests {
 
     #[test]
     fn keys_at_their_bounds() {
-        assert_eq!(row_key(b"").unwrap_err().reason(), Reason::RowEmpty);
+        assert_eq!(row_key(b"").unwrap_err().reason(), Reason::RowInvalid);
         assert!(row_key(&vec![1; limits::ROW_BYTES_MAX]).is_ok());
         assert_eq!(
             row_key(&vec![1; limits::ROW_BYTES_MAX + 1]).unwrap_err().reason(),
-            Reason::RowKeyTooLarge
+            Reason::RowTooLarge
         );
         let range = |len| v1::RowRange {
             start: vec![1; len].into(),

@@ -49,7 +49,7 @@ impl<'a> RowShape<'a> {
             // The limit is one byte lower than for a scan, because a batch cannot hold a longer key. Check it now,
             // before any tablet has received its part of the range.
             for key in std::iter::once(&range.start).chain(&range.end) {
-                at_most(Reason::RowKeyTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX)?;
+                at_most(Reason::RowTooLarge, "row key", key.len(), limits::ROW_BYTES_MAX)?;
             }
             return Ok(RowShape::Range {
                 range,
@@ -122,20 +122,20 @@ pub fn mutations(row: &[u8], list: &[v1::Mutation], schema: &TableSchema, table:
 pub fn rmw_rule(rule: &v1::ReadModifyWriteRule, schema: &TableSchema, table: &str) -> Result<RmwRule> {
     use v1::read_modify_write_rule::Rule;
     at_most(
-        Reason::QualifierTooLarge,
+        Reason::RowTooLarge,
         "qualifier",
         rule.qualifier.len(),
         limits::QUALIFIER_BYTES_MAX,
     )?;
     let change = match &rule.rule {
         Some(Rule::Append(bytes)) => {
-            at_most(Reason::ValueTooLarge, "value", bytes.len(), limits::VALUE_BYTES_MAX)?;
+            at_most(Reason::RowTooLarge, "value", bytes.len(), limits::VALUE_BYTES_MAX)?;
             RmwChange::Append(bytes.clone())
         }
         Some(Rule::Increment(by)) => RmwChange::Increment(*by),
         None => {
             return Err(Error::invalid(
-                Reason::RuleInvalid,
+                Reason::RequestInvalid,
                 "a rule must specify either append or increment",
             ));
         }
@@ -167,7 +167,7 @@ fn push(builder: &mut BatchBuilder, mutation: &v1::Mutation, schema: &TableSchem
     let id = |name: &str| family_id(schema, table, name);
     match &mutation.mutation {
         None => Err(Error::invalid(
-            Reason::MutationInvalid,
+            Reason::RowInvalid,
             "a mutation must specify an operation",
         )),
         Some(Mutation::Put(put)) => {
@@ -264,7 +264,7 @@ mod tests {
             encode_row(&mut builder, b"b", &[], &schema(), "t")
                 .unwrap_err()
                 .reason(),
-            Reason::RowWithoutMutations
+            Reason::RowInvalid
         );
         assert!(encode_row(&mut builder, b"b", &[v1::Mutation::default()], &schema(), "t").is_err());
         assert!(encode_row(&mut builder, b"b", &[put("m", Some(-2))], &schema(), "t").is_err());
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn a_row_mutation_has_either_a_row_or_a_range() {
         let empty = v1::RowMutation::default();
-        assert_eq!(RowShape::of(&empty).unwrap_err().reason(), Reason::RowEmpty);
+        assert_eq!(RowShape::of(&empty).unwrap_err().reason(), Reason::RowInvalid);
         let both = v1::RowMutation {
             row: "r".into(),
             mutations: vec![],
@@ -297,8 +297,8 @@ mod tests {
             ..v1::RowMutation::default()
         };
         let reason = |row: v1::RowMutation| RowShape::of(&row).unwrap_err().reason();
-        assert_eq!(reason(delete(None, false)), Reason::RangeUnbounded);
-        assert_eq!(reason(delete(Some(""), false)), Reason::RangeUnbounded);
+        assert_eq!(reason(delete(None, false)), Reason::RequestInvalid);
+        assert_eq!(reason(delete(Some(""), false)), Reason::RequestInvalid);
         assert_eq!(reason(delete(Some("r"), true)), Reason::RowInvalid);
 
         let mut builder = BatchBuilder::new();
@@ -308,7 +308,7 @@ mod tests {
         let packed = builder.finish().unwrap();
         assert_eq!(
             check_range_deletes(&packed, false).unwrap_err().reason(),
-            Reason::RangeUnbounded
+            Reason::RequestInvalid
         );
         assert!(check_range_deletes(&packed, true).is_ok());
 

@@ -21,7 +21,7 @@ pub fn wire_region(region: &RegionIdentity) -> wire::RegionId {
 /// The inverse of [`wire_region`].
 pub fn region(region: Option<wire::RegionId>) -> Result<RegionIdentity> {
     let region = region
-        .ok_or_else(|| Error::invalid(Reason::RegionInvalid, "the message does not specify its source region"))?;
+        .ok_or_else(|| Error::invalid(Reason::RequestInvalid, "the message does not specify its source region"))?;
     Ok(RegionIdentity {
         region: region_id(region.id)?,
         name: region.name,
@@ -207,7 +207,7 @@ pub fn ship_copy(request: wire::ShipRequest) -> Result<ShipCopy> {
 fn codec(code: u32) -> Result<ShipCodec> {
     ShipCodec::from_code(code).ok_or_else(|| {
         Error::invalid(
-            Reason::CodecUnsupported,
+            Reason::Unsupported,
             format!("unsupported codec {code} for feed records"),
         )
         .action("upgrade this region before the region that ships to it")
@@ -332,10 +332,10 @@ mod tests {
             codec: 9,
             ..wire::ShipRequest::default()
         };
-        assert_eq!(ship(unknown).unwrap_err().reason(), Reason::CodecUnsupported);
+        assert_eq!(ship(unknown).unwrap_err().reason(), Reason::Unsupported);
         assert_eq!(
             ship(wire::ShipRequest::default()).unwrap_err().reason(),
-            Reason::RegionInvalid
+            Reason::RequestInvalid
         );
     }
 }

@@ -83,7 +83,7 @@ pub fn family_spec(family: &v1::Family) -> Result<FamilySpec> {
 /// Converts changes of families, limited to the maximum per table.
 pub fn family_changes(changes: &[v1::FamilyChange]) -> Result<Vec<FamilyChange>> {
     at_most(
-        Reason::FamiliesTooMany,
+        Reason::LimitReached,
         "list of families",
         changes.len(),
         limits::FAMILIES_MAX,
@@ -93,12 +93,8 @@ pub fn family_changes(changes: &[v1::FamilyChange]) -> Result<Vec<FamilyChange>>
         let ttl = change.ttl_ms.map(ttl_micros).transpose()?;
         Ok(FamilyChange {
             name: change.name.clone(),
-            ttl_micros: set_or_remove(ttl, change.remove_ttl, Reason::TtlInvalid)?,
-            max_versions: set_or_remove(
-                change.max_versions,
-                change.remove_max_versions,
-                Reason::MaxVersionsInvalid,
-            )?,
+            ttl_micros: set_or_remove(ttl, change.remove_ttl)?,
+            max_versions: set_or_remove(change.max_versions, change.remove_max_versions)?,
             compression: change.compression.map(compression).transpose()?,
             column_types: requested_columns(&change.column_types)?.into_iter().collect(),
             auto_types: change.auto_types,
@@ -108,10 +104,10 @@ pub fn family_changes(changes: &[v1::FamilyChange]) -> Result<Vec<FamilyChange>>
     changes.iter().map(convert).collect()
 }
 
-fn set_or_remove<T>(value: Option<T>, remove: bool, reason: Reason) -> Result<Option<Option<T>>> {
+fn set_or_remove<T>(value: Option<T>, remove: bool) -> Result<Option<Option<T>>> {
     match (value, remove) {
         (Some(_), true) => {
-            Err(Error::invalid(reason, "a setting is both given and removed").action("omit one of them"))
+            Err(Error::invalid(Reason::SchemaInvalid, "a setting is both given and removed").action("omit one of them"))
         }
         (None, false) => Ok(None),
         (value, _) => Ok(Some(value)),
@@ -120,7 +116,7 @@ fn set_or_remove<T>(value: Option<T>, remove: bool, reason: Reason) -> Result<Op
 
 fn ttl_micros(ms: u64) -> Result<i64> {
     let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
-    micros.ok_or_else(|| Error::invalid(Reason::TtlInvalid, format!("a ttl of {ms} ms is too long")))
+    micros.ok_or_else(|| Error::invalid(Reason::SchemaInvalid, format!("a ttl of {ms} ms is too long")))
 }
 
 fn compression(code: i32) -> Result<Compression> {
@@ -129,7 +125,7 @@ fn compression(code: i32) -> Result<Compression> {
         Ok(v1::Compression::Lz4) => Ok(Compression::Lz4),
         Ok(v1::Compression::Zstd) => Ok(Compression::Zstd),
         Err(_) => Err(
-            Error::invalid(Reason::CompressionUnsupported, format!("unknown compression {code}"))
+            Error::invalid(Reason::SchemaInvalid, format!("unknown compression {code}"))
                 .action("use none, lz4 or zstd"),
         ),
     }
@@ -138,12 +134,9 @@ fn compression(code: i32) -> Result<Compression> {
 /// The requested layout. A time block implies the series layout, and `None` leaves the choice to the catalog.
 fn layout(family: &v1::Family) -> Result<Option<Layout>> {
     let unknown = || {
-        Error::invalid(
-            Reason::LayoutUnsupported,
-            format!("unsupported layout {}", family.layout),
-        )
-        .object(format!("family {}", family.name))
-        .action("use cells or series; only series has a time block")
+        Error::invalid(Reason::SchemaInvalid, format!("unsupported layout {}", family.layout))
+            .object(format!("family {}", family.name))
+            .action("use cells or series; only series has a time block")
     };
     let block_micros = match family.block_ms {
         None => SERIES_BLOCK_MICROS_DEFAULT,
@@ -161,7 +154,7 @@ fn layout(family: &v1::Family) -> Result<Option<Layout>> {
 /// Converts a list of families, limited to the maximum per table.
 pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
     at_most(
-        Reason::FamiliesTooMany,
+        Reason::LimitReached,
         "list of families",
         families.len(),
         limits::FAMILIES_MAX,
@@ -172,7 +165,7 @@ pub fn family_specs(families: &[v1::Family]) -> Result<Vec<FamilySpec>> {
 /// Converts a table's `max_future` (how far ahead of the clock a timestamp may be) to microseconds.
 pub fn max_future_micros(ms: u64) -> Result<i64> {
     let micros = ms.checked_mul(1_000).and_then(|micros| i64::try_from(micros).ok());
-    micros.ok_or_else(|| Error::invalid(Reason::MaxFutureInvalid, format!("max_future of {ms} ms is too long")))
+    micros.ok_or_else(|| Error::invalid(Reason::SchemaInvalid, format!("max_future of {ms} ms is too long")))
 }
 
 /// Encodes a node.
@@ -195,17 +188,19 @@ pub fn peer(record: &PeerRecord) -> v1::Peer {
 
 /// Converts a requested peer region. Region ID 0 is preserved: it means that the ID must be fetched from the peer.
 pub fn peer_record(peer: Option<&v1::Peer>) -> Result<PeerRecord> {
-    let peer = peer.ok_or_else(|| Error::invalid(Reason::PeerInvalid, "the request does not specify a peer"))?;
+    let peer = peer.ok_or_else(|| Error::invalid(Reason::RequestInvalid, "the request does not specify a peer"))?;
     check_name("peer", &peer.name)?;
     at_most(
-        Reason::PeerInvalid,
+        Reason::RequestInvalid,
         "list of addresses",
         peer.addresses.len(),
         PEER_ADDRESSES_MAX,
     )?;
     if peer.addresses.is_empty() {
-        return Err(Error::invalid(Reason::PeerInvalid, "a peer needs at least one address")
-            .action("specify --addresses HOST:PORT"));
+        return Err(
+            Error::invalid(Reason::RequestInvalid, "a peer needs at least one address")
+                .action("specify --addresses HOST:PORT"),
+        );
     }
     peer.addresses.iter().try_for_each(|address| check_address(address))?;
     Ok(PeerRecord {
@@ -224,20 +219,20 @@ pub fn region_id(id: u32) -> Result<RegionId> {
     match u16::try_from(id) {
         Ok(id) if id != 0 && RegionId(id) != RegionId::REPAIR => Ok(RegionId(id)),
         _ => Err(
-            Error::invalid(Reason::RegionInvalid, format!("{id} is not a valid region ID"))
+            Error::invalid(Reason::RequestInvalid, format!("{id} is not a valid region ID"))
                 .action("use a region ID from 1 to 65534"),
         ),
     }
 }
 
 fn check_address(address: &str) -> Result<()> {
-    at_most(Reason::AddressInvalid, "address", address.len(), ADDRESS_BYTES_MAX)?;
+    at_most(Reason::RequestInvalid, "address", address.len(), ADDRESS_BYTES_MAX)?;
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     let legal = |c: char| c.is_ascii_graphic() && !matches!(c, '/' | '@' | '?' | '#');
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(port)) if port != 0 && address.chars().all(legal) => Ok(()),
         _ => Err(
-            Error::invalid(Reason::AddressInvalid, format!("{address:?} is not a valid address"))
+            Error::invalid(Reason::RequestInvalid, format!("{address:?} is not a valid address"))
                 .action("use HOST:PORT"),
         ),
     }
@@ -281,14 +276,14 @@ mod tests {
             change(&mut family);
             family_spec(&family).unwrap_err().reason()
         };
-        assert_eq!(with(|f| f.name = "1".into()), Reason::NameInvalid);
-        assert_eq!(with(|f| f.ttl_ms = Some(u64::MAX)), Reason::TtlInvalid);
-        assert_eq!(with(|f| f.compression = 9), Reason::CompressionUnsupported);
-        assert_eq!(with(|f| f.layout = 9), Reason::LayoutUnsupported);
+        assert_eq!(with(|f| f.name = "1".into()), Reason::RequestInvalid);
+        assert_eq!(with(|f| f.ttl_ms = Some(u64::MAX)), Reason::SchemaInvalid);
+        assert_eq!(with(|f| f.compression = 9), Reason::SchemaInvalid);
+        assert_eq!(with(|f| f.layout = 9), Reason::SchemaInvalid);
         let cells_with_block = with(|f| (f.layout, f.block_ms) = (v1::Layout::Cells as i32, Some(60_000)));
-        assert_eq!(cells_with_block, Reason::LayoutUnsupported);
+        assert_eq!(cells_with_block, Reason::SchemaInvalid);
         let many = vec![v1::Family::default(); limits::FAMILIES_MAX + 1];
-        assert_eq!(family_specs(&many).unwrap_err().reason(), Reason::FamiliesTooMany);
+        assert_eq!(family_specs(&many).unwrap_err().reason(), Reason::LimitReached);
     }
 
     #[test]

@@ -94,7 +94,7 @@ fn value_type(code: i32) -> Result<ValueType> {
         Ok(v1::ValueType::Bool) => Ok(ValueType::Bool),
         Ok(v1::ValueType::String) => Ok(ValueType::String),
         Err(_) => Err(
-            Error::invalid(Reason::TypesInvalid, format!("unknown value type {code}"))
+            Error::invalid(Reason::SchemaInvalid, format!("unknown value type {code}"))
                 .action("use float64, int64, bool, string or bytes"),
         ),
     }
@@ -122,7 +122,7 @@ pub(super) fn requested_columns(columns: &[v1::ColumnType]) -> Result<BTreeMap<B
             .is_some()
         {
             let message = format!("the type of column {} is given twice", excerpt(&column.qualifier));
-            return Err(Error::invalid(Reason::TypesInvalid, message).action("name each column once"));
+            return Err(Error::invalid(Reason::SchemaInvalid, message).action("name each column once"));
         }
     }
     Ok(types)

@@ -21,7 +21,7 @@ pub async fn export(
         .pop()
         .unwrap_or_else(RowRange::all);
     if rows.is_empty() {
-        return Err(Error::invalid(Reason::RangeEmpty, "the range to export is empty").into());
+        return Err(Error::invalid(Reason::RequestInvalid, "the range to export is empty").into());
     }
     let mut table = table_with_id(context, &request.table, request.table_id).await?;
     loop {

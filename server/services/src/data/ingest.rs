@@ -304,7 +304,7 @@ mod tests {
         assert!(push(&mut batcher, 1, b"a", &large).unwrap().is_none());
         assert_eq!(
             push(&mut batcher, 2, b"", &large).unwrap_err().reason(),
-            Reason::RowEmpty
+            Reason::RowInvalid
         );
         assert_eq!(
             push(&mut batcher, 3, b"c", &Value::Bool(true)).unwrap().unwrap().rows,
@@ -322,7 +322,7 @@ mod tests {
             push(&mut batcher, number, row, &Value::Bool(true)).unwrap();
         }
         let errors = BTreeMap::from([
-            (0, Error::new(ErrorKind::Busy, Reason::WritesBusy, "")),
+            (0, Error::new(ErrorKind::Busy, Reason::NodeBusy, "")),
             (2, Error::invalid(Reason::CellExpired, "")),
             (3, Error::new(ErrorKind::FailedPrecondition, Reason::NotPrimary, "")),
             (4, Error::invalid(Reason::FamilyNotFound, "")),

@@ -130,7 +130,7 @@ fn rows_go_to_their_tablets_in_order_and_bad_ones_fail_alone() {
     ];
     assert_eq!(shape(&partitioned), expected);
     let reasons: Vec<_> = partitioned.failures.iter().map(|(i, e)| (*i, e.reason())).collect();
-    assert_eq!(reasons, [(2, Reason::FamilyNotFound), (4, Reason::RowEmpty)]);
+    assert_eq!(reasons, [(2, Reason::FamilyNotFound), (4, Reason::RowInvalid)]);
     assert_eq!(partitioned.rows, 6);
 }
 
@@ -144,7 +144,7 @@ fn a_range_delete_with_too_long_an_end_reaches_no_tablet() {
         (partitioned.tablets.len(), reasons)
     };
     assert_eq!(failures(limits::ROW_BYTES_MAX), (2, vec![]));
-    let rejected = vec![Reason::RowKeyTooLarge];
+    let rejected = vec![Reason::RowTooLarge];
     assert_eq!(failures(limits::ROW_BYTES_MAX + 1), (0, rejected));
 }
 

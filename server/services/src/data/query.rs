@@ -197,7 +197,7 @@ async fn send_keepalives<T>(sender: &mpsc::Sender<std::result::Result<T, Status>
 pub struct Sink<T>(mpsc::Sender<std::result::Result<T, Status>>);
 
 impl<T> Sink<T> {
-    /// Fails with `SCAN_STALLED` if the caller has disconnected, or reads nothing for a minute.
+    /// Fails with `CLIENT_STALLED` if the caller has disconnected, or reads nothing for a minute.
     pub async fn send(&self, message: T) -> Result<()> {
         self.0
             .send_timeout(Ok(message), STALL_TIMEOUT)
@@ -214,7 +214,7 @@ impl<T> Sink<T> {
 
 fn stalled() -> Error {
     let message = "the client disconnected or did not read for too long";
-    Error::unavailable(Reason::ScanStalled, message, Duration::from_millis(100)).action("resume the request")
+    Error::unavailable(Reason::ClientStalled, message, Duration::from_millis(100)).action("resume the request")
 }
 
 /// The status for another node's stream that ended before its last message. It counts as a lost connection.

@@ -47,7 +47,7 @@ pub fn replica_choice(consistency: i32) -> Result<ReplicaChoice> {
         Ok(v1::Consistency::Linearizable) => Ok(ReplicaChoice::Leader),
         Ok(v1::Consistency::Local) => Ok(ReplicaChoice::Any),
         Err(_) => Err(Error::invalid(
-            Reason::ConsistencyUnsupported,
+            Reason::RequestInvalid,
             format!("unknown consistency level {consistency}"),
         )),
     }
@@ -60,7 +60,7 @@ pub async fn read(
     request: v1::ReadRequest,
 ) -> std::result::Result<v1::ReadResponse, Failure> {
     at_most(
-        Reason::RowsTooMany,
+        Reason::RequestTooLarge,
         "list of rows",
         request.rows.len(),
         limits::READ_RANGES_MAX,

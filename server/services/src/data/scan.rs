@@ -322,7 +322,7 @@ fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Resul
 
 /// True if the replica that was being read has stopped or become unreachable.
 fn is_replica_failure(error: &Error) -> bool {
-    error.kind() == ErrorKind::Unavailable && error.reason() != Reason::ScanStalled
+    error.kind() == ErrorKind::Unavailable && error.reason() != Reason::ClientStalled
 }
 
 /// Converts the failure of a remote segment. A scan has no side effects, so an unknown outcome becomes retryable.
@@ -331,7 +331,7 @@ fn remote_failure(status: &Status) -> Failure {
     match failure.error.kind() {
         ErrorKind::UnknownOutcome => {
             let message = format!("lost the connection to a tablet's leader: {}", failure.error.message());
-            Error::unavailable(Reason::ScanInterrupted, message, Duration::from_millis(100))
+            Error::unavailable(Reason::Interrupted, message, Duration::from_millis(100))
                 .action("repeat the request with the last resume token")
                 .into()
         }
@@ -409,7 +409,7 @@ mod tests {
         let failure = remote_failure(&Status::unavailable("reset"));
         assert_eq!(
             (failure.error.kind(), failure.error.reason()),
-            (ErrorKind::Unavailable, Reason::ScanInterrupted)
+            (ErrorKind::Unavailable, Reason::Interrupted)
         );
     }
 }

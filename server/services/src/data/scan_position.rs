@@ -51,7 +51,7 @@ impl ScanPosition {
             return Ok(());
         }
         let invalid = |message: String| {
-            Error::invalid(Reason::ResumeTokenInvalid, message)
+            Error::invalid(Reason::RequestInvalid, message)
                 .action("repeat the original table, ranges, filter, limit and direction, or scan without a token")
         };
         let token = ResumeToken::decode(token).map_err(|e| invalid(format!("the resume token is damaged: {}", e.0)))?;
@@ -130,7 +130,7 @@ mod tests {
             |r| r.resume_token = "device-17".into(),
         ];
         for change in changes {
-            assert_eq!(changed(change), Some(Reason::ResumeTokenInvalid));
+            assert_eq!(changed(change), Some(Reason::RequestInvalid));
         }
     }
 

@@ -77,7 +77,7 @@ impl ClientSink {
             .and_then(|room| room.ok()?.next());
         room.map(|room| room.send(Ok(message))).ok_or_else(|| {
             Error::unavailable(
-                Reason::ScanStalled,
+                Reason::ClientStalled,
                 "the client disconnected or did not read for too long",
                 Duration::from_millis(100),
             )
@@ -150,11 +150,8 @@ mod tests {
             ..v1::ScanResponse::default()
         };
         first.send(large.clone()).await.unwrap();
-        assert_eq!(
-            second.send(large.clone()).await.unwrap_err().reason(),
-            Reason::ScansBusy
-        );
+        assert_eq!(second.send(large.clone()).await.unwrap_err().reason(), Reason::NodeBusy);
         second.send(v1::ScanResponse::default()).await.unwrap();
-        assert_eq!(first.send(large).await.unwrap_err().reason(), Reason::ScanStalled);
+        assert_eq!(first.send(large).await.unwrap_err().reason(), Reason::ClientStalled);
     }
 }

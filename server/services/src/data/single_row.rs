@@ -38,7 +38,7 @@ pub async fn check_and_mutate(
     request.token = token.to_vec().into();
     if request.on_match.is_empty() && request.on_mismatch.is_empty() {
         let error = Error::invalid(
-            Reason::MutationsEmpty,
+            Reason::RequestInvalid,
             "neither on_match nor on_mismatch has a mutation",
         );
         return Err(error.action("use Read to test a row without changing it").into());
@@ -107,13 +107,13 @@ pub async fn read_modify_write(
     let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
     request.token = token.to_vec().into();
     at_most(
-        Reason::RulesTooMany,
+        Reason::RequestTooLarge,
         "list of rules",
         request.rules.len(),
         limits::ROW_MUTATIONS_MAX,
     )?;
     if request.rules.is_empty() {
-        return Err(Error::invalid(Reason::RulesEmpty, "a read-modify-write needs at least one rule").into());
+        return Err(Error::invalid(Reason::RequestInvalid, "a read-modify-write needs at least one rule").into());
     }
     let prepare = |table: &TableView| -> Result<_, Failure> {
         let rules = request

@@ -91,16 +91,16 @@ pub async fn plan(context: &ServiceContext, request: &v1::WriteRequest) -> Resul
         Box::pin(findings.add_columns(context, &plan.table)).await?;
     }
     let message = "many requests are adding columns to the table";
-    Err(Error::unavailable(Reason::SchemaPending, message, NEW_COLUMN_RETRY).into())
+    Err(Error::unavailable(Reason::TabletBehind, message, NEW_COLUMN_RETRY).into())
 }
 
 async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Result<Plan, Failure> {
     let packed = match (request.rows.is_empty(), request.packed.is_empty()) {
         (true, false) => Some(PackedBatch::parse(request.packed.clone())?),
         (false, true) => None,
-        (true, true) => return Err(Error::invalid(Reason::BatchEmpty, "the request has no rows").into()),
+        (true, true) => return Err(Error::invalid(Reason::RequestInvalid, "the request has no rows").into()),
         (false, false) => {
-            let error = Error::invalid(Reason::BatchAmbiguous, "the request sets both `rows` and `packed`");
+            let error = Error::invalid(Reason::RequestInvalid, "the request sets both `rows` and `packed`");
             return Err(error.action("set only one of them").into());
         }
     };

@@ -338,7 +338,11 @@ impl NodeClients {
     fn channels(&self, node: NodeId) -> Result<Arc<NodeChannels>> {
         let address = self.address(node).ok_or_else(|| {
             let delay = Duration::from_millis(500);
-            Error::unavailable(Reason::NodeNotFound, format!("the address of {node} is unknown"), delay)
+            Error::unavailable(
+                Reason::ObjectNotFound,
+                format!("the address of {node} is unknown"),
+                delay,
+            )
         })?;
         let generation = (self.dialer.generation(), self.dialer.address_generation(&address));
         let mut nodes = self.nodes.lock();
@@ -444,7 +448,7 @@ impl CatalogForward for NodeClients {
                 .map_err(|error| match error.kind() {
                     ErrorKind::DeadlineExceeded => Error::new(
                         ErrorKind::UnknownOutcome,
-                        Reason::CatalogTimeout,
+                        Reason::Interrupted,
                         format!("the request to {leader} timed out"),
                     ),
                     // Another node now has the leader's address. A retry may succeed once the catalog or a ping

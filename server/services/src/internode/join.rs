@@ -90,7 +90,7 @@ fn check_region(request: &JoinRequest, here: &JoinResponse) -> Result<()> {
 async fn check_address(context: &ServiceContext, view: &CatalogView, request: &JoinRequest) -> Result<()> {
     let (own, address) = (&context.identity, &request.address);
     let reject = |why: String| {
-        let error = Error::invalid(Reason::AddressInvalid, format!("the node advertises {address}, {why}"));
+        let error = Error::invalid(Reason::RequestInvalid, format!("the node advertises {address}, {why}"));
         Err(error.action("set --listen or listen.advertise to an address at which the other nodes reach it"))
     };
     if request.is_restart {

@@ -60,7 +60,7 @@ impl InternodeService {
         fencing::check(&self.context, &request.header.unwrap_or_default(), catalog_message)?;
         let kind = kind.ok_or_else(|| {
             let message = format!("unsupported Raft message kind {}", request.kind);
-            Failure::from(Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message))
+            Failure::from(Error::new(ErrorKind::Unsupported, Reason::Unsupported, message))
         })?;
         let message = RaftMessage {
             group: GroupId(request.group),
@@ -261,7 +261,7 @@ impl Internode for InternodeService {
             |_| async move {
                 self.check_header(message.header)?;
                 let schema = TableSchema::decode(&message.schema)
-                    .map_err(|error| Error::invalid(Reason::SchemaMalformed, error.to_string()))?;
+                    .map_err(|error| Error::invalid(Reason::MessageMalformed, error.to_string()))?;
                 let tablet = self.local_leader(message.tablet)?;
                 tablet.set_schema(schema.into()).await?;
                 Ok(wire::SetSchemaResponse {})
@@ -368,10 +368,10 @@ fn handle_error(error: HandleError) -> Error {
     let message = error.to_string();
     match error {
         HandleError::UnknownGroup(group) => {
-            Error::new(ErrorKind::NotFound, Reason::GroupNotFound, message).object(group.to_string())
+            Error::new(ErrorKind::NotFound, Reason::ObjectNotFound, message).object(group.to_string())
         }
         HandleError::Malformed(_) => Error::invalid(Reason::MessageMalformed, message),
-        HandleError::Failed(_) => Error::new(ErrorKind::Unavailable, Reason::GroupFailed, message),
+        HandleError::Failed(_) => Error::new(ErrorKind::Unavailable, Reason::ReplicaFailed, message),
     }
 }
 

@@ -67,7 +67,7 @@ pub(super) fn check_current(revision: u64, voters: &BTreeSet<NodeId>, seen: &Obs
         return Ok(());
     }
     let message = "the responding node cannot confirm that its view of the catalog is current";
-    Err(Error::unavailable(Reason::CatalogStale, message, PULL_INTERVAL))
+    Err(Error::unavailable(Reason::OperationOutdated, message, PULL_INTERVAL))
 }
 
 /// How a peer's policy differs from this region's.
@@ -81,17 +81,13 @@ pub(crate) struct Difference {
 }
 
 impl Difference {
-    /// Fails with `ACCESS_POLICY_FULL` if some entries cannot be imported.
+    /// Fails with `LIMIT_REACHED` if some entries cannot be imported.
     pub(crate) fn check_room(&self) -> Result<()> {
         if self.refused == 0 {
             return Ok(());
         }
         let message = format!("{} entries exceed the limit for one peer", self.refused);
-        Err(Error::new(
-            ErrorKind::FailedPrecondition,
-            Reason::AccessPolicyFull,
-            message,
-        ))
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::LimitReached, message))
     }
 }
 

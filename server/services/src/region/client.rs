@@ -353,7 +353,7 @@ impl RegionLink {
         // Waiting does not help if the peer was rebuilt.
         if is_replaced {
             let message = format!("another cluster runs at every address of region {}", self.peer);
-            let error = Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message);
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message);
             return Err(error.object(format!("peer {}", self.peer)));
         }
         Err(self.unreachable(failures, tls_action))
@@ -420,7 +420,7 @@ fn is_region_wide(error: &Error) -> bool {
     of_request
         || matches!(
             error.reason(),
-            Reason::QuarantineFull | Reason::StreamWindow | Reason::PeerNotLinked | Reason::SyncPending
+            Reason::QuarantineFull | Reason::TabletBehind | Reason::SyncPending
         )
 }
 
@@ -527,7 +527,7 @@ mod tests {
         let responses = [
             (Ok(wrong_clock), 1),
             (error(ErrorKind::StorageFull, Reason::DiskFull), 1),
-            (error(ErrorKind::Busy, Reason::ReceiverBusy), 1),
+            (error(ErrorKind::Busy, Reason::NodeBusy), 1),
             (error(ErrorKind::UnknownOutcome, Reason::UnknownOutcome), 1),
             (error(ErrorKind::Unavailable, Reason::QuarantineFull), 0),
             (error(ErrorKind::FailedPrecondition, Reason::LinkMissing), 0),

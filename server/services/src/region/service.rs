@@ -73,7 +73,7 @@ impl RegionService {
             "this address belongs to region {} (ID {})",
             here.region_name, here.region.0
         );
-        let error = Error::unavailable(Reason::RegionMismatch, text, Duration::from_millis(100));
+        let error = Error::unavailable(Reason::WrongNode, text, Duration::from_millis(100));
         Err(error.action("correct the peer's addresses: tidemark peer add"))
     }
 
@@ -277,13 +277,13 @@ impl Region for RegionService {
 }
 
 /// True for a catalog-based rejection that means the link is gone. A node with a stale view must not return it: the
-/// origin keeps using that node, and its operator is advised to remove the link. `LINK_PREPARING` is excluded because
+/// origin keeps using that node, and its operator is advised to remove the link. `LINK_NOT_READY` is excluded because
 /// it is temporary and is retried five times a second.
 fn is_link_gone(error: &Error) -> bool {
-    error.kind() == ErrorKind::FailedPrecondition && error.reason() != Reason::LinkPreparing
+    error.kind() == ErrorKind::FailedPrecondition && error.reason() != Reason::LinkNotReady
 }
 
 fn stale_view_error() -> Error {
     let message = "this node's catalog view was stale and has been refreshed";
-    Error::unavailable(Reason::CatalogStale, message, Duration::from_millis(10))
+    Error::unavailable(Reason::OperationOutdated, message, Duration::from_millis(10))
 }

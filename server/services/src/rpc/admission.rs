@@ -136,10 +136,7 @@ impl Admission {
     pub fn write(&self, bytes: usize) -> Result<tidemark_runtime::Permit> {
         self.write_bytes.try_acquire(self.write_charge(bytes)).ok_or_else(|| {
             let held = self.write_bytes.used();
-            busy(
-                Reason::WritesBusy,
-                format!("{held} bytes of writes are in flight on this node"),
-            )
+            busy(format!("{held} bytes of writes are in flight on this node"))
         })
     }
 
@@ -181,7 +178,7 @@ impl Admission {
     pub async fn pace(&self, clock: &SharedClock, bytes: usize) -> Result<()> {
         let wait = self.throttle.lock().admit(clock.monotonic(), bytes);
         let message = "this node throttles writes until its flushes and compactions have caught up";
-        let wait = wait.ok_or_else(|| busy(Reason::WritesBusy, message.to_owned()))?;
+        let wait = wait.ok_or_else(|| busy(message.to_owned()))?;
         if wait >= TIMER_RESOLUTION {
             tokio::time::sleep(wait).await;
         }
@@ -208,7 +205,7 @@ impl Admission {
                 let limit = self.limits.scans;
                 let message =
                     format!("the caller runs {held} scans on this node, which is its share of limits.scans ({limit})");
-                busy(Reason::ScansBusy, message)
+                busy(message)
             })
     }
 
@@ -221,8 +218,7 @@ impl Admission {
             .map_err(|held| {
                 let message =
                     format!("the caller runs {held} scans of cells over 1 MiB, which is its share of this node");
-                busy(Reason::ScansBusy, message)
-                    .action("repeat the request with the last resume token, or raise node.memory")
+                busy(message).action("repeat the request with the last resume token, or raise node.memory")
             })
     }
 
@@ -231,7 +227,7 @@ impl Admission {
         self.reads.take(principal, READ_WAIT, true).await.map_err(|held| {
             let limit = self.limits.reads;
             let message = format!("the caller runs {held} reads on this node, which is its share of {limit}");
-            busy(Reason::ReadsBusy, message)
+            busy(message)
         })
     }
 
@@ -242,7 +238,7 @@ impl Admission {
         let reserved = tokio::time::timeout(SCAN_WAIT, self.result_bytes.acquire(bytes.min(limit))).await;
         reserved.ok().and_then(std::result::Result::ok).ok_or_else(|| {
             let message = format!("other large reads hold this node's {limit} bytes for results");
-            busy(Reason::ReadsBusy, message)
+            busy(message)
         })
     }
 
@@ -299,7 +295,7 @@ impl ReadIndexWaiters {
         let Ok(_waiter) = self.0.try_acquire() else {
             let message =
                 format!("{READ_INDEX_WAITERS_MAX} reads on this node are waiting for a leadership confirmation");
-            return Err(Error::new(ErrorKind::Busy, Reason::ReadsBusy, message)
+            return Err(Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
                 .action(
                     "retry after the delay; if the error persists, some tablets have no quorum: \
                      tidemark cluster status --tablets",
@@ -310,8 +306,8 @@ impl ReadIndexWaiters {
     }
 }
 
-fn busy(reason: Reason, message: String) -> Error {
-    Error::new(ErrorKind::Busy, reason, message)
+fn busy(message: String) -> Error {
+    Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
         .action("retry after the delay, with fewer concurrent requests")
         .retry_after(RETRY)
 }
@@ -348,7 +344,7 @@ pub(crate) mod tests {
         let admission = admission(100, false);
         let held = admission.write(60).unwrap();
         let error = admission.write(41).unwrap_err();
-        assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::WritesBusy));
+        assert_eq!((error.kind(), error.reason()), (ErrorKind::Busy, Reason::NodeBusy));
         assert!(error.delay().is_some());
         let short = Duration::from_millis(1);
         assert_eq!(
@@ -367,7 +363,7 @@ pub(crate) mod tests {
         let scan = admission.scan(&ADA, false).await.unwrap();
         assert_eq!(
             admission.scan(&ADA, false).await.unwrap_err().reason(),
-            Reason::ScansBusy
+            Reason::NodeBusy
         );
         drop(scan);
         assert!(admission.scan(&ADA, false).await.is_ok() && admission.read(&ADA).await.is_ok());

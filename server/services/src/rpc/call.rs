@@ -292,12 +292,12 @@ impl<T> FinalStatus<T> {
     }
 }
 
-/// Reports `STREAM_ABORTED` if the task is dropped before it finishes, for example at shutdown.
+/// Reports `INTERRUPTED` if the task is dropped before it finishes, for example at shutdown.
 impl<T> Drop for FinalStatus<T> {
     fn drop(&mut self) {
         if let Some(slot) = self.0.take() {
             let message = "the server stopped before the end of the stream";
-            let aborted = Failure::from(Error::new(ErrorKind::UnknownOutcome, Reason::StreamAborted, message));
+            let aborted = Failure::from(Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message));
             drop(slot.send(Err(aborted.into())));
         }
     }
@@ -352,21 +352,21 @@ mod tests {
 
         let (out, client, send) = full();
         let stalled = Failure::from(Error::unavailable(
-            Reason::ScanStalled,
+            Reason::ClientStalled,
             "the client is not reading",
             Duration::ZERO,
         ));
         let work = send.map(|()| Err(stalled));
         let ended = run_stream("test", out, work).now_or_never();
         assert!(ended.is_some(), "the task does not wait for the client");
-        assert_eq!(last(client).await, Some(Reason::ScanStalled));
+        assert_eq!(last(client).await, Some(Reason::ClientStalled));
 
         let (out, client, send) = full();
         let work = send.then(|()| std::future::pending());
         let mut aborted = Box::pin(run_stream("test", out, work));
         assert!(futures::poll!(&mut aborted).is_pending());
         drop(aborted);
-        assert_eq!(last(client).await, Some(Reason::StreamAborted));
+        assert_eq!(last(client).await, Some(Reason::Interrupted));
 
         let (out, client, send) = full();
         run_stream("test", out, send.map(Ok)).await;

@@ -37,7 +37,7 @@ pub(crate) fn data_client(channel: Channel) -> DataClient<Channel> {
 pub fn channel(dialer: &Dialer, address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
         Error::invalid(
-            Reason::AddressInvalid,
+            Reason::RequestInvalid,
             format!("{address:?} is not a valid address: {error}"),
         )
         .action("use HOST:PORT")

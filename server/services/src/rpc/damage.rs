@@ -72,10 +72,7 @@ fn corrupt(tablet: &TabletRecord, cause: &str) -> Error {
         1 => "restore the tablet's files, or rebuild the table from a peer region or an export",
         _ => "start the nodes that are down, if any: tidemark cluster health",
     };
-    Error::corruption(
-        Reason::TabletCorrupt,
-        format!("no intact replica is available: {cause}"),
-    )
-    .object(tablet.id.to_string())
-    .action(format!("{action}; see docs/operations/corruption.md"))
+    Error::corruption(Reason::DataCorrupt, format!("no intact replica is available: {cause}"))
+        .object(tablet.id.to_string())
+        .action(format!("{action}; see docs/operations/corruption.md"))
 }

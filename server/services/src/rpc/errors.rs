@@ -294,10 +294,10 @@ fn transport_error(status: &Status) -> Error {
         Code::Cancelled if status.message() == tonic::TimeoutExpired(()).to_string() => {
             Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message())
         }
-        Code::InvalidArgument => Error::invalid(Reason::RequestRejected, message()),
+        Code::InvalidArgument => Error::invalid(Reason::MessageMalformed, message()),
         Code::Unimplemented => Error::new(ErrorKind::Unsupported, Reason::Unsupported, message())
             .action("upgrade the other side, which does not support this request"),
-        Code::OutOfRange | Code::ResourceExhausted => Error::invalid(Reason::MessageTooLarge, message()),
+        Code::OutOfRange | Code::ResourceExhausted => Error::invalid(Reason::RequestTooLarge, message()),
         _ => connection_lost(status),
     }
 }
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn the_failures_of_the_largest_batch_fit_a_default_client() {
         use tidemark_base::limits::BATCH_ROWS_MAX;
-        let error = Error::invalid(Reason::QualifierTooLarge, "x".repeat(300));
+        let error = Error::invalid(Reason::RowTooLarge, "x".repeat(300));
         let indexes: Vec<u32> = (0..BATCH_ROWS_MAX as u32).collect();
         let response = v1::WriteResponse {
             failures: row_failures(indexes.iter().map(|index| (index, &error))),
@@ -378,7 +378,7 @@ mod tests {
         assert!(prost::Message::encoded_len(&response) < RESPONSE_BYTES_DEFAULT);
         let errors: Vec<_> = response.failures.iter().filter_map(|row| row.error.as_ref()).collect();
         assert_eq!((errors.len(), errors[0].message.len()), (BATCH_ROWS_MAX, 300));
-        assert!(errors.iter().all(|error| error.reason == "QUALIFIER_TOO_LARGE"));
+        assert!(errors.iter().all(|error| error.reason == "ROW_TOO_LARGE"));
     }
 
     #[test]

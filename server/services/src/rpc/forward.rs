@@ -440,7 +440,7 @@ async fn unless_disk_hangs<T>(
             Idempotency::ReadOnly => not_leader(context, tablet),
             Idempotency::Token | Idempotency::None => {
                 let message = format!("the disk of {own} hangs, and it no longer leads {tablet}");
-                Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message).object(tablet.to_string())
+                Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message).object(tablet.to_string())
             }
         }),
     }
@@ -464,7 +464,7 @@ async fn await_response<T>(
         () = leader_replaced(context, tablet, node, idempotency) => {
             // The node may have applied the request before it became unresponsive.
             let message = format!("{node} did not respond, and another node now leads {tablet}");
-            Err(Error::new(ErrorKind::UnknownOutcome, Reason::LeaderChanged, message)
+            Err(Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message)
                 .object(tablet.to_string())
                 .into())
         }
@@ -529,7 +529,7 @@ fn search_failed(tablet: TabletId, replicas: ReplicaChoice, last: Option<Error>)
         other if replicas == ReplicaChoice::Any => {
             let cause = other.as_ref().map_or("no known replica", Error::message);
             let message = format!("no reachable replica of {tablet} has its data: {cause}");
-            Error::unavailable(Reason::NoReplica, message, NO_LEADER_RETRY)
+            Error::unavailable(Reason::NoQuorum, message, NO_LEADER_RETRY)
                 .object(tablet.to_string())
                 .action("start one of its nodes, or read only the other key ranges: tidemark cluster status --tablets")
         }

@@ -38,7 +38,7 @@ const HEADER_BYTES: usize = 128;
 /// An estimate of what queues behind a response stream that is not being read: a few messages like the last one.
 const BACKLOG_MESSAGES: usize = 8;
 const BACKLOG_BYTES_MIN: usize = 2 << 20;
-/// Retry delay for `REQUESTS_BUSY`.
+/// Retry delay for `NODE_BUSY`.
 const RETRY: Duration = Duration::from_millis(100);
 /// The one method whose large response can be discarded, because it has no effect and comes in one piece.
 const READ_PATH: &str = "/tidemark.v1.Data/Read";
@@ -137,7 +137,7 @@ async fn serve(
 pub struct StreamMemory(Option<Arc<Request>>, usize);
 
 impl StreamMemory {
-    /// Raises the reservation to `bytes`, until the stream ends. Fails with `REQUESTS_BUSY`.
+    /// Raises the reservation to `bytes`, until the stream ends. Fails with `NODE_BUSY`.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
         let more = bytes.saturating_sub(self.1);
         if more > 0 && self.0.as_ref().is_some_and(|open| !open.try_reserve(more)) {
@@ -150,7 +150,7 @@ impl StreamMemory {
 
 fn busy() -> Error {
     let message = "the requests and responses in flight have used up this node's memory budget for connections";
-    Error::new(ErrorKind::Busy, Reason::RequestsBusy, message)
+    Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
         .action("retry after the delay, with fewer or smaller concurrent requests")
         .retry_after(RETRY)
 }

@@ -337,7 +337,7 @@ impl MessageMeter {
         self.elements += count;
         if self.elements > ELEMENTS_MAX {
             let message = format!("the request has more than {ELEMENTS_MAX} elements in repeated fields");
-            return Err(Error::invalid(Reason::MessageTooLarge, message).action("split the request"));
+            return Err(Error::invalid(Reason::RequestTooLarge, message).action("split the request"));
         }
         let copies = match self.method.content {
             Content::Plain => 0,
@@ -352,7 +352,7 @@ impl MessageMeter {
 }
 
 fn malformed() -> Error {
-    Error::invalid(Reason::RequestRejected, "the request is not a valid protobuf message")
+    Error::invalid(Reason::MessageMalformed, "the request is not a valid protobuf message")
         .action("generate the client from this release's .proto files")
 }
 
@@ -402,7 +402,7 @@ mod tests {
         for bomb in [&empty_elements, &nested] {
             assert_eq!(
                 measure(&framed(bomb), 4_096).unwrap_err().reason(),
-                Reason::MessageTooLarge
+                Reason::RequestTooLarge
             );
         }
         let packed = write(&[], empty_elements);
@@ -414,7 +414,7 @@ mod tests {
         for message in [&[0x12, 2, 0x12, 3, 0, 0, 0][..], &[0x12], &[0x20, 0x80], &[0x13, 0x14]] {
             assert_eq!(
                 measure(&framed(message), 1).unwrap_err().reason(),
-                Reason::RequestRejected
+                Reason::MessageMalformed
             );
         }
     }

@@ -168,5 +168,5 @@ async fn a_write_that_expands_needs_more_of_the_budget() {
     assert!(prost::Message::encoded_len(&request) < 1 << 20);
     let _all_but_two_mib = context.admission.write(62 << 20).unwrap();
     let refused = tidemark_services::data::write::write(context, &call, request).await;
-    assert_eq!(refused.unwrap_err().error.reason(), Reason::WritesBusy);
+    assert_eq!(refused.unwrap_err().error.reason(), Reason::NodeBusy);
 }

@@ -68,7 +68,7 @@ async fn a_node_cannot_join_another_region_or_at_the_address_of_a_running_node()
     let address = at.address.clone();
     assert_eq!(
         join(at, JoinRequest { address, ..request() }).await,
-        Err(Reason::AddressInvalid)
+        Err(Reason::RequestInvalid)
     );
     assert_eq!(at.context.catalog.view().nodes.len(), 2);
 }

@@ -51,5 +51,5 @@ async fn a_local_read_on_an_empty_learner_is_forwarded_or_fails() {
         voter.kill().await;
     }
     let error = from_status(&learner.data().read(get).await.unwrap_err()).error;
-    assert_eq!(error.reason(), Reason::NoReplica, "{error}");
+    assert_eq!(error.reason(), Reason::NoQuorum, "{error}");
 }

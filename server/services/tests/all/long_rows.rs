@@ -67,7 +67,7 @@ async fn a_scan_resumes_from_every_token_on_any_node() {
             ..scan("t")
         };
         let status = node.data().scan(other).await.unwrap_err();
-        assert_eq!(from_status(&status).error.reason(), Reason::ResumeTokenInvalid);
+        assert_eq!(from_status(&status).error.reason(), Reason::RequestInvalid);
     }
 }
 

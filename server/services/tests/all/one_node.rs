@@ -229,7 +229,7 @@ async fn deletes_of_ranges_reach_every_tablet_and_bad_rows_fail_alone() {
         .iter()
         .map(|f| (f.index, Reason::from_name(&f.error.as_ref().unwrap().reason)))
         .collect();
-    assert_eq!(reasons, [(0, Reason::FamilyNotFound), (3, Reason::RowEmpty)]);
+    assert_eq!(reasons, [(0, Reason::FamilyNotFound), (3, Reason::RowInvalid)]);
     assert!(
         written.failures[0]
             .error
@@ -531,7 +531,7 @@ async fn bad_requests_get_clear_errors() {
     };
     assert_eq!(
         reason(data.scan(filter(broken)).await.unwrap_err()).1,
-        Reason::RegexInvalid
+        Reason::FilterInvalid
     );
     let wrong_tablet = v1::ScanRequest {
         tablet: 77,
@@ -548,7 +548,7 @@ async fn bad_requests_get_clear_errors() {
     assert_eq!(reason(data.write(damaged).await.unwrap_err()).0, Code::InvalidArgument);
     assert_eq!(
         reason(data.write(write("telemetry", vec![])).await.unwrap_err()).1,
-        Reason::BatchEmpty
+        Reason::RequestInvalid
     );
     let mut far = data
         .write(write("telemetry", vec![put("a", "m", "q", i64::MAX, "x")]))

@@ -26,7 +26,7 @@ async fn not_found_is_not_reported_while_the_catalog_is_unavailable() {
         let error = from_status(&status).error;
         assert_eq!(
             (error.kind(), error.reason()),
-            (ErrorKind::Unavailable, Reason::CatalogUnavailable),
+            (ErrorKind::Unavailable, Reason::NoQuorum),
             "{error}"
         );
         assert!(error.delay().is_some());
@@ -61,7 +61,7 @@ async fn not_found_is_not_reported_while_the_catalog_is_unavailable() {
     let unknown_family = write("t", vec![put("a", "n", "q", 1, "1")]);
     let written = node.data().write(unknown_family).await.unwrap().into_inner();
     let error = from_wire(written.failures[0].error.as_ref().unwrap());
-    assert_eq!(error.reason(), Reason::CatalogUnavailable, "{error}");
+    assert_eq!(error.reason(), Reason::NoQuorum, "{error}");
 }
 
 /// If each request repeated the leader search in turn, most of them would time out.
@@ -233,7 +233,7 @@ async fn a_missing_link_is_not_reported_while_the_catalog_is_unavailable() {
     };
     let mut client = RegionClient::new(node.channel());
     let status = client.release_table(to_region_1(release)).await.unwrap_err();
-    assert_eq!(from_status(&status).error.reason(), Reason::CatalogUnavailable);
+    assert_eq!(from_status(&status).error.reason(), Reason::NoQuorum);
     // The same applies to `Ship`.
     let ship = ShipRequest {
         from,
@@ -249,7 +249,7 @@ async fn a_missing_link_is_not_reported_while_the_catalog_is_unavailable() {
     });
     let mut replies = client.ship(to_region_1(chunks)).await.unwrap().into_inner();
     let status = replies.message().await.unwrap_err();
-    assert_eq!(from_status(&status).error.reason(), Reason::CatalogUnavailable);
+    assert_eq!(from_status(&status).error.reason(), Reason::NoQuorum);
 }
 
 fn to_region_1<T>(message: T) -> tonic::Request<T> {

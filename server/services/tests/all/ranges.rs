@@ -39,7 +39,12 @@ async fn an_empty_end_key_extends_a_scan_but_not_a_delete() {
         .collect();
     assert_eq!(
         reasons,
-        ["RANGE_UNBOUNDED", "RANGE_UNBOUNDED", "RANGE_EMPTY", "RANGE_INVERTED"]
+        [
+            "REQUEST_INVALID",
+            "REQUEST_INVALID",
+            "REQUEST_INVALID",
+            "REQUEST_INVALID"
+        ]
     );
 
     let mut batch = BatchBuilder::new();
@@ -49,7 +54,7 @@ async fn an_empty_end_key_extends_a_scan_but_not_a_delete() {
         ..write("t", vec![])
     };
     let status = node.data().write(packed).await.unwrap_err();
-    assert_eq!(from_status(&status).error.reason(), Reason::RangeUnbounded);
+    assert_eq!(from_status(&status).error.reason(), Reason::RequestInvalid);
 
     let cells = async |start, end| -> Result<Vec<String>, tonic::Status> {
         let request = v1::ScanRequest {
@@ -61,7 +66,7 @@ async fn an_empty_end_key_extends_a_scan_but_not_a_delete() {
     };
     assert_eq!(cells("r", "").await.unwrap(), ["r1=v"]);
     let status = cells("r", "a").await.unwrap_err();
-    assert_eq!(from_status(&status).error.reason(), Reason::RangeInverted);
+    assert_eq!(from_status(&status).error.reason(), Reason::RequestInvalid);
 
     node.data().write(write("t", vec![without_range(true)])).await.unwrap();
     assert!(cells("", "").await.unwrap().is_empty());

@@ -136,7 +136,7 @@ async fn add_peer_fetches_a_missing_region_id() {
     let other = add("south", &west.address).await.unwrap_err();
     assert_eq!(
         (other.kind(), other.reason()),
-        (ErrorKind::FailedPrecondition, Reason::PeerMismatch),
+        (ErrorKind::FailedPrecondition, Reason::PeerNotFound),
         "{other}"
     );
     assert!(other.next_action().contains("west"), "{other}");
@@ -303,8 +303,8 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
             .map(|done| (done.get_ref().entries, done.get_ref().rows))
             .map_err(|status| from_status(&status).error.reason())
     };
-    assert_eq!(discard(west, &[], false).await, Err(Reason::LossNotAccepted));
-    assert_eq!(discard(west, &["1:1:1:1"], true).await, Err(Reason::EntryInvalid));
+    assert_eq!(discard(west, &[], false).await, Err(Reason::WouldLoseData));
+    assert_eq!(discard(west, &["1:1:1:1"], true).await, Err(Reason::RequestInvalid));
     assert_eq!(list(west).await.len(), 2, "rejections discard nothing");
     assert_eq!(discard(west, &[&entries[0].id], true).await, Ok((1, 1)));
     assert_eq!(

@@ -357,7 +357,7 @@ impl<'a> ApplyContext<'a> {
         true
     }
 
-    /// The schema, or `SCHEMA_PENDING` if the tablet has none yet.
+    /// The schema, or `TABLET_BEHIND` if the tablet has none yet.
     pub(crate) fn schema(&self) -> Result<Arc<TableSchema>, Error> {
         self.state.schema.clone().ok_or_else(error::schema_pending)
     }

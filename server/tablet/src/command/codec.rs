@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn errors_round_trip() {
-        let error = Error::unavailable(Reason::StreamWindow, "too far ahead", Duration::from_millis(50))
+        let error = Error::unavailable(Reason::TabletBehind, "too far ahead", Duration::from_millis(50))
             .object("stream r2/tablet-7")
             .action("wait");
         let mut out = Vec::new();

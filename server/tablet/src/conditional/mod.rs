@@ -251,6 +251,6 @@ fn read_error(error: EngineError) -> Error {
     }
     let seconds = READ_TIME_MAX.as_secs();
     let message = format!("a conditional write may read its row for at most {seconds} s; nothing was written");
-    Error::invalid(Reason::OperationTooLarge, message)
+    Error::invalid(Reason::RequestTooLarge, message)
         .action("name the columns of the condition and test only their latest version, or change fewer columns")
 }

@@ -171,7 +171,7 @@ fn appended(old: &[u8], tail: &[u8], value_type: ValueType) -> Result<Bytes, Err
             "the value would have {len} bytes, over the limit of {}",
             limits::VALUE_BYTES_MAX
         );
-        return Err(Error::invalid(Reason::ValueTooLarge, text));
+        return Err(Error::invalid(Reason::RowTooLarge, text));
     }
     let value = [old, tail].concat();
     if !value_type.accepts(&value) {

@@ -54,7 +54,7 @@ impl TabletState {
             if is_wider && !is_narrower && !mutant!(SupersededStreamApplied) {
                 let message = format!("{stream} has split, and {id} has taken over some of its rows");
                 return Err(Error::unavailable(
-                    Reason::StreamSuperseded,
+                    Reason::Superseded,
                     message,
                     Duration::from_millis(100),
                 ));

@@ -99,7 +99,7 @@ impl Validator<'_> {
         let one = matches!((rows.next(), rows.next()), (Some(RowRef::Mutation { row: key, .. }), None) if key == row);
         if !one {
             return Err(Error::invalid(
-                Reason::BatchNotOneRow,
+                Reason::RequestInvalid,
                 "a conditional write must mutate exactly the row that it checks",
             ));
         }
@@ -115,7 +115,7 @@ impl Validator<'_> {
     pub(crate) fn validate_rules(&self, rules: &[RmwRule]) -> Result<()> {
         if rules.is_empty() || rules.len() > RULES_MAX {
             let text = format!("{} rules; an operation must have 1 to {RULES_MAX}", rules.len());
-            return Err(Error::invalid(Reason::RulesInvalid, text));
+            return Err(Error::invalid(Reason::RequestInvalid, text));
         }
         for rule in rules {
             if self.schema.family(rule.family).is_none() {
@@ -123,14 +123,14 @@ impl Validator<'_> {
             }
             if rule.qualifier.len() > limits::QUALIFIER_BYTES_MAX {
                 let text = format!("a qualifier of {} bytes", rule.qualifier.len());
-                return Err(Error::invalid(Reason::QualifierTooLarge, text)
+                return Err(Error::invalid(Reason::RowTooLarge, text)
                     .action(format!("use at most {} bytes", limits::QUALIFIER_BYTES_MAX)));
             }
             if let RmwChange::Append(bytes) = &rule.change
                 && bytes.len() > limits::VALUE_BYTES_MAX
             {
                 let text = format!("an appended value of {} bytes", bytes.len());
-                return Err(Error::invalid(Reason::ValueTooLarge, text)
+                return Err(Error::invalid(Reason::RowTooLarge, text)
                     .action(format!("use at most {} bytes", limits::VALUE_BYTES_MAX)));
             }
         }
@@ -140,11 +140,11 @@ impl Validator<'_> {
     /// Rejects a row key that is empty, too long or outside this tablet's range.
     pub(crate) fn check_key(&self, row: &[u8]) -> Result<()> {
         if row.is_empty() {
-            return Err(Error::invalid(Reason::RowEmpty, "a row key must not be empty"));
+            return Err(Error::invalid(Reason::RowInvalid, "a row key must not be empty"));
         }
         if row.len() > limits::ROW_BYTES_MAX {
             return Err(
-                Error::invalid(Reason::RowKeyTooLarge, format!("a row key of {} bytes", row.len()))
+                Error::invalid(Reason::RowTooLarge, format!("a row key of {} bytes", row.len()))
                     .action(format!("use at most {} bytes", limits::ROW_BYTES_MAX)),
             );
         }
@@ -177,7 +177,7 @@ impl Validator<'_> {
                     end: end.map(|e| e.to_vec().into()),
                 };
                 if range.is_empty() {
-                    return Err(Error::invalid(Reason::RangeEmpty, "an empty range deletes nothing"));
+                    return Err(Error::invalid(Reason::RequestInvalid, "an empty range deletes nothing"));
                 }
                 if range.intersect(&self.descriptor.range) != range {
                     return Err(self.row_not_in_tablet());
@@ -231,7 +231,7 @@ fn range_tombstones_full() -> Error {
 fn timestamp_ahead(timestamp: i64, validator: &Validator<'_>) -> Error {
     let ahead_ms = timestamp.saturating_sub(validator.now_micros) / 1_000;
     Error::invalid(
-        Reason::TimestampTooFarAhead,
+        Reason::TimestampInvalid,
         format!("timestamp {timestamp} is {ahead_ms} ms ahead of the server's clock"),
     )
     .object(format!("table {}", validator.descriptor.table_name))
@@ -302,7 +302,7 @@ mod tests {
             reasons,
             [
                 (1, Reason::FamilyNotFound),
-                (2, Reason::TimestampTooFarAhead),
+                (2, Reason::TimestampInvalid),
                 (3, Reason::RowNotInTablet),
                 (4, Reason::RangeTombstonesFull)
             ]
@@ -336,7 +336,7 @@ mod tests {
             ),
             (
                 vec![(b"c", family, latest + 1), (b"d", family, 1)],
-                vec![(0, Reason::TimestampTooFarAhead)],
+                vec![(0, Reason::TimestampInvalid)],
             ),
             (
                 vec![(b"c", family, 1), (b"d", FamilyId(7), 1)],
@@ -410,11 +410,11 @@ mod tests {
         assert!(validator.validate_row(b"c", &batch).is_ok());
         assert_eq!(
             validator.validate_row(b"d", &batch).unwrap_err().reason(),
-            Reason::BatchNotOneRow
+            Reason::RequestInvalid
         );
         assert_eq!(
             validator.validate_rules(&[]).unwrap_err().reason(),
-            Reason::RulesInvalid
+            Reason::RequestInvalid
         );
     }
 }

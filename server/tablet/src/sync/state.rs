@@ -143,13 +143,13 @@ impl SyncState {
         self.peers.get(&peer).copied().unwrap_or_default()
     }
 
-    /// The status of `round`. Fails with `SYNC_PENDING` before it and `SYNC_SUPERSEDED` during a later one.
+    /// The status of `round`. Fails with `SYNC_PENDING` before it and `SUPERSEDED` during a later one.
     pub(crate) fn in_round(&self, round: u64) -> Result<&Arc<SyncStatus>, Error> {
         match &self.round {
             Some(status) if status.round == round => Ok(status),
             Some(status) if status.round > round => Err(Error::new(
                 ErrorKind::FailedPrecondition,
-                Reason::SyncSuperseded,
+                Reason::Superseded,
                 "a later sync round has replaced this one",
             )),
             _ => Err(crate::error::sync_pending("the tablet is not in this sync round")),

@@ -10,7 +10,7 @@ impl Tablet {
     /// nothing in quarantine. Later writes do not prolong the wait: an active-active table takes puts while it is
     /// fenced. Leader only. It has no timeout, so the caller must bound it.
     ///
-    /// Fails with `NOT_LEADER`, `TABLET_SPLIT` or `TABLET_STOPPED`; continue at the next leader or at the children.
+    /// Fails with `NOT_LEADER`, `TABLET_SPLIT` or `REPLICA_STOPPED`; continue at the next leader or at the children.
     pub async fn wait_drained(&self, peer: RegionId, revision: u64) -> Result<()> {
         let shared = &self.inner.shared;
         let (mut states, mut leader) = (shared.watch_replication(), self.inner.group.watch_leader());

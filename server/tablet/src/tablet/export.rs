@@ -113,7 +113,7 @@ impl Tablet {
     /// Reads one page of at most about 16 MiB from one snapshot. Call it on the leader, after a read index.
     /// Cancellation and `guard` work as in [`Tablet::digest`].
     ///
-    /// Fails with `SCHEMA_PENDING` before the requested revision, and with `HOLD_EXPIRED` if a position is too old.
+    /// Fails with `TABLET_BEHIND` before the requested revision, and with `PIN_EXPIRED` if a position is too old.
     pub async fn export_page(&self, mut request: ExportRequest, guard: impl Send + 'static) -> Result<ExportPage> {
         let schema = self.schema().filter(|schema| schema.revision >= request.revision);
         let schema = schema.ok_or_else(error::schema_pending)?;
@@ -142,11 +142,11 @@ impl Tablet {
         let state = self.replication_state();
         if cut.is_some_and(|cut| state.purge_horizon.hlc > cut.hlc) {
             let message = "garbage collection has passed the point at which a large row is being read";
-            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::HoldExpired, message));
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PinExpired, message));
         }
         if cut.is_some() && previous.is_some() && page.mark.is_none() {
             let message = "the tablet may have lost writes while a large row was being read";
-            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::HoldExpired, message));
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PinExpired, message));
         }
         if page.rows.is_empty() {
             let now_hlc = (page.now_micros.unsigned_abs() / 1_000) << 16;

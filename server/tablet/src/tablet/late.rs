@@ -47,7 +47,7 @@ impl Tablet {
         self.with_engine(read).await
     }
 
-    /// Deletes the list. Fails with `LATE_WRITES_CHANGED` unless it is empty or has `expected` mutations, with the
+    /// Deletes the list. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected` mutations, with the
     /// omitted ones.
     pub async fn clear_late_writes(&self, expected: u64) -> Result<()> {
         let proposal = |responder| Proposal::Encoded(clear_late::encode(expected), responder);

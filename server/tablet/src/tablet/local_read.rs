@@ -10,13 +10,13 @@ use tidemark_consensus::GroupStatus;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Tablet {
-    /// The counterpart of [`Tablet::read_index`] that needs no other replica. Fails with `NO_REPLICA` while this one is
+    /// The counterpart of [`Tablet::read_index`] that needs no other replica. Fails with `NO_QUORUM` while this one is
     /// empty or being filled, and with `TABLET_SPLIT` once it is sealed.
     pub async fn check_local_read(&self) -> Result<()> {
         let (group, status) = (self.group(), self.group().status());
         let reject = |why: &str| {
             let message = format!("the replica on {} {why}", status.node);
-            let error = Error::new(ErrorKind::NotLeader, Reason::NoReplica, message);
+            let error = Error::new(ErrorKind::NotLeader, Reason::NoQuorum, message);
             Err(error.object(self.descriptor().to_string()))
         };
         if group.is_abstaining() {

@@ -42,8 +42,8 @@ impl Tablet {
     /// Applies an encoded [`RemoteBatch`] from a peer and returns an encoded [`RemoteOutcome`]. Leader only. Calls may
     /// be retried and reordered.
     ///
-    /// These rejections have no effect: `STREAM_WINDOW`, `QUARANTINE_FULL`, `PEER_NOT_LINKED`, `PEER_CLOCK_AHEAD` (R8),
-    /// `ORIGIN_ROLLED_BACK`, `TARGET_ROLLED_BACK`, `SYNC_PENDING`, `STREAM_SUPERSEDED`, `TABLET_SPLIT`.
+    /// These rejections have no effect: `TABLET_BEHIND`, `QUARANTINE_FULL`, `TABLET_BEHIND`, `PEER_CLOCK_AHEAD` (R8),
+    /// `ORIGIN_ROLLED_BACK`, `TARGET_ROLLED_BACK`, `SYNC_PENDING`, `SUPERSEDED`, `TABLET_SPLIT`.
     ///
     /// [`tidemark_base::limits::RANGE_TOMBSTONES_MAX`] does not apply here. Tombstones are purged only below the GC
     /// safe point (R12), which waits for the very message that a limit would reject. After a partition, two regions
@@ -52,7 +52,7 @@ impl Tablet {
         let shared = &self.inner.shared;
         let batch = RemoteBatch::decode(&command).map_err(|e| {
             Error::invalid(
-                Reason::RemoteBatchMalformed,
+                Reason::MessageMalformed,
                 format!("the remote batch is malformed: {}", e.0),
             )
         })?;
@@ -180,7 +180,7 @@ impl Tablet {
                 entry_ids.len(),
                 discard::ENTRIES_MAX
             );
-            return Err(Error::invalid(Reason::EntriesTooMany, message)
+            return Err(Error::invalid(Reason::RequestTooLarge, message)
                 .action("specify fewer, or discard all entries of the peer"));
         }
         let command = discard::encode(region, entry_ids);

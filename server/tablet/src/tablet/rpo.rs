@@ -61,12 +61,12 @@ impl Tablet {
         waited.is_some_and(|waited| waited < FIRST_CONTACT_TIMEOUT)
     }
 
-    /// Fails with `EPOCH_AHEAD` while a peer has been promoted to an epoch that the schema does not have yet.
+    /// Fails with `WRITES_FENCED` while a peer has been promoted to an epoch that the schema does not have yet.
     pub(super) fn check_not_superseded(&self, schema: &TableSchema) -> Result<()> {
         let superseded = self.inner.shared.progress.borrow().superseded_by(schema, schema.epoch);
         superseded.map_or(Ok(()), |peer| {
             let message = format!("{peer} has taken over the table by a failover; nothing was written");
-            Err(Error::unavailable(Reason::EpochAhead, message, SUPERSEDED_RETRY)
+            Err(Error::unavailable(Reason::WritesFenced, message, SUPERSEDED_RETRY)
                 .object(self.descriptor().to_string())
                 .action("retry, or write to the new primary: tidemark dr status"))
         })

@@ -40,7 +40,7 @@ impl Tablet {
     /// Describes this tablet to the target of its copy.
     ///
     /// Like the other steps of a copy, it fails with `SYNC_PENDING` if the tablet is not ready for it, and with
-    /// `SYNC_SUPERSEDED` during a later round.
+    /// `SUPERSEDED` during a later round.
     pub fn copy_origin(&self, round: u64, peer: RegionId) -> Result<CopyOrigin> {
         let (sync, _) = self.shared().sync();
         sync.in_round(round)?;
@@ -201,7 +201,7 @@ impl Tablet {
     }
 
     /// Stores and ships entries that are committed at `cut`. Every region must hold its purge horizon below that
-    /// until `held_until_hlc`. Fails with `HOLD_EXPIRED` if it is too late.
+    /// until `held_until_hlc`. Fails with `PIN_EXPIRED` if it is too late.
     pub async fn repair(&self, entries: Chunk, cut: CommitTs, held_until_hlc: u64) -> Result<()> {
         self.shared().check_settled(CommitTs::MIN)?;
         let source = Source::Repair { cut, held_until_hlc };
@@ -216,7 +216,7 @@ impl Tablet {
         chunks: impl Iterator<Item = &'a Chunk>,
     ) -> Result<usize> {
         const BYTES_MAX: usize = 8 * tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
-        let malformed = |cause: &str| tidemark_base::Error::invalid(tidemark_base::Reason::RemoteBatchMalformed, cause);
+        let malformed = |cause: &str| tidemark_base::Error::invalid(tidemark_base::Reason::MessageMalformed, cause);
         if let Some(schema) = self.schema() {
             for chunk in chunks {
                 let expanded = chunk.expanded_bytes(&schema, BYTES_MAX.saturating_sub(bytes));

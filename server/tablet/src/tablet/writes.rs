@@ -24,7 +24,7 @@ const EVALUATIONS_MAX: usize = 8;
 pub struct WriteOptions {
     /// The batch token. Rows that the tablet already holds under it succeed without being written again (INV-23).
     pub token: Option<Token>,
-    /// The batch may omit mutations of an earlier attempt with its token. Otherwise that fails with `TOKEN_REUSED`.
+    /// The batch may omit mutations of an earlier attempt with its token. Otherwise that fails with `REQUEST_ID_REUSED`.
     pub partial_retries: bool,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,

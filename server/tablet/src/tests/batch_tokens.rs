@@ -128,7 +128,7 @@ fn a_smaller_batch_under_a_known_token_is_rejected_unless_retries_may_be_partial
     let mut replica = Replica::with(&[], &["f"]);
     attempt_with(&mut replica, 1, 1, false, rows("abd", "1"));
     let failures = attempt_with(&mut replica, 2, 1, false, rows("c", "2"));
-    assert_eq!(failures[0].1.reason(), Reason::TokenReused);
+    assert_eq!(failures[0].1.reason(), Reason::RequestIdReused);
     assert_eq!(attempt_with(&mut replica, 3, 1, false, rows("abd", "1")), []);
     assert_eq!(values(&replica), "111");
 }
@@ -156,7 +156,7 @@ fn a_different_batch_under_a_known_token_is_rejected() {
         assert_eq!(failures.len(), other.rows_len());
         assert_eq!(
             (failures[0].1.reason(), values(&replica)),
-            (Reason::TokenReused, "111".into())
+            (Reason::RequestIdReused, "111".into())
         );
         for (step, retry) in [(3, rows("dba", "1")), (4, rows("ad", "1")), (5, at(NOW))] {
             assert_eq!(attempt(&mut replica, step, 1, retry), []);

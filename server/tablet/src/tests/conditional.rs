@@ -140,7 +140,10 @@ fn a_token_is_bound_to_its_request_but_not_to_the_leaders_time() {
     }
     replica.crash();
     let error = conditionally(&mut replica, 4, 1, &[put(SERVER_TIMESTAMP, "b")]).unwrap_err();
-    assert_eq!((error.reason(), newest(&replica).1), (Reason::TokenReused, "a".into()));
+    assert_eq!(
+        (error.reason(), newest(&replica).1),
+        (Reason::RequestIdReused, "a".into())
+    );
 
     let mut increment = |step, row, by| {
         let rule = RmwRule {
@@ -154,8 +157,8 @@ fn a_token_is_bound_to_its_request_but_not_to_the_leaders_time() {
     };
     let first = increment(5, "r", 1);
     assert!(first.is_ok());
-    assert_eq!(increment(6, "r", 2), Err(Reason::TokenReused));
-    assert_eq!(increment(7, "s", 1), Err(Reason::TokenReused));
+    assert_eq!(increment(6, "r", 2), Err(Reason::RequestIdReused));
+    assert_eq!(increment(7, "s", 1), Err(Reason::RequestIdReused));
     assert_eq!(increment(8, "r", 1), first);
 }
 

@@ -91,7 +91,7 @@ pub fn collect(replica: &Replica) -> CommitTs {
 #[test]
 fn admission_depends_on_the_mode_the_owner_and_the_clients_epoch() {
     let (not_primary, not_home) = (Some(Reason::NotPrimary), Some(Reason::NotHome));
-    let (paused, ahead) = (Some(Reason::WritesFenced), Some(Reason::EpochAhead));
+    let (paused, ahead) = (Some(Reason::WritesFenced), Some(Reason::WritesFenced));
     let of = |mode, owner| owned(1, mode, owner, FIRST);
     for (schema, request_epoch, expected) in [
         (schema(1, &[], &["f"]), SECOND, [None, None]),
@@ -166,12 +166,12 @@ fn a_later_epoch_from_a_peer_fences_the_tablet_until_its_schema_follows() {
         let mut replica = Replica::new();
         replica.set_schema(owned(1, ActivePassive, LOCAL, FIRST));
         deliver_batch(&mut replica, &contact).unwrap();
-        assert_eq!(rejection(&mut replica, put(10, FIRST, "1")), Some(Reason::EpochAhead));
+        assert_eq!(rejection(&mut replica, put(10, FIRST, "1")), Some(Reason::WritesFenced));
         replica.apply(seal::encode(&split("m"))).unwrap();
         replica.engine.flush().unwrap();
 
         let mut child = open(replica.engine.fork(), true);
-        assert_eq!(rejection(&mut child, put(11, FIRST, "1")), Some(Reason::EpochAhead));
+        assert_eq!(rejection(&mut child, put(11, FIRST, "1")), Some(Reason::WritesFenced));
         child.set_schema(owned(2, ActivePassive, LOCAL, SECOND));
         assert_eq!(rejection(&mut child, put(12, SECOND, "near")), None);
         assert_eq!(child.value("a", "f").unwrap(), "near");
@@ -184,7 +184,7 @@ fn a_fenced_tablet_that_loses_its_last_link_writes_above_what_it_received() {
     for (contact, epoch) in [(peer_put(1, SECOND), SECOND), (peer_close(1, SECOND, 1), 0)] {
         let mut replica = Replica::with(&[REMOTE], &["f"]);
         deliver_batch(&mut replica, &contact).unwrap();
-        assert_eq!(rejection(&mut replica, put(10, 0, "1")), Some(Reason::EpochAhead));
+        assert_eq!(rejection(&mut replica, put(10, 0, "1")), Some(Reason::WritesFenced));
         replica.set_schema(schema(2, &[], &["f"]));
         assert_eq!(shared_schema(&replica).epoch, epoch);
         assert_eq!(rejection(&mut replica, put(11, epoch, "near")), None);

@@ -121,7 +121,7 @@ fn clearing_keeps_writes_that_the_operator_has_not_seen() {
     let rejected = replica.apply(clear_late::encode(1)).unwrap_err();
     assert_eq!(
         (rejected.reason(), listed(&replica).len()),
-        (Reason::LateWritesChanged, 2)
+        (Reason::OperationOutdated, 2)
     );
     for _retry in 0..2 {
         replica.apply(clear_late::encode(2)).unwrap();

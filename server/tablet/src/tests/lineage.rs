@@ -237,7 +237,7 @@ impl Model {
                     }
                 }
                 Err(error) => {
-                    let is_delayed = sender.is_none() && error.reason() == Reason::StreamSuperseded;
+                    let is_delayed = sender.is_none() && error.reason() == Reason::Superseded;
                     assert!(is_delayed, "seed {seed}: INV-59: a current stream is rejected: {error}");
                 }
             }
@@ -356,7 +356,7 @@ fn an_origin_from_before_its_split_changes_nothing() {
     deliver_batch(&mut target, &from(2, range(b"m", 0), 2)).unwrap();
     let before = target.state.cursors.clone();
     for (message, reason) in [
-        (from(1, RowRange::all(), 2), Reason::StreamSuperseded),
+        (from(1, RowRange::all(), 2), Reason::Superseded),
         (from(2, range(b"c", 0), 2), Reason::OriginRolledBack),
         (from(3, range(b"c", 1), 2), Reason::OriginRolledBack),
         (from(4, range(b"m", 0), 2), Reason::OriginRolledBack),

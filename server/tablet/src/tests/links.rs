@@ -74,7 +74,7 @@ fn messages_of_an_earlier_link_are_rejected_at_apply() {
     replica.set_schema(linked(3, 3));
     assert_eq!(
         deliver_batch(&mut replica, &late).unwrap_err().reason(),
-        Reason::PeerNotLinked
+        Reason::TabletBehind
     );
     assert!(replica.view().is_empty() && replica.state.cursors.is_empty());
     replica.close(2);
@@ -84,7 +84,7 @@ fn messages_of_an_earlier_link_are_rejected_at_apply() {
     let ahead = over(4, message(1, puts(&[("a", "f", "x")])));
     assert_eq!(
         deliver_batch(&mut replica, &ahead).unwrap_err().reason(),
-        Reason::PeerNotLinked
+        Reason::TabletBehind
     );
 }
 

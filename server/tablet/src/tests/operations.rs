@@ -180,7 +180,7 @@ fn a_retried_token_returns_the_stored_response() {
     assert_eq!(replica.apply(command(3)).unwrap()[..], [0]);
     assert_eq!(replica.state.apply_state.rows_applied, 1);
     let other = modify(4, 9, "a", vec![rule("f", "n", RmwChange::Increment(1))]);
-    assert_eq!(replica.apply(other).unwrap_err().reason(), Reason::TokenReused);
+    assert_eq!(replica.apply(other).unwrap_err().reason(), Reason::RequestIdReused);
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn a_bad_filter_or_family_stores_neither_rows_nor_token() {
         operation: operation.into(),
         ..check(1, 1, "a", None, None)
     };
-    assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::RegexInvalid);
+    assert_eq!(replica.apply(bad).unwrap_err().reason(), Reason::FilterInvalid);
     let unknown = check(2, 1, "a", None, Some(puts(&[("a", "gone", "x")])));
     assert_eq!(replica.apply(unknown).unwrap_err().reason(), Reason::FamilyNotFound);
     assert_eq!(
@@ -349,7 +349,7 @@ fn the_feed_is_trimmed_by_the_slowest_peer() {
     replica.apply(ack(third, 1)).unwrap();
     assert_eq!(replica.state.acks[&third].seq, 2, "an acknowledgement never goes back");
     assert_eq!(replica.state.acks[&third].hlc, commit_ts(1).hlc);
-    assert_eq!(replica.apply(ack(third, 7)).unwrap_err().reason(), Reason::AckAhead);
+    assert_eq!(replica.apply(ack(third, 7)).unwrap_err().reason(), Reason::LinkBroken);
     assert_eq!(
         replica.apply(ack(RegionId(9), 1)).unwrap_err().reason(),
         Reason::PeerNotFound
@@ -409,6 +409,6 @@ fn a_delete_and_a_put_of_one_row_mutation_share_a_commit_ts() {
 fn nothing_is_written_before_the_schema() {
     let mut replica = Replica::new();
     let failures = replica.write(1, puts(&[("a", "f", "x")]));
-    assert_eq!(failures[0].1.reason(), Reason::SchemaPending);
+    assert_eq!(failures[0].1.reason(), Reason::TabletBehind);
     assert_eq!(replica.state.apply_state.last_commit_ts, CommitTs::MIN);
 }

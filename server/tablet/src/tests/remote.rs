@@ -137,7 +137,7 @@ fn exceeding_the_stream_window_has_no_effect() {
         &message(2 + AHEAD_MAX as u64 * 2, puts(&[("z", "f", "x")])),
     )
     .unwrap_err();
-    assert_eq!(error.reason(), Reason::StreamWindow);
+    assert_eq!(error.reason(), Reason::TabletBehind);
     assert_eq!(replica.content().row_entries, before.row_entries);
     deliver_batch(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap();
     deliver_batch(
@@ -151,11 +151,11 @@ fn exceeding_the_stream_window_has_no_effect() {
 fn batches_from_unlinked_regions_are_rejected() {
     let mut replica = Replica::with(&[RegionId(7)], &["f"]);
     let error = deliver_batch(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap_err();
-    assert_eq!(error.reason(), Reason::PeerNotLinked);
+    assert_eq!(error.reason(), Reason::TabletBehind);
     assert!(replica.view().is_empty());
     let mut replica = Replica::new();
     let error = deliver_batch(&mut replica, &message(1, puts(&[("a", "f", "x")]))).unwrap_err();
-    assert_eq!(error.reason(), Reason::SchemaPending);
+    assert_eq!(error.reason(), Reason::TabletBehind);
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn a_retry_in_the_next_owner_returns_the_stored_response() {
     assert_eq!(new.view(), old.view());
     assert_eq!(
         new.apply(increment(12, 1, "r")).unwrap_err().reason(),
-        Reason::TokenReused
+        Reason::RequestIdReused
     );
 }
 

@@ -92,7 +92,7 @@ fn a_key_that_would_leave_a_child_empty_seals_nothing() {
     let mut replica = Replica::of(descriptor(false).range);
     for at in ["a", "m"] {
         let error = replica.apply(seal::encode(&split(at))).unwrap_err();
-        assert_eq!((error.reason(), &replica.state.seal), (Reason::SplitInvalid, &None));
+        assert_eq!((error.reason(), &replica.state.seal), (Reason::RequestInvalid, &None));
     }
 }
 

@@ -662,7 +662,7 @@ fn a_repair_needs_a_hold_and_ships_to_the_peer() {
     assert!(pair.sides[EAST].state.apply_state.purge_horizon.hlc > until_hlc);
     assert_eq!(
         pair.import(EAST, source, chunk, Chunk::default()),
-        Some(Reason::HoldExpired)
+        Some(Reason::PinExpired)
     );
 }
 

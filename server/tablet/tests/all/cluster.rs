@@ -814,7 +814,7 @@ async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
     let leader = cluster.leader().await;
     leader.write(put("a", 1, "v"), 1).await.unwrap();
     let ahead = leader.write(put("a", 1, "v"), 2).await.unwrap_err();
-    assert_eq!(ahead.reason(), Reason::EpochAhead);
+    assert_eq!(ahead.reason(), Reason::WritesFenced);
 
     let first_seq = leader.replication_state().last_rows_seq;
     let mut caught_up = Box::pin(leader.wait_drained(WEST, 1));

@@ -69,7 +69,7 @@ async fn a_page_has_the_new_cells_and_the_whole_rows_that_had_a_delete() {
     assert_eq!((cells(&other).len(), other.replaced_ranges), (4, vec![RowRange::all()]));
     next.revision = 2;
     let early = tablet.export_page(next, ()).await;
-    assert_eq!(early.unwrap_err().reason(), Reason::SchemaPending);
+    assert_eq!(early.unwrap_err().reason(), Reason::TabletBehind);
     cluster.stop().await;
 }
 

@@ -333,7 +333,7 @@ fn a_ship_request() {
 fn an_error_between_regions() {
     let error = v1::Error {
         kind: "UNAVAILABLE".into(),
-        reason: "NODES_MISSING".into(),
+        reason: "CATALOG_NOT_READY".into(),
         object: "table telemetry".into(),
         message: "n2 is away".into(),
         action: "start it".into(),

@@ -122,7 +122,7 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         west.rejected(&rejected, 2, &["--accept-loss", "permanently lose"])
             .await?;
         let unknown_entry = [&discard[..], &["--entry", "1:9:1:1", "--accept-loss"]].concat();
-        west.rejected(&unknown_entry, 1, &["ENTRY_INVALID"]).await?;
+        west.rejected(&unknown_entry, 1, &["REQUEST_INVALID"]).await?;
         ensure!(
             cluster.link(1).await?.rows_quarantined == 2,
             "a rejected command discarded rows"

@@ -24,21 +24,21 @@ async fn a_region_grows_from_one_node_to_five_and_shrinks_to_three_others() {
         let load = Load::start(&cluster.table(0), "k", 4, 100);
         load.wait_for_writes(100).await?;
         let cli = cluster.cli(0)?;
-        cli.rejected(&["node", "drain", "1"], 1, &["NO_PLACE", "--join"])
+        cli.rejected(&["node", "drain", "1"], 1, &["LIMIT_REACHED", "--join"])
             .await?;
         for zone in ['b', 'c'] {
             cluster.join_node(zone).await?;
         }
         cluster.wait_settled(&[1, 2, 3]).await?;
-        cli.rejected(&["node", "decommission", "2", "--yes"], 1, &["NO_PLACE"])
+        cli.rejected(&["node", "decommission", "2", "--yes"], 1, &["LIMIT_REACHED"])
             .await?;
-        cli.rejected(&["node", "drain", "9"], 1, &["NODE_NOT_FOUND"]).await?;
+        cli.rejected(&["node", "drain", "9"], 1, &["OBJECT_NOT_FOUND"]).await?;
 
         for zone in ['a', 'b'] {
             cluster.join_node(zone).await?;
         }
         cluster.wait_settled(&[1, 2, 3, 4, 5]).await?;
-        cli.rejected(&["node", "drain", "3"], 1, &["NO_PLACE", "one zone"])
+        cli.rejected(&["node", "drain", "3"], 1, &["LIMIT_REACHED", "one zone"])
             .await?;
         cli.rejected(&["node", "decommission", "2"], 2, &["--yes"]).await?;
         cli.ok(&["node", "drain", "n2"]).await?;

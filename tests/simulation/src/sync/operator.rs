@@ -81,7 +81,7 @@ impl Operator {
                 admin.resync_replication(table, REGIONS[peer], options).await?;
             }
             Step::ResyncEither(one, other) => match Box::pin(self.execute(table, Step::Resync(one, other))).await {
-                Err(error) if error.reason() == Reason::ResyncWrongRegion => {
+                Err(error) if error.reason() == Reason::WouldLoseData => {
                     Box::pin(self.execute(table, Step::Resync(other, one))).await?;
                 }
                 result => result?,

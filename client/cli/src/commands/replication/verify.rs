@@ -186,7 +186,7 @@ pub(crate) async fn compare(
                 continue;
             }
             // Code 1 would read as a difference.
-            Err(error) if error.reason() == Reason::VerifyBlocked => Failure::from(error).unavailable(),
+            Err(error) if error.reason() == Reason::LinkNotReady => Failure::from(error).unavailable(),
             Err(error) => Failure::from(error),
         };
         if resume.is_empty() || !failure.is_transient() || advanced.elapsed() > INTERRUPTION_MAX {

@@ -64,7 +64,7 @@ async fn every_committed_message_is_stored_or_a_dead_letter() -> Result<()> {
     let malformed = letter("1")?;
     ensure!(malformed.payload() == Some(b"not JSON".as_slice()) && malformed.key() == Some(b"pump".as_slice()));
     ensure!(malformed.timestamp().to_millis() == Some(RECORD_MS) && header(malformed, "tidemark.topic") == TOPIC);
-    ensure!(header(letter("4")?, "tidemark.cause").contains("TIMESTAMP_TOO_FAR_AHEAD"));
+    ensure!(header(letter("4")?, "tidemark.cause").contains("TIMESTAMP_INVALID"));
     ensure!(letter("6")?.payload().is_none() && !header(letter("6")?, "tidemark.omitted").is_empty());
     Ok(())
 }

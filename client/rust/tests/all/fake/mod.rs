@@ -397,7 +397,7 @@ impl Node {
                     index: index as u32,
                     error: Some(v1::Error {
                         kind: "INVALID_ARGUMENT".into(),
-                        reason: Reason::ValueTooLarge.to_string(),
+                        reason: Reason::RowTooLarge.to_string(),
                         message: "this row cannot be written".into(),
                         ..v1::Error::default()
                     }),

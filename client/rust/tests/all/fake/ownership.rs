@@ -48,7 +48,7 @@ impl State {
         let is_passive = current.mode() == v1::ReplicationMode::ActivePassive;
         let (kind, reason) = match current.owner == self.region {
             _ if !is_passive && kind == WriteKind::Plain => return Ok(()),
-            _ if epoch > current.epoch => ("UNAVAILABLE", Reason::EpochAhead),
+            _ if epoch > current.epoch => ("UNAVAILABLE", Reason::WritesFenced),
             false if is_passive => ("FAILED_PRECONDITION", Reason::NotPrimary),
             false => ("FAILED_PRECONDITION", Reason::NotHome),
             true if self.ownership.fenced => ("UNAVAILABLE", Reason::WritesFenced),

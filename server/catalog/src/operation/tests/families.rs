@@ -50,8 +50,8 @@ fn a_change_keeps_the_settings_that_it_does_not_name() {
     fixture.run(set_limit(None)).unwrap();
     let settings = &fixture.table("t").families[0].settings;
     assert_eq!((settings.ttl_micros, settings.max_versions), (Some(5_000), None));
-    fixture.rejected(set(FamilyChange::new("m")), Reason::NothingToChange);
-    fixture.rejected(set_limit(Some(0)), Reason::MaxVersionsInvalid);
+    fixture.rejected(set(FamilyChange::new("m")), Reason::RequestInvalid);
+    fixture.rejected(set_limit(Some(0)), Reason::SchemaInvalid);
 }
 
 #[test]

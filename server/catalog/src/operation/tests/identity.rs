@@ -44,7 +44,7 @@ fn a_linked_peer_keeps_its_cluster() {
         cluster_id: Some("staging".into()),
         ..fixture.state.view.peers["west"].clone()
     });
-    fixture.rejected(staging.clone(), Reason::PeerInUse);
+    fixture.rejected(staging.clone(), Reason::InUse);
     fixture.run(peer("west", 2)).unwrap();
     assert_eq!(fixture.state.view.peers["west"].cluster_id.as_deref(), Some("west"));
     fixture.run(set_link(LinkChange::Remove)).unwrap();

@@ -49,7 +49,7 @@ fn a_seed_that_never_started_can_be_decommissioned() {
     let mut fixture = Fixture::empty();
     fixture.run(bootstrap()).unwrap();
     let decommission = |id| change(id, NodeChange::SetState(NodeState::Decommissioning));
-    fixture.rejected(decommission(4), Reason::NodeNotFound);
+    fixture.rejected(decommission(4), Reason::ObjectNotFound);
     fixture.run(decommission(3)).unwrap();
     fixture.rejected(register(3, "z3", 10), Reason::NodeRemoved);
 }

@@ -121,7 +121,7 @@ fn the_first_of_commit_and_abort_decides() {
             epoch,
             mode: ActiveActive,
         }),
-        Reason::OwnershipChanged,
+        Reason::OperationOutdated,
     );
     fixture
         .run(change(OwnershipChange::AbortSwitchover { revision: aborted }))
@@ -144,7 +144,7 @@ fn the_first_of_commit_and_abort_decides() {
         .run(change(OwnershipChange::AbortSwitchover { revision }))
         .unwrap();
     assert!(fixture.ownership().owner_name == "west" && !fixture.allows(WriteKind::Plain));
-    fixture.rejected(change(OwnershipChange::Failover { epoch }), Reason::OwnershipChanged);
+    fixture.rejected(change(OwnershipChange::Failover { epoch }), Reason::OperationOutdated);
 }
 
 #[test]
@@ -269,10 +269,10 @@ fn a_failover_back_does_not_make_the_table_belong_to_the_other_region() {
     (theirs.failback.version, theirs.failback.to) = (1, "east".into());
     fixture.run(change(OwnershipChange::Merge(theirs.shared()))).unwrap();
     let end = |epoch| change(OwnershipChange::SetFailback { epoch, drill: false });
-    fixture.rejected(end(theirs.epoch), Reason::OwnershipChanged);
+    fixture.rejected(end(theirs.epoch), Reason::OperationOutdated);
     fixture.fail_over();
     assert_eq!(fixture.pending(), Some(("east".into(), 1_000)));
-    fixture.rejected(end(theirs.epoch), Reason::OwnershipChanged);
+    fixture.rejected(end(theirs.epoch), Reason::OperationOutdated);
     fixture.run(end(fixture.ownership().epoch)).unwrap();
     assert_eq!(fixture.pending(), None);
 }

@@ -114,8 +114,8 @@ fn a_round_passes_through_its_phases_in_order() {
     // A delayed request changes nothing, even after the link is gone.
     fixture.run(link(LinkChange::Remove)).unwrap();
     fixture.run(join("t", 7, with_west(Joining))).unwrap();
-    fixture.rejected(join("t", 6, with_west(Joining)), Reason::SyncSuperseded);
-    fixture.rejected(link(LinkChange::Pause), Reason::LinkNotFound);
+    fixture.rejected(join("t", 6, with_west(Joining)), Reason::Superseded);
+    fixture.rejected(link(LinkChange::Pause), Reason::NotReplicated);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn a_kept_link_bootstraps_until_some_round_has_ended() {
 fn a_plan_must_fit_the_links_and_the_peers() {
     let mut fixture = Fixture::ready();
     fixture.rejected(join("t", 1, plan(Merging, &[("north", 3)])), Reason::PeerNotFound);
-    fixture.rejected(join("t", 1, plan(Merging, &[("west", 3)])), Reason::PeerMismatch);
+    fixture.rejected(join("t", 1, plan(Merging, &[("west", 3)])), Reason::PeerNotFound);
     fixture.link_west();
     fixture.run(peer("north", 3)).unwrap();
     fixture.rejected(join("t", 2, plan(Merging, &[("north", 3)])), Reason::SyncOutdated);
@@ -196,7 +196,7 @@ fn only_a_resync_binds_a_rebuilt_peer_and_its_other_links_expire() {
     fixture.run(join("other", 1, with_west(Merging))).unwrap();
     let mut rebuilt = plan(Source, &[("west", 8)]);
     rebuilt.members[1].cluster_id = "rebuilt".into();
-    fixture.rejected(join("t", 2, rebuilt.clone()), Reason::PeerMismatch);
+    fixture.rejected(join("t", 2, rebuilt.clone()), Reason::PeerNotFound);
     rebuilt.resync = true;
     fixture.run(join("t", 2, rebuilt)).unwrap();
     assert_eq!(fixture.state.view.peers["west"].region, RegionId(8));

@@ -114,13 +114,16 @@ fn overrides_are_bounded_in_count_and_bytes() {
     };
     fixture.rejected(
         create("a", vec![family("m", TYPE_OVERRIDES_MAX + 1, 4)]),
-        Reason::TypesInvalid,
+        Reason::SchemaInvalid,
     );
     let full = family(
         "m",
         TYPE_OVERRIDES_MAX,
         TYPE_OVERRIDES_BYTES_MAX / TYPE_OVERRIDES_MAX - 4,
     );
-    fixture.rejected(create("a", vec![full.clone(), family("n", 1, 1)]), Reason::TypesInvalid);
+    fixture.rejected(
+        create("a", vec![full.clone(), family("n", 1, 1)]),
+        Reason::SchemaInvalid,
+    );
     fixture.run(create("a", vec![full])).unwrap();
 }

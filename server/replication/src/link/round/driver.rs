@@ -253,7 +253,7 @@ impl LinkAdmin {
         if standing == Standing::Absent && leads(view, table, round) {
             let request = join_request(view, table, round)?;
             standing = match self.ask(view, peer, PeerMethod::JoinRound, &request).await {
-                Err(error) if error.reason() == Reason::SyncSuperseded => Standing::Superseded,
+                Err(error) if error.reason() == Reason::Superseded => Standing::Superseded,
                 state => Standing::of(&state?, here, round.id, link),
             };
         }
@@ -264,7 +264,7 @@ impl LinkAdmin {
         };
         match standing {
             Standing::Diverged => stuck(Reason::SyncOutdated, "has started a round without this region"),
-            Standing::Broken => stuck(Reason::LinkStale, "has removed the link, or a region was rolled back"),
+            Standing::Broken => stuck(Reason::LinkBroken, "has removed the link, or a region was rolled back"),
             Standing::Expired => {
                 let change = LinkChange::MarkIncomplete { link: link.link };
                 self.set_link(&table.name, name, change).await.map(|()| standing)

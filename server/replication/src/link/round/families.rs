@@ -49,7 +49,7 @@ pub(crate) fn reconcile(
     for (merged, at, from) in [(&coordinator, here, peer), (&member, peer, here)] {
         if let Some(conflict) = merged.conflicts.first() {
             let (why, action) = conflict.describe(table, at, from);
-            return Err(rejection(Reason::FamilyMismatch, table, why, action));
+            return Err(rejection(table, why, action));
         }
     }
     check_harmless(table, &coordinator, here, peer)?;
@@ -70,18 +70,15 @@ pub(crate) fn check_keeps_cells(table: &str, merged: &Merged, member: &str, here
         return Ok(());
     };
     let why = format!("a resync from {here} would delete cells that {member} may have written since: {change}");
-    let (reason, keep) = match change {
-        SchemaChange::Drop(_) => (Reason::FamilyMismatch, rebuild_action(table, member, here)),
-        _ => (
-            Reason::FamilySettingsMismatch,
-            format!("run in region {member}: tidemark replication resync {table} --peer {here} --yes"),
-        ),
+    let keep = match change {
+        SchemaChange::Drop(_) => rebuild_action(table, member, here),
+        _ => format!("run in region {member}: tidemark replication resync {table} --peer {here} --yes"),
     };
     let action = format!(
         "to keep them, {keep}; to delete them, {}, and repeat this command",
         alter_alone_action(table, change, member, here)
     );
-    Err(rejection(reason, table, why, action))
+    Err(rejection(table, why, action))
 }
 
 /// Rejects a merge in region `at` that could delete cells.
@@ -91,7 +88,7 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
         let why = format!("family {family}: {what} is {ours} in region {at} and {theirs} in region {other}");
         let action =
             format!("use one value in both regions: tidemark table alter {table} --set-family {family}:{what}=…");
-        Err(rejection(Reason::FamilySettingsMismatch, table, why, action))
+        Err(rejection(table, why, action))
     };
     merged.changes.iter().try_for_each(|change| match change {
         SchemaChange::Ttl { family, from, to } => {
@@ -109,7 +106,7 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
                  {table} --drop-family {family}, and repeat this command; or, to keep the family, {}",
                 rebuild_action(table, at, other)
             );
-            Err(rejection(Reason::FamilyMismatch, table, why, action))
+            Err(rejection(table, why, action))
         }
         SchemaChange::Add(_)
         | SchemaChange::Compression(..)
@@ -119,8 +116,8 @@ fn check_harmless(table: &str, merged: &Merged, at: &str, other: &str) -> Result
     })
 }
 
-fn rejection(reason: Reason, table: &str, why: String, action: String) -> Error {
-    Error::new(ErrorKind::FailedPrecondition, reason, why)
+fn rejection(table: &str, why: String, action: String) -> Error {
+    Error::new(ErrorKind::FailedPrecondition, Reason::TableMismatch, why)
         .object(format!("table {table}"))
         .action(action)
 }
@@ -171,7 +168,7 @@ mod tests {
         let (short, long) = (families(&[("m", 0, Some(7))]), families(&[("m", 0, Some(9))]));
         for (east, west, raises) in [(&short, &long, false), (&long, &short, true)] {
             let error = run(east, west, None).unwrap_err();
-            assert_eq!(error.reason(), Reason::FamilySettingsMismatch);
+            assert_eq!(error.reason(), Reason::TableMismatch);
             let is_named = |value| error.message().contains(value);
             assert!(is_named("7s") && is_named("9s"), "{error}");
             let both = run(east, west, RESYNC).unwrap();

@@ -158,7 +158,7 @@ impl LinkAdmin {
                 let message =
                     format!("the sync round names another cluster of {name} than the one that {here} reaches");
                 return Err(
-                    Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message).action(format!(
+                    Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message).action(format!(
                         "correct the addresses of {name} in region {here}: tidemark peer add"
                     )),
                 );

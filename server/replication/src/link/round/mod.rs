@@ -145,7 +145,7 @@ pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes> {
 
 pub(crate) fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).map_err(|error| {
-        Error::invalid(Reason::MessageUnsupported, format!("malformed sync round: {error}"))
+        Error::invalid(Reason::Unsupported, format!("malformed sync round: {error}"))
             .action("check that the regions run compatible releases")
     })
 }

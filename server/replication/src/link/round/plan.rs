@@ -59,13 +59,13 @@ impl Survey {
             here.name, good.name
         );
         let action = resync_action(&self.table, &good.name, &here.name);
-        Err(self.rejection(Reason::ResyncWrongRegion, message).action(action))
+        Err(self.rejection(Reason::WouldLoseData, message).action(action))
     }
 
     fn check_registered(&self, at: &MemberState, other: &MemberState) -> Result<()> {
         let (table, name) = (&self.table, &other.name);
-        let (reason, why) = match at.peer(name) {
-            None => (Reason::NotRegisteredAtPeer, "has not registered"),
+        let why = match at.peer(name) {
+            None => "has not registered",
             Some(_) if knows_as_another_cluster(at, other) && self.resync => return Ok(()),
             Some(_) if knows_as_another_cluster(at, other) && at.link(name).is_some() => {
                 let message = format!(
@@ -73,17 +73,16 @@ impl Survey {
                     at.name
                 );
                 let action = resync_action(table, &at.name, name);
-                return Err(self.rejection(Reason::PeerMismatch, message).action(action));
+                return Err(self.rejection(Reason::PeerNotFound, message).action(action));
             }
-            Some(peer) if knows_as_another_cluster(at, other) || peer.region.0 != other.region => (
-                Reason::PeerMismatch,
-                "knows another cluster or region ID under the name",
-            ),
+            Some(peer) if knows_as_another_cluster(at, other) || peer.region.0 != other.region => {
+                "knows another cluster or region ID under the name"
+            }
             Some(_) => return Ok(()),
         };
         let message = format!("all regions of a table must be linked, but {} {why} {name}", at.name);
         let action = format!("run in region {}: {}", at.name, other.peer_add_command());
-        Err(self.rejection(reason, message).action(action))
+        Err(self.rejection(Reason::PeerNotFound, message).action(action))
     }
 
     /// INV-99: last writer wins, so an increment of an old value would replace the confirmed ones in `other`.
@@ -129,7 +128,7 @@ impl Survey {
         if gap == Some(&Gap::RolledBack) {
             let action = resync_action(&self.table, &other.name, &one.name);
             let message = format!("region {} was rolled back", one.name);
-            return Err(self.rejection(Reason::LinkStale, message).action(action));
+            return Err(self.rejection(Reason::LinkBroken, message).action(action));
         }
         // A link that the peer has removed expires, but the two copies merge as after any `disable`.
         let is_removed = |link: &LinkRecord| link.rolled_back.is_none() && other.link(&one.name).is_none();
@@ -146,7 +145,7 @@ impl Survey {
             false => (one, other),
         };
         let action = resync_action(&self.table, &good.name, &behind.name);
-        Err(self.rejection(Reason::LinkStale, message).action(action))
+        Err(self.rejection(Reason::LinkBroken, message).action(action))
     }
 
     pub(super) fn rejection(&self, reason: Reason, message: String) -> Error {
@@ -378,7 +377,7 @@ mod tests {
         assert_eq!(planned(&reversed(&members), false), expected);
         members[1].peers.retain(|peer| peer.name != "r2");
         let action = "run in region r1: tidemark peer add r2 --region-id 3 --addresses r2:1";
-        assert_eq!(rejected(&members, false), (Reason::NotRegisteredAtPeer, action.into()));
+        assert_eq!(rejected(&members, false), (Reason::PeerNotFound, action.into()));
     }
 
     #[test]
@@ -387,9 +386,9 @@ mod tests {
         link_mut(&mut members, 0, 1).expired = true;
         let action = resync_action("t", "r0", "r1");
         for _ in ["before the peer knows", "afterwards"] {
-            assert_eq!(rejected(&members, false), (Reason::LinkStale, action.clone()));
+            assert_eq!(rejected(&members, false), (Reason::LinkBroken, action.clone()));
             assert_eq!(rejected(&reversed(&members), false).1, action);
-            let wrong = (Reason::ResyncWrongRegion, action.clone());
+            let wrong = (Reason::WouldLoseData, action.clone());
             assert_eq!(rejected(&reversed(&members), true), wrong);
             assert_eq!(planned(&members, true), [(Source, 0), (Joining, 0)]);
             let theirs = link_mut(&mut members, 1, 0);
@@ -417,7 +416,7 @@ mod tests {
             assert_eq!(rejected(&members, false).1, resync_action("t", "r1", "r0"));
         }
         link_mut(&mut members, 0, 1).rolled_back = Some(RolledBack::Peer);
-        assert_eq!(rejected(&reversed(&members), true).0, Reason::ResyncWrongRegion);
+        assert_eq!(rejected(&reversed(&members), true).0, Reason::WouldLoseData);
     }
 
     #[test]
@@ -425,7 +424,7 @@ mod tests {
         let mut members = mesh(3);
         link_mut(&mut members, 1, 2).rolled_back = Some(RolledBack::Peer);
         assert_eq!(planned(&members, true), [(Source, 1), (Source, 1), (Joining, 0)]);
-        assert_eq!(rejected(&reversed(&members), true).0, Reason::ResyncWrongRegion);
+        assert_eq!(rejected(&reversed(&members), true).0, Reason::WouldLoseData);
     }
 
     #[test]
@@ -434,7 +433,7 @@ mod tests {
         let restored = link_mut(&mut members, 1, 0);
         (restored.token, restored.expired) = (restored.token - 1, true);
         assert_eq!(planned(&members, true), [(Source, 0), (Joining, 0)]);
-        assert_eq!(rejected(&reversed(&members), true).0, Reason::ResyncWrongRegion);
+        assert_eq!(rejected(&reversed(&members), true).0, Reason::WouldLoseData);
     }
 
     #[test]
@@ -444,7 +443,7 @@ mod tests {
         // It was still copying from the lost cluster.
         table_mut(&mut members, 0).gaps.insert("r2".into(), Gap::Partial);
         assert_eq!(planned(&members, true), [(Source, 1), (Source, 1), (Joining, 0)]);
-        let expected = (Reason::PeerMismatch, resync_action("t", "r0", "r2"));
+        let expected = (Reason::PeerNotFound, resync_action("t", "r0", "r2"));
         assert_eq!(rejected(&members, false), expected);
     }
 

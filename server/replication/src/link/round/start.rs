@@ -34,7 +34,7 @@ impl Proposal {
             "run it without --mode, or in {owner}; to move the owner once the regions are linked: tidemark dr \
              switchover {table} --to {here}"
         );
-        let error = Error::new(ErrorKind::FailedPrecondition, Reason::OwnershipChanged, message);
+        let error = Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message);
         Err(error.object(format!("table {table}")).action(action))
     }
 
@@ -218,7 +218,7 @@ fn misregistered(peer: &PeerRecord, found: &RegionIdentity) -> Error {
         "{addresses} belongs to region {} (ID {}), but is registered here as {name} (ID {})",
         found.name, found.region.0, peer.region.0
     );
-    Error::new(ErrorKind::FailedPrecondition, Reason::PeerMismatch, message)
+    Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message)
         .object(format!("peer {name}"))
         .action(format!(
             "correct the peer: tidemark peer remove {name}, then tidemark peer add {} --region-id {} --addresses \
@@ -230,7 +230,7 @@ fn misregistered(peer: &PeerRecord, found: &RegionIdentity) -> Error {
 fn unknown_at_peer(here: &MemberState, table: &str, peer: &str) -> Error {
     let (name, id) = (&here.name, here.region);
     let message = format!("{peer} has not registered region {name} (ID {id}), or knows another cluster by that name");
-    Error::new(ErrorKind::FailedPrecondition, Reason::NotRegisteredAtPeer, message)
+    Error::new(ErrorKind::FailedPrecondition, Reason::PeerNotFound, message)
         .object(format!("peer {peer}"))
         .action(format!(
             "run in region {peer}: {}; or, if {name} was rebuilt, run there: tidemark replication resync {table} \

@@ -718,9 +718,9 @@ fn nothing_is_read_before_the_tablet_knows_the_peer() {
     assert!(matches!(core.next(secs(4)), Step::Read { .. }));
     core.on_read_empty(secs(4));
     assert_eq!(
-        core.classify_error(&Error::new(ErrorKind::Busy, Reason::ReceiverBusy, "m"))
+        core.classify_error(&Error::new(ErrorKind::Busy, Reason::NodeBusy, "m"))
             .0,
-        Cause::PeerBusy("RECEIVER_BUSY: m".into())
+        Cause::PeerBusy("NODE_BUSY: m".into())
     );
 }
 

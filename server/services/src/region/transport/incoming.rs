@@ -64,7 +64,7 @@ impl Incoming {
                 "a ship batch of {} bytes exceeds the limit of {SHIP_BATCH_BYTES_MAX}",
                 header.records_bytes
             );
-            return Err(Error::invalid(Reason::ShipBatchTooLarge, message));
+            return Err(Error::invalid(Reason::RequestTooLarge, message));
         }
         // Memory is reserved by the uncompressed size, and a batch that does not shrink is sent uncompressed.
         if chunk.total_bytes > header.records_bytes || chunk.data.len() as u64 > chunk.total_bytes {
@@ -101,7 +101,7 @@ impl Incoming {
     async fn next(&mut self) -> Result<Option<ShipChunk>> {
         let Ok(chunk) = tokio::time::timeout(STALL_TIMEOUT, self.chunks.next()).await else {
             let message = format!("no data of the batch arrived for {} s", STALL_TIMEOUT.as_secs());
-            return Err(Error::new(ErrorKind::DeadlineExceeded, Reason::ShipTimeout, message));
+            return Err(Error::new(ErrorKind::DeadlineExceeded, Reason::Interrupted, message));
         };
         chunk.transpose().map_err(|status| from_status(&status).error)
     }
@@ -120,7 +120,7 @@ impl Incoming {
 }
 
 fn corrupt(why: &str) -> Error {
-    Error::invalid(Reason::ShipBatchCorrupt, format!("corrupt ship batch: {why}"))
+    Error::invalid(Reason::MessageMalformed, format!("corrupt ship batch: {why}"))
 }
 
 fn disconnected() -> Error {

@@ -158,7 +158,7 @@ impl Sender {
 
 fn timed_out(what: &str, timeout: Duration) -> Error {
     let message = format!("{what} within {} ms", timeout.as_millis());
-    Error::new(ErrorKind::DeadlineExceeded, Reason::ShipTimeout, message)
+    Error::new(ErrorKind::DeadlineExceeded, Reason::Interrupted, message)
 }
 
 fn protocol_error(what: &str) -> Error {

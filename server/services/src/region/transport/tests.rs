@@ -291,7 +291,7 @@ async fn hundreds_of_queued_batches_fail_together_if_the_peer_is_unreachable() {
         let batches = (0..600).map(|tablet| batch(tablet % 5, tablet, [100, 100, 20_000][tablet as usize % 3]));
         for shipped in join_all(batches.map(|batch| link.ship(batch, TIMEOUT))).await {
             let reason = shipped.unwrap_err().reason();
-            assert!(matches!(reason, Reason::PeerUnreachable | Reason::ShipTimeout));
+            assert!(matches!(reason, Reason::PeerUnreachable | Reason::Interrupted));
         }
         assert!(started.elapsed() < 2 * TIMEOUT, "{host}: {:?}", started.elapsed());
     }
@@ -302,7 +302,7 @@ async fn a_batch_without_a_response_times_out_alone() {
     let link = Network::start(MBIT, 20).link(0, &["west"]);
     let stuck = link.ship(batch(STUCK_TABLE, 0, 100), TIMEOUT);
     let (stuck, took) = tokio::join!(stuck, ship_all(&link, [batch(1, 0, 3 * MIB), batch(1, 0, MIB)]));
-    assert_eq!(stuck.unwrap_err().reason(), Reason::ShipTimeout);
+    assert_eq!(stuck.unwrap_err().reason(), Reason::Interrupted);
     assert!(took > TIMEOUT);
 }
 
@@ -321,16 +321,16 @@ async fn malformed_truncated_and_stalled_batches_are_rejected() {
         data: records(bytes),
     };
     for (chunks, stalls, reason) in [
-        (vec![], false, Reason::ShipBatchCorrupt),
-        (vec![data(5)], false, Reason::ShipBatchCorrupt),
-        (vec![first(u64::MAX, u64::MAX, 5)], false, Reason::ShipBatchTooLarge),
-        (vec![first(9, u64::MAX, 5)], false, Reason::ShipBatchCorrupt),
-        (vec![first(9, 9, 10)], false, Reason::ShipBatchCorrupt),
-        (vec![first(9, 9, 9), data(1)], false, Reason::ShipBatchCorrupt),
-        (vec![first(9, 9, 5), data(5)], false, Reason::ShipBatchCorrupt),
-        (vec![first(9, 9, 5), data(0)], false, Reason::ShipBatchCorrupt),
+        (vec![], false, Reason::MessageMalformed),
+        (vec![data(5)], false, Reason::MessageMalformed),
+        (vec![first(u64::MAX, u64::MAX, 5)], false, Reason::RequestTooLarge),
+        (vec![first(9, u64::MAX, 5)], false, Reason::MessageMalformed),
+        (vec![first(9, 9, 10)], false, Reason::MessageMalformed),
+        (vec![first(9, 9, 9), data(1)], false, Reason::MessageMalformed),
+        (vec![first(9, 9, 5), data(5)], false, Reason::MessageMalformed),
+        (vec![first(9, 9, 5), data(0)], false, Reason::MessageMalformed),
         (vec![first(9, 9, 5), data(3)], false, Reason::ConnectionLost),
-        (vec![first(9, 9, 5)], true, Reason::ShipTimeout),
+        (vec![first(9, 9, 5)], true, Reason::Interrupted),
     ] {
         let end = futures::stream::pending().take(usize::from(stalls));
         let chunks = futures::stream::iter(chunks).map(Ok).chain(end);

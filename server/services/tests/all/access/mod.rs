@@ -115,20 +115,13 @@ fn write_outcome(response: Bytes) -> Result<()> {
 
 /// Repeats a call while its error says nothing about access: a busy machine, or a connection that is being replaced.
 async fn settled<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
-    use Reason::{CatalogUnavailable, ConnectionLost, NoLeader, PeerUnreachable, RequestsBusy};
+    use Reason::{ConnectionLost, NoLeader, NoQuorum, NodeBusy, PeerUnreachable};
     let mut last = None;
     let retrying = async {
         loop {
             match call().await {
                 Err(error)
-                    if [
-                        CatalogUnavailable,
-                        ConnectionLost,
-                        NoLeader,
-                        PeerUnreachable,
-                        RequestsBusy,
-                    ]
-                    .contains(&error.reason()) =>
+                    if [NoQuorum, ConnectionLost, NoLeader, PeerUnreachable, NodeBusy].contains(&error.reason()) =>
                 {
                     last = Some(error);
                 }

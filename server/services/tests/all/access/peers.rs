@@ -246,6 +246,6 @@ async fn no_call_or_copy_reaches_another_table() {
     grant(east, "region:north", Replicate, Some("granted")).await;
     assert_eq!(
         call(PeerMethod::JoinRound, join.into()).await.reason(),
-        Reason::PeerMismatch
+        Reason::PeerNotFound
     );
 }

@@ -65,7 +65,7 @@ pub(crate) fn apply(command: AcknowledgeFeed, ctx: &mut ApplyContext<'_>) -> Res
     let last = ctx.state.apply_state.feed_next - 1;
     if seq > last {
         return Ok(reject(
-            Reason::AckAhead,
+            Reason::LinkBroken,
             format!("record {seq} was never written; the last is {last}"),
         ));
     }

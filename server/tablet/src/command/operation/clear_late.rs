@@ -23,7 +23,7 @@ pub(crate) fn apply(expected: u64, ctx: &mut ApplyContext<'_>) -> Bytes {
         count if count == expected => late::clear(ctx),
         _ => {
             let message = "further late writes have arrived; the lists of some tablets may have been cleared";
-            let error = Error::new(ErrorKind::FailedPrecondition, Reason::LateWritesChanged, message);
+            let error = Error::new(ErrorKind::FailedPrecondition, Reason::OperationOutdated, message);
             return response::failed(&error.action("wait until the old primary has caught up, then list them again"));
         }
     }

@@ -117,7 +117,7 @@ fn admit(command: &Import, ctx: &ApplyContext<'_>) -> Result<(), Error> {
                 return Ok(());
             }
             let message = "the hold on garbage collection ended before the repair; nothing was written";
-            Err(Error::new(ErrorKind::FailedPrecondition, Reason::HoldExpired, message))
+            Err(Error::new(ErrorKind::FailedPrecondition, Reason::PinExpired, message))
         }
     }
 }

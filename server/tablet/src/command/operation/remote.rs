@@ -129,7 +129,7 @@ fn linked(schema: &TableSchema, batch: &RemoteBatch) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::unavailable(
-        Reason::PeerNotLinked,
+        Reason::TabletBehind,
         format!(
             "the table is not replicated with {} over this link, or this tablet has not applied the link yet",
             stream.region
@@ -146,7 +146,7 @@ fn check_bounds(
 ) -> Result<(), Error> {
     if cursor.ahead_len() > AHEAD_MAX {
         return Err(Error::unavailable(
-            Reason::StreamWindow,
+            Reason::TabletBehind,
             format!("more than {AHEAD_MAX} out-of-order ranges of the stream are waiting for earlier records"),
             Duration::from_millis(100),
         ));

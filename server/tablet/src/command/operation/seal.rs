@@ -81,7 +81,7 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Split, Malformed> {
 pub(crate) fn apply(split: Split, ctx: &mut ApplyContext<'_>) -> Bytes {
     if split.at == ctx.state.range.start || !ctx.state.range.contains(&split.at) {
         let message = "the split key is not a row after the tablet's first";
-        return response::failed(&Error::invalid(Reason::SplitInvalid, message));
+        return response::failed(&Error::invalid(Reason::RequestInvalid, message));
     }
     let applied = AppliedState {
         position: ctx.position,

@@ -216,7 +216,7 @@ fn reserve(memory: &ByteBudget, reserved: &mut Vec<Permit>, bytes: usize) -> Res
                 "other appends to large values hold the {} bytes for them",
                 memory.capacity()
             );
-            Error::new(ErrorKind::Busy, Reason::WritesBusy, message)
+            Error::new(ErrorKind::Busy, Reason::NodeBusy, message)
                 .action("retry after the delay, with fewer concurrent requests")
                 .retry_after(Duration::from_millis(100))
         })?);

@@ -45,13 +45,13 @@ async fn a_numeric_filter_compares_numbers() {
         table.put("r", "m", "t", 1, 120f64.to_be_bytes()).await?;
         fixture
             .cli
-            .rejected(&words("scan t0 --value >100"), 1, &["NOT_A_NUMBER", "m:t"])
+            .rejected(&words("scan t0 --value >100"), 1, &["TYPE_MISMATCH", "m:t"])
             .await?;
         let predicate = Some(Filter::new().value(CompareOp::Greater, 100));
         let put = RowMutation::new("r").put("m", "hot", 1, "yes");
         let checked = table.check_and_mutate("r", predicate, put, RowMutation::new("r")).await;
         ensure!(
-            matches!(&checked, Err(error) if error.reason() == Reason::NotANumber),
+            matches!(&checked, Err(error) if error.reason() == Reason::TypeMismatch),
             "{checked:?}"
         );
         table.put("r", "m", "t", 2, "the tablet still works").await?;

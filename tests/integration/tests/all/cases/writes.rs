@@ -145,15 +145,15 @@ async fn an_empty_end_key_reads_to_the_end_and_inverted_ranges_are_errors() {
         fn reason<T>(result: Result<T, ClientError>) -> Option<Reason> {
             result.err().map(|error| error.reason())
         }
-        let inverted = Some(Reason::RangeInverted);
+        let inverted = Some(Reason::RequestInvalid);
         let (earlier, later) = (5, 6);
         assert_eq!(
             reason(table.delete_range(rows("a", ""), ..).await),
-            Some(Reason::RangeEmpty)
+            Some(Reason::RequestInvalid)
         );
         assert_eq!(
             reason(table.delete_range(RowRange::prefix(b""), ..).await),
-            Some(Reason::RangeUnbounded)
+            Some(Reason::RequestInvalid)
         );
         assert_eq!(reason(table.delete_range(rows("z", "a"), ..).await), inverted);
         assert_eq!(

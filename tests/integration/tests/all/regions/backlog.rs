@@ -79,7 +79,7 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
         })
         .await?;
         let split = ["table", "split", TABLE, "--at", "m"];
-        east.rejected(&split, 1, &["BACKLOG_TOO_LARGE", "west"]).await?;
+        east.rejected(&split, 1, &["LIMIT_REACHED", "west"]).await?;
         east.ok(&["replication", "resume", TABLE]).await?;
         cluster.wait_equal().await?;
         wait_size(&mut cluster, "space to return after catching up", |bytes| {

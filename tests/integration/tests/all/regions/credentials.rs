@@ -117,7 +117,7 @@ async fn credentials_survive_a_failover_and_revocations_follow() {
         cluster.world.regions[EAST].kill_all()?;
         west.disable_replication(TABLE, "east", true).await?;
         let refused = west.revoke("region:east", &[Replicate], Some(TABLE)).await.err();
-        ensure!(refused.context("the revocation succeeded")?.reason() == Reason::GrantInUse);
+        ensure!(refused.context("the revocation succeeded")?.reason() == Reason::InUse);
         west.revoke_with("region:east", &[Replicate], Some(TABLE), Some(ImportedGrants::Keep))
             .await?;
         certificate.expect(&cluster, WEST, TABLE, None).await?;

@@ -54,7 +54,7 @@ pub(super) async fn save_and_clear(
                 saved.writes += count;
                 return Ok(());
             }
-            Err(error) if error.reason() == Reason::LateWritesChanged && attempts < ATTEMPTS_MAX => attempts += 1,
+            Err(error) if error.reason() == Reason::OperationOutdated && attempts < ATTEMPTS_MAX => attempts += 1,
             Err(error) => return Err(error.into()),
         }
     }
