@@ -7,30 +7,34 @@ use crate::commands::{
 use crate::context::Global;
 use clap::{Parser, Subcommand};
 
-const AFTER_HELP: &str = "\
-Times are RFC 3339 (2013-12-02T21:15:00Z), relative (-15m), or since 1970 with a unit (1386018900s).
-In arguments and output, \\xNN is a byte that is not printable UTF-8, and \\\\ is a backslash.
-
-Exit codes:
-  0  success
-  1  rejected, not allowed or not found
-  2  usage error
-  3  unavailable or timed out
-  4  unknown outcome: the write may have been applied
-  5  partial success
-  6  written here, but not confirmed by a peer region (--wait-for-peer)";
-
-const EXAMPLES: &str = "\
+/// Written by hand, because clap cannot group commands. A test checks that it names each of them.
+pub(crate) const HELP: &str = "\
 Examples:
-  tidemark table create telemetry --family m:ttl=90d
+  tidemark table create telemetry --family m:type=float64,ttl=90d
   tidemark put telemetry device-17 m:temperature=21.5
   tidemark scan telemetry --prefix device- --since -15m --latest 1
-  tidemark import readings.csv --table telemetry --family m
-  tidemark replication enable telemetry --peer west";
+
+Usage: tidemark COMMAND [OPTIONS]
+
+Data      get, scan, count, aggregate        Read rows, or statistics of them
+          put, delete, increment, check-put  Change rows
+          import, export                     Load or save files: CSV, JSON, Parquet
+Tables    table, digest                      Create, alter and split tables; hash one
+          backup                             Back up and restore
+Regions   peer, replication                  Connect regions, and replicate tables
+          dr                                 Switch over, fail over, run a drill
+Cluster   cluster, node, request             Check health; manage nodes and requests
+          bench                              Measure a cluster
+Security  cert, token, access                Issue credentials, and grant permissions
+Shell     profile, completions               Save connection options; complete commands
+
+tidemark COMMAND --help gives examples and all options, such as --address, --profile and --output.
+Exit codes: 0 success, 1 rejected, 2 usage error, 3 unavailable, 4 unknown outcome,
+5 partial success, 6 written but not confirmed by a peer region. --version prints the version.";
 
 /// Command-line client for Tidemark, a replicated wide-column time-series store
 #[derive(Debug, Parser)]
-#[command(name = "tidemark", version, before_help = EXAMPLES, after_help = AFTER_HELP, max_term_width = 110)]
+#[command(name = "tidemark", version, help_template = HELP, max_term_width = 110)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -38,7 +42,7 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The commands, in the order in which the help lists them.
+/// The commands, in the order of the reference page.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create, list, describe, alter, rename and drop tables
@@ -157,4 +161,23 @@ Examples:
     Digest(digest::Digest),
     Bench(bench::Bench),
     Completions(completions::Completions),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn the_help_lists_every_command_on_one_screen() {
+        let groups = HELP.split("\n\n").nth(2).unwrap().lines();
+        let lists = groups.flat_map(|line| line["Security  ".len()..].split("  ").next());
+        let mut listed: Vec<&str> = lists.flat_map(|list| list.split(", ")).collect();
+        let cli = Cli::command();
+        let mut commands: Vec<&str> = cli.get_subcommands().map(|command| command.get_name()).collect();
+        listed.sort_unstable();
+        commands.sort_unstable();
+        assert_eq!(listed, commands);
+        assert!(HELP.lines().count() < 24 && HELP.lines().all(|line| line.len() <= 100));
+    }
 }

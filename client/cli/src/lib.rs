@@ -18,8 +18,8 @@
 //! The crate reaches servers only through `tidemark-client`, never through gRPC directly. Data goes to stdout; progress
 //! and errors go to stderr.
 //!
-//! To add a command, add a module to `commands` and a variant to `args::Command`. Then run `./x docs` to regenerate
-//! docs/reference/cli.md.
+//! To add a command, add a module to `commands`, a variant to `args::Command` and its name to `args::HELP`. Then run
+//! `./x docs` to regenerate docs/reference/cli.md.
 
 mod args;
 mod commands;

@@ -1,6 +1,6 @@
 //! Generates docs/reference/cli.md from the clap definitions, and tests that the checked-in page is current.
 
-use crate::args::Cli;
+use crate::args::{Cli, HELP};
 use clap::{Command, CommandFactory};
 use std::path::Path;
 
@@ -30,7 +30,8 @@ fn render() -> String {
         let summary = about.split(';').next().unwrap_or_default();
         page += &format!("- [{name}](#tidemark-{name}): {summary}\n");
     }
-    render_command(&mut page, &root, &["tidemark"], &globals);
+    let with_options = root.clone().help_template(format!("{HELP}\n\nOptions:\n{{options}}"));
+    render_command(&mut page, &with_options, &["tidemark"], &globals);
     page
 }
 

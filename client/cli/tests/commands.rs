@@ -63,10 +63,7 @@ fn help_begins_with_examples_and_names_every_command() {
         "completions",
     ];
     for command in commands {
-        assert!(
-            help.contains(&format!("\n  {command} ")),
-            "{command} is missing:\n{help}"
-        );
+        assert!(help.contains(&format!(" {command}")), "{command} is missing:\n{help}");
         assert_eq!(run(&[command, "--help"]).0, 0, "{command}");
     }
     let with_examples: [&[&str]; 18] = [
