@@ -3,7 +3,7 @@
 //! Everything that one Raft log entry changes is one atomic write.
 //!
 //! ```text
-//! api         the Engine trait
+//! api/        the Engine trait and its parts
 //! key         physical key encoding                               docs/internals/formats/engine-keys.md
 //! range_entry range tombstones and limit entries
 //! read/       the scanner: stored entries in, visible cells out   R4, R10, R11, O15, INV-13
@@ -42,8 +42,8 @@ pub mod row_cache;
 pub mod series;
 
 pub use api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, OnVerified,
-    RangeDigest, RowRequest, Verified, WriteBatch, WriteSize,
+    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
+    Maintenance, OnVerified, RangeDigest, RowReader, RowRequest, Verified, WriteBatch, WriteSize,
 };
 pub use chunk::{Chunk, ExportSpec, Exported};
 pub use memory::MemoryEngine;

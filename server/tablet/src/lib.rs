@@ -115,5 +115,6 @@ pub use tidemark_engine::chunk::Chunk;
 pub use tidemark_engine::read::digest::cell_hashes;
 pub use tidemark_engine::read::pattern::Pattern;
 pub use tidemark_engine::{
-    CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, Fingerprint, FingerprintCursor, RangeDigest,
+    Access, CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, Fingerprint, FingerprintCursor,
+    RangeDigest,
 };

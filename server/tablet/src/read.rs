@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 use tidemark_base::{CellRef, Error, ReadSpec};
-use tidemark_engine::{CancelCheck, CellVisitor, Engine, EngineError};
+use tidemark_engine::row_cache::{read_latest, read_latest_cached};
+use tidemark_engine::{Access, CancelCheck, CellVisitor, Engine, EngineError};
 
 /// How a read ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,10 +34,12 @@ impl Reader<'_> {
         should_continue: CancelCheck<'_>,
         each: CellVisitor<'_>,
     ) -> Result<ReadEnd, EngineError> {
-        let mut cursor = match self.in_memory {
-            true => self.engine.read_in_memory(spec, self.now_micros)?,
-            false => self.engine.read_cancellable(spec, self.now_micros, should_continue)?,
+        let access = if self.in_memory {
+            Access::InMemory
+        } else {
+            Access::Cancellable(should_continue)
         };
+        let mut cursor = self.engine.read_with(spec, self.now_micros, access)?;
         while cursor.advance()? {
             if !each(&cursor.cell(), cursor.visited_bytes()) {
                 return Ok(ReadEnd::Stopped);
@@ -45,7 +48,7 @@ impl Reader<'_> {
         Ok(ReadEnd::All)
     }
 
-    /// Visits the cells of a cacheable read through the row cache; see [`Engine::read_latest`].
+    /// Visits the cells of a cacheable read through the row cache; see [`read_latest`].
     pub(crate) fn read_latest(
         &self,
         spec: &ReadSpec,
@@ -53,18 +56,16 @@ impl Reader<'_> {
         each: CellVisitor<'_>,
     ) -> Result<ReadEnd, EngineError> {
         let mut visit = |cell: &CellRef<'_>, visited| should_continue() && each(cell, visited);
-        let finished = self
-            .engine
-            .read_latest(spec, self.now_micros, self.in_memory, &mut visit)?;
+        let finished = read_latest(self.engine, spec, self.now_micros, self.in_memory, &mut visit)?;
         if !finished && !should_continue() {
             return Err(EngineError::Cancelled);
         }
         Ok(if finished { ReadEnd::All } else { ReadEnd::Stopped })
     }
 
-    /// Serves a cacheable read from the row cache alone; see [`Engine::read_latest_cached`].
+    /// Serves a cacheable read from the row cache alone; see [`read_latest_cached`].
     pub(crate) fn read_cached(&self, spec: &ReadSpec, each: CellVisitor<'_>) -> bool {
-        self.engine.read_latest_cached(spec, self.now_micros, each)
+        read_latest_cached(self.engine, spec, self.now_micros, each)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The scan behind [`crate::Engine::export`], shared by both engines.
+//! The scan behind [`crate::RowReader::export`], shared by both engines.
 //!
 //! ```text
 //! range entries, then for each row:   row tombstones

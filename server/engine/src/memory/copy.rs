@@ -11,7 +11,7 @@ use std::ops::Bound;
 use tidemark_base::CommitTs;
 
 impl MemoryEngine {
-    /// Implements [`crate::Engine::export`].
+    /// Implements [`crate::RowReader::export`].
     pub(super) fn export_chunk(
         &self,
         spec: &ExportSpec<'_>,
@@ -36,7 +36,7 @@ impl MemoryEngine {
         })
     }
 
-    /// Implements [`crate::Engine::read_blocks`].
+    /// Implements [`crate::RowReader::read_blocks`].
     pub(super) fn open_blocks<'a>(
         &self,
         read: &BlockRead,
@@ -57,7 +57,7 @@ impl MemoryEngine {
         })
     }
 
-    /// Implements [`crate::Engine::settle`].
+    /// Implements [`crate::Maintenance::settle`].
     pub(super) fn run_settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
         let mut inner = self.inner.lock();
         if inner.settled < Some(id) {

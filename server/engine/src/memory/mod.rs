@@ -13,8 +13,8 @@ mod narrow;
 pub(crate) use iterator::MapIterator;
 
 use crate::api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, RowRequest,
-    WriteBatch, is_durable_key,
+    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
+    Maintenance, RowReader, RowRequest, WriteBatch, is_durable_key,
 };
 use crate::chunk::{ExportSpec, Exported};
 use crate::gc::policy::{GcContext, GcPolicy, Pass};
@@ -288,52 +288,64 @@ impl Engine for MemoryEngine {
         Ok(found.map(|(k, v)| (k.clone(), v.clone())).collect())
     }
 
-    fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
-        self.damage.read()?;
-        let feed = self.inner.lock().now.feed.clone();
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        for (seq, record) in feed.range(from_seq..) {
-            bytes += record.len();
-            if !records.is_empty() && bytes > bytes_max {
-                break;
-            }
-            records.push(FeedRecord {
-                seq: *seq,
-                bytes: record.clone(),
-            });
+    fn flush(&self) -> Result<(), EngineError> {
+        self.inner.lock().flush()
+    }
+
+    fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
+        if !is_durable_key(key) {
+            return None;
         }
-        Ok(records)
+        self.inner.lock().durable.state.get(key).cloned()
     }
 
-    fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError> {
-        let feed = &self.inner.lock().now.feed;
-        Ok(feed
-            .first_key_value()
-            .zip(feed.last_key_value())
-            .map(|(a, b)| (*a.0, *b.0)))
+    fn unflushed_bytes(&self) -> u64 {
+        self.inner.lock().unflushed_bytes
     }
 
-    fn feed_bytes(&self) -> u64 {
-        self.feed_bytes_from(0)
+    fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
+        self.flush()?;
+        let bytes = self.inner.lock().durable.encode();
+        let write = || {
+            std::fs::create_dir(dir)?;
+            let path = dir.join(CHECKPOINT_FILE);
+            std::fs::write(&path, bytes)?;
+            std::fs::File::open(&path)?.sync_all()?;
+            std::fs::File::open(dir)?.sync_all()
+        };
+        write().map_err(|e| EngineError::Io(format!("{}: {e}", dir.display())))
     }
 
-    fn feed_bytes_from(&self, seq: u64) -> u64 {
-        let feed = &self.inner.lock().now.feed;
-        feed.range(seq..).map(|(_, record)| 8 + record.len() as u64).sum()
+    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {
+        self.narrow_to(rows)
     }
 
-    fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {
-        Ok(Box::new(self.scanner(spec, now_micros)?))
+    fn take_corruption(&self) -> Option<String> {
+        self.damage.take()
     }
 
-    fn read_cancellable<'a>(
+    fn poisoned(&self) -> Option<String> {
+        self.inner.lock().poisoned.clone()
+    }
+}
+
+impl RowReader for MemoryEngine {
+    fn read_with<'a>(
         &'a self,
         spec: &ReadSpec,
         now_micros: i64,
-        should_continue: CancelCheck<'a>,
+        access: Access<'a>,
     ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
-        Ok(Box::new(self.cancellable_scanner(spec, now_micros, should_continue)?))
+        Ok(match access {
+            Access::Blocking | Access::InMemory => Box::new(self.scanner(spec, now_micros)?),
+            Access::Cancellable(should_continue) => {
+                Box::new(self.cancellable_scanner(spec, now_micros, should_continue)?)
+            }
+            Access::AsOf(cut, should_continue) => Box::new(
+                self.cancellable_scanner(spec, now_micros, should_continue)?
+                    .with_cut(cut),
+            ),
+        })
     }
 
     fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool {
@@ -351,14 +363,6 @@ impl Engine for MemoryEngine {
         self.row_cache.read_through(row, scanner, each)
     }
 
-    fn read_in_memory(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {
-        self.read(spec, now_micros)
-    }
-
-    fn evict_row_cache(&self) {
-        self.row_cache.evict();
-    }
-
     fn aggregate(
         &self,
         spec: &ReadSpec,
@@ -367,19 +371,6 @@ impl Engine for MemoryEngine {
         should_continue: CancelCheck<'_>,
     ) -> Result<(), EngineError> {
         aggregate_cursor(&mut self.cancellable_scanner(spec, now_micros, should_continue)?, out)
-    }
-
-    fn read_as_of<'a>(
-        &'a self,
-        spec: &ReadSpec,
-        cut: CommitTs,
-        now_micros: i64,
-        should_continue: CancelCheck<'a>,
-    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
-        Ok(Box::new(
-            self.cancellable_scanner(spec, now_micros, should_continue)?
-                .with_cut(cut),
-        ))
     }
 
     fn read_blocks<'a>(
@@ -425,14 +416,6 @@ impl Engine for MemoryEngine {
         )
     }
 
-    fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
-        self.run_settle(id, horizon)
-    }
-
-    fn is_settled(&self, id: u64) -> bool {
-        self.inner.lock().settled >= Some(id)
-    }
-
     fn is_empty(&self) -> Result<bool, EngineError> {
         let inner = self.inner.lock();
         Ok(inner.now.entries.is_empty() && inner.now.ranges.tombstones.is_empty())
@@ -447,32 +430,63 @@ impl Engine for MemoryEngine {
         inspect::all_entries(MapIterator::new(&content.entries), &content.ranges)
     }
 
-    fn flush(&self) -> Result<(), EngineError> {
-        self.inner.lock().flush()
+    fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
+        inspect::middle_row(self.entry_iterator())
     }
 
-    fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
-        if !is_durable_key(key) {
-            return None;
+    fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
+        inspect::has_family(self.entry_iterator(), family)
+    }
+}
+
+impl Feed for MemoryEngine {
+    fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
+        self.damage.read()?;
+        let feed = self.inner.lock().now.feed.clone();
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        for (seq, record) in feed.range(from_seq..) {
+            bytes += record.len();
+            if !records.is_empty() && bytes > bytes_max {
+                break;
+            }
+            records.push(FeedRecord {
+                seq: *seq,
+                bytes: record.clone(),
+            });
         }
-        self.inner.lock().durable.state.get(key).cloned()
+        Ok(records)
     }
 
-    fn unflushed_bytes(&self) -> u64 {
-        self.inner.lock().unflushed_bytes
+    fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError> {
+        let feed = &self.inner.lock().now.feed;
+        Ok(feed
+            .first_key_value()
+            .zip(feed.last_key_value())
+            .map(|(a, b)| (*a.0, *b.0)))
     }
 
-    fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        self.flush()?;
-        let bytes = self.inner.lock().durable.encode();
-        let write = || {
-            std::fs::create_dir(dir)?;
-            let path = dir.join(CHECKPOINT_FILE);
-            std::fs::write(&path, bytes)?;
-            std::fs::File::open(&path)?.sync_all()?;
-            std::fs::File::open(dir)?.sync_all()
-        };
-        write().map_err(|e| EngineError::Io(format!("{}: {e}", dir.display())))
+    fn feed_bytes(&self) -> u64 {
+        self.feed_bytes_from(0)
+    }
+
+    fn feed_bytes_from(&self, seq: u64) -> u64 {
+        let feed = &self.inner.lock().now.feed;
+        feed.range(seq..).map(|(_, record)| 8 + record.len() as u64).sum()
+    }
+}
+
+impl Maintenance for MemoryEngine {
+    fn evict_row_cache(&self) {
+        self.row_cache.evict();
+    }
+
+    fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
+        self.run_settle(id, horizon)
+    }
+
+    fn is_settled(&self, id: u64) -> bool {
+        self.inner.lock().settled >= Some(id)
     }
 
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
@@ -494,10 +508,6 @@ impl Engine for MemoryEngine {
         Ok(report)
     }
 
-    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {
-        self.narrow_to(rows)
-    }
-
     fn row_bytes(&self, rows: &RowRange) -> u64 {
         self.measure_rows(rows)
     }
@@ -510,23 +520,11 @@ impl Engine for MemoryEngine {
         maps.into_iter().map(bytes).sum::<u64>() + feed
     }
 
-    fn take_corruption(&self) -> Option<String> {
-        self.damage.take()
-    }
-
     fn verify_files(&self, _from: u64, _on_verified: crate::OnVerified<'_>) -> Result<(), EngineError> {
         self.damage.check()
     }
 
-    fn poisoned(&self) -> Option<String> {
-        self.inner.lock().poisoned.clone()
-    }
-
-    fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
-        inspect::middle_row(self.entry_iterator())
-    }
-
-    fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
-        inspect::has_family(self.entry_iterator(), family)
+    fn memtable_bytes(&self) -> (u64, u64) {
+        (self.unflushed_bytes(), self.unflushed_bytes())
     }
 }

@@ -30,7 +30,7 @@ impl MemoryEngine {
         Ok(())
     }
 
-    /// Implements [`crate::Engine::row_bytes`].
+    /// Implements [`crate::Maintenance::row_bytes`].
     pub(super) fn measure_rows(&self, rows: &RowRange) -> u64 {
         let (from, to) = key::bounds(rows);
         let entries = self.inner.lock().durable.entries.clone();

@@ -27,7 +27,7 @@ use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TimestampRa
 const MERGED_BYTES_MAX: usize = 4 << 20;
 pub(crate) const MERGED_CELLS_MAX: usize = 2 * CELLS_MAX;
 
-/// What [`crate::Engine::read_blocks`] reads.
+/// What [`crate::RowReader::read_blocks`] reads.
 #[derive(Clone, Debug)]
 pub struct BlockRead {
     /// The rows.

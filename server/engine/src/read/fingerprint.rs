@@ -8,7 +8,7 @@
 //! A piece is whole rows, up to the first with which it has its size. A row that is too large for that is read in the
 //! order of a scan, in pieces of its own. Equal data thus gives equal pieces.
 
-use crate::api::{CancelCheck, CellCursor, Engine, EngineError};
+use crate::api::{Access, CancelCheck, CellCursor, Engine, EngineError};
 use crate::read::blocks::{BlockCursor, BlockRead, BlockSink, VisibleBlock};
 use crate::read::walk::is_series;
 use crate::series::transfer::Cells;
@@ -88,7 +88,7 @@ impl<'a> FingerprintCursor<'a> {
                 .is_none()
                 .then(|| engine.read_blocks(&read, should_continue))
                 .transpose()?,
-            cells: engine.read_as_of(&spec, cut, now_micros, should_continue)?,
+            cells: engine.read_with(&spec, now_micros, Access::AsOf(cut, should_continue))?,
             schema,
             row,
         }))

@@ -80,7 +80,7 @@ pub struct RocksEngine {
     pub(super) entries_written: AtomicU64,
     /// Serialises GC runs and holds the outcome of the last full one.
     pub(super) last_gc: Mutex<LastGc>,
-    /// See [`crate::Engine::expect_garbage`].
+    /// See [`crate::Maintenance::expect_garbage`].
     pub(super) expects_garbage: AtomicBool,
     /// Serialises sweeps, and counts the attempts to settle. Taken after `last_gc`.
     pub(super) sweeping: Mutex<u64>,

@@ -19,8 +19,8 @@ use super::filter::Flushed;
 use super::read::ReadMode;
 use super::series::TabletIterator;
 use crate::api::{
-    CancelCheck, CellCursor, CellVisitor, Engine, EngineError, FeedRecord, GcReport, GcSafePoint, OnVerified,
-    RowRequest, WriteBatch, is_durable_key,
+    Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
+    Maintenance, OnVerified, RowReader, RowRequest, WriteBatch, is_durable_key,
 };
 use crate::chunk::{ExportSpec, Exported};
 use crate::read::blocks::{BlockCursor, BlockRead};
@@ -161,6 +161,185 @@ impl Engine for RocksEngine {
         Ok(found.into_iter().map(|(key, value)| (key.slice(1..), value)).collect())
     }
 
+    fn flush(&self) -> Result<(), EngineError> {
+        // The node asks for flushes from two thirds of the budget on.
+        let is_short = self.shared.memtables_bytes() > self.shared.memtables_bytes_max() / 3 * 2;
+        if is_short && 2 * self.measure_heads().0 > self.measure_memtables().0 {
+            self.spill(false)?;
+        }
+        self.flush_memtables()
+    }
+
+    fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
+        if !is_durable_key(key) {
+            return None;
+        }
+        let key = state_key(key);
+        let writer = self.writer.lock();
+        let saved = writer.flushing.get(&key).or_else(|| writer.overwritten.get(&key));
+        match saved {
+            Some(old) => old.clone(),
+            // Report an unreadable record as absent. The caller then keeps its log, which is safe.
+            None => self.db.get_cf(self.state_cf(), &key).ok().flatten().map(Bytes::from),
+        }
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.unflushed_bytes.load(Ordering::Relaxed)
+    }
+
+    fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
+        // The copy would have to rebuild the head in memory, and that of a split would then spill it.
+        self.spill(true)?;
+        self.flush_memtables()?;
+        let checkpoint = Checkpoint::new(&self.db).map_err(|e| self.error(&e))?;
+        checkpoint.create_checkpoint(dir).map_err(|e| self.error(&e))?;
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(|e| io(dir, &e))
+    }
+
+    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {
+        self.narrow_to(rows)
+    }
+
+    fn take_corruption(&self) -> Option<String> {
+        self.corrupt.lock().take()
+    }
+
+    fn poisoned(&self) -> Option<String> {
+        self.poisoned.lock().clone()
+    }
+
+    fn cancel_background_work(&self) {
+        self.cancelled.store(true, Ordering::Relaxed);
+        // Cancels compactions, which may take an hour. It does not flush: see `avoid_flush_during_shutdown` in
+        // `shared`.
+        self.db.cancel_all_background_work(false);
+    }
+}
+
+impl RowReader for RocksEngine {
+    fn read_with<'a>(
+        &'a self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        access: Access<'a>,
+    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
+        Ok(match access {
+            Access::Blocking => Box::new(self.scanner(spec, now_micros, ReadMode::Normal)?),
+            Access::Cancellable(should_continue) => {
+                let cancellable = |iter: TabletIterator<'a>| iter.cancellable(should_continue);
+                Box::new(self.scanner_with(spec, now_micros, ReadMode::Normal, cancellable)?)
+            }
+            Access::InMemory => Box::new(self.scanner(spec, now_micros, ReadMode::MemoryOnly)?),
+            Access::AsOf(cut, should_continue) => {
+                Box::new(self.bulk_scanner(spec, now_micros, should_continue)?.with_cut(cut))
+            }
+        })
+    }
+
+    fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool {
+        let schema = self.schema.load();
+        self.row_cache.get(row, schema.as_deref(), each)
+    }
+
+    fn read_latest_row(&self, row: &RowRequest<'_>, in_memory: bool, each: CellVisitor<'_>) -> Result<(), EngineError> {
+        let mode = if in_memory {
+            ReadMode::MemoryOnly
+        } else {
+            ReadMode::Normal
+        };
+        let scanner = |spec: &ReadSpec| self.scanner(spec, row.now_micros, mode);
+        self.row_cache.read_through(row, scanner, each)
+    }
+
+    fn aggregate(
+        &self,
+        spec: &ReadSpec,
+        now_micros: i64,
+        out: &mut dyn Accumulator,
+        should_continue: CancelCheck<'_>,
+    ) -> Result<(), EngineError> {
+        self.aggregate_read(spec, now_micros, false, out, should_continue)
+    }
+
+    fn aggregate_in_memory(&self, spec: &ReadSpec, now: i64, out: &mut dyn Accumulator) -> Result<(), EngineError> {
+        self.aggregate_read(spec, now, true, out, &|| true)
+    }
+
+    fn read_blocks<'a>(
+        &'a self,
+        read: &BlockRead,
+        should_continue: CancelCheck<'a>,
+    ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
+        let scope = WalkScope {
+            rows: std::slice::from_ref(&read.rows),
+            timestamps: TimestampRange::ALL,
+            mode: ReadMode::Bulk,
+            reads_cells: true,
+            cut: read.cut,
+            now_micros: read.now_micros,
+        };
+        read.open(self.walk_source(&scope, should_continue))
+    }
+
+    fn export(
+        &self,
+        spec: &ExportSpec<'_>,
+        cursor: &[u8],
+        should_continue: CancelCheck<'_>,
+    ) -> Result<Exported, EngineError> {
+        self.export_chunk(spec, cursor, should_continue)
+    }
+
+    fn stored_timestamps(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+        times: TimestampRange,
+    ) -> Result<Vec<(i64, CommitTs)>, EngineError> {
+        inspect::timestamps(self.family_iterator(row, family, times), row, family, qualifier, times)
+    }
+
+    fn column_tombstones(
+        &self,
+        row: &[u8],
+        family: FamilyId,
+        qualifier: &[u8],
+    ) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError> {
+        let (iter, ranges) = self.tombstone_iterator();
+        inspect::tombstones(iter, &ranges, row, family, qualifier)
+    }
+
+    fn is_empty(&self) -> Result<bool, EngineError> {
+        if self.range_tombstones() > 0 {
+            return Ok(false);
+        }
+        let (mut iter, _) = self.full_scan_iterator();
+        iter.seek(&[]);
+        let empty = iter.entry().is_none();
+        iter.status().map(|()| empty)
+    }
+
+    fn range_tombstones(&self) -> usize {
+        self.range_count.load(Ordering::Relaxed)
+    }
+
+    fn entries(&self) -> Result<Vec<RowEntry>, EngineError> {
+        let (iter, ranges) = self.full_scan_iterator();
+        inspect::all_entries(iter, &ranges)
+    }
+
+    fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
+        self.find_middle()
+    }
+
+    fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
+        inspect::has_family(self.full_scan_iterator().0, family)
+    }
+}
+
+impl Feed for RocksEngine {
     fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError> {
         // Seek no lower than the first record, to avoid stepping over the deletions left by trims.
         let Some((first, _)) = self.feed_bounds()? else {
@@ -209,118 +388,11 @@ impl Engine for RocksEngine {
     fn compact_feed(&self) -> Result<(), EngineError> {
         self.drop_trimmed_feed()
     }
+}
 
-    fn read(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {
-        Ok(Box::new(self.scanner(spec, now_micros, ReadMode::Normal)?))
-    }
-
-    fn read_cancellable<'a>(
-        &'a self,
-        spec: &ReadSpec,
-        now_micros: i64,
-        should_continue: CancelCheck<'a>,
-    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
-        let cancellable = |iter: TabletIterator<'a>| iter.cancellable(should_continue);
-        Ok(Box::new(self.scanner_with(
-            spec,
-            now_micros,
-            ReadMode::Normal,
-            cancellable,
-        )?))
-    }
-
-    fn read_in_memory(&self, spec: &ReadSpec, now_micros: i64) -> Result<Box<dyn CellCursor + '_>, EngineError> {
-        Ok(Box::new(self.scanner(spec, now_micros, ReadMode::MemoryOnly)?))
-    }
-
-    fn read_cached_row(&self, row: &RowRequest<'_>, each: CellVisitor<'_>) -> bool {
-        let schema = self.schema.load();
-        self.row_cache.get(row, schema.as_deref(), each)
-    }
-
-    fn read_latest_row(&self, row: &RowRequest<'_>, in_memory: bool, each: CellVisitor<'_>) -> Result<(), EngineError> {
-        let mode = if in_memory {
-            ReadMode::MemoryOnly
-        } else {
-            ReadMode::Normal
-        };
-        let scanner = |spec: &ReadSpec| self.scanner(spec, row.now_micros, mode);
-        self.row_cache.read_through(row, scanner, each)
-    }
-
+impl Maintenance for RocksEngine {
     fn evict_row_cache(&self) {
         self.row_cache.evict();
-    }
-
-    fn aggregate(
-        &self,
-        spec: &ReadSpec,
-        now_micros: i64,
-        out: &mut dyn Accumulator,
-        should_continue: CancelCheck<'_>,
-    ) -> Result<(), EngineError> {
-        self.aggregate_read(spec, now_micros, false, out, should_continue)
-    }
-
-    fn aggregate_in_memory(&self, spec: &ReadSpec, now: i64, out: &mut dyn Accumulator) -> Result<(), EngineError> {
-        self.aggregate_read(spec, now, true, out, &|| true)
-    }
-
-    fn read_as_of<'a>(
-        &'a self,
-        spec: &ReadSpec,
-        cut: CommitTs,
-        now_micros: i64,
-        should_continue: CancelCheck<'a>,
-    ) -> Result<Box<dyn CellCursor + 'a>, EngineError> {
-        Ok(Box::new(
-            self.bulk_scanner(spec, now_micros, should_continue)?.with_cut(cut),
-        ))
-    }
-
-    fn read_blocks<'a>(
-        &'a self,
-        read: &BlockRead,
-        should_continue: CancelCheck<'a>,
-    ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
-        let scope = WalkScope {
-            rows: std::slice::from_ref(&read.rows),
-            timestamps: TimestampRange::ALL,
-            mode: ReadMode::Bulk,
-            reads_cells: true,
-            cut: read.cut,
-            now_micros: read.now_micros,
-        };
-        read.open(self.walk_source(&scope, should_continue))
-    }
-
-    fn export(
-        &self,
-        spec: &ExportSpec<'_>,
-        cursor: &[u8],
-        should_continue: CancelCheck<'_>,
-    ) -> Result<Exported, EngineError> {
-        self.export_chunk(spec, cursor, should_continue)
-    }
-
-    fn stored_timestamps(
-        &self,
-        row: &[u8],
-        family: FamilyId,
-        qualifier: &[u8],
-        times: TimestampRange,
-    ) -> Result<Vec<(i64, CommitTs)>, EngineError> {
-        inspect::timestamps(self.family_iterator(row, family, times), row, family, qualifier, times)
-    }
-
-    fn column_tombstones(
-        &self,
-        row: &[u8],
-        family: FamilyId,
-        qualifier: &[u8],
-    ) -> Result<Vec<(TimestampRange, CommitTs)>, EngineError> {
-        let (iter, ranges) = self.tombstone_iterator();
-        inspect::tombstones(iter, &ranges, row, family, qualifier)
     }
 
     fn settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
@@ -329,52 +401,6 @@ impl Engine for RocksEngine {
 
     fn is_settled(&self, id: u64) -> bool {
         *self.settled.lock() >= Some(id)
-    }
-
-    fn is_empty(&self) -> Result<bool, EngineError> {
-        if self.range_tombstones() > 0 {
-            return Ok(false);
-        }
-        let (mut iter, _) = self.full_scan_iterator();
-        iter.seek(&[]);
-        let empty = iter.entry().is_none();
-        iter.status().map(|()| empty)
-    }
-
-    fn range_tombstones(&self) -> usize {
-        self.range_count.load(Ordering::Relaxed)
-    }
-
-    fn entries(&self) -> Result<Vec<RowEntry>, EngineError> {
-        let (iter, ranges) = self.full_scan_iterator();
-        inspect::all_entries(iter, &ranges)
-    }
-
-    fn flush(&self) -> Result<(), EngineError> {
-        // The node asks for flushes from two thirds of the budget on.
-        let is_short = self.shared.memtables_bytes() > self.shared.memtables_bytes_max() / 3 * 2;
-        if is_short && 2 * self.measure_heads().0 > self.measure_memtables().0 {
-            self.spill(false)?;
-        }
-        self.flush_memtables()
-    }
-
-    fn durable_state(&self, key: &[u8]) -> Option<Bytes> {
-        if !is_durable_key(key) {
-            return None;
-        }
-        let key = state_key(key);
-        let writer = self.writer.lock();
-        let saved = writer.flushing.get(&key).or_else(|| writer.overwritten.get(&key));
-        match saved {
-            Some(old) => old.clone(),
-            // Report an unreadable record as absent. The caller then keeps its log, which is safe.
-            None => self.db.get_cf(self.state_cf(), &key).ok().flatten().map(Bytes::from),
-        }
-    }
-
-    fn unflushed_bytes(&self) -> u64 {
-        self.unflushed_bytes.load(Ordering::Relaxed)
     }
 
     fn memtable_bytes(&self) -> (u64, u64) {
@@ -397,15 +423,6 @@ impl Engine for RocksEngine {
         self.verify_live_files(from, on_verified)
     }
 
-    fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        // The copy would have to rebuild the head in memory, and that of a split would then spill it.
-        self.spill(true)?;
-        self.flush_memtables()?;
-        let checkpoint = Checkpoint::new(&self.db).map_err(|e| self.error(&e))?;
-        checkpoint.create_checkpoint(dir).map_err(|e| self.error(&e))?;
-        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(|e| io(dir, &e))
-    }
-
     fn collect_garbage(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
         self.run_gc(safe_point)
     }
@@ -426,39 +443,12 @@ impl Engine for RocksEngine {
         self.known_expiry_micros()
     }
 
-    fn narrow(&self, rows: &RowRange) -> Result<(), EngineError> {
-        self.narrow_to(rows)
-    }
-
     fn row_bytes(&self, rows: &RowRange) -> u64 {
         self.measure_rows(rows)
     }
 
     fn disk_bytes(&self) -> u64 {
         self.measure_disk()
-    }
-
-    fn take_corruption(&self) -> Option<String> {
-        self.corrupt.lock().take()
-    }
-
-    fn poisoned(&self) -> Option<String> {
-        self.poisoned.lock().clone()
-    }
-
-    fn cancel_background_work(&self) {
-        self.cancelled.store(true, Ordering::Relaxed);
-        // Cancels compactions, which may take an hour. It does not flush: see `avoid_flush_during_shutdown` in
-        // `shared`.
-        self.db.cancel_all_background_work(false);
-    }
-
-    fn middle_row(&self) -> Result<Option<Bytes>, EngineError> {
-        self.find_middle()
-    }
-
-    fn has_family_entries(&self, family: FamilyId) -> Result<bool, EngineError> {
-        inspect::has_family(self.full_scan_iterator().0, family)
     }
 }
 

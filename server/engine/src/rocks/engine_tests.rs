@@ -1,6 +1,7 @@
 //! White-box tests of the RocksDB engine: undo values, write stalls, feed trims and cancellation.
 
 use super::*;
+use crate::api::Access;
 use crate::rocks::{RocksSettings, RocksShared};
 use parking_lot::Mutex;
 use rocksdb::{DB, MergeOperands};
@@ -117,12 +118,12 @@ fn in_memory_reads_do_not_wait_for_a_write() {
     put(&engine, 1).unwrap();
     let write = engine.ranges.write();
     assert_eq!(engine.range_tombstones(), 0);
-    let read = engine.read_in_memory(&ReadSpec::default(), 0).map(|_| ());
+    let read = engine.read_with(&ReadSpec::default(), 0, Access::InMemory).map(|_| ());
     assert!(matches!(read, Err(EngineError::NotInMemory(_))), "{read:?}");
     drop(write);
     assert!(
         engine
-            .read_in_memory(&ReadSpec::default(), 0)
+            .read_with(&ReadSpec::default(), 0, Access::InMemory)
             .unwrap()
             .advance()
             .unwrap()

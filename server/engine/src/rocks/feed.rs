@@ -131,7 +131,7 @@ impl RocksEngine {
         split_value(&value).map(|(offset, _)| offset)
     }
 
-    /// Implements [`Engine::feed_bytes_from`].
+    /// Implements [`crate::Feed::feed_bytes_from`].
     pub(super) fn measure_feed_from(&self, seq: u64) -> u64 {
         let offset = self.feed_offset(seq);
         // Read second, so that a record that a concurrent trim has removed counts as below the first.
@@ -148,7 +148,7 @@ impl RocksEngine {
         }
     }
 
-    /// Implements [`Engine::trimmed_feed_bytes`].
+    /// Implements [`crate::Feed::trimmed_feed_bytes`].
     pub(super) fn measure_trimmed_feed(&self) -> u64 {
         let floor = self.writer.lock().feed.floor.to_be_bytes();
         let trimmed = rocksdb::Range::new(&[0; 8], &floor);
@@ -158,7 +158,7 @@ impl RocksEngine {
             .sum()
     }
 
-    /// Implements [`Engine::compact_feed`].
+    /// Implements [`crate::Feed::compact_feed`].
     pub(super) fn drop_trimmed_feed(&self) -> Result<(), EngineError> {
         let floor = self.writer.lock().feed.floor;
         let Some(last) = floor.checked_sub(1) else {

@@ -19,7 +19,7 @@ use tidemark_base::{CommitTs, FamilyId, RowRange, TableSchema};
 const REWRITE_DIVISOR: u64 = 8;
 
 impl RocksEngine {
-    /// Implements [`Engine::collect_garbage`].
+    /// Implements [`crate::Maintenance::collect_garbage`].
     pub(super) fn run_gc(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
         let mut last = self.last_gc.lock();
         if !self.is_small(&last) {
@@ -50,7 +50,7 @@ impl RocksEngine {
         Ok(report)
     }
 
-    /// Implements [`Engine::is_gc_due`].
+    /// Implements [`crate::Maintenance::is_gc_due`].
     pub(super) fn has_gc_work(&self, safe_point: GcSafePoint) -> Result<bool, EngineError> {
         let last = self.last_gc.lock();
         if self.is_small(&last) {
@@ -291,7 +291,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Implements [`Engine::settle`].
+    /// Implements [`crate::Maintenance::settle`].
     pub(super) fn run_settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
         match self.is_settled(id) {
             true => Ok(()),

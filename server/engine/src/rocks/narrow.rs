@@ -88,7 +88,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Implements [`crate::Engine::row_bytes`].
+    /// Implements [`crate::Maintenance::row_bytes`].
     pub(super) fn measure_rows(&self, rows: &RowRange) -> u64 {
         let rows = rows.intersect(&self.extent.lock().rows);
         let (from, to) = key::bounds(&rows);
@@ -99,7 +99,7 @@ impl RocksEngine {
         }
     }
 
-    /// Implements [`crate::Engine::disk_bytes`]. Measuring reads index blocks, so it is repeated only when the files
+    /// Implements [`crate::Maintenance::disk_bytes`]. Measuring reads index blocks, so it is repeated only when the files
     /// have changed, and not at all once compaction has dropped the other rows.
     pub(super) fn measure_disk(&self) -> u64 {
         let size = |cf| self.property(cf, TOTAL_SST_FILES_SIZE.as_c_str());
@@ -116,7 +116,7 @@ impl RocksEngine {
         total.saturating_sub(foreign)
     }
 
-    /// Implements [`crate::Engine::middle_row`].
+    /// Implements [`crate::RowReader::middle_row`].
     pub(super) fn find_middle(&self) -> Result<Option<Bytes>, EngineError> {
         // Only files have sizes by row.
         if self.measure_heads().1 >= MIDDLE_BY_SIZES_BYTES {

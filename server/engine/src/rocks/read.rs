@@ -209,7 +209,7 @@ impl RocksEngine {
         self.entry_iterator(view, Vec::from_iter(window), BufferLimits::DEFAULT, &self.ranges.read())
     }
 
-    /// Implements [`crate::Engine::export`].
+    /// Implements [`crate::RowReader::export`].
     pub(super) fn export_chunk(
         &self,
         spec: &ExportSpec<'_>,

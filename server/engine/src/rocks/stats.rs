@@ -84,7 +84,7 @@ impl RocksShared {
 }
 
 impl RocksEngine {
-    /// See [`crate::Engine::memtable_bytes`].
+    /// See [`crate::Maintenance::memtable_bytes`].
     pub(super) fn measure_memtables(&self) -> (u64, u64) {
         // RocksDB leaves out the unused part of the last arena block, which adds up over many tablets.
         let allocated = |bytes: u64| match bytes > EMPTY_MEMTABLE_BYTES {

@@ -25,7 +25,7 @@ pub(crate) mod read;
 mod row;
 
 pub(crate) use batch::RowCacheBatch;
-pub use read::is_cacheable_read;
+pub use read::{is_cacheable_read, read_latest, read_latest_cached};
 
 use crate::api::{CellCursor, CellVisitor, EngineError, RowRequest};
 use crate::read::iterator::EntryIterator;

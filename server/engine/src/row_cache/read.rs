@@ -1,6 +1,6 @@
 //! Serves reads of latest cells row by row: from the row cache on a hit, and from storage on a miss.
 
-use crate::api::{CellVisitor, Engine, EngineError, RowRequest};
+use crate::api::{Access, CellVisitor, EngineError, RowReader, RowRequest};
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec, ValueFilter};
 use tidemark_base::{CellRef, FamilyId};
 
@@ -8,8 +8,10 @@ use tidemark_base::{CellRef, FamilyId};
 /// compiles the filter again.
 const NAMED_CELLS_MAX: usize = 16_384;
 
-/// Implements [`Engine::read_latest`].
-pub(crate) fn read_latest<E: Engine + ?Sized>(
+/// Runs a [cacheable read](is_cacheable_read) through the row cache, filling it on a miss where possible. Each row is
+/// read from its own snapshot, taken during this call. `in_memory` restricts misses like [`Access::InMemory`]. Returns
+/// false if `each` stopped the read.
+pub fn read_latest<E: RowReader + ?Sized>(
     engine: &E,
     spec: &ReadSpec,
     now_micros: i64,
@@ -42,10 +44,8 @@ pub(crate) fn read_latest<E: Engine + ?Sized>(
                 filter: spec.filter.clone(),
                 ..ReadSpec::default()
             };
-            let mut cursor = match in_memory {
-                true => engine.read_in_memory(&one_row, now_micros)?,
-                false => engine.read(&one_row, now_micros)?,
-            };
+            let access = if in_memory { Access::InMemory } else { Access::Blocking };
+            let mut cursor = engine.read_with(&one_row, now_micros, access)?;
             while cursor.advance()? && visit(&cursor.cell(), cursor.visited_bytes()) {}
         }
         if !more {
@@ -56,8 +56,9 @@ pub(crate) fn read_latest<E: Engine + ?Sized>(
     Ok(true)
 }
 
-/// Implements [`Engine::read_latest_cached`].
-pub(crate) fn read_latest_cached<E: Engine + ?Sized>(
+/// Like [`read_latest`], but from the row cache alone. Returns false on the first miss or if `each` stopped the read.
+/// The cells visited until then are a correct prefix of the result.
+pub fn read_latest_cached<E: RowReader + ?Sized>(
     engine: &E,
     spec: &ReadSpec,
     now_micros: i64,

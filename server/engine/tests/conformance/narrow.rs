@@ -98,7 +98,7 @@ fn the_row_cache_exports_and_range_entries_forget_the_other_rows() {
                 cells += 1;
                 true
             };
-            engine.read_latest(&latest, NOW, false, &mut count).unwrap();
+            tidemark_engine::row_cache::read_latest(engine, &latest, NOW, false, &mut count).unwrap();
             cells
         };
         assert_eq!((cached_cells(), cached_cells(), engine.range_tombstones()), (1, 1, 1));

@@ -12,6 +12,7 @@ use tidemark_base::read::{CompareOp, QualifierFilter, ReadFilter, ReadSpec, Valu
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
 use tidemark_base::{CommitTs, RowRange, TimestampRange};
+use tidemark_engine::Access;
 use tidemark_engine::EngineError;
 use tidemark_oracle::Oracle;
 
@@ -327,7 +328,9 @@ fn long_scans_can_be_cancelled() {
         }
         // A read that matches nothing scans everything in its first advance.
         calls.store(0, Ordering::Relaxed);
-        let mut cursor = engine.read_cancellable(&nothing, NOW, &should_continue).unwrap();
+        let mut cursor = engine
+            .read_with(&nothing, NOW, Access::Cancellable(&should_continue))
+            .unwrap();
         assert_eq!(cursor.advance(), Err(EngineError::Cancelled));
         assert!(calls.load(Ordering::Relaxed) < 2 * STEPS, "the scan stopped promptly");
     }
@@ -348,7 +351,10 @@ fn a_read_that_selects_no_column_can_be_cancelled() {
         spec.filter.qualifier = QualifierFilter::Exact(vec!["absent".into()]);
         let calls = AtomicUsize::new(0);
         let should_continue = || calls.fetch_add(1, Ordering::Relaxed) < 20;
-        let mut cursor = world.engine().read_cancellable(&spec, NOW, &should_continue).unwrap();
+        let mut cursor = world
+            .engine()
+            .read_with(&spec, NOW, Access::Cancellable(&should_continue))
+            .unwrap();
         assert_eq!(cursor.advance(), Err(EngineError::Cancelled));
     }
 }
@@ -366,7 +372,7 @@ fn an_in_memory_read_fails_when_it_needs_the_disk() {
         let mut seen = Vec::new();
         let everything = ReadSpec::default();
         walk(
-            &mut *world.engine().read_in_memory(&everything, NOW).unwrap(),
+            &mut *world.engine().read_with(&everything, NOW, Access::InMemory).unwrap(),
             &mut seen,
         )
         .unwrap();
@@ -375,7 +381,7 @@ fn an_in_memory_read_fails_when_it_needs_the_disk() {
         world.engine().flush().unwrap();
         world.crash();
         let cold = walk(
-            &mut *world.engine().read_in_memory(&everything, NOW).unwrap(),
+            &mut *world.engine().read_with(&everything, NOW, Access::InMemory).unwrap(),
             &mut Vec::new(),
         );
         assert_eq!(matches!(cold, Err(EngineError::NotInMemory(_))), on_disk, "{cold:?}");
@@ -403,7 +409,10 @@ fn a_read_in_memory_does_not_walk_a_long_history() {
             ..ReadSpec::default()
         };
         let mut seen = Vec::new();
-        let short = walk(&mut *world.engine().read_in_memory(&spec, NOW).unwrap(), &mut seen);
+        let short = walk(
+            &mut *world.engine().read_with(&spec, NOW, Access::InMemory).unwrap(),
+            &mut seen,
+        );
         assert!(matches!(short, Err(EngineError::NotInMemory(_))), "{short:?}");
         assert_eq!(read_engine(world.engine(), &spec, NOW).unwrap().len(), 200);
     }
@@ -420,7 +429,7 @@ fn a_read_in_memory_does_not_walk_a_dead_history() {
     write_engine(world.engine(), &entries).unwrap();
     let mut newest = ReadSpec::row("r".as_bytes());
     newest.filter.latest = Some(1);
-    let mut cursor = world.engine().read_in_memory(&newest, NOW).unwrap();
+    let mut cursor = world.engine().read_with(&newest, NOW, Access::InMemory).unwrap();
     let short = cursor.advance();
     assert!(matches!(short, Err(EngineError::NotInMemory(_))), "{short:?}");
     assert!(read_engine(world.engine(), &newest, NOW).unwrap().is_empty());

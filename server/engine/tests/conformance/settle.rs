@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::read::digest::cell_hashes;
-use tidemark_engine::{Chunk, GcSafePoint};
+use tidemark_engine::{Access, Chunk, GcSafePoint};
 use tidemark_oracle::Oracle;
 
 fn oracle_of<'a>(entries: impl IntoIterator<Item = &'a RowEntry>) -> Oracle {
@@ -119,7 +119,7 @@ proptest! {
             for step in [|_: &World, _| {}, compact, collect] {
                 step(&world, horizon.min(cut));
                 let mut cells = Vec::new();
-                walk(&mut *engine.read_as_of(&spec, commit_ts(cut), NOW, &|| true).unwrap(), &mut cells).unwrap();
+                walk(&mut *engine.read_with(&spec, NOW, Access::AsOf(commit_ts(cut), &|| true)).unwrap(), &mut cells).unwrap();
                 prop_assert_eq!(&cells, &expected);
                 let digest = engine.digest(&RowRange::all(), times, commit_ts(cut), NOW, &|| true).unwrap();
                 prop_assert_eq!((digest.cells, digest.commit_ts_hash), (expected.len() as u64, hash));

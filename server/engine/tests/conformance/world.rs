@@ -11,7 +11,7 @@ use tidemark_base::{
     TombstoneRef, VersionLimit,
 };
 use tidemark_engine::{
-    CellCursor, Engine, EngineError, GcSafePoint, MemoryEngine, RocksEngine, RocksSettings, RocksShared,
+    Access, CellCursor, Engine, EngineError, GcSafePoint, MemoryEngine, RocksEngine, RocksSettings, RocksShared,
 };
 use tidemark_oracle::VisibleCell;
 use tidemark_runtime::ManualClock;
@@ -338,7 +338,7 @@ pub fn read_engine(engine: &dyn Engine, spec: &ReadSpec, now_micros: i64) -> Res
     let all = read_once(engine, spec, now_micros)?;
     let mut seen = Vec::new();
     let walked = engine
-        .read_in_memory(spec, now_micros)
+        .read_with(spec, now_micros, Access::InMemory)
         .and_then(|mut cursor| walk(&mut *cursor, &mut seen));
     match walked {
         Err(EngineError::NotInMemory(_)) => assert!(all.starts_with(&seen), "{seen:?} is not a prefix of {all:?}"),

@@ -11,8 +11,8 @@ use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
 use tidemark_runtime::hlc_ms;
 use tidemark_tablet::{
-    CancelCheck, Chunk, Engine, EngineError, FingerprintCursor, ReplicationState, StreamState, Tablet, cell_hashes,
-    engine_error, spawn_scan,
+    Access, CancelCheck, Chunk, Engine, EngineError, FingerprintCursor, ReplicationState, StreamState, Tablet,
+    cell_hashes, engine_error, spawn_scan,
 };
 
 /// The pauses of one call that waits for the cut. The coordinator calls again.
@@ -254,7 +254,7 @@ impl Reading<'_> {
         let (bytes_max, (cut, now_micros)) = (self.scan.bytes.max(1), self.moment);
         let mut cursor = self
             .engine
-            .read_as_of(self.spec, cut, now_micros, self.should_continue)?;
+            .read_with(self.spec, now_micros, Access::AsOf(cut, self.should_continue))?;
         // Reused for every cell, because the last cell of the rows is known only after the cursor has left it.
         let (mut row, mut qualifier) = (Vec::new(), Vec::new());
         loop {
@@ -291,7 +291,7 @@ impl Reading<'_> {
         let (cut, now_micros) = self.moment;
         let mut cursor = self
             .engine
-            .read_as_of(self.spec, cut, now_micros, self.should_continue)?;
+            .read_with(self.spec, now_micros, Access::AsOf(cut, self.should_continue))?;
         let (mut bytes, bytes_max) = (0, self.scan.bytes.clamp(1, LIST_BYTES_MAX));
         while bytes < bytes_max && cursor.advance()? {
             let cell = cursor.cell();

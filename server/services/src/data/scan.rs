@@ -29,7 +29,7 @@ use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, TabletId
 use tidemark_proto::v1;
 use tidemark_runtime::SharedClock;
 use tidemark_runtime::blocking::{BlockingSender, blocking_channel};
-use tidemark_tablet::Tablet;
+use tidemark_tablet::{Access, Tablet};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -357,7 +357,7 @@ impl Reader {
             !out.is_closed()
         };
         let mut cursor = engine
-            .read_cancellable(&self.spec, self.tablet.now_micros(), &keep_reading)
+            .read_with(&self.spec, self.tablet.now_micros(), Access::Cancellable(&keep_reading))
             .map_err(error)?;
         let mut now = self.clock.monotonic();
         while cursor.advance().map_err(error)? {

@@ -16,7 +16,7 @@ use tidemark_base::{
     BatchBuilder, Error, ErrorKind, FamilyId, MutationRef, PackedBatch, ReadFilter, ReadSpec, Reason, Result, RowRef,
     TimestampRange,
 };
-use tidemark_engine::{CellCursor, Engine};
+use tidemark_engine::{Access, CellCursor, Engine};
 
 /// Maximum number of columns in one read.
 pub(super) const COLUMNS_PER_READ: usize = 1_000;
@@ -46,7 +46,9 @@ impl StoredRow<'_> {
             filter,
             ..ReadSpec::row(self.row)
         };
-        let cursor = self.engine.read_cancellable(&spec, self.read_micros, should_continue);
+        let cursor = self
+            .engine
+            .read_with(&spec, self.read_micros, Access::Cancellable(should_continue));
         cursor.map_err(read_error)
     }
 

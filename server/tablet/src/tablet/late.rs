@@ -11,7 +11,7 @@ use tidemark_base::read::QualifierFilter;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{FamilyId, ReadSpec, Result, TimestampRange};
 use tidemark_engine::chunk::Chunk;
-use tidemark_engine::{CancelCheck, Engine, EngineError};
+use tidemark_engine::{Access, CancelCheck, Engine, EngineError};
 
 /// A part of a tablet's list of late writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ fn visible(
             from: timestamps().min().unwrap_or(0),
             to: timestamps().max().unwrap_or(0),
         };
-        let mut cursor = engine.read_cancellable(&spec, now_micros, should_continue)?;
+        let mut cursor = engine.read_with(&spec, now_micros, Access::Cancellable(should_continue))?;
         while cursor.advance()? {
             let cell = cursor.cell();
             if let Some(at) = cells.get(&(cell.qualifier.to_vec(), cell.timestamp, cell.commit_ts)) {

@@ -7,7 +7,7 @@ use crate::shared::Shared;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, Result, RowRange, TimestampRange, limits};
 use tidemark_engine::row_cache::is_cacheable_read;
-use tidemark_engine::{CancelCheck, EngineError, RangeDigest};
+use tidemark_engine::{Access, CancelCheck, EngineError, RangeDigest};
 
 impl Tablet {
     /// Performs a Raft read index. Reads that start after it returns are linearizable.
@@ -140,7 +140,7 @@ fn check_none_expired(
             ..ReadSpec::default()
         };
         (spec.filter.families, spec.filter.timestamps.to) = (Some(vec![family.id]), now_micros.saturating_sub(ttl));
-        let cursor = engine.read_as_of(&spec, CommitTs::MAX, then_micros, should_continue);
+        let cursor = engine.read_with(&spec, then_micros, Access::AsOf(CommitTs::MAX, should_continue));
         if cursor
             .and_then(|mut cursor| cursor.advance())
             .map_err(error::engine_error)?

@@ -52,7 +52,7 @@ fn partition_bounds(family: FamilyId, start: i64) -> [[u8; PARTITION_PREFIX_BYTE
 }
 
 impl RocksEngine {
-    /// Implements [`crate::Engine::next_expiry_micros`].
+    /// Implements [`crate::Maintenance::next_expiry_micros`].
     pub(in crate::rocks) fn known_expiry_micros(&self) -> Option<i64> {
         Some(self.series.next_expiry_micros.load(Ordering::SeqCst)).filter(|micros| *micros != UNKNOWN)
     }
@@ -62,7 +62,7 @@ impl RocksEngine {
         self.series.next_expiry_micros.store(UNKNOWN, Ordering::SeqCst);
     }
 
-    /// Implements [`crate::Engine::drop_expired`].
+    /// Implements [`crate::Maintenance::drop_expired`].
     pub(in crate::rocks) fn drop_expired_partitions(&self, now_micros: i64) -> Result<usize, EngineError> {
         self.check()?;
         let cut = self

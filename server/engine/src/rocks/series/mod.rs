@@ -85,7 +85,7 @@ pub(super) struct SeriesState {
     /// Held from reading stored parts to writing what follows from them: by a slice of a seal or spill, an import, a
     /// batch of GC edits or expiry. Taken after `sealing` and `sweeping`, and before the writer lock.
     pub(super) editing: Mutex<()>,
-    /// See [`crate::Engine::next_expiry_micros`].
+    /// See [`crate::Maintenance::next_expiry_micros`].
     next_expiry_micros: AtomicI64,
     /// The part of the closed generation that has not been copied yet.
     closed_bytes: AtomicU64,

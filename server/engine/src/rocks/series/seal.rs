@@ -44,7 +44,7 @@ const RETIRED_BYTES_MIN: u64 = 8 << 20;
 const RECORDS_BEFORE_FAILPOINT: usize = 3;
 
 impl RocksEngine {
-    /// Implements [`crate::Engine::seal_head`].
+    /// Implements [`crate::Maintenance::seal_head`].
     pub(in crate::rocks) fn seal_if_due(&self, now: Duration) -> Result<bool, EngineError> {
         if self.is_head_oversized() {
             self.spill(false)?;
@@ -61,7 +61,7 @@ impl RocksEngine {
         Ok(finished)
     }
 
-    /// Implements [`crate::Engine::needs_sealing`].
+    /// Implements [`crate::Maintenance::needs_sealing`].
     pub(in crate::rocks) fn is_seal_due(&self, now: Duration) -> bool {
         self.is_head_oversized() || self.due_seal(now).is_some()
     }

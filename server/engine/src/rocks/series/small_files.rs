@@ -72,7 +72,7 @@ fn without_large_ends(mut run: &[File]) -> &[File] {
 }
 
 impl RocksEngine {
-    /// Implements [`crate::Engine::merge_small_files`].
+    /// Implements [`crate::Maintenance::merge_small_files`].
     pub(in crate::rocks) fn merge_runs(&self) -> Result<usize, EngineError> {
         let mut last = self.series.small_files.lock();
         let version = || self.property(self.blocks_cf(), CURRENT_SUPER_VERSION_NUMBER.as_c_str());

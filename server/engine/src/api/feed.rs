@@ -1,0 +1,43 @@
+//! [`Feed`]: the records that a tablet keeps for its peer regions.
+
+use super::EngineError;
+use bytes::Bytes;
+
+/// One feed record (R13). The state machine numbers records from 1, without gaps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeedRecord {
+    /// Position in this tablet's feed.
+    pub seq: u64,
+    /// Opaque to the engine.
+    pub bytes: Bytes,
+}
+
+/// Reads and compacts the feed. A [`WriteBatch`](super::WriteBatch) appends to it and trims it.
+pub trait Feed {
+    /// Returns feed records from `from_seq` on, up to `bytes_max` but at least one if any exists.
+    fn feed(&self, from_seq: u64, bytes_max: usize) -> Result<Vec<FeedRecord>, EngineError>;
+
+    /// The first and last sequence number in the feed; `None` if it is empty.
+    fn feed_bounds(&self) -> Result<Option<(u64, u64)>, EngineError>;
+
+    /// The size of the feed before compression: its records, and 8 bytes for each.
+    fn feed_bytes(&self) -> u64;
+
+    /// Like [`Self::feed_bytes`], for the records from `seq` on. May read from disk.
+    fn feed_bytes_from(&self, seq: u64) -> u64;
+
+    /// The disk space of the feed's files. Does not block.
+    fn feed_disk_bytes(&self) -> u64 {
+        0
+    }
+
+    /// The approximate part of it that trimmed records still take. May read from disk.
+    fn trimmed_feed_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Flushes, and releases that space. Blocks the caller; reads and writes continue.
+    fn compact_feed(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+}
