@@ -1,6 +1,7 @@
 """Runs the `python` and `sh` blocks of the guides, in order, against a new node.
 
 A comment on the line before a block changes that: `<!-- not run -->` or `<!-- run first -->`.
+Other comments only keep a block out of tests/integration/tests/all/tour.rs.
 """
 
 import os
@@ -32,7 +33,7 @@ def run(page, node, directory, influx="127.0.0.1:8086"):
 
 
 def test_the_analysts_guide(start_node, tmp_path):
-    run("docs/analysts.md", start_node(), tmp_path)
+    run("docs/guides/python.md", start_node(), tmp_path)
     assert (tmp_path / "temperature.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -40,7 +41,7 @@ def test_the_ingest_guide(start_node, tmp_path):
     """The Kafka example needs a broker, so tests/interop runs it."""
     influx = free_address()
     node = start_node("--influx-listen", influx)
-    run("docs/operations/ingest.md", node, tmp_path, influx)
+    run("docs/guides/ingest.md", node, tmp_path, influx)
     assert cli(node, "export", "pumps", "--output", "csv").splitlines()[1:] == [
         '"pump,id=8,site=oslo",m,pressure,2026-03-01T12:00:00Z,3.9',
         '"pump,id=8,site=oslo",m,status,2026-03-01T12:00:00Z,ok',

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import BIN_DIR, LIMIT, REPOSITORY, Node, cli, environment, free_address, wait_for
+from conftest import BIN_DIR, LIMIT, Node, cli, environment, free_address, wait_for
 from influxdb_client import InfluxDBClient, Point
 from influxdb_client.client.write_api import SYNCHRONOUS
 from influxdb_client.rest import ApiException
@@ -270,13 +270,3 @@ def test_tokens_and_certificates_need_the_grant(start_node: Callable[..., Node],
     assert failure(url, line, ssl_ca_cert=ca, token=writer)[0] == 401
     stored = cli(node, "scan", "t")
     assert "by-token" in stored and "by-cert" in stored and "denied" not in stored
-
-
-def test_the_example_of_the_guide(server: Node, address: str) -> None:
-    page = (REPOSITORY / "docs/operations/line-protocol.md").read_text()
-    script = page.split("```sh\n")[1].split("```")[0].replace("127.0.0.1:8086", address)
-    env = {**environment(), "TIDEMARK_ADDRESS": server.address, "HOME": str(server.directory), "no_proxy": "*"}
-    env["PATH"] = f"{BIN_DIR}:{env['PATH']}"
-    subprocess.run(["sh", "-ec", script], check=True, timeout=LIMIT, env=env)
-    [record] = records(server, "metrics")
-    assert (record["row"], record["pressure"], record["status"]) == ("pump,id=7,site=oslo", 2.5, "ok")

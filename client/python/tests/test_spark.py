@@ -165,7 +165,7 @@ def test_mistakes_are_rejected(options: dict[str, str]) -> None:
 
 def test_the_guide_runs(spark: SparkSession, options: dict[str, str], node: Node) -> None:
     cli(node, "table", "create", "hourly", "--family", "m:type=float64")
-    guide = (REPOSITORY / "docs" / "spark.md").read_text().replace("127.0.0.1:7311", node.address)
+    guide = (REPOSITORY / "docs/guides/spark.md").read_text().replace("127.0.0.1:7311", node.address)
     exec("\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), {})
     hourly = tidemark.connect(node.address).table("hourly").scan(rows=["device-0"]).to_arrow()
     assert hourly["mean"].to_pylist() == [10.25, 40.0]

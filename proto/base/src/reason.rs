@@ -135,7 +135,7 @@ pub enum Reason {
     /// This replica is damaged and is being replaced. The request is retried on another replica.
     ReplicaDamaged,
     /// A tablet's stored data is corrupt and no intact replica is available, or the node's catalog file is corrupt.
-    /// Start the missing nodes, or see docs/operations/corruption.md.
+    /// Start the missing nodes, or see docs/runbooks/disk-failed.md#no-replica-is-intact.
     DataCorrupt,
     /// The tablet has not yet applied the schema, link or earlier batch that the request needs. Retry. If it persists
     /// for a link, check `tidemark replication status`.

@@ -176,7 +176,7 @@ tests:
           - exp_labels: {severity: critical, region: east, table: t, peer: p}
             exp_annotations:
               summary: If p is lost now, east may lack its last 1m 30s of writes to t.
-              runbook_url: docs/operations/monitor-replication.md#causes
+              runbook_url: docs/runbooks/link-blocked.md#find-the-cause
 
   - name: TidemarkMaxRpoExceeded
     interval: 1m
@@ -196,7 +196,7 @@ tests:
           - exp_labels: {severity: critical, region: east, table: t, peer: p}
             exp_annotations:
               summary: Replication of t between east and p lags by more than the table's max-rpo.
-              runbook_url: docs/operations/control-rpo.md#when-the-limit-is-exceeded
+              runbook_url: docs/operations/disaster-recovery.md#when-the-limit-is-exceeded
 
   - name: TidemarkReplicationLagging
     interval: 1m

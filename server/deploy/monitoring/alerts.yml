@@ -22,7 +22,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No node of {{ $labels.region }} can be scraped."
-          runbook_url: docs/operations/fail-over.md#when-a-region-is-lost
+          runbook_url: docs/runbooks/region-down.md#fail-over
 
       - alert: TidemarkNodeNotScraped
         expr: up{job="tidemark"} == 0
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.region }} do not respond to the others."
-          runbook_url: docs/operations/check-health.md#problems
+          runbook_url: docs/operations/monitoring.md#problems
 
       - alert: TidemarkNodeFailed
         expr: max by (cluster, region, kind) (tidemark_cluster_problems{kind=~"NODE_FAILED|REPLICA_FAILED"}) > 0
@@ -46,7 +46,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A Raft log or a replica in {{ $labels.region }} has failed."
-          runbook_url: docs/operations/lost-disk.md#a-disk-hangs-or-fails
+          runbook_url: docs/runbooks/disk-failed.md#a-disk-hangs-or-fails
 
       # The minimum, because an isolated node sees no leaders although the others have them.
       - alert: TidemarkTabletsLeaderless
@@ -55,7 +55,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} tablets of {{ $labels.region }} have no leader, and reject reads and writes."
-          runbook_url: docs/operations/check-health.md#problems
+          runbook_url: docs/operations/monitoring.md#problems
 
       - alert: TidemarkCatalogUnavailable
         expr: |
@@ -68,7 +68,7 @@ groups:
           summary: >-
             The catalog of {{ $labels.region }} has no leader: tables and grants cannot change, and no replica is
             replaced.
-          runbook_url: docs/operations/check-health.md#problems
+          runbook_url: docs/operations/monitoring.md#problems
 
       # Longer than a restart takes.
       - alert: TidemarkRedundancyLost
@@ -79,7 +79,7 @@ groups:
           summary: >-
             {{ $value }} tablets of {{ $labels.region }} lack a healthy replica. Another failure may make them
             unavailable.
-          runbook_url: docs/operations/check-health.md#problems
+          runbook_url: docs/operations/monitoring.md#problems
 
       # The kinds without an alert of their own.
       - alert: TidemarkHealthProblem
@@ -91,7 +91,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "`tidemark cluster health` reports {{ $labels.kind }} in {{ $labels.region }}."
-          runbook_url: docs/operations/check-health.md#problems
+          runbook_url: docs/operations/monitoring.md#problems
 
       # Redirects, cancellations and the callers' own mistakes are not the server's faults.
       # The first threshold, in failures per second, keeps one failure of a rare call from firing the alert.
@@ -116,7 +116,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The tablets of {{ $labels.region }} keep electing leaders."
-          runbook_url: docs/operations/monitoring.md#elections-are-frequent
+          runbook_url: docs/runbooks/node-overloaded.md#elections-are-frequent
 
       - alert: TidemarkNodeRestarting
         expr: changes(process_start_time_seconds{job="tidemark"}[30m]) > 2
@@ -136,7 +136,7 @@ groups:
           summary: >-
             If {{ $labels.peer }} is lost now, {{ $labels.region }} may lack its last {{ $value | humanizeDuration }}
             of writes to {{ $labels.table }}.
-          runbook_url: docs/operations/monitor-replication.md#causes
+          runbook_url: docs/runbooks/link-blocked.md#find-the-cause
 
       # The threshold is the table's own: tidemark table alter TABLE --max-rpo 30s.
       - alert: TidemarkMaxRpoExceeded
@@ -147,7 +147,7 @@ groups:
           summary: >-
             Replication of {{ $labels.table }} between {{ $labels.region }} and {{ $labels.peer }} lags by more than
             the table's max-rpo.
-          runbook_url: docs/operations/control-rpo.md#when-the-limit-is-exceeded
+          runbook_url: docs/operations/disaster-recovery.md#when-the-limit-is-exceeded
 
       - alert: TidemarkReplicationLagging
         expr: max by (cluster, region, table, peer) (tidemark_replication_lag_seconds) > 30
@@ -157,7 +157,7 @@ groups:
           summary: >-
             {{ $labels.peer }} has not applied the last {{ $value | humanizeDuration }} of writes to
             {{ $labels.table }} in {{ $labels.region }}.
-          runbook_url: docs/operations/monitor-replication.md#states
+          runbook_url: docs/runbooks/link-blocked.md#find-the-cause
 
       - alert: TidemarkLinkDown
         expr: max by (cluster, region, table, peer) (tidemark_replication_link_state{state=~"blocked|unknown"}) > 0
@@ -165,7 +165,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.region }} does not ship {{ $labels.table }} to {{ $labels.peer }}, or cannot tell."
-          runbook_url: docs/operations/monitor-replication.md#causes
+          runbook_url: docs/runbooks/link-blocked.md#find-the-cause
 
       - alert: TidemarkLinkBroken
         expr: max by (cluster, region, table, peer) (tidemark_replication_link_state{state="broken"}) > 0
@@ -175,7 +175,7 @@ groups:
           summary: >-
             The link of {{ $labels.table }} between {{ $labels.region }} and {{ $labels.peer }} has expired or was
             rolled back, and needs a resync.
-          runbook_url: docs/operations/resync-a-region.md#a-rolled-back-or-expired-region
+          runbook_url: docs/runbooks/link-blocked.md#resync-a-region
 
       - alert: TidemarkLinkDegraded
         expr: |
@@ -185,7 +185,7 @@ groups:
         annotations:
           summary: >-
             The link of {{ $labels.table }} from {{ $labels.region }} to {{ $labels.peer }} is {{ $labels.state }}.
-          runbook_url: docs/operations/monitor-replication.md#states
+          runbook_url: docs/runbooks/link-blocked.md#find-the-cause
 
       - alert: TidemarkBacklogHigh
         expr: |
@@ -198,7 +198,7 @@ groups:
           summary: >-
             The backlog of {{ $labels.table }} for {{ $labels.peer }} has {{ $value | humanizePercentage }} of its
             budget in {{ $labels.region }}.
-          runbook_url: docs/operations/backlog.md#see-how-much-time-is-left
+          runbook_url: docs/runbooks/link-blocked.md#the-backlog-grows
 
       # Set the threshold to the time that you need to restore a region.
       - alert: TidemarkLinkExpiresSoon
@@ -209,7 +209,7 @@ groups:
           summary: >-
             {{ $labels.region }} expires the link of {{ $labels.table }} with {{ $labels.peer }} in
             {{ $value | humanizeDuration }}. It then needs a resync.
-          runbook_url: docs/operations/backlog.md#see-how-much-time-is-left
+          runbook_url: docs/runbooks/link-blocked.md#the-backlog-grows
 
       - alert: TidemarkRowsQuarantined
         expr: sum by (cluster, region, table, peer) (tidemark_replication_quarantined_rows) > 0
@@ -219,7 +219,7 @@ groups:
           summary: >-
             {{ $labels.region }} cannot apply {{ $value }} row mutations of {{ $labels.table }} from
             {{ $labels.peer }}.
-          runbook_url: docs/operations/quarantine.md
+          runbook_url: docs/runbooks/rows-to-review.md#quarantined-rows
 
       - alert: TidemarkSchemaChangePending
         expr: max by (cluster, region, table, peer) (tidemark_replication_pending_schema_changes) > 0
@@ -227,7 +227,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The schemas of {{ $labels.table }} in {{ $labels.region }} and {{ $labels.peer }} differ."
-          runbook_url: docs/operations/change-a-replicated-schema.md#pending-changes
+          runbook_url: docs/operations/replication.md#pending-changes
 
   - name: tidemark-storage
     rules:
@@ -237,7 +237,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.region }} reject writes for lack of disk space."
-          runbook_url: docs/operations/full-disk.md
+          runbook_url: docs/runbooks/disk-full.md
 
       - alert: TidemarkDiskFilling
         expr: |
@@ -247,14 +247,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is 85 % full, or will reach its reserve within 6 hours."
-          runbook_url: docs/operations/full-disk.md#free-up-space
+          runbook_url: docs/runbooks/disk-full.md#free-up-space
 
       - alert: TidemarkReplicaDamaged
         expr: increase(tidemark_replica_corruptions_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has found a damaged replica. Its disk may be failing."
-          runbook_url: docs/operations/corruption.md
+          runbook_url: docs/runbooks/disk-failed.md#a-replica-is-damaged
 
       - alert: TidemarkReplicaNotHealed
         expr: max by (cluster, region) (tidemark_cluster_damaged_replicas) > 0
@@ -262,14 +262,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} replicas in {{ $labels.region }} remain damaged."
-          runbook_url: docs/operations/corruption.md
+          runbook_url: docs/runbooks/disk-failed.md#a-replica-is-damaged
 
       - alert: TidemarkReplicasDisagree
         expr: increase(tidemark_scrub_unresolved_slices_total[1h]) > 0
         labels: {severity: critical}
         annotations:
           summary: "A scrub on {{ $labels.instance }} found data on which no majority of the replicas agrees."
-          runbook_url: docs/operations/corruption.md#scrub
+          runbook_url: docs/runbooks/disk-failed.md#scrub
 
       - alert: TidemarkSlowDisk
         expr: histogram_quantile(0.99, rate(tidemark_raft_log_sync_seconds_bucket[5m])) > 0.25
@@ -277,7 +277,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "1 % of the log syncs on {{ $labels.instance }} take more than {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/monitoring.md#syncs-are-slow
+          runbook_url: docs/runbooks/node-overloaded.md#syncs-are-slow
 
       - alert: TidemarkWritesStalled
         expr: >-
@@ -287,7 +287,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Writes on {{ $labels.instance }} wait for flushes or compactions."
-          runbook_url: docs/operations/monitoring.md#writes-stall
+          runbook_url: docs/runbooks/node-overloaded.md#writes-are-throttled
 
       - alert: TidemarkSealingBehind
         expr: tidemark_series_sealing_backlog_bytes > 256 * 1024 * 1024
@@ -295,7 +295,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize1024 }}B of series writes on {{ $labels.instance }} are overdue for sealing."
-          runbook_url: docs/operations/monitoring.md#sealing-falls-behind
+          runbook_url: docs/runbooks/node-overloaded.md#sealing-falls-behind
 
   - name: tidemark-clocks
     rules:
@@ -305,7 +305,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} nodes of {{ $labels.region }} reject writes because of their clocks."
-          runbook_url: docs/operations/clocks.md#within-a-region
+          runbook_url: docs/runbooks/clock-skew.md#within-a-region
 
       - alert: TidemarkClockOffset
         expr: abs(tidemark_clock_offset_seconds) > 0.125
@@ -313,7 +313,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} from its region's median."
-          runbook_url: docs/operations/clocks.md#within-a-region
+          runbook_url: docs/runbooks/clock-skew.md#within-a-region
 
       - alert: TidemarkPeerClockOffset
         expr: min by (cluster, region, peer) (abs(tidemark_peer_clock_offset_seconds)) > 0.5
@@ -322,7 +322,7 @@ groups:
         annotations:
           summary: >-
             The clocks of {{ $labels.region }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart.
-          runbook_url: docs/operations/clocks.md#between-regions
+          runbook_url: docs/runbooks/clock-skew.md#between-regions
 
   - name: tidemark-security
     rules:
@@ -334,7 +334,7 @@ groups:
         annotations:
           summary: >-
             The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/certificates.md#rotate-a-certificate
+          runbook_url: docs/operations/security.md#rotate-a-certificate
 
       - alert: TidemarkCertificateExpiring
         expr: tidemark_tls_certificate_expiry_timestamp_seconds - time() < 3 * 86400
@@ -343,7 +343,7 @@ groups:
         annotations:
           summary: >-
             The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/certificates.md#rotate-a-certificate
+          runbook_url: docs/operations/security.md#rotate-a-certificate
 
       - alert: TidemarkCertificateReloadFails
         expr: increase(tidemark_tls_reload_failures_total[2m]) > 0
@@ -352,7 +352,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.instance }} cannot load its TLS files. It uses the previous ones, but would not start again.
-          runbook_url: docs/operations/certificates.md#rotate-a-certificate
+          runbook_url: docs/operations/security.md#rotate-a-certificate
 
       - alert: TidemarkJwtKeysReloadFails
         expr: increase(tidemark_jwt_keys_reload_failures_total[2m]) > 0
@@ -360,7 +360,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot load its JWT keys. It still accepts the previous ones, and no others."
-          runbook_url: docs/operations/jwt.md#rotate-keys
+          runbook_url: docs/operations/security.md#rotate-jwt-keys
 
       - alert: TidemarkNodeTlsFails
         expr: max by (cluster, region) (tidemark_cluster_problems{kind="NODE_TLS_FAILED"}) > 0
@@ -368,7 +368,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nodes of {{ $labels.region }} cannot connect to each other because of a certificate."
-          runbook_url: docs/operations/certificates.md#diagnose-tls_failed
+          runbook_url: docs/operations/security.md#tls-handshakes-fail
 
       - alert: TidemarkHandshakesFail
         expr: rate(tidemark_tls_handshake_failures_total[5m]) > 1
@@ -376,7 +376,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "TLS handshakes keep failing on the {{ $labels.listener }} listener of {{ $labels.instance }}."
-          runbook_url: docs/operations/limits.md#tls-handshakes-fail
+          runbook_url: docs/operations/security.md#tls-handshakes-fail
 
       - alert: TidemarkAccessDenied
         expr: sum by (cluster, region, reason) (rate(tidemark_access_denials_total[5m])) > 1
@@ -384,14 +384,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.region }} keeps denying requests with {{ $labels.reason }}."
-          runbook_url: docs/operations/audit.md#requests-keep-being-denied
+          runbook_url: docs/operations/security.md#requests-keep-being-denied
 
       - alert: TidemarkAuditLogFails
         expr: increase(tidemark_audit_failures_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log."
-          runbook_url: docs/operations/audit.md#the-log-cannot-be-written
+          runbook_url: docs/operations/security.md#the-log-cannot-be-written
 
       - alert: TidemarkAccessPolicyStale
         expr: max by (cluster, region, peer) (tidemark_access_import_age_seconds) > 300
@@ -401,7 +401,7 @@ groups:
           summary: >-
             {{ $labels.region }} has not imported the grants and revocations of {{ $labels.peer }} for
             {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/control-access.md#check-what-another-region-has
+          runbook_url: docs/operations/security.md#check-what-another-region-has
 
   - name: tidemark-limits
     rules:
@@ -413,7 +413,7 @@ groups:
           summary: >-
             The {{ $labels.listener }} listener of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its
             connections.
-          runbook_url: docs/operations/limits.md#too-many-connections
+          runbook_url: docs/runbooks/node-overloaded.md#too-many-connections
 
       - alert: TidemarkConnectionsEvicted
         expr: rate(tidemark_connections_closed_total{reason=~"evicted|memory"}[5m]) > 0
@@ -421,7 +421,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps closing connections to stay within its limits ({{ $labels.reason }})."
-          runbook_url: docs/operations/limits.md
+          runbook_url: docs/runbooks/node-overloaded.md
 
       - alert: TidemarkOpenFilesNearLimit
         expr: process_open_fds{job="tidemark"} / process_max_fds{job="tidemark"} > 0.9
@@ -429,7 +429,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
-          runbook_url: docs/operations/limits.md#too-many-connections
+          runbook_url: docs/runbooks/node-overloaded.md#too-many-connections
 
   - name: tidemark-jobs
     rules:
@@ -452,7 +452,7 @@ groups:
         annotations:
           summary: >-
             The scheduled {{ $labels.task }} of {{ or $labels.cronjob $labels.instance }} has not succeeded in 36 hours.
-          runbook_url: docs/operations/back-up-and-restore.md#a-job-is-overdue-or-missing
+          runbook_url: docs/operations/backup.md#a-job-is-overdue-or-missing
 
       - alert: TidemarkJobMissing
         expr: |
@@ -464,4 +464,4 @@ groups:
         labels: {severity: '{{ if eq $labels.task "backup" }}critical{{ else }}warning{{ end }}'}
         annotations:
           summary: "No scheduled {{ $labels.task }} reports to Prometheus."
-          runbook_url: docs/operations/back-up-and-restore.md#a-job-is-overdue-or-missing
+          runbook_url: docs/operations/backup.md#a-job-is-overdue-or-missing

@@ -1,4 +1,4 @@
-# Scrapes two regions of three nodes. See docs/operations/monitoring.md.
+# Scrapes two regions of three nodes. See docs/operations/monitoring.md#prometheus-and-grafana.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

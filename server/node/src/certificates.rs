@@ -143,7 +143,7 @@ impl Monitor {
             warnings.push(format!("its {kind} certificate {verb} at {}", date(not_after)));
             if may_warn {
                 self.next_warning_at = now + EXPIRY_WARNING_INTERVAL_SECONDS;
-                let (expires, runbook) = (date(not_after), "docs/operations/certificates.md");
+                let (expires, runbook) = (date(not_after), "docs/operations/security.md#rotate-a-certificate");
                 if now > not_after {
                     error!(kind, expires, runbook, "a certificate has expired; replace it");
                 } else {

@@ -218,7 +218,7 @@ fn read_revocable(path: &Path) -> Result<Certificate> {
         1 => Ok(leaves.remove(0)),
         0 => Err(
             Failure::usage(format!("{} is a CA, which cannot be revoked", path.display()))
-                .hint("remove it from the nodes' CA files; see \"Rotate the CA\" in docs/operations/certificates.md"),
+                .hint("remove it from the nodes' CA files; see docs/operations/security.md#rotate-the-ca"),
         ),
         count => Err(Failure::usage(format!("{} holds {count} certificates", path.display()))
             .hint("revoke each by its fingerprint, from: tidemark cert show")),

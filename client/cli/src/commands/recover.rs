@@ -76,7 +76,8 @@ pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
         return Ok(());
     }
     let message = format!("rows of {} are still unavailable", done.damaged_tables.join(", "));
-    Err(Failure::new(ExitStatus::Rejected, message).hint("repair or rebuild them: see docs/operations/corruption.md"))
+    Err(Failure::new(ExitStatus::Rejected, message)
+        .hint("repair or rebuild them: see docs/runbooks/disk-failed.md#no-replica-is-intact"))
 }
 
 /// Identifies a plan from one invocation to the next.

@@ -1,4 +1,4 @@
-//! Ingests Kafka topics into Tidemark (ADR 57). docs/operations/kafka.md describes its use.
+//! Ingests Kafka topics into Tidemark (ADR 57). docs/guides/kafka.md describes its use.
 //!
 //! ```text
 //! poll ─▶ map ─▶ chunk ─▶ Writer ─▶ dead letters ─▶ wait for the peers ─▶ commit

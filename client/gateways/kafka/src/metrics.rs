@@ -1,4 +1,4 @@
-//! The metrics, and the listener that serves them. docs/operations/kafka.md lists them.
+//! The metrics, and the listener that serves them. docs/guides/kafka.md lists them.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn every_metric_is_documented() {
-        let guide = include_str!("../../../../docs/operations/kafka.md");
+        let guide = include_str!("../../../../docs/guides/kafka.md");
         let text = Metrics::default().encode().unwrap();
         for sample in text.lines().filter(|line| !line.starts_with('#')) {
             let name = sample.split(' ').next().unwrap();

@@ -6,7 +6,7 @@
     readings = spark.read.format("tidemark").options(address="db-1:7311", table="telemetry").load()
     hourly.write.format("tidemark").options(address="db-1:7311", table="hourly").mode("append").save()
 
-docs/spark.md lists the options.
+docs/guides/spark.md lists the options.
 """
 
 from __future__ import annotations

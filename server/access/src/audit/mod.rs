@@ -1,4 +1,4 @@
-//! The audit log: one JSON line for each admin action and each denial. docs/operations/audit.md lists the fields.
+//! The audit log: one JSON line for each admin action and each denial. docs/operations/security.md lists the fields.
 //!
 //! Requests only queue records; a thread writes them. Anyone can cause denials, so they are rate-limited, get only half
 //! of the queue, and are dropped first in a rotation. A record is built from names and error texts, never from a

@@ -3,7 +3,8 @@
 use super::{Finding, Inputs, Kind};
 use tidemark_base::NodeId;
 
-const RUNBOOK: &str = "docs/operations/certificates.md";
+const ROTATION: &str = "docs/operations/security.md#rotate-a-certificate";
+const HANDSHAKES: &str = "docs/operations/security.md#tls-handshakes-fail";
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -13,14 +14,14 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Vec<Finding> {
         };
         if !pong.health.certificate_warning.is_empty() {
             let message = format!("{id}: {}", pong.health.certificate_warning);
-            let action = format!("replace its TLS files (tidemark cert), which needs no restart: {RUNBOOK}");
+            let action = format!("replace its TLS files (tidemark cert), which needs no restart: {ROTATION}");
             findings.push(Finding::new(Kind::CertificateAtRisk, id, message).action(action));
         }
     }
     for id in inputs.view.nodes.keys() {
         if let Some((from, error)) = failure_to(inputs, *id) {
             let message = format!("{id} is running, but {from} cannot connect to it: {error}");
-            let action = format!("correct the TLS files of {from} or {id} (tidemark cert show FILE): {RUNBOOK}");
+            let action = format!("correct the TLS files of {from} or {id} (tidemark cert show FILE): {HANDSHAKES}");
             findings.push(Finding::new(Kind::NodeTlsFailed, id, message).action(action));
         }
     }

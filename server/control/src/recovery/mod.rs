@@ -299,7 +299,7 @@ fn check_usable(unusable: &[TabletId]) -> Result<()> {
     let count = unusable.len();
     let message =
         format!("{count} tablet(s), such as {first}, have no replica that can start; no other needs a recovery");
-    Err(rejected(message).action("repair or rebuild them: see docs/operations/corruption.md"))
+    Err(rejected(message).action("repair or rebuild them: see docs/runbooks/disk-failed.md#no-replica-is-intact"))
 }
 
 fn rejected(message: String) -> Error {

@@ -84,7 +84,7 @@ impl Scrubber {
         }
         if let Some(why) = poll.unresolved() {
             self.metrics.mismatches.inc();
-            error!(tablet = %tablet.descriptor(), "scrub: {place}, {why}; see docs/operations/corruption.md");
+            error!(tablet = %tablet.descriptor(), "scrub: {place}, {why}; see docs/runbooks/disk-failed.md#scrub");
             findings.push(format!("{place}, {why}"));
         }
         findings.extend(

@@ -73,7 +73,7 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# CronJobs; see docs/operations/back-up-and-restore.md. The alert TidemarkJobOverdue assumes daily runs.
+# CronJobs; see docs/operations/backup.md. The alert TidemarkJobOverdue assumes daily runs.
 jobs:
   # An s3://, az:// or gs:// URL, for backup and prune.
   location: ""

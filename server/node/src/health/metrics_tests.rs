@@ -117,7 +117,7 @@ fn every_alert_has_a_runbook_and_a_test_in_which_it_fires() {
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} has no test");
         let link = alert.lines().find_map(|line| line.trim().strip_prefix("runbook_url: "));
         let link = link.unwrap_or_else(|| panic!("{name} has no runbook"));
-        let link = link[link.find("docs/operations/").unwrap()..].trim_end_matches(['"', '\'']);
+        let link = link[link.find("docs/").unwrap()..].trim_end_matches(['"', '\'']);
         let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
         let page = read(path).to_lowercase().replace(' ', "-").replace(['/', '`', ','], "");
         let has_heading = page

@@ -1,6 +1,6 @@
 //! The reasons why a stream is blocked or degraded, each with a message and a next step for the operator (R19).
 //!
-//! When you add a cause, also document it under docs/operations.
+//! When you add a cause, also document it in docs/runbooks/link-blocked.md.
 
 use crate::link::home::MOVE_ACTION;
 use tidemark_base::{Error, ErrorKind, Reason};

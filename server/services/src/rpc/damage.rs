@@ -74,5 +74,7 @@ fn corrupt(tablet: &TabletRecord, cause: &str) -> Error {
     };
     Error::corruption(Reason::DataCorrupt, format!("no intact replica is available: {cause}"))
         .object(tablet.id.to_string())
-        .action(format!("{action}; see docs/operations/corruption.md"))
+        .action(format!(
+            "{action}; see docs/runbooks/disk-failed.md#no-replica-is-intact"
+        ))
 }

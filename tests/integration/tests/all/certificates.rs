@@ -45,7 +45,7 @@ async fn on_each_node(
     Ok(())
 }
 
-/// The three steps of docs/operations/certificates.md. All clients read the files of `world.certs()`.
+/// The three steps of docs/operations/security.md#rotate-the-ca. All clients read the files of `world.certs()`.
 async fn rotate_ca(cluster: &TestCluster, written: &AtomicU64) -> Result<()> {
     let old = cluster.world.certs()?;
     let new = Certs::create(cluster.world.root().join("new-ca"), old.cluster())?;

@@ -115,7 +115,11 @@ async fn a_single_damaged_replica_is_reported_and_recovers_with_its_file() {
         restart_with(&mut cluster, 1, |dir| flip_a_bit(dir).map(|file| flipped = Some(file))).await?;
         let (path, original) = flipped.context("no bit was flipped")?;
         let name = path.file_name().context("no file name")?.to_string_lossy().into_owned();
-        let advice = ["no intact replica", &name, "docs/operations/corruption.md"];
+        let advice = [
+            "no intact replica",
+            &name,
+            "docs/runbooks/disk-failed.md#no-replica-is-intact",
+        ];
         let output = cluster.cli(0)?.run(&["scan", TABLE]).await?;
         let is_advised = advice.iter().all(|part| output.stderr.contains(part));
         ensure!(

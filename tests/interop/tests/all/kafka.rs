@@ -95,7 +95,7 @@ pub fn header(message: &OwnedMessage, name: &str) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_example_of_the_ingest_guide_works() -> Result<()> {
-    let guide = include_str!("../../../../docs/operations/ingest.md");
+    let guide = include_str!("../../../../docs/guides/ingest.md");
     let example = |start: &str| {
         let block = guide.split("```").find_map(|block| block.strip_prefix(start));
         block.with_context(|| format!("the guide has no block {start:?}"))

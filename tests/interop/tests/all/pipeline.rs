@@ -109,7 +109,7 @@ impl Pipeline {
         east.nodes.iter().try_for_each(|node| node.wipe())
     }
 
-    /// Follows docs/operations/rebuild-a-region.md.
+    /// Follows docs/runbooks/region-down.md#rebuild-the-region.
     async fn rebuild_east(&mut self) -> Result<()> {
         self.cluster.world.start_all().await?;
         self.run(EAST, &format!("peer add west --addresses {}", self.addresses(WEST)))

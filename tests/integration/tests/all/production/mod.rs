@@ -11,7 +11,7 @@ use tidemark_harness::skip;
 use tidemark_harness::world::binary;
 use tidemark_integration::cluster::run_test;
 
-const GUIDE: &str = include_str!("../../../../../docs/operations/production.md");
+const GUIDE: &str = include_str!("../../../../../docs/operations/deploy.md");
 const EAST: [&str; 3] = ["east-1", "east-2", "east-3"];
 const WEST: [&str; 3] = ["west-1", "west-2", "west-3"];
 const BALANCER_IP: &str = "10.0.0.2";

@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-/// Serialized as the JSON report; docs/operations/run-a-drill.md lists the fields.
+/// Serialized as the JSON report; docs/operations/disaster-recovery.md#run-a-drill lists the fields.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     table: String,
