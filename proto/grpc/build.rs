@@ -12,6 +12,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/backup.proto",
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
+        "tidemark/replication/v1/peer_call.proto",
+        "tidemark/replication/v1/tablet_call.proto",
+        "tidemark/replication/v1/verify.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed=../{file}");

@@ -8,6 +8,7 @@
 //! | [`v1`] | The public API | Long term |
 //! | [`internal`] | Between the nodes of one region | One release |
 //! | [`region`] | Between regions | Two releases |
+//! | [`replication`] | Messages of the two above | That of the protocol |
 //!
 //! This crate contains no logic. The services and client crates convert these messages to domain types by hand.
 //!
@@ -36,14 +37,30 @@ pub mod v1 {
     tonic::include_proto!("tidemark.v1");
 }
 
-/// The protocol between the nodes of one region: `tidemark.internal.v1`.
-pub mod internal {
-    tonic::include_proto!("tidemark.internal.v1");
-}
+pub use packages::{internal::v1 as internal, region::v1 as region, replication::v1 as replication};
 
-/// The protocol between regions: `tidemark.region.v1`.
-pub mod region {
-    tonic::include_proto!("tidemark.region.v1");
+/// Generated code refers to another package by a relative path, so these modules are nested like the packages.
+mod packages {
+    pub mod internal {
+        /// The protocol between the nodes of one region: `tidemark.internal.v1`.
+        pub mod v1 {
+            tonic::include_proto!("tidemark.internal.v1");
+        }
+    }
+
+    pub mod region {
+        /// The protocol between regions: `tidemark.region.v1`.
+        pub mod v1 {
+            tonic::include_proto!("tidemark.region.v1");
+        }
+    }
+
+    pub mod replication {
+        /// The messages of replication in both protocols: `tidemark.replication.v1`.
+        pub mod v1 {
+            tonic::include_proto!("tidemark.replication.v1");
+        }
+    }
 }
 
 /// Encoded file descriptors of all services, for gRPC reflection.

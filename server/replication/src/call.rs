@@ -1,22 +1,19 @@
-//! Generic calls to a peer region ([`PeerMethod`]) and to a tablet's leader ([`TabletMethod`]).
+//! Calls to a peer region ([`PeerCall`]) and to a tablet's leader ([`TabletCall`]).
 //!
-//! A call is a method code and a protobuf body. The body's struct is defined next to the feature that uses it, so a new
-//! method needs no change to the gRPC services. Every method must be safe to retry.
+//! Each call and each reply is a variant of a `oneof` in region.proto or internode.proto, which also say which reply
+//! belongs to which call. Every call must be safe to retry.
 
-use crate::copy::CopyScope;
-use crate::dr::peer::OwnerRequest;
-use crate::link::retention::RetentionRequest;
-use crate::link::round::{JoinRequest, StatusRequest};
 use crate::protocol::{PeerLink, RegionIdentity, TabletAccess};
-use crate::status::sync::ProgressRequest;
-use crate::verify::RegionRequest;
 use bytes::Bytes;
-use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_catalog::{Catalog, CatalogView};
+use tidemark_proto::replication as wire;
 use tidemark_runtime::SharedClock;
+
+pub use tidemark_proto::internal::{call_tablet_request::TabletCall, call_tablet_response::TabletReply};
+pub use tidemark_proto::region::{call_request::PeerCall, call_response::PeerReply};
 
 /// How long a call waits for a tablet to elect a leader, which takes about a second. Failing instead would cost a peer
 /// a WAN round trip and a backoff per attempt, and would block its later messages.
@@ -26,189 +23,109 @@ const SPLIT_VIEWS_MAX: u32 = 10;
 /// Interval between attempts to reach the new leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-macro_rules! methods {
-    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $code:literal,)* }) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum $name {
-            $($(#[$variant_doc])* $variant = $code,)*
-        }
+/// The content of one variant of the reply `R`.
+pub(crate) trait FromReply<R>: Sized {
+    /// Fails with `MESSAGE_UNSUPPORTED` for another variant.
+    fn from_reply(reply: R) -> Result<Self>;
+}
 
-        impl $name {
-            /// The wire code.
-            pub fn code(self) -> u32 {
-                self as u32
-            }
-
-            /// The method with this wire code. Fails with `UNSUPPORTED` if this release has none.
-            pub fn from_code(code: u32) -> Result<$name> {
-                match code {
-                    $($code => Ok($name::$variant),)*
-                    _ => Err(unsupported(code)),
+macro_rules! replies {
+    ($($reply:ident::$variant:ident => $content:ty,)*) => {
+        $(impl FromReply<$reply> for $content {
+            fn from_reply(reply: $reply) -> Result<$content> {
+                match reply {
+                    $reply::$variant(content) => Ok(content),
+                    _ => Err(malformed(concat!("the reply is not ", stringify!($variant)))),
                 }
             }
-        }
+        })*
     };
 }
 
-methods! {
-    /// A method of [`PeerLink::call`], served by [`crate::Replicator::on_call`]. Codes never change meaning.
-    PeerMethod {
-        // Sync rounds: 1 to 19.
-        /// Asks for the peer's record of a table and its part in the table's round.
-        RoundStatus = 1,
-        /// Asks the peer to join a round.
-        JoinRound = 2,
+replies! {
+    PeerReply::Done => (),
+    PeerReply::Member => wire::MemberState,
+    PeerReply::Filter => wire::FilterResponse,
+    PeerReply::Progress => wire::CopySummary,
+    PeerReply::Splits => wire::Splits,
+    PeerReply::Held => wire::Held,
+    PeerReply::Waiting => wire::Waiting,
+    PeerReply::Scanned => wire::Scanned,
+    PeerReply::Heartbeat => wire::HeartbeatResponse,
+    PeerReply::Switched => wire::SwitchoverOutcome,
+    PeerReply::Ownership => Bytes,
+    PeerReply::Facts => wire::RegionFacts,
 
-        // Copies: 20 to 39.
-        /// Asks what a copy into a row range must contain.
-        CopyFilter = 20,
-        /// Announces that a copy into a row range has sent its last chunk.
-        FinishCopy = 21,
-        /// Asks how far the peer's copy to the caller has come.
-        CopyProgress = 22,
+    TabletReply::Done => (),
+    TabletReply::Sync => wire::TabletSync,
+    TabletReply::Filter => wire::FilterResponse,
+    TabletReply::Page => wire::TabletPage,
+    TabletReply::Cleared => u64,
+    TabletReply::Held => wire::Held,
+    TabletReply::Waiting => wire::Waiting,
+    TabletReply::Scanned => wire::Scanned,
+    TabletReply::Drained => bool,
+    TabletReply::Wait => wire::WaitResponse,
+    TabletReply::Totals => wire::TabletTotals,
+}
 
-        // Verify and repair: 40 to 59.
-        /// Runs a step of a verification.
-        Verify = 40,
-
-        // Schema changes: 60 to 79.
-        /// Makes the peer ask for the caller's families now instead of at its next poll.
-        SchemaChanged = 60,
-        /// Makes the peer fetch the named drops, TTLs and version limits from the caller, and give them to its tablets.
-        SyncRetention = 61,
-
-        // Idle links: 80 to 99.
-        /// Reports the streams that have nothing to ship.
-        Heartbeat = 80,
-
-        // Ownership: 100 to 104.
-        /// Makes the peer fetch the caller's ownership epoch and give it to its tablets.
-        SyncOwner = 100,
-        /// Like `SyncOwner`, but fails if the peer cannot take writes.
-        CheckTarget = 101,
-        /// Makes a former owner wait until the target of a switchover has its writes.
-        DrainOwner = 102,
-        /// Runs a switchover in the owner.
-        Switchover = 103,
-        /// Changes the mode in the owner.
-        SetMode = 104,
-
-        // Disaster recovery status: 105 to 109.
-        /// Asks whether the peer could take over some tables.
-        DrStatus = 105,
+/// The table that a call concerns, which the peer must be granted (INV-65). The handler of a call without one must
+/// ignore the other tables itself.
+pub fn table_of(call: &PeerCall) -> Option<&str> {
+    match call {
+        PeerCall::RoundStatus(request) => Some(&request.table),
+        PeerCall::JoinRound(request) => Some(&request.table),
+        PeerCall::CopyFilter(scope) | PeerCall::FinishCopy(scope) => Some(&scope.table),
+        PeerCall::CopyProgress(request) => Some(&request.table),
+        PeerCall::SyncRetention(request) => Some(&request.table),
+        PeerCall::Verify(request) => Some(&request.table),
+        PeerCall::SyncOwner(request)
+        | PeerCall::CheckTarget(request)
+        | PeerCall::DrainOwner(request)
+        | PeerCall::Switchover(request)
+        | PeerCall::SetMode(request) => Some(&request.table),
+        PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) => None,
     }
 }
 
-methods! {
-    /// A method of [`TabletAccess::call`], served by [`crate::tablet_call::serve`]. Codes never change meaning.
-    TabletMethod {
-        // Sync rounds: 1 to 19.
-        /// Asks for which round the tablet has frozen, and which of its copies are done.
-        SyncStatus = 1,
-
-        // Copies: 20 to 39.
-        /// Asks what a copy into the tablet must contain.
-        CopyFilter = 20,
-        /// Imports a chunk.
-        Import = 21,
-        /// Waits until the tablet's peers have the tombstones that its imports wrote.
-        FinishImport = 22,
-        /// Reads a page of the salvage list.
-        Salvage = 23,
-        /// Empties the salvage list.
-        ClearSalvage = 24,
-
-        // Verify and repair: 40 to 59.
-        /// Runs a step of a verification.
-        Verify = 40,
-        /// Writes the entries of a repair.
-        Repair = 41,
-
-        // Ownership: 100 to 104.
-        /// Waits until a peer has the tablet's rows.
-        Drain = 100,
-
-        // Late writes: 110 to 114.
-        /// Asks for the size of the list of late writes.
-        LateTotals = 110,
-        /// Reads a page of that list.
-        LateWrites = 111,
-        /// Empties that list.
-        ClearLateWrites = 112,
-
-        // RPO controls: 115 to 119.
-        /// Waits until the tablet's peers have every write that it has acknowledged.
-        WaitForPeers = 115,
-    }
+/// True if the call stores row entries, so that a leader with a full disk must reject it.
+pub fn stores_entries(call: &TabletCall) -> bool {
+    matches!(call, TabletCall::Import(_) | TabletCall::Repair(_))
 }
 
-impl PeerMethod {
-    /// The table that a call concerns, which the peer must be granted (INV-65). The handler of a method without one
-    /// must ignore the other tables itself.
-    pub fn table(self, body: Bytes) -> Result<Option<String>> {
-        Ok(Some(match self {
-            PeerMethod::RoundStatus => from_body::<StatusRequest>(body)?.table,
-            PeerMethod::JoinRound => from_body::<JoinRequest>(body)?.table,
-            PeerMethod::CopyFilter | PeerMethod::FinishCopy => from_body::<CopyScope>(body)?.table,
-            PeerMethod::CopyProgress => from_body::<ProgressRequest>(body)?.table,
-            PeerMethod::SyncRetention => from_body::<RetentionRequest>(body)?.table,
-            PeerMethod::Verify => from_body::<RegionRequest>(body)?.table,
-            PeerMethod::SyncOwner
-            | PeerMethod::CheckTarget
-            | PeerMethod::DrainOwner
-            | PeerMethod::Switchover
-            | PeerMethod::SetMode => from_body::<OwnerRequest>(body)?.table,
-            PeerMethod::DrStatus | PeerMethod::SchemaChanged | PeerMethod::Heartbeat => return Ok(None),
-        }))
-    }
+/// The call or reply in a `oneof`. A variant that this release does not know is decoded as `None`, and fails with
+/// `MESSAGE_UNSUPPORTED`.
+pub fn known<T>(oneof: Option<T>) -> Result<T> {
+    oneof.ok_or_else(unsupported)
 }
 
-impl TabletMethod {
-    /// True if the method stores row entries, so that a leader with a full disk must reject it.
-    pub fn stores_entries(self) -> bool {
-        matches!(self, TabletMethod::Import | TabletMethod::Repair)
-    }
+pub(crate) fn unsupported() -> Error {
+    let message = "the replication call or reply is empty, or this release does not implement it";
+    Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message).action("upgrade the node")
 }
 
-pub(crate) fn unsupported(code: u32) -> Error {
-    let message = format!("this release does not implement replication method {code}");
-    Error::new(ErrorKind::Unsupported, Reason::Unsupported, message).action("upgrade the node")
-}
-
-/// Encodes a request or response. `()` is the empty body.
-pub fn to_body(message: &impl Message) -> Bytes {
-    message.encode_to_vec().into()
-}
-
-/// Decodes a request or response. Fields of type `Bytes` share the memory of `body`.
-pub fn from_body<M: Message + Default>(body: Bytes) -> Result<M> {
-    M::decode(body).map_err(|error| {
-        Error::invalid(Reason::Unsupported, format!("malformed replication call: {error}"))
-            .action("check that the nodes and regions run compatible releases")
-    })
+pub(crate) fn malformed(why: &str) -> Error {
+    Error::invalid(Reason::MessageUnsupported, format!("malformed replication call: {why}"))
+        .action("check that the nodes and regions run compatible releases")
 }
 
 /// Calls a peer region once.
-pub async fn call_peer<R: Message + Default>(
+pub(crate) async fn call_peer<R: FromReply<PeerReply>>(
     link: &dyn PeerLink,
     from: RegionIdentity,
-    method: PeerMethod,
-    request: &impl Message,
+    call: PeerCall,
 ) -> Result<R> {
-    from_body(link.call(from, method, to_body(request)).await?)
+    R::from_reply(link.call(from, call).await?)
 }
 
 /// Calls a tablet's leader, and waits out a leader change.
-pub async fn call_tablet<R: Message + Default>(
+pub(crate) async fn call_tablet<R: FromReply<TabletReply>>(
     tablets: &dyn TabletAccess,
     clock: &SharedClock,
     tablet: TabletId,
-    method: TabletMethod,
-    request: &impl Message,
+    call: TabletCall,
 ) -> Result<R> {
-    let body = to_body(request);
-    from_body(across_leader_changes(clock, || tablets.call(tablet, method, body.clone())).await?)
+    R::from_reply(across_leader_changes(clock, || tablets.call(tablet, call.clone())).await?)
 }
 
 /// Repeats an idempotent request to a tablet for a few seconds while it fails because of a leader change.

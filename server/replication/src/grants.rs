@@ -3,13 +3,12 @@
 //! The services check what a peer asks for. This module checks what this region sends on its own, and which parts of a
 //! response it accepts. A denial is an outage to the link: the feed is retained, and shipping resumes after a grant.
 
-use crate::call::PeerMethod;
+use crate::call::{PeerCall, PeerReply, table_of};
 use crate::copy::ShipCopy;
 use crate::protocol::{
     FamilyQuery, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable, Ship, Shipped,
 };
 use async_trait::async_trait;
-use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
@@ -80,9 +79,8 @@ struct GuardedLink {
 }
 
 impl GuardedLink {
-    fn check_call(&self, method: PeerMethod, body: &Bytes) -> Result<()> {
-        let table = method.table(body.clone())?;
-        table.map_or(Ok(()), |table| self.grants.check(&self.peer, &table))
+    fn check_call(&self, call: &PeerCall) -> Result<()> {
+        table_of(call).map_or(Ok(()), |table| self.grants.check(&self.peer, table))
     }
 
     /// Abandons a transfer when its grant is revoked. On a slow link it could go on for minutes.
@@ -108,18 +106,18 @@ impl PeerLink for GuardedLink {
         self.link.release_table(request).await
     }
 
-    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
-        self.check_call(method, &body)?;
-        self.link.call(from, method, body).await
+    async fn call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        self.check_call(&call)?;
+        self.link.call(from, call).await
     }
 
     fn lane(&self, tablet: TabletId) -> usize {
         self.link.lane(tablet)
     }
 
-    async fn call_on_lane(&self, lane: usize, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
-        self.check_call(method, &body)?;
-        self.link.call_on_lane(lane, from, method, body).await
+    async fn call_on_lane(&self, lane: usize, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        self.check_call(&call)?;
+        self.link.call_on_lane(lane, from, call).await
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {

@@ -1,6 +1,6 @@
 //! Reads and clears a table's list of late writes (R21, INV-81). Each tablet stores its own part.
 
-use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
+use crate::call::{TabletCall, across_splits, call_tablet};
 use crate::copy::salvage::tablet_ids;
 use crate::protocol::TabletAccess;
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_catalog::{Catalog, CatalogView};
+use tidemark_proto::replication::{ListPosition, TabletPage, TabletTotals};
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::{Chunk, Tablet};
 
@@ -39,39 +40,6 @@ pub struct LateWrites {
     pub next: Option<Bytes>,
 }
 
-/// A position in the list: the page token, and the request of [`TabletMethod::LateWrites`].
-#[derive(Message)]
-struct Position {
-    #[prost(uint64, tag = "1")]
-    tablet: u64,
-    /// The tablet's own cursor.
-    #[prost(bytes = "bytes", tag = "2")]
-    from: Bytes,
-}
-
-#[derive(Message)]
-struct TabletPage {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    chunks: Vec<Bytes>,
-    #[prost(bool, repeated, tag = "2")]
-    visible: Vec<bool>,
-    #[prost(bytes = "bytes", optional, tag = "3")]
-    next: Option<Bytes>,
-}
-
-/// The wire form of [`LateTotals`].
-#[derive(Message)]
-struct TabletTotals {
-    #[prost(uint64, tag = "1")]
-    listed: u64,
-    #[prost(uint64, tag = "2")]
-    omitted: u64,
-    #[prost(uint64, tag = "3")]
-    omitted_from_ms: u64,
-    #[prost(uint64, tag = "4")]
-    omitted_through_ms: u64,
-}
-
 /// Returns the page at `token`; the empty token starts the list.
 pub(crate) async fn read(
     view: &CatalogView,
@@ -81,9 +49,9 @@ pub(crate) async fn read(
     token: Bytes,
 ) -> Result<LateWrites> {
     let ids = tablet_ids(view, table)?;
-    let start_of = |tablet: &TabletId| Position {
+    let start_of = |tablet: &TabletId| ListPosition {
         tablet: tablet.0,
-        from: Bytes::new(),
+        ..ListPosition::default()
     };
     let mut out = LateWrites::default();
     let position = if token.is_empty() {
@@ -96,14 +64,15 @@ pub(crate) async fn read(
             None => return Ok(out),
         }
     } else {
-        from_body::<Position>(token).ok()
+        ListPosition::decode(token).ok()
     };
     let found = position.and_then(|at| Some((ids.iter().position(|id| id.0 == at.tablet)?, at)));
     let (index, position) = found.ok_or_else(|| {
         let why = "the page token is not of this table's late writes, or its tablet has split since";
         Error::invalid(Reason::RequestInvalid, why).action("start again without a token")
     })?;
-    let page: TabletPage = call_tablet(tablets, clock, ids[index], TabletMethod::LateWrites, &position).await?;
+    let call = TabletCall::LateWrites(position.clone());
+    let page: TabletPage = call_tablet(tablets, clock, ids[index], call).await?;
     let mut visible = page.visible.into_iter();
     for chunk in page.chunks {
         let entries = Chunk::decode(chunk).and_then(|chunk| chunk.entries());
@@ -118,10 +87,10 @@ pub(crate) async fn read(
         RowEntry::Limit(limit) => limit.commit_ts,
     });
     let next = match page.next {
-        Some(from) => Some(Position { from, ..position }),
+        Some(from) => Some(ListPosition { from, ..position }),
         None => ids.get(index + 1).map(start_of),
     };
-    out.next = next.as_ref().map(to_body);
+    out.next = next.map(|position| position.encode_to_vec().into());
     Ok(out)
 }
 
@@ -139,8 +108,7 @@ async fn totals(
                 tablets,
                 clock,
                 *tablet,
-                TabletMethod::LateTotals,
-                &(),
+                TabletCall::LateTotals(()),
             ));
         }
         for (tablet, list) in group.iter().zip(try_join_all(calls).await?) {
@@ -175,7 +143,7 @@ pub(crate) async fn clear(
         }
         for (tablet, list) in lists {
             let count = list.count();
-            call_tablet::<()>(tablets, clock, tablet, TabletMethod::ClearLateWrites, &count).await?;
+            call_tablet::<()>(tablets, clock, tablet, TabletCall::ClearLateWrites(count)).await?;
             cleared.fetch_add(count, Ordering::Relaxed);
         }
         Ok(())
@@ -183,31 +151,24 @@ pub(crate) async fn clear(
     across_splits(catalog, attempt).await
 }
 
-/// Serves [`TabletMethod::LateTotals`].
-pub(crate) async fn serve_totals(tablet: &Tablet) -> Result<Bytes> {
+/// Serves [`TabletCall::LateTotals`].
+pub(crate) async fn serve_totals(tablet: &Tablet) -> Result<TabletTotals> {
     tablet.read_index().await?;
     let totals = tablet.replication_state().late;
-    Ok(to_body(&TabletTotals {
+    Ok(TabletTotals {
         listed: totals.listed,
         omitted: totals.omitted,
         omitted_from_ms: totals.omitted_from_ms,
         omitted_through_ms: totals.omitted_through_ms,
-    }))
+    })
 }
 
-/// Serves [`TabletMethod::LateWrites`].
-pub(crate) async fn serve_page(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let position: Position = from_body(body)?;
+/// Serves [`TabletCall::LateWrites`].
+pub(crate) async fn serve_page(tablet: &Tablet, position: ListPosition) -> Result<TabletPage> {
     let page = tablet.late_writes(position.from).await?;
-    Ok(to_body(&TabletPage {
+    Ok(TabletPage {
         chunks: page.chunks.iter().map(|chunk| chunk.bytes().clone()).collect(),
         visible: page.visible,
         next: page.next,
-    }))
-}
-
-/// Serves [`TabletMethod::ClearLateWrites`].
-pub(crate) async fn serve_clear(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    tablet.clear_late_writes(from_body(body)?).await?;
-    Ok(Bytes::new())
+    })
 }

@@ -5,7 +5,8 @@
 //! *stream* ships the feed (change log) of one tablet over one link.
 //!
 //! **May not know:** RocksDB, openraft, gRPC. It reads feeds and proposes commands through the tablet layer, calls
-//! other regions through [`PeerLink`], and reaches tablet leaders on other nodes through [`TabletAccess`].
+//! other regions through [`PeerLink`], and reaches tablet leaders on other nodes through [`TabletAccess`]. Of
+//! `tidemark-proto` it uses only the messages.
 //!
 //! ```text
 //!  tablet apply ─> feed ─> feed_reader ─> batch (encode, compress) ─> stream ─> PeerLink::ship ═══ WAN ═══╗
@@ -18,7 +19,7 @@
 //! |---|---|
 //! | [`Replicator`] | the entry point |
 //! | [`protocol`] | messages between regions, and the traits that the node implements |
-//! | [`call`], [`tablet_call`] | generic calls to a peer region and to a tablet's leader |
+//! | [`call`], [`tablet_call`] | calls to a peer region and to a tablet's leader |
 //! | [`batch`] | encoding and compression of shipped records |
 //! | [`ship`] | the sending side: one stream task per tablet and peer |
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
@@ -61,7 +62,7 @@ pub mod tablet_call;
 pub mod verify;
 
 pub use backlog::DiskSpace;
-pub use call::{PeerMethod, TabletMethod};
+pub use call::{PeerCall, PeerReply, TabletCall, TabletReply};
 pub use copy::{SalvagedCells, ShipCopy};
 pub use dr::SwitchoverOutcome;
 pub use dr::status::{Candidate, DrStatus};

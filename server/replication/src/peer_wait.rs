@@ -6,16 +6,16 @@
 //! A tablet confirms whatever it has, so it cannot notice that a write is gone. A receipt therefore holds only while
 //! the link is the same, and a node that has run since the write takes part. Old or empty disks need a restart.
 
-use crate::call::{TabletMethod, from_body, to_body};
+use crate::call::{FromReply, TabletCall};
 use crate::protocol::TabletAccess;
 use crate::status::lag::millis;
-use bytes::Bytes;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView};
+use tidemark_proto::replication::{WaitRequest, WaitResponse};
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::{Tablet, Unconfirmed};
 use tokio::sync::Semaphore;
@@ -68,69 +68,34 @@ pub struct PeerPending {
     pub may_be_lost: bool,
 }
 
-/// The request of [`TabletMethod::WaitForPeers`].
-#[derive(Clone, PartialEq, prost::Message)]
-struct WaitRequest {
-    #[prost(uint32, tag = "1")]
-    epoch: u32,
-    #[prost(uint64, tag = "2")]
-    timeout_ms: u64,
-    #[prost(uint32, tag = "3")]
-    owner_epoch: u32,
-    /// The age of the writes if the caller has started since; otherwise 0.
-    #[prost(uint64, tag = "4")]
-    uptime_min_ms: u64,
-}
-
-/// Its response. The default is not a confirmation.
-#[derive(Clone, PartialEq, prost::Message)]
-struct WaitResponse {
-    #[prost(bool, tag = "1")]
-    confirmed: bool,
-    #[prost(bool, tag = "2")]
-    permanent: bool,
-    /// The region that `cause` is about.
-    #[prost(uint32, optional, tag = "3")]
-    peer: Option<u32>,
-    #[prost(string, tag = "4")]
-    cause: String,
-    #[prost(bool, tag = "5")]
-    may_be_lost: bool,
-}
-
-impl WaitResponse {
-    fn may_be_lost(cause: &str) -> WaitResponse {
-        WaitResponse {
-            permanent: true,
-            may_be_lost: true,
-            cause: cause.to_owned(),
-            ..WaitResponse::default()
-        }
-    }
-
-    fn pending(&self, view: &CatalogView) -> PeerPending {
-        let mut peers = view.peers.iter();
-        let name = peers.find(|(_, peer)| Some(u32::from(peer.region.0)) == self.peer);
-        let cause = match (name, self.peer) {
-            (Some((name, _)), _) => format!("region {name} {}", self.cause),
-            (None, Some(_)) => format!("a peer {}", self.cause),
-            (None, None) => self.cause.clone(),
-        };
-        PeerPending {
-            cause,
-            permanent: self.permanent,
-            may_be_lost: self.may_be_lost,
-        }
+fn may_be_lost(cause: &str) -> WaitResponse {
+    WaitResponse {
+        permanent: true,
+        may_be_lost: true,
+        cause: cause.to_owned(),
+        ..WaitResponse::default()
     }
 }
 
-/// Serves [`TabletMethod::WaitForPeers`].
-pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let request: WaitRequest = from_body(body)?;
+fn pending(response: &WaitResponse, view: &CatalogView) -> PeerPending {
+    let mut peers = view.peers.iter();
+    let name = peers.find(|(_, peer)| Some(u32::from(peer.region.0)) == response.peer);
+    let cause = match (name, response.peer) {
+        (Some((name, _)), _) => format!("region {name} {}", response.cause),
+        (None, Some(_)) => format!("a peer {}", response.cause),
+        (None, None) => response.cause.clone(),
+    };
+    PeerPending {
+        cause,
+        permanent: response.permanent,
+        may_be_lost: response.may_be_lost,
+    }
+}
+
+/// Serves [`TabletCall::WaitForPeers`].
+pub(crate) async fn serve(tablet: &Tablet, request: WaitRequest) -> Result<WaitResponse> {
     if millis(tablet.node_uptime()) < request.uptime_min_ms {
-        return Ok(to_body(&WaitResponse::may_be_lost(
-            "its nodes have restarted since the write",
-        )));
+        return Ok(may_be_lost("its nodes have restarted since the write"));
     }
     let timeout = Duration::from_millis(request.timeout_ms).min(PEER_WAIT_MAX);
     let unconfirmed = tablet
@@ -151,13 +116,13 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
         Some(Unconfirmed::Quarantined(peer)) => (Some(peer), "has rows of the tablet in quarantine"),
         Some(Unconfirmed::Behind(peer)) => (Some(peer), "has not acknowledged the write yet"),
     };
-    Ok(to_body(&WaitResponse {
+    Ok(WaitResponse {
         confirmed: unconfirmed.is_none(),
         permanent: unconfirmed.is_some_and(Unconfirmed::is_permanent),
         peer: peer.map(|peer| peer.0.into()),
         cause: cause.to_owned(),
         may_be_lost: false,
-    }))
+    })
 }
 
 /// Runs the waits of one node.
@@ -201,7 +166,10 @@ impl PeerWaiter {
             let responses = join_all(tablets.iter().map(|tablet| self.ask(*tablet, receipt, deadline))).await;
             // Checked last, because the wait may have outlasted a resync.
             if Receipt::link_of(&self.catalog.view(), receipt.table) > receipt.link {
-                return Some(WaitResponse::may_be_lost("its link has been replaced since the write").pending(&view));
+                return Some(pending(
+                    &may_be_lost("its link has been replaced since the write"),
+                    &view,
+                ));
             }
             let mut unconfirmed = Vec::new();
             for (tablet, response) in tablets.into_iter().zip(responses) {
@@ -215,7 +183,7 @@ impl PeerWaiter {
                 .into_iter()
                 .max_by_key(|response| (response.may_be_lost, response.permanent, response.peer.is_some()))?;
             if worst.permanent || self.clock.monotonic() + RETRY_INTERVAL >= deadline {
-                return Some(worst.pending(&view));
+                return Some(pending(&worst, &view));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -227,13 +195,13 @@ impl PeerWaiter {
         let has_restarted = millis(self.clock.monotonic()) < age_ms;
         let call = async {
             let _permit = self.calls.acquire().await;
-            let body = to_body(&WaitRequest {
+            let call = TabletCall::WaitForPeers(WaitRequest {
                 epoch: receipt.epoch,
                 timeout_ms: millis(remaining()),
                 owner_epoch: receipt.owner_epoch,
                 uptime_min_ms: if has_restarted { age_ms } else { 0 },
             });
-            from_body::<WaitResponse>(self.tablets.call(tablet, TabletMethod::WaitForPeers, body).await?)
+            WaitResponse::from_reply(self.tablets.call(tablet, call).await?)
         };
         let cause = match tokio::time::timeout(remaining() + RESPONSE_GRACE, call).await {
             Ok(Ok(response)) => return response,

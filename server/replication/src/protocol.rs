@@ -3,7 +3,7 @@
 //! The wire format is in proto/tidemark/region/v1/region.proto; `tidemark-services` converts it, so nothing here
 //! depends on gRPC. Each trait has a production implementation and an in-process one for tests.
 
-use crate::call::{PeerMethod, TabletMethod};
+use crate::call::{PeerCall, PeerReply, TabletCall, TabletReply};
 use crate::copy::ShipCopy;
 use crate::status::report::NodeReport;
 use async_trait::async_trait;
@@ -196,8 +196,8 @@ pub trait PeerLink: Send + Sync {
     async fn identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity>;
     /// Disables replication of a table on the peer's side.
     async fn release_table(&self, request: ReleaseTable) -> Result<()>;
-    /// Calls a method at any node of the peer. [`crate::call::call_peer`] encodes and decodes the bodies.
-    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes>;
+    /// Runs a call at any node of the peer.
+    async fn call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply>;
 
     /// The lane on which a tablet's batches travel. The requests of one lane go to one node while that node responds.
     fn lane(&self, _tablet: TabletId) -> usize {
@@ -205,8 +205,8 @@ pub trait PeerLink: Send + Sync {
     }
 
     /// Like [`PeerLink::call`], at the node that serves `lane`.
-    async fn call_on_lane(&self, _lane: usize, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
-        self.call(from, method, body).await
+    async fn call_on_lane(&self, _lane: usize, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        self.call(from, call).await
     }
     /// Delivers a batch and returns once the peer has committed all of it. Batches may arrive in any order.
     ///
@@ -235,8 +235,8 @@ pub trait TabletAccess: Send + Sync {
     }
     /// Sends an encoded `RemoteBatch` to the tablet's leader and returns an encoded `RemoteOutcome`.
     async fn apply_remote(&self, tablet: TabletId, command: Bytes) -> Result<Bytes>;
-    /// Calls a method at the tablet's leader, once. [`crate::call::call_tablet`] also waits out a leader change.
-    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes>;
+    /// Runs a call at the tablet's leader, once.
+    async fn call(&self, tablet: TabletId, call: TabletCall) -> Result<TabletReply>;
     /// Proposes a schema at the tablet's leader. A no-op if the tablet has this revision or a later one.
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()>;
     /// Fetches the reports of the region's other nodes: one result per node.

@@ -9,7 +9,7 @@ mod owners;
 pub use owners::FailoverOutcome;
 
 use crate::backlog::{BacklogGuard, DiskSpace};
-use crate::call::{PeerMethod, from_body, to_body};
+use crate::call::{PeerCall, PeerReply};
 use crate::copy::copier::Copier;
 use crate::copy::salvage;
 use crate::copy::target::CopyTarget;
@@ -33,7 +33,6 @@ use crate::status::report::{IncomingReport, LinkReport, NodeReport};
 use crate::status::sync::SyncInputs;
 use crate::status::{self, LagCache, Now, covers};
 use crate::verify::{Verifier, VerifyPage, VerifyRequest};
-use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -319,28 +318,31 @@ impl Replicator {
         self.inner.admin.on_release_table(request).await
     }
 
-    /// Handles [`crate::PeerLink::call`]. Each method's handler checks that the caller is a registered peer.
-    pub async fn on_call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+    /// Handles [`crate::PeerLink::call`]. Each call's handler checks that the caller is a registered peer.
+    pub async fn on_call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        use PeerReply::{Done, Facts, Filter, Heartbeat, Member, Ownership, Progress, Switched};
         self.check_home()?;
-        match method {
-            PeerMethod::RoundStatus => self.inner.admin.on_round_status(&from, body).await,
-            PeerMethod::JoinRound => self.inner.admin.on_join_round(&from, body).await,
-            PeerMethod::SchemaChanged => self.inner.monitor.on_schema_changed(&from).map(|()| Bytes::new()),
-            PeerMethod::SyncRetention => Box::pin(self.inner.admin.on_sync_retention(&from, body)).await,
-            PeerMethod::CopyFilter => self.inner.copy_target.on_filter(&from, body).await,
-            PeerMethod::FinishCopy => self.inner.copy_target.on_finish(&from, body).await,
-            PeerMethod::CopyProgress => self.on_copy_progress(&from, body).await,
-            PeerMethod::DrStatus => self.on_dr_status(&from, body).await,
-            PeerMethod::Verify => self.inner.verifier.on_call(&from, body).await,
-            PeerMethod::SyncOwner
-            | PeerMethod::CheckTarget
-            | PeerMethod::DrainOwner
-            | PeerMethod::Switchover
-            | PeerMethod::SetMode => Box::pin(self.inner.owners.on_call(&from, method, body)).await,
-            PeerMethod::Heartbeat => {
-                let (receiver, grants) = (&self.inner.receiver, &self.inner.admin.grants);
-                Ok(to_body(&receiver.on_heartbeat(&from, grants, &from_body(body)?)?))
-            }
+        let (inner, from) = (&*self.inner, &from);
+        let (admin, owners) = (&inner.admin, &inner.owners);
+        match call {
+            PeerCall::RoundStatus(request) => admin.on_round_status(from, request).await.map(Member),
+            PeerCall::JoinRound(request) => admin.on_join_round(from, request).await.map(Member),
+            PeerCall::SchemaChanged(()) => inner.monitor.on_schema_changed(from).map(Done),
+            PeerCall::SyncRetention(request) => Box::pin(admin.on_sync_retention(from, request)).await.map(Member),
+            PeerCall::CopyFilter(scope) => inner.copy_target.on_filter(from, &scope).await.map(Filter),
+            PeerCall::FinishCopy(scope) => inner.copy_target.on_finish(from, &scope).await.map(Done),
+            PeerCall::CopyProgress(request) => self.on_copy_progress(from, &request).await.map(Progress),
+            PeerCall::DrStatus(request) => self.on_dr_status(from, &request).await.map(Facts),
+            PeerCall::Verify(request) => inner.verifier.on_call(from, request).await,
+            PeerCall::SyncOwner(request) => Box::pin(owners.on_sync_owner(from, &request)).await.map(Member),
+            PeerCall::CheckTarget(request) => Box::pin(owners.on_check_target(from, &request)).await.map(Member),
+            PeerCall::DrainOwner(request) => Box::pin(owners.on_drain_owner(from, &request)).await.map(Done),
+            PeerCall::Switchover(request) => Box::pin(owners.on_switchover(from, &request)).await.map(Switched),
+            PeerCall::SetMode(request) => Box::pin(owners.on_set_mode(from, &request)).await.map(Ownership),
+            PeerCall::Heartbeat(request) => inner
+                .receiver
+                .on_heartbeat(from, &admin.grants, &request)
+                .map(Heartbeat),
         }
     }
 

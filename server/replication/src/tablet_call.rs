@@ -1,28 +1,29 @@
 //! Serves [`crate::TabletAccess::call`] at the tablet's leader.
 
-use crate::call::TabletMethod;
+use crate::call::{TabletCall, TabletReply};
 use crate::copy::{salvage, target};
-use crate::late;
-use crate::link::round::member::TabletSync;
-use bytes::Bytes;
+use crate::dr::drain;
+use crate::link::round::member;
+use crate::{late, peer_wait, verify};
 use tidemark_base::Result;
 use tidemark_tablet::Tablet;
 
-/// Runs `method` on the local replica. Fails with `NOT_LEADER` unless it leads.
-pub async fn serve(tablet: &Tablet, method: TabletMethod, body: Bytes) -> Result<Bytes> {
-    match method {
-        TabletMethod::SyncStatus => TabletSync::serve(tablet, body).await,
-        TabletMethod::CopyFilter => target::serve_filter(tablet, body).await,
-        TabletMethod::Import => target::serve_import(tablet, body).await,
-        TabletMethod::FinishImport => target::serve_finish(tablet, body).await,
-        TabletMethod::Salvage => salvage::serve_page(tablet, body).await,
-        TabletMethod::ClearSalvage => salvage::serve_clear(tablet).await,
-        TabletMethod::LateTotals => late::serve_totals(tablet).await,
-        TabletMethod::LateWrites => late::serve_page(tablet, body).await,
-        TabletMethod::ClearLateWrites => late::serve_clear(tablet, body).await,
-        TabletMethod::WaitForPeers => crate::peer_wait::serve(tablet, body).await,
-        TabletMethod::Drain => crate::dr::drain::serve(tablet, body).await,
-        TabletMethod::Verify => crate::verify::tablet::serve(tablet, body).await,
-        TabletMethod::Repair => crate::verify::tablet::repair(tablet, body).await,
+/// Runs `call` on the local replica. Fails with `NOT_LEADER` unless it leads.
+pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
+    use TabletReply::{Cleared, Done, Drained, Filter, Page, Totals, Wait};
+    match call {
+        TabletCall::SyncStatus(linearizable) => member::serve_status(tablet, linearizable).await.map(TabletReply::Sync),
+        TabletCall::CopyFilter(request) => target::serve_filter(tablet, request).await.map(Filter),
+        TabletCall::Import(request) => target::serve_import(tablet, request).await.map(Done),
+        TabletCall::FinishImport(request) => tablet.finish_import(request.round).await.map(Done),
+        TabletCall::Salvage(position) => salvage::serve_page(tablet, position).await.map(Page),
+        TabletCall::ClearSalvage(()) => tablet.clear_salvage().await.map(Cleared),
+        TabletCall::LateTotals(()) => late::serve_totals(tablet).await.map(Totals),
+        TabletCall::LateWrites(position) => late::serve_page(tablet, position).await.map(Page),
+        TabletCall::ClearLateWrites(count) => tablet.clear_late_writes(count).await.map(Done),
+        TabletCall::WaitForPeers(request) => peer_wait::serve(tablet, request).await.map(Wait),
+        TabletCall::Drain(request) => drain::serve(tablet, request).await.map(Drained),
+        TabletCall::Verify(task) => verify::tablet::serve(tablet, task).await,
+        TabletCall::Repair(repair) => verify::tablet::repair(tablet, repair).await.map(Done),
     }
 }

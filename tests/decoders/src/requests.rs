@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use tidemark_base::names::check_name;
 use tidemark_base::{FamilySettings, PackedBatch, ReadSpec, RegionId, Result, RowRange, TableSchema, TabletId};
-use tidemark_proto::{region, v1};
+use tidemark_proto::{internal, region, v1};
+use tidemark_replication::call::known;
 use tidemark_services::convert::{self, region as regions};
 use tidemark_services::data::partition::{RowMap, SubBatch, partition_packed, partition_rows};
 use tidemark_services::rpc::errors;
@@ -29,6 +30,10 @@ pub(crate) const DECODERS: &[Decoder] = &[
     ("region-message", "identity", |b| message(b, identity)),
     ("region-message", "release", |b| message(b, release)),
     ("region-message", "ship", |b| message(b, ship)),
+    ("region-message", "call", |b| message(b, peer_call)),
+    ("region-message", "reply", |b| message(b, peer_reply)),
+    ("region-message", "tablet call", |b| message(b, tablet_call)),
+    ("region-message", "tablet reply", |b| message(b, tablet_reply)),
     ("region-message", "error", |b| message(b, error)),
 ];
 
@@ -171,6 +176,23 @@ fn ship(request: region::ShipRequest) -> Result<()> {
     let read = regions::ship(request)?;
     assert_eq!(regions::ship(regions::wire_ship(read.clone())), Ok(read));
     Ok(())
+}
+
+fn peer_call(request: region::CallRequest) -> Result<()> {
+    regions::region(request.from)?;
+    known(request.peer_call).map(drop)
+}
+
+fn peer_reply(response: region::CallResponse) -> Result<()> {
+    known(response.peer_reply).map(drop)
+}
+
+fn tablet_call(request: internal::CallTabletRequest) -> Result<()> {
+    known(request.tablet_call).map(drop)
+}
+
+fn tablet_reply(response: internal::CallTabletResponse) -> Result<()> {
+    known(response.tablet_reply).map(drop)
 }
 
 fn error(error: v1::Error) -> Result<()> {

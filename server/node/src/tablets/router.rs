@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TableSchema, TabletId};
 use tidemark_catalog::{Catalog, LeaderCache};
 use tidemark_control::{Scrubber, TabletRegistry};
-use tidemark_replication::{NodeReport, TabletAccess, TabletMethod, tablet_call};
+use tidemark_replication::{NodeReport, TabletAccess, TabletCall, TabletReply, tablet_call};
 use tidemark_services::{NodeClients, TabletDirectory};
 use tidemark_tablet::Tablet;
 
@@ -99,11 +99,11 @@ impl TabletAccess for TabletRouter {
         }
     }
 
-    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes> {
+    async fn call(&self, tablet: TabletId, call: TabletCall) -> Result<TabletReply> {
         match self.leader_of(tablet)? {
-            Ok(local) => tablet_call::serve(&local, method, body).await,
+            Ok(local) => tablet_call::serve(&local, call).await,
             Err(node) => {
-                let request = self.peers.call_tablet(node, tablet, method, body);
+                let request = self.peers.call_tablet(node, tablet, call);
                 self.while_leading(tablet, node, request).await
             }
         }

@@ -31,49 +31,16 @@ use bytes::Bytes;
 use tidemark_base::{Error, Reason, Result, RowRange, TabletId};
 
 pub use salvage::SalvagedCells;
+pub use tidemark_proto::replication::CopyScope;
 
 /// Smaller chunks are processed on the async thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// Identifies a copy. Every message of the copy carries it, and the receiver checks it.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct CopyScope {
-    /// Table name.
-    #[prost(string, tag = "1")]
-    pub table: String,
-    /// Table ID at the source (INV-42).
-    #[prost(uint64, tag = "2")]
-    pub from_table: u64,
-    /// Table ID at the target.
-    #[prost(uint64, tag = "3")]
-    pub to_table: u64,
-    /// The link's token.
-    #[prost(uint64, tag = "4")]
-    pub token: u64,
-    /// The sync round.
-    #[prost(uint64, tag = "5")]
-    pub round: u64,
-    /// First row of the source tablet.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub start: Bytes,
-    /// Its exclusive end row; `None` for the last tablet.
-    #[prost(bytes = "bytes", optional, tag = "7")]
-    pub end: Option<Bytes>,
-    /// See [`tidemark_tablet::CopyOrigin`].
-    #[prost(uint64, tag = "8")]
-    pub common_hlc: u64,
-    /// See [`tidemark_tablet::CopyOrigin`].
-    #[prost(bool, tag = "9")]
-    pub relinked: bool,
-}
-
-impl CopyScope {
-    /// The rows of the source tablet.
-    pub fn rows(&self) -> RowRange {
-        RowRange {
-            start: self.start.clone(),
-            end: self.end.clone(),
-        }
+/// The rows of a copy's source tablet.
+pub fn source_rows(scope: &CopyScope) -> RowRange {
+    RowRange {
+        start: scope.start.clone(),
+        end: scope.end.clone(),
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each tablet stores its own part. The list belongs to the table, so it outlives links.
 
 use super::{compute, corrupt_chunk};
-use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
+use crate::call::{TabletCall, across_splits, call_tablet};
 use crate::protocol::TabletAccess;
 use crate::status::report::SalvageReport;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{Error, Reason, Result, TabletId};
 use tidemark_catalog::{Catalog, CatalogView};
+use tidemark_proto::replication::{ListPosition, TabletPage};
 use tidemark_runtime::SharedClock;
 use tidemark_tablet::{Chunk, Tablet};
 
@@ -30,27 +31,6 @@ pub struct SalvagedCells {
     pub next: Option<Bytes>,
 }
 
-/// A position in the list: the page token, and the request of [`TabletMethod::Salvage`].
-#[derive(Message)]
-struct Position {
-    #[prost(uint64, tag = "1")]
-    tablet: u64,
-    /// The tablet's own cursor.
-    #[prost(bytes = "bytes", tag = "2")]
-    from: Bytes,
-    /// The cells after `from` that earlier pages had. Encoded blocks can expand to many pages.
-    #[prost(uint64, tag = "3")]
-    skip: u64,
-}
-
-#[derive(Message)]
-struct TabletPage {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    chunks: Vec<Bytes>,
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    next: Option<Bytes>,
-}
-
 /// Returns the page at `token`; the empty token starts the list.
 pub(crate) async fn read(
     view: &CatalogView,
@@ -60,13 +40,14 @@ pub(crate) async fn read(
     token: Bytes,
 ) -> Result<SalvagedCells> {
     let ids = tablet_ids(view, table)?;
-    let start_of = |tablet: &TabletId| Position {
+    let start_of = |tablet: &TabletId| ListPosition {
         tablet: tablet.0,
-        ..Position::default()
+        ..ListPosition::default()
     };
-    let position = match token.is_empty() {
-        true => ids.first().map(start_of),
-        false => from_body::<Position>(token).ok(),
+    let position = if token.is_empty() {
+        ids.first().map(start_of)
+    } else {
+        ListPosition::decode(token).ok()
     };
     let found = position.and_then(|at| Some((ids.iter().position(|id| id.0 == at.tablet)?, at)));
     let (index, position) = found.ok_or_else(|| {
@@ -76,22 +57,23 @@ pub(crate) async fn read(
         )
         .action("start again without a token")
     })?;
-    let page: TabletPage = call_tablet(tablets, clock, ids[index], TabletMethod::Salvage, &position).await?;
+    let call = TabletCall::Salvage(position.clone());
+    let page: TabletPage = call_tablet(tablets, clock, ids[index], call).await?;
     let (chunks, skip) = (page.chunks, position.skip);
     let bytes = chunks.iter().map(Bytes::len).sum();
     let (cells, has_more) = compute(bytes, move || cells_after(chunks, skip)).await??;
     let next = match (has_more, page.next) {
-        (true, _) => Some(Position {
+        (true, _) => Some(ListPosition {
             skip: skip + cells.len() as u64,
             ..position
         }),
-        (false, Some(from)) => Some(Position {
+        (false, Some(from)) => Some(ListPosition {
             from,
             ..start_of(&ids[index])
         }),
         (false, None) => ids.get(index + 1).map(start_of),
     };
-    let next = next.as_ref().map(to_body);
+    let next = next.map(|position| position.encode_to_vec().into());
     Ok(SalvagedCells { cells, next })
 }
 
@@ -135,7 +117,7 @@ pub(crate) async fn clear(
     let cells = &AtomicU64::new(0);
     let attempt = |view: Arc<CatalogView>| async move {
         for tablet in tablet_ids(&view, table)? {
-            let cleared = call_tablet(tablets, clock, tablet, TabletMethod::ClearSalvage, &()).await?;
+            let cleared: u64 = call_tablet(tablets, clock, tablet, TabletCall::ClearSalvage(())).await?;
             cells.fetch_add(cleared, Ordering::Relaxed);
         }
         Ok(cells.load(Ordering::Relaxed))
@@ -162,19 +144,14 @@ pub(crate) fn reports(tablets: &dyn TabletAccess) -> Vec<SalvageReport> {
     tablets.unsealed().into_iter().filter_map(of).collect()
 }
 
-/// Serves [`TabletMethod::Salvage`].
-pub(crate) async fn serve_page(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let position: Position = from_body(body)?;
+/// Serves [`TabletCall::Salvage`].
+pub(crate) async fn serve_page(tablet: &Tablet, position: ListPosition) -> Result<TabletPage> {
     let page = tablet.salvage(position.from).await?;
-    Ok(to_body(&TabletPage {
+    Ok(TabletPage {
         chunks: page.chunks.iter().map(|chunk| chunk.bytes().clone()).collect(),
+        visible: Vec::new(),
         next: page.next,
-    }))
-}
-
-/// Serves [`TabletMethod::ClearSalvage`].
-pub(crate) async fn serve_clear(tablet: &Tablet) -> Result<Bytes> {
-    Ok(to_body(&tablet.clear_salvage().await?))
+    })
 }
 
 #[cfg(test)]

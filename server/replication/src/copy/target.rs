@@ -9,9 +9,9 @@
 //! ```
 //! The chunk is validated once, here, because an invalid block would fail the commit on every replica.
 
-use super::{CopyScope, ShipCopy, compute, corrupt_chunk};
+use super::{CopyScope, ShipCopy, compute, corrupt_chunk, source_rows};
 use crate::batch::decompress;
-use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
+use crate::call::{FromReply, TabletCall, TabletReply, across_splits, call_tablet};
 use crate::link::rollback::check_not_rolled_back;
 use crate::protocol::{RegionIdentity, TabletAccess};
 use crate::receive::receiver::check_peer;
@@ -19,12 +19,12 @@ use crate::ship::shipper::ShipperDeps;
 use crate::status::metrics::ReplicationMetrics;
 use bytes::Bytes;
 use futures::future::try_join_all;
-use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkState, SyncPhase};
+use tidemark_proto::replication::{FilterResponse, TabletCopyRequest};
 use tidemark_runtime::{ByteBudget, Permit, SharedClock, hlc_ms};
 use tidemark_tablet::{Chunk, CopyFilter, CopyOrigin, Tablet};
 use tokio::sync::Semaphore;
@@ -45,47 +45,22 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 type Target = (TabletId, RowRange);
 
-/// The response to both `CopyFilter` methods.
-#[derive(Message)]
-pub(super) struct FilterResponse {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub(super) filter: Bytes,
-}
-
-/// The request of the tablet methods of a copy.
-#[derive(Message)]
-struct TabletRequest {
-    #[prost(uint64, tag = "1")]
-    round: u64,
-    #[prost(uint32, tag = "2")]
-    region: u32,
-    #[prost(uint64, tag = "3")]
-    common_hlc: u64,
-    #[prost(bool, tag = "4")]
-    relinked: bool,
-    /// Only for `Import`.
-    #[prost(bytes = "bytes", tag = "5")]
-    chunk: Bytes,
-}
-
-impl TabletRequest {
-    fn new(from: &RegionIdentity, scope: &CopyScope, chunk: Bytes) -> TabletRequest {
-        TabletRequest {
-            round: scope.round,
-            region: from.region.0.into(),
-            common_hlc: scope.common_hlc,
-            relinked: scope.relinked,
-            chunk,
-        }
+fn tablet_request(from: &RegionIdentity, scope: &CopyScope, chunk: Bytes) -> TabletCopyRequest {
+    TabletCopyRequest {
+        round: scope.round,
+        region: from.region.0.into(),
+        common_hlc: scope.common_hlc,
+        relinked: scope.relinked,
+        chunk,
     }
+}
 
-    fn origin(&self) -> CopyOrigin {
-        CopyOrigin {
-            round: self.round,
-            region: RegionId(self.region as u16),
-            common_hlc: self.common_hlc,
-            relinked: self.relinked,
-        }
+fn origin_of(request: &TabletCopyRequest) -> CopyOrigin {
+    CopyOrigin {
+        round: request.round,
+        region: RegionId(request.region as u16),
+        common_hlc: request.common_hlc,
+        relinked: request.relinked,
     }
 }
 
@@ -111,17 +86,22 @@ impl CopyTarget {
         }
     }
 
-    /// Serves [`crate::PeerMethod::CopyFilter`].
-    pub(crate) async fn on_filter(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let scope: CopyScope = from_body(body)?;
-        across_splits(&self.catalog, |view| self.merge_filters(view, from, &scope)).await
+    /// Serves [`crate::PeerCall::CopyFilter`].
+    pub(crate) async fn on_filter(&self, from: &RegionIdentity, scope: &CopyScope) -> Result<FilterResponse> {
+        across_splits(&self.catalog, |view| self.merge_filters(view, from, scope)).await
     }
 
-    async fn merge_filters(&self, view: Arc<CatalogView>, from: &RegionIdentity, scope: &CopyScope) -> Result<Bytes> {
-        let request = TabletRequest::new(from, scope, Bytes::new());
+    async fn merge_filters(
+        &self,
+        view: Arc<CatalogView>,
+        from: &RegionIdentity,
+        scope: &CopyScope,
+    ) -> Result<FilterResponse> {
+        let request = tablet_request(from, scope, Bytes::new());
         let mut merged: Option<CopyFilter> = None;
         for group in targets(&view, from, scope)?.chunks(TABLET_CALLS_MAX) {
-            let ask = |(tablet, _): &Target| self.call::<FilterResponse>(*tablet, TabletMethod::CopyFilter, &request);
+            let ask =
+                |(tablet, _): &Target| self.call::<FilterResponse>(*tablet, TabletCall::CopyFilter(request.clone()));
             for response in try_join_all(group.iter().map(ask)).await? {
                 let filter = CopyFilter::decode(&response.filter).map_err(corrupt_chunk)?;
                 match &mut merged {
@@ -131,22 +111,21 @@ impl CopyTarget {
             }
         }
         let filter = merged.map(|filter| filter.encode()).unwrap_or_default();
-        Ok(to_body(&FilterResponse { filter }))
+        Ok(FilterResponse { filter })
     }
 
-    /// Serves [`crate::PeerMethod::FinishCopy`].
-    pub(crate) async fn on_finish(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let scope: CopyScope = from_body(body)?;
-        across_splits(&self.catalog, |view| self.finish(view, from, &scope)).await
+    /// Serves [`crate::PeerCall::FinishCopy`].
+    pub(crate) async fn on_finish(&self, from: &RegionIdentity, scope: &CopyScope) -> Result<()> {
+        across_splits(&self.catalog, |view| self.finish(view, from, scope)).await
     }
 
-    async fn finish(&self, view: Arc<CatalogView>, from: &RegionIdentity, scope: &CopyScope) -> Result<Bytes> {
-        let request = TabletRequest::new(from, scope, Bytes::new());
+    async fn finish(&self, view: Arc<CatalogView>, from: &RegionIdentity, scope: &CopyScope) -> Result<()> {
+        let request = tablet_request(from, scope, Bytes::new());
         for group in targets(&view, from, scope)?.chunks(TABLET_CALLS_MAX) {
-            let finish = |(tablet, _): &Target| self.call::<()>(*tablet, TabletMethod::FinishImport, &request);
+            let finish = |(tablet, _): &Target| self.call::<()>(*tablet, TabletCall::FinishImport(request.clone()));
             try_join_all(group.iter().map(finish)).await?;
         }
-        Ok(Bytes::new())
+        Ok(())
     }
 
     /// Validates a message's header and reserves its memory. Does not look at the chunk.
@@ -183,8 +162,8 @@ impl CopyTarget {
         for group in parts.chunks(TABLET_CALLS_MAX) {
             let mut imports = Vec::new();
             for (tablet, part) in group {
-                let request = TabletRequest::new(from, scope, part.bytes().clone());
-                imports.push(async move { self.call::<()>(*tablet, TabletMethod::Import, &request).await });
+                let request = tablet_request(from, scope, part.bytes().clone());
+                imports.push(self.call::<()>(*tablet, TabletCall::Import(request)));
             }
             try_join_all(imports).await?;
         }
@@ -193,11 +172,8 @@ impl CopyTarget {
         Ok(())
     }
 
-    async fn call<R>(&self, tablet: TabletId, method: TabletMethod, request: &TabletRequest) -> Result<R>
-    where
-        R: Message + Default,
-    {
-        call_tablet(&*self.tablets, &self.clock, tablet, method, request).await
+    async fn call<R: FromReply<TabletReply>>(&self, tablet: TabletId, call: TabletCall) -> Result<R> {
+        call_tablet(&*self.tablets, &self.clock, tablet, call).await
     }
 
     fn check_clock_offset(&self, greatest_hlc: u64) -> Result<()> {
@@ -245,7 +221,7 @@ fn targets(view: &CatalogView, from: &RegionIdentity, scope: &CopyScope) -> Resu
         return Err(rejected(Reason::Superseded, "has ended the sync round"));
     }
     check_not_rolled_back(view, link, &from.name)?;
-    let rows = scope.rows();
+    let rows = source_rows(scope);
     let tablets = view.overlapping(table.id, &rows);
     if rows.is_empty() || tablets.is_empty() {
         return Err(corrupt_chunk("its row range is empty"));
@@ -277,20 +253,18 @@ fn busy(message: &str) -> Error {
     Error::new(ErrorKind::Busy, Reason::NodeBusy, message).retry_after(RETRY_DELAY)
 }
 
-/// Serves [`TabletMethod::CopyFilter`].
-pub(crate) async fn serve_filter(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let request: TabletRequest = from_body(body)?;
-    let filter = tablet.copy_filter(request.origin()).await?.encode();
-    Ok(to_body(&FilterResponse { filter }))
+/// Serves [`TabletCall::CopyFilter`].
+pub(crate) async fn serve_filter(tablet: &Tablet, request: TabletCopyRequest) -> Result<FilterResponse> {
+    let filter = tablet.copy_filter(origin_of(&request)).await?.encode();
+    Ok(FilterResponse { filter })
 }
 
-/// Serves [`TabletMethod::Import`]. Client writes come first: they share the tablet's log and memtable with imports.
-pub(crate) async fn serve_import(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let request: TabletRequest = from_body(body)?;
+/// Serves [`TabletCall::Import`]. Client writes come first: they share the tablet's log and memtable with imports.
+pub(crate) async fn serve_import(tablet: &Tablet, request: TabletCopyRequest) -> Result<()> {
     if tablet.engine().is_ok_and(|engine| engine.is_write_stalled()) {
         return Err(busy("a tablet is waiting for compactions"));
     }
-    let (origin, started_micros) = (request.origin(), tablet.now_micros());
+    let (origin, started_micros) = (origin_of(&request), tablet.now_micros());
     let chunk = Chunk::decode(request.chunk).map_err(corrupt_chunk)?;
     tablet.import(origin, chunk).await?;
     let now_micros = tablet.now_micros();
@@ -300,14 +274,7 @@ pub(crate) async fn serve_import(tablet: &Tablet, body: Bytes) -> Result<Bytes> 
         let took = Duration::from_micros(u64::try_from(now_micros - started_micros).unwrap_or(0));
         tokio::time::sleep(took.min(PAUSE_MAX)).await;
     }
-    Ok(Bytes::new())
-}
-
-/// Serves [`TabletMethod::FinishImport`].
-pub(crate) async fn serve_finish(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let request: TabletRequest = from_body(body)?;
-    tablet.finish_import(request.round).await?;
-    Ok(Bytes::new())
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,10 +5,9 @@
 //! starts after the last acknowledged chunk.
 
 use super::pacing::{ChunkSize, Setback, Speedometer, TokenBucket};
-use super::target::FilterResponse;
 use super::{CopyScope, ShipCopy, compute, corrupt_chunk};
 use crate::batch::compress;
-use crate::call::{PeerMethod, call_peer};
+use crate::call::{PeerCall, call_peer};
 use crate::protocol::{PeerLink, RegionIdentity};
 use crate::settings::ReplicationSettings;
 use crate::status::report::WHOLE_PPM;
@@ -17,6 +16,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, RegionId};
+use tidemark_proto::replication::FilterResponse;
 use tidemark_runtime::{ByteBudget, Counter, Permit, RngSource, SharedClock};
 use tidemark_tablet::{CopyFilter, CopyProgress, Tablet};
 use tokio::sync::Semaphore;
@@ -144,7 +144,7 @@ impl CopyTask {
         if !self.state.lock().sent_all {
             self.send_all(&scope).await?;
         }
-        call_peer::<()>(&*self.link, self.from.clone(), PeerMethod::FinishCopy, &scope)
+        call_peer::<()>(&*self.link, self.from.clone(), PeerCall::FinishCopy(scope))
             .await
             .map_err(Setback::Peer)?;
         let mut progress = self.state.lock().progress.clone();
@@ -180,7 +180,8 @@ impl CopyTask {
     }
 
     async fn fetch_filter(&self, scope: &CopyScope) -> Result<CopyFilter, Error> {
-        let response: FilterResponse = call_peer(&*self.link, self.from.clone(), PeerMethod::CopyFilter, scope).await?;
+        let call = PeerCall::CopyFilter(scope.clone());
+        let response: FilterResponse = call_peer(&*self.link, self.from.clone(), call).await?;
         CopyFilter::decode(&response.filter).map_err(corrupt_chunk)
     }
 

@@ -1,35 +1,24 @@
 //! Waits until a peer has the rows that this region's tablets have written.
 
 use super::Owners;
-use crate::call::{TabletMethod, across_splits, call_tablet, from_body, to_body};
-use bytes::Bytes;
+use crate::call::{TabletCall, across_splits, call_tablet};
 use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, RegionId, Result, TableId, TabletId};
 use tidemark_catalog::CatalogView;
+use tidemark_proto::replication::DrainRequest;
 use tidemark_tablet::Tablet;
 
 /// The longest that a tablet's leader waits in one call; below the timeout of calls between nodes.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The request of [`TabletMethod::Drain`]. The response is a `bool`: false if the wait timed out.
-#[derive(Clone, PartialEq, prost::Message)]
-struct DrainRequest {
-    #[prost(uint32, tag = "1")]
-    peer: u32,
-    /// The schema revision that the tablet must have applied.
-    #[prost(uint64, tag = "2")]
-    revision: u64,
-}
-
-/// Serves [`TabletMethod::Drain`].
-pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let request: DrainRequest = from_body(body)?;
-    let invalid = |_| Error::invalid(Reason::RequestInvalid, "the region ID is out of range");
+/// Serves [`TabletCall::Drain`]. Returns false if the wait timed out.
+pub(crate) async fn serve(tablet: &Tablet, request: DrainRequest) -> Result<bool> {
+    let invalid = |_| Error::invalid(Reason::RegionInvalid, "the region ID is out of range");
     let peer = RegionId(u16::try_from(request.peer).map_err(invalid)?);
     let drained = tokio::time::timeout(CALL_WAIT_MAX, tablet.wait_drained(peer, request.revision)).await;
-    Ok(to_body(&drained.ok().transpose()?.is_some()))
+    Ok(drained.ok().transpose()?.is_some())
 }
 
 impl Owners {
@@ -56,7 +45,7 @@ impl Owners {
     async fn drain_tablet(&self, tablet: TabletId, request: &DrainRequest) -> Result<()> {
         let (tablets, clock) = (&*self.admin.tablets, &self.admin.clock);
         loop {
-            match call_tablet::<bool>(tablets, clock, tablet, TabletMethod::Drain, request).await {
+            match call_tablet::<bool>(tablets, clock, tablet, TabletCall::Drain(*request)).await {
                 Ok(true) => return Ok(()),
                 Err(error) if error.reason() == Reason::TabletSplit || !super::is_transient(&error) => {
                     return Err(error);

@@ -1,13 +1,15 @@
 //! Changes a table's mode. Like a switchover it runs in the owner, so that the two cannot overlap.
 
-use super::peer::{OwnerRequest, check_epoch};
+use super::peer::{check_epoch, owner_request};
 use super::{Owners, conflict, owned};
-use crate::call::PeerMethod;
-use crate::link::round::MemberState;
+use crate::call::PeerCall;
+use crate::link::round::{MemberState, from_json};
+use bytes::Bytes;
 use futures::future::try_join_all;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result};
 use tidemark_catalog::{Ownership, OwnershipChange, TableRecord};
+use tidemark_proto::replication::OwnerRequest;
 
 /// How long the peers may take to apply an epoch.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(8);
@@ -38,10 +40,10 @@ impl Owners {
         }
         let request = OwnerRequest {
             active_passive: mode == ReplicationMode::ActivePassive,
-            ..OwnerRequest::new(table, ours.epoch)
+            ..owner_request(table, ours.epoch)
         };
-        self.forward(&ours.owner_name, PeerMethod::SetMode, &request, SYNC_TIMEOUT * 3)
-            .await
+        let ownership = self.forward::<Bytes>(&ours.owner_name, PeerCall::SetMode, &request, SYNC_TIMEOUT * 3);
+        from_json(&ownership.await?)
     }
 
     pub(super) async fn set_mode_here(&self, table: &str, mode: ReplicationMode) -> Result<Ownership> {
@@ -78,7 +80,7 @@ impl Owners {
         let mut calls = Vec::new();
         for (peer, _) in table.live_links() {
             calls.push(self.retry(SYNC_TIMEOUT, move || {
-                self.sync(peer, PeerMethod::SyncOwner, &table.name, epoch)
+                self.sync(peer, PeerCall::SyncOwner, &table.name, epoch)
             }));
         }
         try_join_all(calls).await

@@ -4,56 +4,44 @@
 //! addresses (INV-45).
 
 use super::{Owners, PUSH_TIMEOUT, conflict, owned};
-use crate::call::{PeerMethod, call_peer, from_body, to_body};
+use crate::call::{FromReply, PeerCall, PeerReply, call_peer};
 use crate::link::admin::known_peer;
-use crate::link::round::{MemberState, from_json, to_json};
+use crate::link::round::{MemberState, to_json};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
+use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result};
+use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
+use tidemark_catalog::CatalogView;
+use tidemark_proto::replication::{self as wire, OwnerRequest};
 
-/// The request of the ownership methods of [`PeerMethod`]. Their responses are JSON.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct OwnerRequest {
-    #[prost(string, tag = "1")]
-    pub(crate) table: String,
-    /// The caller's epoch, which the peer fetches first if it has an earlier one.
-    #[prost(uint32, tag = "2")]
-    pub(crate) epoch: u32,
-    /// The target of a switchover.
-    #[prost(string, tag = "3")]
-    pub(crate) to: String,
-    #[prost(uint64, tag = "4")]
-    pub(crate) drain_timeout_ms: u64,
-    /// The mode to set.
-    #[prost(bool, tag = "5")]
-    pub(crate) active_passive: bool,
+/// One of the variants of [`PeerCall`] that concern ownership.
+type OwnerCall = fn(OwnerRequest) -> PeerCall;
+
+pub(super) fn owner_request(table: &str, epoch: u32) -> OwnerRequest {
+    OwnerRequest {
+        table: table.to_owned(),
+        epoch,
+        ..OwnerRequest::default()
+    }
 }
 
-impl OwnerRequest {
-    pub(super) fn new(table: &str, epoch: u32) -> OwnerRequest {
-        OwnerRequest {
-            table: table.to_owned(),
-            epoch,
-            ..OwnerRequest::default()
-        }
+pub(super) fn drain_request(table: &str, epoch: u32, to: &str, timeout: Duration) -> OwnerRequest {
+    OwnerRequest {
+        to: to.to_owned(),
+        drain_timeout_ms: timeout.as_millis() as u64,
+        ..owner_request(table, epoch)
     }
+}
 
-    pub(super) fn draining(self, to: &str, timeout: Duration) -> OwnerRequest {
-        OwnerRequest {
-            to: to.to_owned(),
-            drain_timeout_ms: timeout.as_millis() as u64,
-            ..self
-        }
-    }
+fn drain_timeout(request: &OwnerRequest) -> Duration {
+    super::switchover::clamp(Duration::from_millis(request.drain_timeout_ms))
 }
 
 impl Owners {
-    /// Handles the ownership methods of [`PeerMethod`].
-    pub(crate) async fn on_call(&self, from: &RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
-        let request: OwnerRequest = from_body(body)?;
+    /// Checks the caller and its link, and fetches its epoch. Returns the view that was checked, and the table's ID.
+    async fn admit(&self, from: &RegionIdentity, request: &OwnerRequest) -> Result<(Arc<CatalogView>, TableId)> {
         let (catalog, table) = (&self.admin.catalog, &request.table[..]);
         catalog.read_barrier().await?;
         let view = catalog.view();
@@ -75,14 +63,30 @@ impl Owners {
                 return Err(Error::unavailable(Reason::WritesFenced, message, super::RETRY_DELAY));
             }
         }
+        let id = record.id;
+        Ok((view, id))
+    }
+
+    /// Handles [`PeerCall::SyncOwner`].
+    pub(crate) async fn on_sync_owner(
+        &self,
+        from: &RegionIdentity,
+        request: &OwnerRequest,
+    ) -> Result<wire::MemberState> {
+        let (_, id) = self.admit(from, request).await?;
+        self.pushed_state(&request.table, id).await
+    }
+
+    /// Handles [`PeerCall::CheckTarget`].
+    pub(crate) async fn on_check_target(
+        &self,
+        from: &RegionIdentity,
+        request: &OwnerRequest,
+    ) -> Result<wire::MemberState> {
+        let (view, id) = self.admit(from, request).await?;
         // INV-80: the target learns of the decision by calling the owner, so it must be able to.
-        if method == PeerMethod::CheckTarget
-            && self
-                .monitor
-                .ask_all(&view, [&from.name].into(), false, PUSH_TIMEOUT)
-                .await
-                .is_empty()
-        {
+        let responded = self.monitor.ask_all(&view, [&from.name].into(), false, PUSH_TIMEOUT);
+        if responded.await.is_empty() {
             let (here, owner) = (&view.region_name, &from.name);
             let message = format!("{here} cannot connect to {owner}, so it would not learn of its promotion");
             return Err(
@@ -91,53 +95,74 @@ impl Owners {
                 )),
             );
         }
-        let timeout = super::switchover::clamp(Duration::from_millis(request.drain_timeout_ms));
-        let json = match method {
-            PeerMethod::Switchover => to_json(&self.switch_here(table, &request.to, timeout).await?),
-            PeerMethod::DrainOwner => to_json(&self.catch_up(table, &request.to, timeout).await?),
-            PeerMethod::SetMode => {
-                let mode = match request.active_passive {
-                    true => ReplicationMode::ActivePassive,
-                    false => ReplicationMode::ActiveActive,
-                };
-                to_json(&self.set_mode_here(table, mode).await?)
-            }
-            _ => {
-                // The state is taken first, so that the tablets have at least what the response says.
-                let state = MemberState::of(&catalog.view(), table);
-                self.push(record.id).await?;
-                to_json(&state)
-            }
+        self.pushed_state(&request.table, id).await
+    }
+
+    async fn pushed_state(&self, table: &str, id: TableId) -> Result<wire::MemberState> {
+        // The state is taken first, so that the tablets have at least what the response says.
+        let state = MemberState::of(&self.admin.catalog.view(), table);
+        self.push(id).await?;
+        state.into_wire()
+    }
+
+    /// Handles [`PeerCall::DrainOwner`].
+    pub(crate) async fn on_drain_owner(&self, from: &RegionIdentity, request: &OwnerRequest) -> Result<()> {
+        self.admit(from, request).await?;
+        self.catch_up(&request.table, &request.to, drain_timeout(request)).await
+    }
+
+    /// Handles [`PeerCall::Switchover`].
+    pub(crate) async fn on_switchover(
+        &self,
+        from: &RegionIdentity,
+        request: &OwnerRequest,
+    ) -> Result<wire::SwitchoverOutcome> {
+        self.admit(from, request).await?;
+        let timeout = drain_timeout(request);
+        let outcome = self.switch_here(&request.table, &request.to, timeout).await?;
+        Ok(wire::SwitchoverOutcome {
+            from: outcome.from,
+            ownership: to_json(&outcome.ownership)?,
+            paused_micros: outcome.paused.as_micros() as u64,
+        })
+    }
+
+    /// Handles [`PeerCall::SetMode`]. Returns the new ownership as JSON.
+    pub(crate) async fn on_set_mode(&self, from: &RegionIdentity, request: &OwnerRequest) -> Result<Bytes> {
+        self.admit(from, request).await?;
+        let mode = if request.active_passive {
+            ReplicationMode::ActivePassive
+        } else {
+            ReplicationMode::ActiveActive
         };
-        Ok(to_body(&json?))
+        to_json(&self.set_mode_here(&request.table, mode).await?)
     }
 
     /// Calls a peer once.
-    pub(super) async fn call<R: DeserializeOwned>(
+    pub(super) async fn call<R: FromReply<PeerReply>>(
         &self,
         peer: &str,
-        method: PeerMethod,
+        method: OwnerCall,
         request: &OwnerRequest,
     ) -> Result<R> {
         let view = self.admin.catalog.view();
         self.location.check(&view)?;
         let link = self.admin.peers.link(known_peer(&view, peer)?);
-        let json: Bytes = call_peer(&*link, RegionIdentity::of(&view), method, request).await?;
-        from_json(&json)
+        call_peer(&*link, RegionIdentity::of(&view), method(request.clone())).await
     }
 
     /// Returns the peer's state once its tablets have `epoch` or a later one. `method` is `SyncOwner` or `CheckTarget`.
-    pub(super) async fn sync(&self, peer: &str, method: PeerMethod, table: &str, epoch: u32) -> Result<MemberState> {
-        let state: MemberState = self.call(peer, method, &OwnerRequest::new(table, epoch)).await?;
+    pub(super) async fn sync(&self, peer: &str, method: OwnerCall, table: &str, epoch: u32) -> Result<MemberState> {
+        let state = MemberState::from_wire(self.call(peer, method, &owner_request(table, epoch)).await?)?;
         known_peer(&self.admin.catalog.view(), peer)?.check_cluster(&state.cluster_id)?;
         Ok(state)
     }
 
     /// Runs a command in the table's owner, which must have responded just now, and learns its result.
-    pub(super) async fn forward<R: DeserializeOwned>(
+    pub(super) async fn forward<R: FromReply<PeerReply>>(
         &self,
         owner: &str,
-        method: PeerMethod,
+        method: OwnerCall,
         request: &OwnerRequest,
         timeout: Duration,
     ) -> Result<R> {

@@ -2,8 +2,8 @@
 //! that in which the owner's conditional writes may rest on old disks (INV-99).
 
 use super::Owners;
-use super::peer::OwnerRequest;
-use crate::call::PeerMethod;
+use super::peer::drain_request;
+use crate::call::PeerCall;
 use futures::future::{join, join_all, try_join_all};
 use std::time::Duration;
 use tidemark_base::Result;
@@ -68,10 +68,10 @@ impl Owners {
             return Ok(());
         }
         let epoch = table.ownership.as_ref().map_or(0, |ours| ours.epoch);
-        let request = OwnerRequest::new(&table.name, epoch).draining(here, DRAIN_TIMEOUT);
+        let request = drain_request(&table.name, epoch, here, DRAIN_TIMEOUT);
         let mut drains = Vec::new();
         for peer in table.links.keys() {
-            drains.push(self.call::<()>(peer, PeerMethod::DrainOwner, &request));
+            drains.push(self.call::<()>(peer, PeerCall::DrainOwner, &request));
         }
         try_join_all(drains).await?;
         self.change(table.id, OwnershipChange::Settle { epoch }).await

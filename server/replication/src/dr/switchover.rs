@@ -11,17 +11,17 @@
 //!
 //! Writes pause for the drain (one or two round trips) and the confirmation (two).
 
-use super::peer::{OwnerRequest, check_epoch};
+use super::peer::{check_epoch, drain_request};
 use super::{Owners, conflict, owned};
-use crate::call::PeerMethod;
-use crate::link::round::{MemberState, resync_action};
+use crate::call::PeerCall;
+use crate::link::round::{MemberState, from_json, resync_action};
 use futures::future::{join, try_join, try_join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, ErrorKind, Reason, RegionId, Result, TableId, WriteKind};
 use tidemark_catalog::{LinkRecord, LinkState, Ownership, OwnershipChange, Switchover, TableRecord};
+use tidemark_proto::replication as wire;
 
 const DRAIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(8);
 const RESUME_DELAY: Duration = Duration::from_millis(500);
 
 /// The result of a switchover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SwitchoverOutcome {
     /// The previous owner; the new one if it owned the table already.
     pub from: String,
@@ -72,9 +72,14 @@ impl Owners {
                     )),
             );
         }
-        let request = OwnerRequest::new(table, ours.epoch).draining(to, timeout);
-        self.forward(owner, PeerMethod::Switchover, &request, (timeout + TARGET_TIMEOUT) * 2)
-            .await
+        let request = drain_request(table, ours.epoch, to, timeout);
+        let outcome = self.forward(owner, PeerCall::Switchover, &request, (timeout + TARGET_TIMEOUT) * 2);
+        let outcome: wire::SwitchoverOutcome = outcome.await?;
+        Ok(SwitchoverOutcome {
+            from: outcome.from,
+            ownership: from_json(&outcome.ownership)?,
+            paused: Duration::from_micros(outcome.paused_micros),
+        })
     }
 
     /// Runs a switchover in the owner, or joins the running one, or confirms the one that was decided.
@@ -175,17 +180,14 @@ impl Owners {
         to: &str,
         timeout: Duration,
     ) -> Result<()> {
-        let (name, request) = (
-            &table.name,
-            &OwnerRequest::new(&table.name, ours.epoch).draining(to, timeout),
-        );
+        let (name, request) = (&table.name, &drain_request(&table.name, ours.epoch, to, timeout));
         let mut calls = Vec::new();
         for (peer, _) in table.live_links() {
             if peer == to || !ours.former_owners.contains(peer) {
                 continue;
             }
             calls.push(async move {
-                let call = move || self.call::<()>(peer, PeerMethod::DrainOwner, request);
+                let call = move || self.call::<()>(peer, PeerCall::DrainOwner, request);
                 self.retry(timeout + TARGET_TIMEOUT, call).await.map_err(|error| {
                     let message = format!("{to} may lack writes of the former owner {peer}: {}", error.message());
                     Error::new(error.kind(), error.reason(), message).action(format!(
@@ -200,7 +202,7 @@ impl Owners {
 
     /// Fails unless the target responds, knows `epoch`, has a complete copy and can commit in every tablet.
     async fn check_target(&self, table: &TableRecord, to: &str, epoch: u32, timeout: Duration) -> Result<()> {
-        let check = || self.sync(to, PeerMethod::CheckTarget, &table.name, epoch);
+        let check = || self.sync(to, PeerCall::CheckTarget, &table.name, epoch);
         let state = self.retry(timeout, check).await.map_err(|error| {
             let message = format!("{to} is not ready: {}", error.message());
             Error::new(error.kind(), error.reason(), message).action(error.next_action())
@@ -248,7 +250,7 @@ impl Owners {
 
     /// Returns once the tablets of the new owner have its epoch.
     async fn confirm(&self, table: &TableRecord, ours: &Ownership) -> Result<()> {
-        let sync = || self.sync(&ours.owner_name, PeerMethod::SyncOwner, &table.name, ours.epoch);
+        let sync = || self.sync(&ours.owner_name, PeerCall::SyncOwner, &table.name, ours.epoch);
         // The tablets here are fenced already; the push only makes them name the new owner.
         let (confirmed, _) = join(self.retry(TARGET_TIMEOUT, sync), self.push(table.id)).await;
         confirmed.map(|_| ())

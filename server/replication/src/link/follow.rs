@@ -12,13 +12,12 @@
 //! Families are taken only from responses, so a copy of the peer at other addresses cannot change them (INV-45). The
 //! nudge only saves time: if it is lost, the monitor's next poll does the same.
 
-use crate::call::PeerMethod;
+use crate::call::PeerCall;
 use crate::dr::learn;
 use crate::link::drift;
 use crate::link::monitor::{Monitor, POLL_TIMEOUT};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -53,7 +52,7 @@ struct Exchange {
 }
 
 impl Monitor {
-    /// Handles [`PeerMethod::SchemaChanged`].
+    /// Handles [`PeerCall::SchemaChanged`].
     pub(crate) fn on_schema_changed(&self, from: &RegionIdentity) -> Result<()> {
         check_peer(&self.catalog.view(), from)?;
         self.nudges.peers.lock().insert(from.name.clone());
@@ -113,7 +112,7 @@ impl Monitor {
             && self.location.check(&view).is_ok()
         {
             let link = self.peers.link(record);
-            let nudge = link.call(RegionIdentity::of(&view), PeerMethod::SchemaChanged, Bytes::new());
+            let nudge = link.call(RegionIdentity::of(&view), PeerCall::SchemaChanged(()));
             if !matches!(tokio::time::timeout(NUDGE_TIMEOUT, nudge).await, Ok(Ok(_))) {
                 tracing::debug!(peer, "cannot announce a schema change");
             }

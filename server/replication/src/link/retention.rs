@@ -10,13 +10,12 @@
 //! Only the running command makes the second call. If it fails, the regions differ until an operator decides, because
 //! a region that applied the change later could delete what has been written or kept meanwhile.
 
-use crate::call::{PeerMethod, from_body, to_body};
+use crate::call::PeerCall;
 use crate::link::admin::{LinkAdmin, known_peer};
 use crate::link::drift::sends_schema;
-use crate::link::round::{MemberState, StatusRequest, to_json};
+use crate::link::round::MemberState;
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
-use bytes::Bytes;
 use futures::future::{join, join_all, try_join, try_join_all};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
@@ -24,6 +23,7 @@ use tidemark_catalog::{
     CatalogView, Command, CommandOutput, FamilyChange, FamilyRecord, MergeMode, RetentionScope, SchemaChange, Stamp,
     TableFamilies, TableRecord,
 };
+use tidemark_proto::replication::{self as wire, RetentionRequest, StatusRequest};
 
 /// How long after one region another may still raise a TTL. Its tombstone deletes what expired in between (R10).
 pub(crate) const RAISE_DELAY_MS_MAX: u64 = 60_000;
@@ -33,24 +33,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(12);
 /// Delay between two attempts to apply a change.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// The request of [`PeerMethod::SyncRetention`]. The response is a [`MemberState`]. The request carries no values: the
-/// peer fetches them from the caller's registered addresses (INV-45).
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct RetentionRequest {
-    #[prost(string, tag = "1")]
-    pub(crate) table: String,
-    /// The caller's ownership epoch when the command began.
-    #[prost(uint32, tag = "2")]
-    epoch: u32,
-    /// This and the next two are the fields of [`RetentionScope`].
-    #[prost(string, repeated, tag = "3")]
-    drop: Vec<String>,
-    #[prost(string, repeated, tag = "4")]
-    ttl: Vec<String>,
-    #[prost(string, repeated, tag = "5")]
-    max_versions: Vec<String>,
-}
 
 impl LinkAdmin {
     /// See [`crate::Replicator::alter_table`]. `at_home` says whether this node may call the peers.
@@ -146,8 +128,8 @@ impl LinkAdmin {
 
     async fn sync_retention(&self, peer: &str, request: &RetentionRequest) -> Result<MemberState> {
         let view = self.catalog.view();
-        self.ask(&view, known_peer(&view, peer)?, PeerMethod::SyncRetention, request)
-            .await
+        let call = PeerCall::SyncRetention(request.clone());
+        self.ask(&view, known_peer(&view, peer)?, call).await
     }
 
     /// What `peer` has in its catalog now.
@@ -158,13 +140,16 @@ impl LinkAdmin {
             advance: false,
         };
         let view = self.catalog.view();
-        let ask = self.ask(&view, known_peer(&view, peer)?, PeerMethod::RoundStatus, &request);
+        let ask = self.ask(&view, known_peer(&view, peer)?, PeerCall::RoundStatus(request));
         within(CHECK_TIMEOUT, ask).await
     }
 
-    /// Handles [`PeerMethod::SyncRetention`].
-    pub(crate) async fn on_sync_retention(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let request: RetentionRequest = from_body(body)?;
+    /// Handles [`PeerCall::SyncRetention`].
+    pub(crate) async fn on_sync_retention(
+        &self,
+        from: &RegionIdentity,
+        request: RetentionRequest,
+    ) -> Result<wire::MemberState> {
         check_peer(&self.catalog.view(), from)?;
         let (name, peer) = (&request.table, &from.name);
         let caller = self.current_state(peer, name).await.map_err(|error| {
@@ -207,7 +192,7 @@ impl LinkAdmin {
         // The state is taken first, so that the tablets have at least what the response says.
         let state = MemberState::of(&self.catalog.view(), name);
         self.push_schema(table.id, CHECK_TIMEOUT / 2).await?;
-        Ok(to_body(&to_json(&state)?))
+        state.into_wire()
     }
 }
 

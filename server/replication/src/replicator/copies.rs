@@ -1,18 +1,19 @@
 //! The entry points of [`Replicator`] for copies, the salvage list and late writes.
 
 use super::Replicator;
-use crate::call::{PeerMethod, across_splits, call_peer, from_body, to_body};
+use crate::call::{PeerCall, across_splits, call_peer};
 use crate::copy::{SalvagedCells, ShipCopy, salvage};
 use crate::late::{self, LateWrites};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use crate::status::report::{LinkReport, NodeReport, StreamState};
-use crate::status::sync::{self, CopySummary, ProgressRequest, SyncInputs};
+use crate::status::sync::{self, SyncInputs};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
 use tidemark_base::Result;
 use tidemark_catalog::{CatalogView, SyncPhase};
+use tidemark_proto::replication::{CopySummary, ProgressRequest};
 use tidemark_runtime::Permit;
 
 /// How long a status waits for the progress of a peer's copy.
@@ -73,15 +74,18 @@ impl Replicator {
         late::clear(&inner.catalog, &*inner.tablets, &inner.clock, table, expected).await
     }
 
-    /// Serves [`PeerMethod::CopyProgress`].
-    pub(super) async fn on_copy_progress(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let (request, view): (ProgressRequest, _) = (from_body(body)?, self.inner.catalog.view());
+    /// Serves [`PeerCall::CopyProgress`].
+    pub(super) async fn on_copy_progress(
+        &self,
+        from: &RegionIdentity,
+        request: &ProgressRequest,
+    ) -> Result<CopySummary> {
+        let view = self.inner.catalog.view();
         check_peer(&view, from)?;
-        let summary = match SyncInputs::of(&view, &request.table, &from.name) {
-            Some(inputs) => CopySummary::of(&inputs, &request.table, &from.name, &self.inner.reports().await),
+        Ok(match SyncInputs::of(&view, &request.table, &from.name) {
+            Some(inputs) => sync::summarize(&inputs, &request.table, &from.name, &self.inner.reports().await),
             None => CopySummary::default(),
-        };
-        Ok(to_body(&summary))
+        })
     }
 
     /// Adds each link's sync round and salvage list. `view` is the one that the links were merged with.
@@ -117,7 +121,7 @@ impl Replicator {
         let request = ProgressRequest {
             table: link.table.clone(),
         };
-        let response = call_peer(&*peer, RegionIdentity::of(view), PeerMethod::CopyProgress, &request);
+        let response = call_peer(&*peer, RegionIdentity::of(view), PeerCall::CopyProgress(request));
         tokio::time::timeout(PROGRESS_TIMEOUT, response).await.ok()?.ok()
     }
 }

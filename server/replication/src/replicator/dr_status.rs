@@ -1,19 +1,19 @@
 //! Gathers the regions' reports from which [`crate::dr::status`] decides whether a failover is safe.
 
 use super::Replicator;
-use crate::call::{PeerMethod, from_body, to_body};
-use crate::dr::status::report::{FactsRequest, Observation, Outage, RegionFacts, TableFacts};
+use crate::call::{FromReply, PeerCall, PeerReply};
+use crate::dr::status::report::{Observation, table_facts};
 use crate::dr::status::{Assessment, Candidate, DrStatus, Response, Survey};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use crate::status::lag::millis_up;
-use bytes::Bytes;
 use futures::future::{join_all, select_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{CatalogView, PeerRecord, TableRecord};
+use tidemark_proto::replication::{FactsRequest, Outage, RegionFacts, TableFacts};
 use tokio::time::timeout;
 
 /// How long a peer has to respond.
@@ -81,7 +81,7 @@ impl Replicator {
         let (mut verdicts, mut outages) = (Vec::new(), Outages::new());
         for record in records {
             // Facts of the latest view reveal a change of the owner during the survey.
-            let own = TableFacts::of(&latest, latest.table_or_error(&record.name)?, Some(&observed));
+            let own = table_facts(&latest, latest.table_or_error(&record.name)?, Some(&observed));
             let mut responses = BTreeMap::from([(view.region_name.as_str(), Response::Facts(&own))]);
             for (peer, facts) in peers.iter().filter(|(peer, _)| record.links.contains_key(**peer)) {
                 let response = match facts {
@@ -139,9 +139,9 @@ impl Replicator {
         self.inner.can_write.store(can_write, Ordering::Relaxed);
     }
 
-    /// Serves [`PeerMethod::DrStatus`].
-    pub(super) async fn on_dr_status(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let (request, view): (FactsRequest, _) = (from_body(body)?, self.inner.catalog.view());
+    /// Serves [`PeerCall::DrStatus`].
+    pub(super) async fn on_dr_status(&self, from: &RegionIdentity, request: &FactsRequest) -> Result<RegionFacts> {
+        let view = self.inner.catalog.view();
         check_peer(&view, from)?;
         let names: BTreeSet<&String> = request.tables.iter().collect();
         let records = names.into_iter().filter_map(|name| view.table(name));
@@ -149,10 +149,10 @@ impl Replicator {
         let observed = timeout(OBSERVE_TIMEOUT, self.observe(&records)).await.ok();
         let latest = self.inner.catalog.view();
         let records = records.iter().filter_map(|record| latest.table(&record.name));
-        let tables = records.map(|record| TableFacts::of(&latest, record, observed.as_ref()));
-        Ok(to_body(&RegionFacts {
+        let tables = records.map(|record| table_facts(&latest, record, observed.as_ref()));
+        Ok(RegionFacts {
             tables: tables.collect(),
-        }))
+        })
     }
 
     /// INV-65: a peer learns nothing about a table that it is not granted.
@@ -191,11 +191,11 @@ impl Replicator {
         }
         self.check_home()?;
         let shared = records.iter().filter(|table| self.is_shared(table, &peer.name));
-        let body = to_body(&FactsRequest {
+        let call = PeerCall::DrStatus(FactsRequest {
             tables: shared.map(|table| table.name.clone()).collect(),
         });
         let link = self.inner.admin.peers.link(peer);
-        let ask = |lane| link.call_on_lane(lane, RegionIdentity::of(view), PeerMethod::DrStatus, body.clone());
+        let ask = |lane| link.call_on_lane(lane, RegionIdentity::of(view), call.clone());
         if ask_all {
             let mut calls = Vec::new();
             for lane in 0..HEDGE_LANES {
@@ -216,9 +216,9 @@ impl Replicator {
     }
 }
 
-async fn receive_facts(call: impl Future<Output = Result<Bytes>>) -> PeerFacts {
+async fn receive_facts(call: impl Future<Output = Result<PeerReply>>) -> PeerFacts {
     let response = timeout(PEER_TIMEOUT, call).await.map_err(|_| timed_out())??;
-    let tables = from_body::<RegionFacts>(response)?.tables;
+    let tables = RegionFacts::from_reply(response)?.tables;
     Ok(tables.into_iter().map(|facts| (facts.table.clone(), facts)).collect())
 }
 

@@ -8,7 +8,7 @@
 //! timestamp goes the way of any record, and finds a peer that is down, has lost the link or was rolled back (INV-46).
 //! Garbage collection never relies on a heartbeat: it is a report, not a promise that later leaders keep.
 
-use crate::call::{PeerMethod, from_body, to_body};
+use crate::call::{FromReply, PeerCall};
 use crate::grants::Grants;
 use crate::protocol::{PeerConnector, PeerLink, RegionIdentity};
 use crate::ship::stream_view::StreamView;
@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::TabletId;
 use tidemark_catalog::CatalogView;
+use tidemark_proto::replication::{Heartbeat, HeartbeatResponse, IdleStream};
 use tidemark_runtime::{SharedClock, next_tick};
 use tidemark_tablet::Tablet;
 
@@ -28,47 +29,6 @@ use tidemark_tablet::Tablet;
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// An older reading of the peer's clock dates no heartbeat.
 const PEER_CLOCK_AGE_MAX: Duration = Duration::from_secs(10);
-
-/// The request of [`PeerMethod::Heartbeat`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Heartbeat {
-    /// When the streams had nothing to ship, on the receiver's clock like [`crate::Ship::lag_at_ms`]; 0 if unknown.
-    #[prost(uint64, tag = "1")]
-    pub(crate) at_ms: u64,
-    #[prost(message, repeated, tag = "2")]
-    pub(crate) streams: Vec<IdleStream>,
-}
-
-/// A stream whose whole feed the receiver has acknowledged.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct IdleStream {
-    /// The table's ID at the receiver.
-    #[prost(uint64, tag = "1")]
-    pub(crate) table: u64,
-    /// See [`tidemark_catalog::LinkRecord::token`].
-    #[prost(uint64, tag = "2")]
-    pub(crate) token: u64,
-    /// The sender's tablet.
-    #[prost(uint64, tag = "3")]
-    pub(crate) tablet: u64,
-    /// The last record of its feed.
-    #[prost(uint64, tag = "4")]
-    pub(crate) last_seq: u64,
-    /// The feed has every write before this time, on the sender's clock.
-    #[prost(uint64, tag = "5")]
-    pub(crate) through_ms: u64,
-}
-
-/// The response of [`PeerMethod::Heartbeat`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct HeartbeatResponse {
-    /// The receiver's clock.
-    #[prost(uint64, tag = "1")]
-    pub(crate) responded_at_ms: u64,
-    /// The sender's tablets for which the receiving node can vouch.
-    #[prost(uint64, repeated, tag = "2")]
-    pub(crate) known: Vec<u64>,
-}
 
 /// A peer's name, and a [lane](PeerLink::lane) to it.
 type Route = (String, usize);
@@ -179,9 +139,11 @@ impl Heartbeats {
 /// clock.
 async fn send(batch: Batch, lane: usize, from: RegionIdentity, at_ms: u64) -> Option<u64> {
     let Batch { link, streams, tablets } = batch;
-    let body = to_body(&Heartbeat { at_ms, streams });
-    let response = tokio::time::timeout(TIMEOUT, link.call_on_lane(lane, from, PeerMethod::Heartbeat, body)).await;
-    let response: Option<HeartbeatResponse> = response.ok().and_then(|body| body.and_then(from_body).ok());
+    let call = PeerCall::Heartbeat(Heartbeat { at_ms, streams });
+    let response = tokio::time::timeout(TIMEOUT, link.call_on_lane(lane, from, call)).await;
+    let response = response
+        .ok()
+        .and_then(|reply| reply.and_then(HeartbeatResponse::from_reply).ok());
     let known: BTreeSet<u64> = response.iter().flat_map(|response| &response.known).copied().collect();
     tablets
         .iter()

@@ -5,10 +5,10 @@
 
 use super::of_latest_leaders;
 use crate::status::report::{CopyReport, LinkReport, NodeReport, StreamState, SyncReport, WHOLE_PPM};
-use prost::Message;
 use std::collections::BTreeMap;
 use tidemark_base::TabletId;
 use tidemark_catalog::{CatalogView, SyncPhase};
+use tidemark_proto::replication::CopySummary;
 
 /// A link's part in its table's sync round, as recorded in the catalog.
 #[derive(Clone, Debug)]
@@ -41,99 +41,69 @@ impl SyncInputs {
     }
 }
 
-/// The request of [`crate::PeerMethod::CopyProgress`].
-#[derive(Message)]
-pub(crate) struct ProgressRequest {
-    #[prost(string, tag = "1")]
-    pub(crate) table: String,
+/// Sums up the nodes' reports. A tablet that nobody reports counts as not begun, and as of average size.
+pub(crate) fn summarize(inputs: &SyncInputs, table: &str, peer: &str, reports: &[NodeReport]) -> CopySummary {
+    let Some((round, phase)) = inputs.round else {
+        return CopySummary::default();
+    };
+    let all = reports
+        .iter()
+        .flat_map(|report| report.copies.iter().map(|copy| (report.node, copy)));
+    let of_link = all.filter(|(_, copy)| copy.table == table && copy.peer == peer && copy.round == round);
+    let copies = of_latest_leaders(of_link, |copy| (copy.tablet, copy.term));
+    let copies: Vec<&CopyReport> = super::of_tablets(&inputs.tablets, copies).into_values().collect();
+    let unreported = inputs.tablets.len().saturating_sub(copies.len());
+    let left: Vec<&CopyReport> = copies.iter().copied().filter(|copy| !copy.done).collect();
+    let whole = CopySummary {
+        round,
+        bytes_sent: copies.iter().map(|copy| copy.bytes_sent).sum(),
+        fraction_ppm: WHOLE_PPM,
+        seconds_left: Some(0),
+        ..CopySummary::default()
+    };
+    if phase >= SyncPhase::Copied || left.len() + unreported == 0 {
+        return whole;
+    }
+    let size: f64 = copies.iter().map(|copy| copy.size_bytes as f64).sum();
+    let sent = |copy: &&CopyReport| copy.size_bytes as f64 * f64::from(copy.fraction_ppm);
+    let total = size * inputs.tablets.len() as f64 / copies.len().max(1) as f64;
+    let fraction_ppm = (copies.iter().map(sent).sum::<f64>() / total.max(1.0)) as u32;
+    let worst = left.iter().max_by_key(|copy| (copy.failing, !copy.cause.is_empty()));
+    let failing = worst.filter(|copy| copy.failing);
+    // The nodes copy in parallel, so the slowest one decides.
+    let slowest = left.iter().try_fold(0, |most, copy| Some(copy.seconds_left?.max(most)));
+    let cause = match worst.map(|copy| copy.cause.clone()).unwrap_or_default() {
+        _ if failing.is_none() && unreported > 0 => format!("no leader reports {unreported} of the tablets"),
+        cause => cause,
+    };
+    CopySummary {
+        tablets_left: (left.len() + unreported) as u64,
+        fraction_ppm: fraction_ppm.min(WHOLE_PPM - 1),
+        seconds_left: slowest.filter(|_| unreported == 0 && failing.is_none()),
+        cause,
+        action: failing.map(|copy| copy.action.clone()),
+        ..whole
+    }
 }
 
-/// A region's copy to one peer, over all tablets. It is also the response to [`crate::PeerMethod::CopyProgress`].
-#[derive(Clone, Message)]
-pub(crate) struct CopySummary {
-    /// 0 if no round is in progress.
-    #[prost(uint64, tag = "1")]
-    round: u64,
-    #[prost(uint64, tag = "2")]
-    tablets_left: u64,
-    #[prost(uint64, tag = "3")]
-    bytes_sent: u64,
-    #[prost(uint32, tag = "4")]
-    fraction_ppm: u32,
-    #[prost(uint64, optional, tag = "5")]
-    seconds_left: Option<u64>,
-    /// What holds up a tablet; empty if nothing does.
-    #[prost(string, tag = "6")]
-    cause: String,
-    /// Set only if the copy is failing.
-    #[prost(string, optional, tag = "7")]
-    action: Option<String>,
-}
-
-impl CopySummary {
-    /// Sums up the nodes' reports. A tablet that nobody reports counts as not begun, and as of average size.
-    pub(crate) fn of(inputs: &SyncInputs, table: &str, peer: &str, reports: &[NodeReport]) -> CopySummary {
-        let Some((round, phase)) = inputs.round else {
-            return CopySummary::default();
-        };
-        let all = reports
-            .iter()
-            .flat_map(|report| report.copies.iter().map(|copy| (report.node, copy)));
-        let of_link = all.filter(|(_, copy)| copy.table == table && copy.peer == peer && copy.round == round);
-        let copies = of_latest_leaders(of_link, |copy| (copy.tablet, copy.term));
-        let copies: Vec<&CopyReport> = super::of_tablets(&inputs.tablets, copies).into_values().collect();
-        let unreported = inputs.tablets.len().saturating_sub(copies.len());
-        let left: Vec<&CopyReport> = copies.iter().copied().filter(|copy| !copy.done).collect();
-        let whole = CopySummary {
-            round,
-            bytes_sent: copies.iter().map(|copy| copy.bytes_sent).sum(),
-            fraction_ppm: WHOLE_PPM,
-            seconds_left: Some(0),
-            ..CopySummary::default()
-        };
-        if phase >= SyncPhase::Copied || left.len() + unreported == 0 {
-            return whole;
-        }
-        let size: f64 = copies.iter().map(|copy| copy.size_bytes as f64).sum();
-        let sent = |copy: &&CopyReport| copy.size_bytes as f64 * f64::from(copy.fraction_ppm);
-        let total = size * inputs.tablets.len() as f64 / copies.len().max(1) as f64;
-        let fraction_ppm = (copies.iter().map(sent).sum::<f64>() / total.max(1.0)) as u32;
-        let worst = left.iter().max_by_key(|copy| (copy.failing, !copy.cause.is_empty()));
-        let failing = worst.filter(|copy| copy.failing);
-        // The nodes copy in parallel, so the slowest one decides.
-        let slowest = left.iter().try_fold(0, |most, copy| Some(copy.seconds_left?.max(most)));
-        let cause = match worst.map(|copy| copy.cause.clone()).unwrap_or_default() {
-            _ if failing.is_none() && unreported > 0 => format!("no leader reports {unreported} of the tablets"),
-            cause => cause,
-        };
-        CopySummary {
-            tablets_left: (left.len() + unreported) as u64,
-            fraction_ppm: fraction_ppm.min(WHOLE_PPM - 1),
-            seconds_left: slowest.filter(|_| unreported == 0 && failing.is_none()),
-            cause,
-            action: failing.map(|copy| copy.action.clone()),
-            ..whole
-        }
-    }
-
-    /// For example: `37% done, 5 tablets and about 12 min left`.
-    fn describe(&self) -> String {
-        let tablets = match self.tablets_left {
-            1 => "1 tablet".to_owned(),
-            count => format!("{count} tablets"),
-        };
-        let time = match self.seconds_left {
-            None => String::new(),
-            Some(seconds @ ..120) => format!(" and about {} s", seconds.max(1)),
-            Some(seconds @ ..7_200) => format!(" and about {} min", seconds / 60),
-            Some(seconds) => format!(" and about {} h", seconds / 3_600),
-        };
-        let cause = match self.cause.is_empty() {
-            true => String::new(),
-            false => format!(": {}", self.cause),
-        };
-        format!("{}% done, {tablets}{time} left{cause}", self.fraction_ppm / 10_000)
-    }
+/// For example: `37% done, 5 tablets and about 12 min left`.
+fn describe(copy: &CopySummary) -> String {
+    let tablets = match copy.tablets_left {
+        1 => "1 tablet".to_owned(),
+        count => format!("{count} tablets"),
+    };
+    let time = match copy.seconds_left {
+        None => String::new(),
+        Some(seconds @ ..120) => format!(" and about {} s", seconds.max(1)),
+        Some(seconds @ ..7_200) => format!(" and about {} min", seconds / 60),
+        Some(seconds) => format!(" and about {} h", seconds / 3_600),
+    };
+    let cause = if copy.cause.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", copy.cause)
+    };
+    format!("{}% done, {tablets}{time} left{cause}", copy.fraction_ppm / 10_000)
 }
 
 /// Completes a link's status. `incoming` is the peer's summary of its copy to this region, if it has responded.
@@ -160,7 +130,7 @@ pub(crate) fn annotate(
     if inputs.bootstrapping {
         link.state = link.state.max(StreamState::Bootstrapping);
     }
-    let outgoing = CopySummary::of(inputs, &link.table, &link.peer, reports);
+    let outgoing = summarize(inputs, &link.table, &link.peer, reports);
     match &outgoing.action {
         Some(action) if link.state == StreamState::Bootstrapping => {
             (link.cause, link.action) = (outgoing.cause.clone(), action.clone());
@@ -201,10 +171,10 @@ fn waiting_for(
         if link.state == StreamState::Paused {
             waits.push(format!("shipping to {peer} to be resumed"));
         }
-        waits.push(format!("the copy to {peer} ({})", outgoing.describe()));
+        waits.push(format!("the copy to {peer} ({})", describe(outgoing)));
     }
     match incoming {
-        Some(copy) if copy.tablets_left > 0 => waits.push(format!("the copy from {peer} ({})", copy.describe())),
+        Some(copy) if copy.tablets_left > 0 => waits.push(format!("the copy from {peer} ({})", describe(copy))),
         Some(_) => {}
         None => waits.push(format!("{peer} to report on its copy")),
     }

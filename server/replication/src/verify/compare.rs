@@ -5,11 +5,12 @@
 //! Lists bring both sides back to a common position, after which the pieces grow again.
 
 use super::DifferenceKind;
-use super::messages::{Cell, Position, Scanned};
+use super::messages::read_order;
 use prost::Message;
 use std::cmp::Ordering;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, FamilyId, TimestampRange};
+use tidemark_proto::replication::{Cell, Position, Scanned};
 
 /// The pieces of one scan, and the factor between their sizes.
 pub(super) const PIECES: u64 = 16;
@@ -108,7 +109,7 @@ impl Cursor {
         loop {
             // A cell is absent on one side only if that side has listed a later one, or has none left.
             let order = match (ours.first(), theirs.first()) {
-                (Some(a), Some(b)) => a.position.order().cmp(&b.position.order()),
+                (Some(a), Some(b)) => read_order(&a.position).cmp(&read_order(&b.position)),
                 (Some(_), None) if peer.is_last => Ordering::Less,
                 (None, Some(_)) if here.is_last => Ordering::Greater,
                 _ => break,
@@ -187,11 +188,11 @@ impl<'a> Mismatch<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::messages::Piece;
     use super::*;
     use bytes::Bytes;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+    use tidemark_proto::replication::Piece;
 
     /// Values by row. A cell is as large as the smallest piece, so that few cells need every level.
     type Table = BTreeMap<u16, u8>;

@@ -17,7 +17,7 @@
 //! | `compare` | decisions: narrowing, listing differences, the entries of a repair |
 //! | `region` | one region's part of a step: checks the link and calls its tablets |
 //! | `tablet` | one tablet leader's part of a step |
-//! | `messages` | the bodies of those calls |
+//! | `messages` | interprets the messages of those calls |
 
 mod compare;
 mod messages;
@@ -26,7 +26,6 @@ mod region;
 mod run;
 pub(crate) mod tablet;
 
-pub(crate) use messages::RegionRequest;
 pub(crate) use region::Verifier;
 
 use bytes::Bytes;

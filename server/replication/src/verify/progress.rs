@@ -1,11 +1,12 @@
 //! The state of a run, which is also its resume token: the rows that remain, and what has been found.
 
 use super::compare::{Compared, Cursor, Mismatch};
-use super::messages::Rows;
+use super::messages::{range_of, rows_of};
 use super::{Difference, DifferenceKind, VerifyTotals};
 use bytes::Bytes;
 use prost::Message;
 use tidemark_base::{ReadSpec, Result, RowRange, TimestampRange};
+use tidemark_proto::replication::Rows;
 
 /// The units that share a cut.
 pub(super) const UNITS_MAX: usize = 16;
@@ -58,7 +59,7 @@ impl Progress {
     pub(super) fn start(rows: &RowRange) -> Progress {
         let rows = Some(rows.clone()).filter(|rows| !rows.is_empty());
         Progress {
-            queued: rows.into_iter().map(Rows::from).collect(),
+            queued: rows.into_iter().map(rows_of).collect(),
             ..Progress::default()
         }
     }
@@ -69,7 +70,7 @@ impl Progress {
 
     pub(super) fn remaining(&self) -> impl Iterator<Item = RowRange> {
         let units = self.units.iter().map(|unit| &unit.rows);
-        units.chain(&self.queued).map(Rows::range)
+        units.chain(&self.queued).map(range_of)
     }
 
     /// Divides the first queued range into units. `splits` has the first [`UNITS_MAX`] of each region in that range.
@@ -119,7 +120,7 @@ impl Progress {
             return Ok(());
         }
         let mut merged = ReadSpec {
-            ranges: self.repaired.iter().chain(&differing).map(Rows::range).collect(),
+            ranges: self.repaired.iter().chain(&differing).map(range_of).collect(),
             ..ReadSpec::default()
         };
         merged.normalize()?;
@@ -163,7 +164,7 @@ impl Findings {
         for mismatch in &compared.mismatches {
             let row = RowRange::row(&mismatch.cell.position.row);
             let is_new_row = unit.differing.as_ref().is_none_or(|rows| rows.end != row.end);
-            unit.differing.get_or_insert_with(|| row.clone().into()).end = row.end.clone();
+            unit.differing.get_or_insert_with(|| rows_of(row.clone())).end = row.end.clone();
             let totals = &mut self.tally.totals;
             add(&mut totals.rows_differing, is_new_row && !self.tally.rechecking);
             add(&mut totals.repaired, was_repaired);
@@ -248,7 +249,7 @@ mod tests {
     fn a_unit_shrinks_to_the_tablet_of_its_cursor() {
         let mut progress = Progress::start(&RowRange::all());
         progress.divide(Vec::new());
-        progress.units[0].cursor.after = Some(crate::verify::messages::Position {
+        progress.units[0].cursor.after = Some(tidemark_proto::replication::Position {
             row: "h".into(),
             ..Default::default()
         });
@@ -282,7 +283,7 @@ mod tests {
         let mut progress = Progress::start(&RowRange::all());
         for row in 0..200 {
             progress.units.push(Unit {
-                differing: Some(RowRange::row(&[row]).into()),
+                differing: Some(rows_of(RowRange::row(&[row]))),
                 ..Unit::default()
             });
             progress.units[0].cursor.is_done = true;

@@ -1,18 +1,18 @@
 //! A region's part of a verification: checks that the link permits one, and passes each step to the tablet leaders.
 
-use super::messages::{Family, Held, RegionRequest, Rows, Splits, Step, Task, Waiting};
-use crate::call::{PeerMethod, TabletMethod, across_leader_changes, call_tablet, from_body, to_body, unsupported};
+use super::messages::{range_of, rows_of};
+use crate::call::{FromReply, PeerReply, TabletCall, TabletReply, call_tablet, unsupported};
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
 use crate::receive::receiver::check_peer;
 use crate::{ReplicationSettings, ReplicatorOptions};
-use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
+use tidemark_proto::replication::task::Step;
+use tidemark_proto::replication::{Family, Held, RegionRequest, Rows, Splits, Task, Waiting};
 use tidemark_runtime::SharedClock;
 
 /// Tablets that are called at a time.
@@ -42,9 +42,8 @@ impl Verifier {
         }
     }
 
-    /// Serves [`PeerMethod::Verify`].
-    pub(crate) async fn on_call(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let request: RegionRequest = from_body(body)?;
+    /// Serves [`crate::PeerCall::Verify`].
+    pub(crate) async fn on_call(&self, from: &RegionIdentity, request: RegionRequest) -> Result<PeerReply> {
         let view = self.catalog.view();
         check_peer(&view, from)?;
         let table = view.table(&request.table);
@@ -60,14 +59,14 @@ impl Verifier {
     }
 
     /// Runs a step in this region.
-    pub(super) async fn serve(&self, view: &CatalogView, table: &TableRecord, mut task: Task) -> Result<Bytes> {
-        let first = task.rows.first().map(Rows::range).unwrap_or_default();
+    pub(super) async fn serve(&self, view: &CatalogView, table: &TableRecord, mut task: Task) -> Result<PeerReply> {
+        let first = task.rows.first().map(range_of).unwrap_or_default();
         match task.step {
-            Some(Step::Splits(limit)) => Ok(to_body(&splits(view, table, &first, limit))),
+            Some(Step::Splits(limit)) => Ok(PeerReply::Splits(splits(view, table, &first, limit))),
             Some(Step::Hold(())) => {
                 task.revision = table.revision;
                 let held: Vec<Held> = self.call_overlapping(view, table, &task).await?;
-                Ok(to_body(&Held {
+                Ok(PeerReply::Held(Held {
                     hlc: held.iter().map(|held| held.hlc).max().unwrap_or(0),
                     epoch: held.iter().map(|held| held.epoch).max().unwrap_or(0),
                     revision: table.revision,
@@ -77,31 +76,30 @@ impl Verifier {
             Some(Step::Close(()) | Step::Await(())) => {
                 let all: Vec<Waiting> = self.call_overlapping(view, table, &task).await?;
                 let waiting = all.into_iter().max_by_key(|w| (w.quarantined, w.region));
-                Ok(to_body(&waiting.unwrap_or_default()))
+                Ok(PeerReply::Waiting(waiting.unwrap_or_default()))
             }
             Some(Step::Digest(_) | Step::List(_)) => {
                 let tablet = view.route(table.id, &first.start).ok_or_else(no_tablet)?.id;
-                let body = to_body(&task);
-                let attempt = || self.tablets.call(tablet, TabletMethod::Verify, body.clone());
-                across_leader_changes(&self.clock, attempt).await
+                let scanned = call_tablet(&*self.tablets, &self.clock, tablet, TabletCall::Verify(task));
+                scanned.await.map(PeerReply::Scanned)
             }
-            None => Err(unsupported(PeerMethod::Verify.code())),
+            None => Err(unsupported()),
         }
     }
 
     /// Sends the task to every tablet that has some of its rows.
     async fn call_overlapping<R>(&self, view: &CatalogView, table: &TableRecord, task: &Task) -> Result<Vec<R>>
     where
-        R: Message + Default,
+        R: FromReply<TabletReply>,
     {
         let mut calls = Vec::new();
         for tablet in view.tablets_of(table.id) {
-            let clipped = task.rows.iter().map(|rows| rows.range().intersect(&tablet.range));
-            let rows: Vec<Rows> = clipped.filter(|rows| !rows.is_empty()).map(Rows::from).collect();
+            let clipped = task.rows.iter().map(|rows| range_of(rows).intersect(&tablet.range));
+            let rows: Vec<Rows> = clipped.filter(|rows| !rows.is_empty()).map(rows_of).collect();
             if !rows.is_empty() {
                 let (tablet, task) = (tablet.id, Task { rows, ..task.clone() });
                 let (tablets, clock) = (&*self.tablets, &self.clock);
-                calls.push(async move { call_tablet(tablets, clock, tablet, TabletMethod::Verify, &task).await });
+                calls.push(async move { call_tablet(tablets, clock, tablet, TabletCall::Verify(task)).await });
             }
         }
         stream::iter(calls).buffered(TABLET_CONCURRENCY).try_collect().await

@@ -1,11 +1,11 @@
 //! Coordinates one call of a verification: chooses cuts, has both regions scan, and writes repairs.
 
 use super::compare::{Compared, Side};
-use super::messages::{Cut, Family, Held, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Step, Task, Waiting};
+use super::messages::repair_ts;
 use super::progress::{Findings, Progress, UNITS_MAX, Unit, add};
 use super::region::{Verifier, blocked, check_link, no_tablet};
 use super::{DIFFERENCES_MAX, VerifyPage, VerifyRequest};
-use crate::call::{PeerMethod, TabletMethod, call_tablet, from_body, to_body};
+use crate::call::{FromReply, PeerCall, PeerReply, TabletCall, call_tablet};
 use crate::protocol::{PeerLink, RegionIdentity};
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
@@ -16,6 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange};
 use tidemark_catalog::{CatalogView, TableRecord};
+use tidemark_proto::replication::task::Step;
+use tidemark_proto::replication::{
+    Cut, Family, Held, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Task, Waiting,
+};
 use tidemark_runtime::{hlc_from_ms, hlc_ms};
 use tidemark_tablet::Chunk;
 
@@ -83,7 +87,8 @@ fn starting_point(request: &VerifyRequest) -> Result<Progress> {
         let inside = |rows: RowRange| !rows.is_empty() && rows.intersect(&request.rows) == rows;
         !progress.is_done() && progress.units.len() <= UNITS_MAX && progress.remaining().all(inside)
     };
-    from_body(request.resume.clone()).ok().filter(is_valid).ok_or_else(|| {
+    let progress = Progress::decode(request.resume.clone()).ok();
+    progress.filter(is_valid).ok_or_else(|| {
         Error::invalid(Reason::RequestInvalid, "the resume token is not from this verification")
             .action("pass the token of the previous response, and change nothing else")
     })
@@ -335,30 +340,30 @@ impl<'a> Run<'a> {
     async fn repair(&self, unit: &Unit, compared: &Compared<'_>, source: Side, cut: Cut) -> Result<()> {
         let mut entries = Vec::new();
         for mismatch in &compared.mismatches {
-            entries.extend(mismatch.repair(source, cut.repair_ts()));
+            entries.extend(mismatch.repair(source, repair_ts(cut)));
         }
         let chunk = Chunk::from_entries(&entries).bytes().clone();
         let tablet = self.view.route(self.table.id, &unit.rows.start).ok_or_else(no_tablet)?;
         let (tablets, clock) = (&*self.verifier.tablets, &self.verifier.clock);
-        call_tablet(tablets, clock, tablet.id, TabletMethod::Repair, &Repair { cut, chunk }).await
+        call_tablet(tablets, clock, tablet.id, TabletCall::Repair(Repair { cut, chunk })).await
     }
 
     /// Runs a task in the member with index `at`.
-    async fn call<R: Message + Default>(&self, at: usize, task: Task) -> Result<R> {
+    async fn call<R: FromReply<PeerReply>>(&self, at: usize, task: Task) -> Result<R> {
         let Some((link, token)) = &self.members[at].link else {
-            return from_body(self.verifier.serve(self.view, self.table, task).await?);
+            return R::from_reply(self.verifier.serve(self.view, self.table, task).await?);
         };
-        let request = to_body(&RegionRequest {
+        let call = PeerCall::Verify(RegionRequest {
             table: self.table.name.clone(),
             token: *token,
             compared: at == PEER,
             task,
         });
-        let (from, sent) = (RegionIdentity::of(self.view), request.len());
-        let response = link.call(from, PeerMethod::Verify, request).await?;
-        let bytes = (sent + response.len()) as u64;
+        let (from, sent) = (RegionIdentity::of(self.view), call.encoded_len());
+        let reply = link.call(from, call).await?;
+        let bytes = (sent + reply.encoded_len()) as u64;
         add(&mut self.findings.lock().tally.totals.bytes_exchanged, bytes);
-        from_body(response)
+        R::from_reply(reply)
     }
 }
 
@@ -393,6 +398,6 @@ fn page(view: &CatalogView, request: &VerifyRequest, mut progress: Progress, fin
         tablets_done: done.count() as u32,
         tablets: tablets.len() as u32,
         rechecking: progress.tally.rechecking,
-        next: (!progress.is_done()).then(|| to_body(&progress)),
+        next: (!progress.is_done()).then(|| progress.encode_to_vec().into()),
     })
 }

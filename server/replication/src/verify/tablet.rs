@@ -1,14 +1,16 @@
 //! A tablet leader's part of a verification: holding the purge horizon, waiting for the cut, reading and repairing.
 
 use super::compare::{LIST_BYTES_MAX, PIECE_BYTES_MAX, PIECES, SCANNED_BYTES_MAX};
-use super::messages::{Cell, Cut, Held, Piece, Position, Repair, Rows, Scan, Scanned, Step, Task, Waiting};
-use crate::call::{TabletMethod, from_body, to_body, unsupported};
+use super::messages::{expiry_ms, range_of, read_ts, repair_ts};
+use crate::call::{TabletReply, unsupported};
 use crate::status::covers;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
+use tidemark_proto::replication::task::Step;
+use tidemark_proto::replication::{Cell, Cut, Held, Piece, Position, Repair, Rows, Scan, Scanned, Task, Waiting};
 use tidemark_runtime::hlc_ms;
 use tidemark_tablet::{
     Access, CancelCheck, Chunk, Engine, EngineError, FingerprintCursor, ReplicationState, StreamState, Tablet,
@@ -24,9 +26,8 @@ const CELL_OVERHEAD_BYTES: usize = 64;
 /// As the family of a position: after the whole row, because it sorts after every name.
 const ROW_END: &str = "\u{10ffff}";
 
-/// Serves [`TabletMethod::Verify`].
-pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let task: Task = from_body(body)?;
+/// Serves [`crate::TabletCall::Verify`].
+pub(crate) async fn serve(tablet: &Tablet, task: Task) -> Result<TabletReply> {
     // Checked before the hold, so that the cut is above the entries that the schema's last change wrote.
     let schema = schema_at(tablet, task.revision)?;
     if task.step != Some(Step::Hold(())) && schema.epoch != task.cut.epoch {
@@ -36,27 +37,31 @@ pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
         ));
     }
     match &task.step {
-        Some(Step::Hold(())) => Ok(to_body(&Held {
+        Some(Step::Hold(())) => Ok(TabletReply::Held(Held {
             hlc: tablet.hold_purge_horizon(task.cut.held_until_hlc).await?,
             epoch: schema.epoch,
             ..Held::default()
         })),
-        Some(Step::Close(())) => Ok(to_body(&wait(tablet, &task, schema.region, &[]).await?)),
-        Some(Step::Await(())) => Ok(to_body(&wait(tablet, &task, schema.region, &schema.peers).await?)),
-        Some(Step::Digest(scan)) => Ok(to_body(&read(tablet, &task, schema, scan, |at| at.digest()).await?)),
-        Some(Step::List(scan)) => Ok(to_body(&read(tablet, &task, schema, scan, |at| at.list()).await?)),
-        Some(Step::Splits(_)) | None => Err(unsupported(TabletMethod::Verify.code())),
+        Some(Step::Close(())) => Ok(TabletReply::Waiting(wait(tablet, &task, schema.region, &[]).await?)),
+        Some(Step::Await(())) => Ok(TabletReply::Waiting(
+            wait(tablet, &task, schema.region, &schema.peers).await?,
+        )),
+        Some(Step::Digest(scan)) => Ok(TabletReply::Scanned(
+            read(tablet, &task, schema, scan, |at| at.digest()).await?,
+        )),
+        Some(Step::List(scan)) => Ok(TabletReply::Scanned(
+            read(tablet, &task, schema, scan, |at| at.list()).await?,
+        )),
+        Some(Step::Splits(_)) | None => Err(unsupported()),
     }
 }
 
-/// Serves [`TabletMethod::Repair`].
-pub(crate) async fn repair(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-    let Repair { cut, chunk } = from_body(body)?;
+/// Serves [`crate::TabletCall::Repair`].
+pub(crate) async fn repair(tablet: &Tablet, Repair { cut, chunk }: Repair) -> Result<()> {
     let chunk = Chunk::decode(chunk).and_then(|chunk| chunk.validate().map(|()| chunk));
-    let chunk =
-        chunk.map_err(|error| Error::invalid(Reason::MessageMalformed, format!("malformed repair: {error}")))?;
-    tablet.repair(chunk, cut.repair_ts(), cut.held_until_hlc).await?;
-    Ok(Bytes::new())
+    let chunk = chunk.map_err(|error| Error::invalid(Reason::ChunkCorrupt, format!("malformed repair: {error}")))?;
+    tablet.repair(chunk, repair_ts(cut), cut.held_until_hlc).await?;
+    Ok(())
 }
 
 /// The error after which the coordinator chooses a new cut.
@@ -100,7 +105,7 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
         return waiting(here, false);
     }
     for &peer in peers {
-        for rows in task.rows.iter().map(Rows::range) {
+        for rows in task.rows.iter().map(range_of) {
             let of_peer = state.streams.iter().filter(|(id, _)| id.region == peer);
             let overlapping = of_peer.map(|(_, s)| s).filter(|stream| stream.range.overlaps(&rows));
             let streams: Vec<&StreamState> = overlapping.collect();
@@ -118,7 +123,7 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
 /// True if garbage collection cannot have removed anything that a read at the cut returns. Expiry follows the log's
 /// clock, which is never ahead of the greatest HLC value. The read must also have skipped no entry of a later epoch.
 fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
-    state.greatest_epoch <= cut.epoch && state.purge_horizon < cut.read_ts() && hlc_ms(state.hlc_max) < cut.expiry_ms()
+    state.greatest_epoch <= cut.epoch && state.purge_horizon < read_ts(cut) && hlc_ms(state.hlc_max) < expiry_ms(cut)
 }
 
 type Reduce = fn(&mut Reading<'_>) -> std::result::Result<(), EngineError>;
@@ -134,12 +139,12 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
     let scanned = spawn_scan((), move |should_continue| {
         let engine = replica.engine().map_err(engine_error)?;
         let started = replica.now_micros();
-        let now_micros = i64::try_from(cut.expiry_ms() * 1_000).unwrap_or(i64::MAX);
+        let now_micros = i64::try_from(expiry_ms(cut) * 1_000).unwrap_or(i64::MAX);
         let mut reading = Reading {
             engine: &*engine,
             schema: &schema,
             spec: &spec,
-            moment: (cut.read_ts(), now_micros),
+            moment: (read_ts(cut), now_micros),
             should_continue,
             scan: &scan,
             has_time: &|| replica.now_micros().abs_diff(started) < SCAN_MICROS_MAX,
@@ -169,7 +174,7 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
 
 fn read_spec(tablet: &RowRange, rows: &[Rows], scan: &Scan) -> Result<ReadSpec> {
     let mut range = match rows {
-        [rows] if tablet.includes(&rows.range()) => rows.range(),
+        [rows] if tablet.includes(&range_of(rows)) => range_of(rows),
         [_] => {
             let why = "a tablet has split inside the rows of a scan";
             return Err(Error::unavailable(Reason::TabletSplit, why, Duration::from_millis(100)));
@@ -328,6 +333,7 @@ fn size(cell: &CellRef<'_>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::verify::messages::rows_of;
     use tidemark_runtime::hlc_from_ms;
     use tidemark_tablet::StreamId;
 
@@ -361,7 +367,7 @@ mod tests {
     #[test]
     fn rows_are_complete_once_every_stream_of_every_region_has_passed_the_cut() {
         let task = Task {
-            rows: vec![RowRange::all().into()],
+            rows: vec![rows_of(RowRange::all())],
             cut: CUT,
             ..Task::default()
         };
@@ -383,9 +389,9 @@ mod tests {
     #[test]
     fn a_cut_covers_earlier_epochs_and_is_void_in_a_later_one() {
         let mut state = ReplicationState::default();
-        let mut write = CUT.read_ts();
+        let mut write = read_ts(CUT);
         (write.epoch, write.hlc) = (3, CUT.hlc - 1);
-        assert!(write < CUT.read_ts() && write < CUT.repair_ts());
+        assert!(write < read_ts(CUT) && write < repair_ts(CUT));
         state.greatest_epoch = 3;
         assert!(is_intact(&state, CUT));
         state.greatest_epoch = 4;
@@ -396,9 +402,9 @@ mod tests {
     fn a_read_is_void_once_purging_or_expiry_may_have_reached_it() {
         let mut state = ReplicationState::default();
         assert!(is_intact(&state, CUT));
-        state.hlc_max = hlc_from_ms(CUT.expiry_ms());
+        state.hlc_max = hlc_from_ms(expiry_ms(CUT));
         assert!(!is_intact(&state, CUT));
-        (state.hlc_max, state.purge_horizon) = (CUT.hlc, CUT.repair_ts());
+        (state.hlc_max, state.purge_horizon) = (CUT.hlc, repair_ts(CUT));
         assert!(!is_intact(&state, CUT));
     }
 }

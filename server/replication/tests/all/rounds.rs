@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tidemark_base::schema::Layout;
 use tidemark_base::{BatchBuilder, FamilyId, Reason, Scope, TimestampRange};
 use tidemark_catalog::{Command, FamilySpec, LinkChange, LinkRecord, RolledBack, SyncPhase};
-use tidemark_replication::{LinkOptions, PeerMethod, StreamState};
+use tidemark_replication::{LinkOptions, StreamState};
 use tidemark_runtime::Clock;
 use tidemark_tablet::PeerQuarantine;
 
@@ -88,7 +88,7 @@ async fn a_table_with_rows_is_copied_and_only_the_new_region_is_incomplete() {
     let (wires, east, west) = east_and_west(101).await;
     east.create_table("t", &["m"], &["h"]).await;
     east.put("t", "a", "m", "1").await;
-    wires.wire("east", "west").refuse(Some(PeerMethod::CopyFilter));
+    wires.wire("east", "west").refuse(Some(COPY_FILTER));
     assert!(east.replicator.enable("t", "west").await.unwrap().created_at_peer);
     until("west has copied", || west.phase("t") == Some(SyncPhase::Copied)).await;
     west.put("t", "z", "m", "2").await;
@@ -317,22 +317,16 @@ async fn two_survivors_of_a_lost_region_are_made_equal() {
 async fn a_round_resumes_after_a_crash_of_the_coordinator_in_any_phase() {
     use SyncPhase::{Copied, Copying, Freezing};
     for (fault, phases) in [
-        (Some(("east", "west", PeerMethod::JoinRound)), [Some(Freezing), None]),
+        (Some(("east", "west", JOIN_ROUND)), [Some(Freezing), None]),
         (None, [Some(Freezing), Some(Copying)]),
-        (
-            Some(("east", "west", PeerMethod::CopyFilter)),
-            [Some(Copying), Some(Copied)],
-        ),
-        (
-            Some(("west", "east", PeerMethod::CopyFilter)),
-            [Some(Copied), Some(Copying)],
-        ),
+        (Some(("east", "west", COPY_FILTER)), [Some(Copying), Some(Copied)]),
+        (Some(("west", "east", COPY_FILTER)), [Some(Copied), Some(Copying)]),
     ] {
         let (wires, mut east, west) = east_and_west(109).await;
         east.create_table("t", &["m"], &["h"]).await;
         east.put("t", "a", "m", "1").await;
         match fault {
-            Some((from, to, method)) => wires.wire(from, to).refuse(Some(method)),
+            Some((from, to, calls)) => wires.wire(from, to).refuse(Some(calls)),
             None => wires.wire("east", "west").cut_after_join.store(true, Ordering::Relaxed),
         }
         let is_reached = || [east.phase("t"), west.phase("t")] == phases;
@@ -354,7 +348,7 @@ async fn a_round_resumes_after_a_crash_of_the_coordinator_in_any_phase() {
 async fn the_other_members_finish_without_a_lost_coordinator() {
     let (wires, east, west) = linked(110).await;
     let north = start_north(&wires, &[&east, &west]).await;
-    wires.wire("east", "north").refuse(Some(PeerMethod::JoinRound));
+    wires.wire("east", "north").refuse(Some(JOIN_ROUND));
     let has_joined = || west.phase("t") == Some(SyncPhase::Freezing);
     east.enable_until("t", "north", has_joined).await;
     east.stop().await;

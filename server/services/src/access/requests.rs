@@ -5,9 +5,7 @@ use std::borrow::Cow;
 use tidemark_access::token;
 use tidemark_base::Result;
 use tidemark_proto::{region, v1};
-use tidemark_replication::PeerMethod;
-use tidemark_replication::call::from_body;
-use tidemark_replication::copy::CopyScope;
+use tidemark_replication::call::{PeerCall, known, table_of};
 
 /// The parts of a message that decide whether it is allowed, and how it is audited.
 #[derive(Default)]
@@ -160,7 +158,7 @@ inspect! { m;
     region::IdentifyRequest | region::PullAccessRequest => cluster().sent_by(&m.from),
     region::ReleaseTableRequest => table(&m.table).sent_by(&m.from).action(json!({})),
     region::CallRequest => call(m)?.sent_by(&m.from),
-    region::ShipRequest => ship(m)?.sent_by(&m.from),
+    region::ShipRequest => ship(m).sent_by(&m.from),
 }
 
 /// One more than the audit log shows of a list, so that it marks the cut.
@@ -194,26 +192,19 @@ fn without_secret(name: &str) -> &str {
 }
 
 fn call(request: &region::CallRequest) -> Result<Subject<'_>> {
-    let method = PeerMethod::from_code(request.method)?;
-    let subject = Subject {
-        table: method.table(request.body.clone())?.map(Cow::Owned),
-        ..Subject::default()
+    let call = known(request.peer_call.as_ref())?;
+    let subject = table_of(call).map_or_else(cluster, table);
+    // These create the table, replace its links or change its ownership.
+    let name = match call {
+        PeerCall::JoinRound(_) => "JoinRound",
+        PeerCall::Switchover(_) => "Switchover",
+        PeerCall::SetMode(_) => "SetMode",
+        _ => return Ok(subject),
     };
-    // It creates the table or replaces its links.
-    let is_change = matches!(
-        method,
-        PeerMethod::JoinRound | PeerMethod::Switchover | PeerMethod::SetMode
-    );
-    Ok(subject.action_if(is_change, json!({"call": format!("{method:?}")})))
+    Ok(subject.action(json!({"call": name})))
 }
 
 /// The table of a copy is that of its scope, whatever the header says.
-fn ship(header: &region::ShipRequest) -> Result<Subject<'_>> {
-    let Some(scope) = &header.copy_scope else {
-        return Ok(table(&header.table));
-    };
-    Ok(Subject {
-        table: Some(from_body::<CopyScope>(scope.clone())?.table.into()),
-        ..Subject::default()
-    })
+fn ship(header: &region::ShipRequest) -> Subject<'_> {
+    table(header.copy_scope.as_ref().map_or(&header.table, |scope| &scope.table))
 }

@@ -6,7 +6,6 @@ use tidemark_base::{Error, Reason, ReplicationMode, Result, TableId, TabletId};
 use tidemark_catalog::{Ownership, RolledBack, TableFamilies};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::ShipCopy;
-use tidemark_replication::call::{from_body, to_body};
 use tidemark_replication::{LinkNote, PeerIdentity, RegionIdentity, ReleaseTable, Ship, ShipCodec, Shipped};
 
 /// Encodes a region's identity.
@@ -184,7 +183,7 @@ pub fn wire_ship_copy(message: ShipCopy) -> wire::ShipRequest {
         from: Some(wire_region(&message.from)),
         tablet: message.tablet.0,
         from_table: message.scope.from_table,
-        copy_scope: Some(to_body(&message.scope)),
+        copy_scope: Some(message.scope),
         codec: message.codec.code(),
         records: message.chunk,
         records_bytes: message.chunk_bytes,
@@ -197,7 +196,7 @@ pub fn ship_copy(request: wire::ShipRequest) -> Result<ShipCopy> {
     Ok(ShipCopy {
         from: region(request.from)?,
         tablet: TabletId(request.tablet),
-        scope: from_body(request.copy_scope.unwrap_or_default())?,
+        scope: request.copy_scope.unwrap_or_default(),
         codec: codec(request.codec)?,
         chunk: request.records,
         chunk_bytes: request.records_bytes,

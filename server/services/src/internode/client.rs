@@ -29,7 +29,8 @@ use tidemark_proto::Dialer;
 use tidemark_proto::internal::{self as wire, internode_client::InternodeClient};
 use tidemark_proto::v1::cluster_client::ClusterClient;
 use tidemark_proto::v1::data_client::DataClient;
-use tidemark_replication::{NodeReport, TabletMethod};
+use tidemark_replication::call::known;
+use tidemark_replication::{NodeReport, TabletCall, TabletReply};
 use tidemark_tablet::{Discarded, QuarantinePage, StreamId};
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -41,7 +42,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a proposal at a leader. Longer than the tablet's own timeout (10 s), so that the tablet's error arrives.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(12);
-/// Timeout of a replication method, which may scan before it proposes. Shorter than the timeout of the peer that waits
+/// Timeout of a replication call, which may scan before it proposes. Shorter than the timeout of the peer that waits
 /// for it.
 const TABLET_CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout of a forwarded catalog command. Short, because the catalog retries the command, at a new leader if
@@ -224,23 +225,16 @@ impl NodeClients {
         NodeReport::decode(&response.report)
     }
 
-    /// Calls a replication method at the presumed leader of a tablet.
-    pub async fn call_tablet(
-        &self,
-        node: NodeId,
-        tablet: TabletId,
-        method: TabletMethod,
-        body: Bytes,
-    ) -> Result<Bytes> {
+    /// Runs a replication call at the presumed leader of a tablet.
+    pub async fn call_tablet(&self, node: NodeId, tablet: TabletId, call: TabletCall) -> Result<TabletReply> {
         let request = wire::CallTabletRequest {
             header: self.header(node),
             tablet: tablet.0,
-            method: method.code(),
-            body,
+            tablet_call: Some(call),
         };
         let mut client = self.bulk_client(node)?;
         let response = call_with_timeout(node, TABLET_CALL_TIMEOUT, client.call_tablet(request)).await?;
-        Ok(response.body)
+        known(response.tablet_reply)
     }
 
     /// Sends row entries from a peer region to the presumed leader of a tablet.

@@ -21,7 +21,8 @@ use tidemark_base::{Error, ErrorKind, GroupId, Reason, TableSchema, TabletId};
 use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_control::recovery;
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
-use tidemark_replication::{TabletMethod, tablet_call};
+use tidemark_replication::call::{known, stores_entries};
+use tidemark_replication::tablet_call;
 use tidemark_runtime::CancellationToken;
 use tidemark_tablet::Tablet;
 use tonic::{Request, Response, Status, Streaming};
@@ -206,13 +207,13 @@ impl Internode for InternodeService {
         let (metadata, _, message) = request.into_parts();
         let work = |_| async move {
             self.check_header(message.header)?;
-            let method = TabletMethod::from_code(message.method)?;
+            let call = known(message.tablet_call)?;
             let tablet = self.local_leader(message.tablet)?;
-            if method.stores_entries() {
+            if stores_entries(&call) {
                 self.context.admission.check_disk()?;
             }
-            let body = tablet_call::serve(&tablet, method, message.body).await?;
-            Ok(wire::CallTabletResponse { body })
+            let tablet_reply = Some(tablet_call::serve(&tablet, call).await?);
+            Ok(wire::CallTabletResponse { tablet_reply })
         };
         handle(&self.context, "Internode.CallTablet", &metadata, ADMIN_TIMEOUT, work).await
     }

@@ -25,7 +25,6 @@ use crate::rpc::call::OTHER_CLUSTER;
 use crate::rpc::channel::{MESSAGE_BYTES_MAX, channel, request_with_timeout};
 use crate::rpc::errors::{deadline_exceeded, from_status};
 use async_trait::async_trait;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -36,9 +35,10 @@ use tidemark_catalog::PeerRecord;
 use tidemark_proto::Dialer;
 use tidemark_proto::region::region_client::RegionClient;
 use tidemark_proto::region::{PullAccessRequest, PullAccessResponse, ShipRequest, ShipResponse};
+use tidemark_replication::call::known;
 use tidemark_replication::{
-    FamilyQuery, PeerConnector, PeerIdentity, PeerLink, PeerMethod, RegionIdentity, ReleaseTable, Ship, ShipCopy,
-    Shipped,
+    FamilyQuery, PeerCall, PeerConnector, PeerIdentity, PeerLink, PeerReply, RegionIdentity, ReleaseTable, Ship,
+    ShipCopy, Shipped,
 };
 use tidemark_runtime::{ClockAnchor, PeerClock, SharedClock};
 use tidemark_tls::ExpectedServer;
@@ -448,25 +448,24 @@ impl PeerLink for RegionLink {
         self.unary(RELEASE_TIMEOUT, exchange, |_| false).await.map(|_| ())
     }
 
-    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
-        self.call_on_lane(0, from, method, body).await
+    async fn call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        self.call_on_lane(0, from, call).await
     }
 
     fn lane(&self, tablet: TabletId) -> usize {
         tablet.0 as usize % LANES
     }
 
-    async fn call_on_lane(&self, lane: usize, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
+    async fn call_on_lane(&self, lane: usize, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
         let request = tidemark_proto::region::CallRequest {
             from: Some(convert::wire_region(&from)),
-            method: method.code(),
-            body,
+            peer_call: Some(call),
         };
         let exchange = |mut client: RegionClient<Channel>| {
             let request = self.addressed(request_with_timeout(request.clone(), CALL_TIMEOUT));
             async move { client.call(request).await }
         };
-        Ok(self.unary_on(lane, CALL_TIMEOUT, exchange, |_| false).await?.body)
+        known(self.unary_on(lane, CALL_TIMEOUT, exchange, |_| false).await?.peer_reply)
     }
 
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped> {

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, RowRange};
 use tidemark_proto::region::{self as wire, region_server::Region};
-use tidemark_replication::{FamilyQuery, PeerMethod, Ship, ShipCopy, Shipped};
+use tidemark_replication::call::known;
+use tidemark_replication::copy::source_rows;
+use tidemark_replication::{FamilyQuery, PeerCall, Ship, ShipCopy, Shipped};
 use tidemark_runtime::{ClockState, Permit};
 use tokio::sync::Mutex;
 use tonic::metadata::MetadataMap;
@@ -118,7 +120,7 @@ impl RegionService {
         let (admission, replicator) = (&self.context.admission, &self.context.replicator);
         if header.copy_scope.is_some() {
             let mut message = convert::ship_copy(header)?;
-            let leads = self.leads_any(&message.scope.table, &message.scope.rows());
+            let leads = self.leads_any(&message.scope.table, &source_rows(&message.scope));
             if leads {
                 // A copy stops with the clients, and leaves the reserve to the feed.
                 admission.check_disk()?;
@@ -221,34 +223,32 @@ impl Region for RegionService {
         let target = self.check_target(&metadata);
         handle(&self.context, "Region.Call", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
-            let (from, method) = (convert::region(message.from)?, PeerMethod::from_code(message.method)?);
+            let (from, call) = (convert::region(message.from)?, known(message.peer_call)?);
             if matches!(
-                method,
-                PeerMethod::RoundStatus | PeerMethod::JoinRound | PeerMethod::SyncRetention
+                call,
+                PeerCall::RoundStatus(_) | PeerCall::JoinRound(_) | PeerCall::SyncRetention(_)
             ) {
                 // A freeze or a change of retention needs the time. Failing the first call keeps it from starting.
                 self.context.check_clock()?;
             }
-            if method == PeerMethod::CheckTarget {
+            if matches!(call, PeerCall::CheckTarget(_)) {
                 self.context.check_clock()?;
                 self.context.admission.check_disk()?;
             }
             // These change the catalog themselves, and a switchover that was rolled back must not start again.
-            let is_command = matches!(method, PeerMethod::Switchover | PeerMethod::SetMode);
+            let is_command = matches!(call, PeerCall::Switchover(_) | PeerCall::SetMode(_));
             let revision = self.context.catalog.view().revision;
-            let attempt = || {
-                self.context
-                    .replicator
-                    .on_call(from.clone(), method, message.body.clone())
-            };
-            let body = match attempt().await {
+            let attempt = || self.context.replicator.on_call(from.clone(), call.clone());
+            let reply = match attempt().await {
                 // A rejection counts only if it is based on an up-to-date view.
                 Err(error) if !is_command && is_link_gone(&error) && self.is_stale(revision).await? => {
                     attempt().await?
                 }
                 response => response?,
             };
-            Ok(wire::CallResponse { body })
+            Ok(wire::CallResponse {
+                peer_reply: Some(reply),
+            })
         })
         .await
     }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use prost::Message;
 use tidemark_base::{BatchBuilder, FamilySettings};
 use tidemark_decoders::corpus::{self, Example};
-use tidemark_proto::{region, v1};
+use tidemark_proto::{internal, region, replication, v1};
+use tidemark_replication::{PeerCall, PeerReply, TabletCall, TabletReply};
 
 fn example(target: &'static str, name: &'static str, message: &impl Message) -> Example {
     (target, name, message.encode_to_vec())
@@ -327,6 +328,48 @@ fn a_ship_request() {
         copy_scope: Default::default(),
     };
     corpus::holds(&[example("region-message", "ship", &ship)]);
+}
+
+#[test]
+fn calls_and_their_replies() {
+    let call = region::CallRequest {
+        from: east(),
+        peer_call: Some(PeerCall::JoinRound(replication::JoinRequest {
+            table: "telemetry".into(),
+            round: 6,
+            plan: "{}".into(),
+            families: "[]".into(),
+            split_at: vec!["k".into()],
+        })),
+    };
+    let reply = region::CallResponse {
+        peer_reply: Some(PeerReply::Heartbeat(replication::HeartbeatResponse {
+            responded_at_ms: 9,
+            known: vec![2, 3],
+        })),
+    };
+    let tablet_call = internal::CallTabletRequest {
+        header: None,
+        tablet: 7,
+        tablet_call: Some(TabletCall::Salvage(replication::ListPosition {
+            tablet: 7,
+            from: "a".into(),
+            skip: 2,
+        })),
+    };
+    let tablet_reply = internal::CallTabletResponse {
+        tablet_reply: Some(TabletReply::Page(replication::TabletPage {
+            chunks: vec!["a chunk".into()],
+            visible: vec![true],
+            next: Some("k".into()),
+        })),
+    };
+    corpus::holds(&[
+        example("region-message", "call", &call),
+        example("region-message", "reply", &reply),
+        example("region-message", "tablet-call", &tablet_call),
+        example("region-message", "tablet-reply", &tablet_reply),
+    ]);
 }
 
 #[test]

@@ -7,11 +7,11 @@ pub(crate) mod report;
 #[cfg(test)]
 mod tests;
 
-use report::{LinkFacts, Outage, TableFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::ReplicationMode;
 use tidemark_catalog::Ownership;
+use tidemark_proto::replication::{LinkFacts, Outage, TableFacts};
 
 /// A table's owner, and whether its other regions could take over now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl Survey<'_> {
     /// An owner without a quorum cannot hand the table over, so it counts as gone although a node responds.
     fn is_owner_reachable(&self) -> bool {
         let outages = self.outage().zip(self.earlier_outage);
-        if outages.is_some_and(|(now, earlier)| now.continues(earlier)) {
+        if outages.is_some_and(|(now, earlier)| report::continues(now, earlier)) {
             return false;
         }
         let response = self.responses.get(self.owner());

@@ -1,87 +1,14 @@
-//! What a region reports about its own ability to take over: the messages of [`crate::PeerMethod::DrStatus`].
+//! What a region reports about its own ability to take over: the reply to [`crate::PeerCall::DrStatus`].
 
 use crate::status::report::{LinkReport, StreamState};
-use prost::Message;
 use std::collections::BTreeSet;
 use tidemark_base::CopyUse;
 use tidemark_catalog::{CatalogView, TableRecord};
+use tidemark_proto::replication::{LinkFacts, Outage, TableFacts};
 
-/// The request.
-#[derive(Message)]
-pub(crate) struct FactsRequest {
-    #[prost(string, repeated, tag = "1")]
-    pub(crate) tables: Vec<String>,
-}
-
-/// The response. It omits the tables that are not replicated with the caller.
-#[derive(Message)]
-pub(crate) struct RegionFacts {
-    #[prost(message, repeated, tag = "1")]
-    pub(crate) tables: Vec<TableFacts>,
-}
-
-/// One region's state of a table.
-#[derive(Clone, Message)]
-pub(crate) struct TableFacts {
-    #[prost(string, tag = "1")]
-    pub(crate) table: String,
-    /// The ownership epoch; 0 if the table has no owner.
-    #[prost(uint32, tag = "2")]
-    pub(crate) epoch: u32,
-    #[prost(string, optional, tag = "3")]
-    pub(crate) switching_to: Option<String>,
-    /// Why the region could not take over from any owner, each with the next step.
-    #[prost(string, repeated, tag = "4")]
-    pub(crate) problems: Vec<String>,
-    #[prost(message, repeated, tag = "5")]
-    pub(crate) links: Vec<LinkFacts>,
-    /// Absent if everything has a leader, or if that is unknown.
-    #[prost(message, optional, tag = "6")]
-    pub(crate) outage: Option<Outage>,
-    /// See [`TableRecord::departed`].
-    #[prost(string, repeated, tag = "7")]
-    pub(crate) departed: Vec<String>,
-}
-
-/// The Raft groups that a table needs and that had no leader at one time.
-#[derive(Clone, Message)]
-pub(crate) struct Outage {
-    #[prost(bool, tag = "1")]
-    pub(crate) catalog: bool,
-    #[prost(uint64, repeated, tag = "2")]
-    pub(crate) tablets: Vec<u64>,
-}
-
-impl Outage {
-    /// True if a group had no leader both times. Elections in different groups do not add up to a lost quorum.
-    pub(crate) fn continues(&self, earlier: &Outage) -> bool {
-        (self.catalog && earlier.catalog) || self.tablets.iter().any(|tablet| earlier.tablets.contains(tablet))
-    }
-}
-
-/// One region's side of a link.
-#[derive(Clone, Message)]
-pub(crate) struct LinkFacts {
-    #[prost(string, tag = "1")]
-    pub(crate) peer: String,
-    /// An upper bound of the age of the peer's oldest write that is missing here; absent if unknown.
-    #[prost(uint64, optional, tag = "2")]
-    pub(crate) rpo_ms: Option<u64>,
-    /// No write of the peer before this time is missing here; 0 if unknown.
-    #[prost(uint64, tag = "3")]
-    pub(crate) complete_through_ms: u64,
-    /// The lag of the outgoing direction, if it streams and is exact.
-    #[prost(uint64, optional, tag = "4")]
-    pub(crate) lag_ms: Option<u64>,
-    /// Why the outgoing direction does not stream.
-    #[prost(string, optional, tag = "5")]
-    pub(crate) stalled: Option<String>,
-    /// Why the two copies may differ by more than the latest writes.
-    #[prost(string, repeated, tag = "6")]
-    pub(crate) problems: Vec<String>,
-    /// It has expired or was rolled back.
-    #[prost(bool, tag = "7")]
-    pub(crate) needs_resync: bool,
+/// True if a group had no leader both times. Elections in different groups do not add up to a lost quorum.
+pub(crate) fn continues(now: &Outage, earlier: &Outage) -> bool {
+    (now.catalog && earlier.catalog) || now.tablets.iter().any(|tablet| earlier.tablets.contains(tablet))
 }
 
 /// What this region has observed of itself.
@@ -96,91 +23,87 @@ pub(crate) struct Observation {
     pub(crate) has_catalog_quorum: bool,
 }
 
-impl TableFacts {
-    /// `observed` is `None` if the region's nodes did not report in time.
-    pub(crate) fn of(view: &CatalogView, table: &TableRecord, observed: Option<&Observation>) -> TableFacts {
-        let (here, name) = (&view.region_name, &table.name);
-        let unhealthy = |problem: String| format!("{problem}; run in {here}: tidemark cluster health");
-        let (mut problems, mut links, mut outage) = (Vec::new(), Vec::new(), None);
-        if let Err(error) = table.check((view.region, here), CopyUse::Promote) {
-            problems.push(format!("{}; {}", error.message(), error.next_action()));
-        }
-        match observed {
-            None => problems.push(unhealthy(format!("the nodes of {here} did not report in time"))),
-            Some(observed) => {
-                if !observed.has_catalog_quorum {
-                    problems.push(unhealthy(format!("the catalog of {here} is unavailable")));
-                }
-                // Nodes report only on the tablets of linked tables.
-                let tablets = view.tablets_of(table.id).filter(|_| !table.links.is_empty());
-                let mut tablets: Vec<u64> = tablets.map(|tablet| tablet.id.0).collect();
-                let count = tablets.iter().filter(|id| !observed.writable.contains(*id)).count();
-                tablets.retain(|id| !observed.led.contains(id));
-                let catalog = !observed.has_catalog_quorum;
-                outage = (catalog || !tablets.is_empty()).then_some(Outage { catalog, tablets });
-                if count > 0 {
-                    problems.push(unhealthy(format!(
-                        "{count} of the tablets in {here} have no leader that can write"
-                    )));
-                }
-                let of_table = observed.links.iter().filter(|link| link.table == *name);
-                links.extend(of_table.map(|link| LinkFacts::of(here, link, observed.started_ms)));
+/// `observed` is `None` if the region's nodes did not report in time.
+pub(crate) fn table_facts(view: &CatalogView, table: &TableRecord, observed: Option<&Observation>) -> TableFacts {
+    let (here, name) = (&view.region_name, &table.name);
+    let unhealthy = |problem: String| format!("{problem}; run in {here}: tidemark cluster health");
+    let (mut problems, mut links, mut outage) = (Vec::new(), Vec::new(), None);
+    if let Err(error) = table.check((view.region, here), CopyUse::Promote) {
+        problems.push(format!("{}; {}", error.message(), error.next_action()));
+    }
+    match observed {
+        None => problems.push(unhealthy(format!("the nodes of {here} did not report in time"))),
+        Some(observed) => {
+            if !observed.has_catalog_quorum {
+                problems.push(unhealthy(format!("the catalog of {here} is unavailable")));
             }
+            // Nodes report only on the tablets of linked tables.
+            let tablets = view.tablets_of(table.id).filter(|_| !table.links.is_empty());
+            let mut tablets: Vec<u64> = tablets.map(|tablet| tablet.id.0).collect();
+            let count = tablets.iter().filter(|id| !observed.writable.contains(*id)).count();
+            tablets.retain(|id| !observed.led.contains(id));
+            let catalog = !observed.has_catalog_quorum;
+            outage = (catalog || !tablets.is_empty()).then_some(Outage { catalog, tablets });
+            if count > 0 {
+                problems.push(unhealthy(format!(
+                    "{count} of the tablets in {here} have no leader that can write"
+                )));
+            }
+            let of_table = observed.links.iter().filter(|link| link.table == *name);
+            links.extend(of_table.map(|link| link_facts(here, link, observed.started_ms)));
         }
-        let switchover = table.owner().and_then(|ownership| ownership.switchover.as_ref());
-        TableFacts {
-            table: name.clone(),
-            epoch: table.owner().map_or(0, |ownership| ownership.epoch),
-            switching_to: switchover.map(|switchover| switchover.to.clone()),
-            problems,
-            links,
-            outage,
-            departed: table.departed().cloned().collect(),
-        }
+    }
+    let switchover = table.owner().and_then(|ownership| ownership.switchover.as_ref());
+    TableFacts {
+        table: name.clone(),
+        epoch: table.owner().map_or(0, |ownership| ownership.epoch),
+        switching_to: switchover.map(|switchover| switchover.to.clone()),
+        problems,
+        links,
+        outage,
+        departed: table.departed().cloned().collect(),
     }
 }
 
-impl LinkFacts {
-    pub(super) fn of(here: &str, link: &LinkReport, started_ms: u64) -> LinkFacts {
-        let (table, peer, incoming) = (&link.table, &link.peer, &link.incoming);
-        let explain = |problem: String| format!("{problem}; run in {here}: tidemark replication status {table}");
-        let mut problems = Vec::new();
-        if link.broken {
-            problems.push(explain(format!("the link of {here} with {peer} needs a resync")));
-        }
-        if incoming.rows_quarantined > 0 {
-            problems.push(format!(
-                "{} row mutations of {peer} are in quarantine in {here}; run there: tidemark replication quarantine \
-                 list {table}",
-                incoming.rows_quarantined
-            ));
-        }
-        if !link.schema_pending.is_empty() {
-            let pending = link.schema_pending.join(", ");
-            problems.push(explain(format!("schema changes are pending: {pending}")));
-        }
-        let streams = link.state <= StreamState::Lagging;
-        let stalled = (!streams).then(|| explain(format!("the link from {here} to {peer} is {}", link.state)));
-        // The RPO is kept in memory. After a restart, only the durable watermark tells what is missing.
-        let watermark_ms = u64::try_from(incoming.complete_micros / 1_000).unwrap_or(0);
-        let (rpo_ms, complete_through_ms) = match (incoming.rpo_exact, watermark_ms) {
-            (false, 0) => (None, 0),
-            (false, _) => (
-                Some(incoming.rpo_ms.min(age_ms(watermark_ms, started_ms))),
-                watermark_ms,
-            ),
-            (true, 0) => (Some(incoming.rpo_ms), started_ms.saturating_sub(incoming.rpo_ms)),
-            (true, _) => (Some(incoming.rpo_ms), watermark_ms),
-        };
-        LinkFacts {
-            peer: peer.clone(),
-            rpo_ms,
-            complete_through_ms,
-            lag_ms: (streams && link.outgoing.lag_exact).then_some(link.outgoing.lag_ms),
-            stalled,
-            needs_resync: link.broken || link.state == StreamState::Expired,
-            problems,
-        }
+pub(super) fn link_facts(here: &str, link: &LinkReport, started_ms: u64) -> LinkFacts {
+    let (table, peer, incoming) = (&link.table, &link.peer, &link.incoming);
+    let explain = |problem: String| format!("{problem}; run in {here}: tidemark replication status {table}");
+    let mut problems = Vec::new();
+    if link.broken {
+        problems.push(explain(format!("the link of {here} with {peer} needs a resync")));
+    }
+    if incoming.rows_quarantined > 0 {
+        problems.push(format!(
+            "{} row mutations of {peer} are in quarantine in {here}; run there: tidemark replication quarantine \
+             list {table}",
+            incoming.rows_quarantined
+        ));
+    }
+    if !link.schema_pending.is_empty() {
+        let pending = link.schema_pending.join(", ");
+        problems.push(explain(format!("schema changes are pending: {pending}")));
+    }
+    let streams = link.state <= StreamState::Lagging;
+    let stalled = (!streams).then(|| explain(format!("the link from {here} to {peer} is {}", link.state)));
+    // The RPO is kept in memory. After a restart, only the durable watermark tells what is missing.
+    let watermark_ms = u64::try_from(incoming.complete_micros / 1_000).unwrap_or(0);
+    let (rpo_ms, complete_through_ms) = match (incoming.rpo_exact, watermark_ms) {
+        (false, 0) => (None, 0),
+        (false, _) => (
+            Some(incoming.rpo_ms.min(age_ms(watermark_ms, started_ms))),
+            watermark_ms,
+        ),
+        (true, 0) => (Some(incoming.rpo_ms), started_ms.saturating_sub(incoming.rpo_ms)),
+        (true, _) => (Some(incoming.rpo_ms), watermark_ms),
+    };
+    LinkFacts {
+        peer: peer.clone(),
+        rpo_ms,
+        complete_through_ms,
+        lag_ms: (streams && link.outgoing.lag_exact).then_some(link.outgoing.lag_ms),
+        stalled,
+        needs_resync: link.broken || link.state == StreamState::Expired,
+        problems,
     }
 }
 

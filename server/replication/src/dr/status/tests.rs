@@ -32,7 +32,10 @@ fn link(peer: &str) -> LinkReport {
 fn facts(here: &str, links: &[LinkReport]) -> TableFacts {
     TableFacts {
         epoch: 5,
-        links: links.iter().map(|link| LinkFacts::of(here, link, NOW_MS)).collect(),
+        links: links
+            .iter()
+            .map(|link| report::link_facts(here, link, NOW_MS))
+            .collect(),
         ..TableFacts::default()
     }
 }

@@ -4,13 +4,12 @@
 //! slow about it. While no round is unfinished, nothing is polled.
 
 use super::progress::Standing;
-use super::{JoinRequest, MemberState, StatusRequest, from_json, to_json};
-use crate::call::{PeerMethod, call_peer};
+use super::{MemberState, to_json};
+use crate::call::{PeerCall, call_peer};
 use crate::link::admin::{LinkAdmin, known_peer};
 use crate::link::home::Location;
 use crate::protocol::RegionIdentity;
 use crate::status::report::LinkReport;
-use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -23,6 +22,7 @@ use tidemark_catalog::{
     CatalogView, Command, FrozenTable, LinkChange, LinkRecord, PeerRecord, RoundStep, SyncPhase, SyncRecord,
     TableFamilies, TableRecord,
 };
+use tidemark_proto::replication::{JoinRequest, StatusRequest};
 use tidemark_runtime::{CancellationToken, Tasks};
 
 /// The delay between two attempts starts here in each phase, and grows by half each time.
@@ -180,7 +180,7 @@ impl LinkAdmin {
             advance: true,
         };
         let peers = table.live_links().filter_map(|(name, _)| view.peers.get(name));
-        let states = join_all(peers.map(|peer| self.ask(&view, peer, PeerMethod::RoundStatus, &request))).await;
+        let states = join_all(peers.map(|peer| self.ask(&view, peer, PeerCall::RoundStatus(request.clone())))).await;
         let is_done = |state: MemberState| state.table.is_some_and(|table| table.unfinished_round().is_none());
         states.into_iter().all(|state| state.is_ok_and(is_done))
     }
@@ -248,12 +248,12 @@ impl LinkAdmin {
             table: table.name.clone(),
             ..StatusRequest::default()
         };
-        let state = self.ask(view, peer, PeerMethod::RoundStatus, &request).await?;
+        let state = self.ask(view, peer, PeerCall::RoundStatus(request)).await?;
         let mut standing = Standing::of(&state, here, round.id, link);
         if standing == Standing::Absent && leads(view, table, round) {
             let request = join_request(view, table, round)?;
-            standing = match self.ask(view, peer, PeerMethod::JoinRound, &request).await {
-                Err(error) if error.reason() == Reason::Superseded => Standing::Superseded,
+            standing = match self.ask(view, peer, PeerCall::JoinRound(request)).await {
+                Err(error) if error.reason() == Reason::SyncSuperseded => Standing::Superseded,
                 state => Standing::of(&state?, here, round.id, link),
             };
         }
@@ -273,16 +273,10 @@ impl LinkAdmin {
         }
     }
 
-    /// Calls a method that returns the peer's state.
-    pub(crate) async fn ask(
-        &self,
-        view: &CatalogView,
-        peer: &PeerRecord,
-        method: PeerMethod,
-        request: &impl prost::Message,
-    ) -> Result<MemberState> {
-        let json: Bytes = call_peer(&*self.peers.link(peer), RegionIdentity::of(view), method, request).await?;
-        let state: MemberState = from_json(&json)?;
+    /// Makes a call that returns the peer's state.
+    pub(crate) async fn ask(&self, view: &CatalogView, peer: &PeerRecord, call: PeerCall) -> Result<MemberState> {
+        let state = call_peer(&*self.peers.link(peer), RegionIdentity::of(view), call).await?;
+        let state = MemberState::from_wire(state)?;
         peer.check_cluster(&state.cluster_id)?;
         Ok(state)
     }

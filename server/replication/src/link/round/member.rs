@@ -1,18 +1,18 @@
 //! Serves the calls of a sync round: another member's, and those to a tablet.
 
 use super::families::reconcile;
-use super::{JoinRequest, MemberState, StatusRequest, from_json, to_json};
-use crate::call::{TabletMethod, call_tablet, from_body, to_body};
+use super::{MemberState, from_json};
+use crate::call::{TabletCall, call_tablet};
 use crate::link::admin::LinkAdmin;
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use crate::receive::receiver::check_peer;
-use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, TableId};
 use tidemark_catalog::{
     CatalogView, Command, LinkChange, MergeMode, NewTable, RoundPlan, Stamp, SyncPhase, TableFamilies, TableRecord,
 };
+use tidemark_proto::replication::{self as wire, JoinRequest, StatusRequest, TabletSync};
 use tidemark_tablet::Tablet;
 
 /// How many tablets are asked for their status at a time.
@@ -20,54 +20,31 @@ const TABLET_CALLS_MAX: usize = 16;
 /// How long a survey waits to learn whether a table has rows.
 const HAS_ROWS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The response of [`TabletMethod::SyncStatus`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct TabletSync {
-    /// The round for which the tablet is frozen; 0 if there is none.
-    #[prost(uint64, tag = "1")]
-    pub(crate) round: u64,
-    #[prost(bool, tag = "2")]
-    pub(crate) had_rows: bool,
-    /// The regions to which it has copied all its entries.
-    #[prost(uint32, repeated, tag = "3")]
-    pub(crate) copied: Vec<u32>,
-    /// The schema revision, if a freeze would purge every tombstone written so far; otherwise 0.
-    #[prost(uint64, tag = "4")]
-    pub(crate) purgeable_revision: u64,
-    /// The tablet has ever had a row.
-    #[prost(bool, tag = "5")]
-    pub(crate) has_rows: bool,
-}
-
-impl TabletSync {
-    /// Serves [`TabletMethod::SyncStatus`]. The request says whether the response must be linearizable. Within a round
-    /// these facts stay true, so a stale response only delays it.
-    pub(crate) async fn serve(tablet: &Tablet, body: Bytes) -> Result<Bytes> {
-        if from_body::<bool>(body)? {
-            tablet.read_index().await?;
-        }
-        Ok(to_body(&TabletSync::of(tablet)))
+/// Serves [`TabletCall::SyncStatus`]. Within a round these facts stay true, so a stale response only delays it.
+pub(crate) async fn serve_status(tablet: &Tablet, linearizable: bool) -> Result<TabletSync> {
+    if linearizable {
+        tablet.read_index().await?;
     }
-
-    fn of(tablet: &Tablet) -> TabletSync {
-        let (schema, state) = (tablet.schema(), tablet.replication_state());
-        let schema = schema.filter(|_| state.purge_horizon.hlc >= state.hlc_max);
-        let copies = state.sync.iter().flat_map(|sync| &sync.copies);
-        let done = copies.filter(|(_, progress)| progress.done);
-        TabletSync {
-            round: state.sync.as_ref().map_or(0, |sync| sync.round),
-            had_rows: state.sync.as_ref().is_some_and(|sync| sync.had_rows),
-            copied: done.map(|(region, _)| u32::from(region.0)).collect(),
-            purgeable_revision: schema.map_or(0, |schema| schema.revision),
-            has_rows: state.rows_applied > 0,
-        }
-    }
+    let (schema, state) = (tablet.schema(), tablet.replication_state());
+    let schema = schema.filter(|_| state.purge_horizon.hlc >= state.hlc_max);
+    let copies = state.sync.iter().flat_map(|sync| &sync.copies);
+    let done = copies.filter(|(_, progress)| progress.done);
+    Ok(TabletSync {
+        round: state.sync.as_ref().map_or(0, |sync| sync.round),
+        had_rows: state.sync.as_ref().is_some_and(|sync| sync.had_rows),
+        copied: done.map(|(region, _)| u32::from(region.0)).collect(),
+        purgeable_revision: schema.map_or(0, |schema| schema.revision),
+        has_rows: state.rows_applied > 0,
+    })
 }
 
 impl LinkAdmin {
-    /// Handles [`crate::PeerMethod::RoundStatus`].
-    pub(crate) async fn on_round_status(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let request: StatusRequest = from_body(body)?;
+    /// Handles [`crate::PeerCall::RoundStatus`].
+    pub(crate) async fn on_round_status(
+        &self,
+        from: &RegionIdentity,
+        request: StatusRequest,
+    ) -> Result<wire::MemberState> {
         if request.linearizable {
             self.catalog.read_barrier().await?;
         }
@@ -79,10 +56,10 @@ impl LinkAdmin {
         {
             tracing::debug!(table = table.name, %error, "the sync round cannot advance yet");
         }
-        match request.linearizable {
-            true => Ok(to_body(&to_json(&self.survey_here(&view, &request.table).await)?)),
-            false => self.respond(&request.table).await,
+        if request.linearizable {
+            return self.survey_here(&view, &request.table).await.into_wire();
         }
+        self.respond(&request.table).await
     }
 
     /// This region's state for the plan of a round.
@@ -90,7 +67,7 @@ impl LinkAdmin {
         let mut state = MemberState::of(view, table);
         let Some(table) = view.table(table) else { return state };
         let tablets: Vec<_> = view.tablets_of(table.id).map(|tablet| tablet.id).collect();
-        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletMethod::SyncStatus, &true);
+        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletCall::SyncStatus(true));
         let all = stream::iter(tablets).map(call).buffer_unordered(TABLET_CALLS_MAX);
         let has_rows = all.try_any(|tablet: TabletSync| std::future::ready(tablet.has_rows));
         state.has_rows = tokio::time::timeout(HAS_ROWS_TIMEOUT, has_rows)
@@ -100,9 +77,8 @@ impl LinkAdmin {
         state
     }
 
-    /// Handles [`crate::PeerMethod::JoinRound`]. Returns once the tablets have frozen.
-    pub(crate) async fn on_join_round(&self, from: &RegionIdentity, body: Bytes) -> Result<Bytes> {
-        let request: JoinRequest = from_body(body)?;
+    /// Handles [`crate::PeerCall::JoinRound`]. Returns once the tablets have frozen.
+    pub(crate) async fn on_join_round(&self, from: &RegionIdentity, request: JoinRequest) -> Result<wire::MemberState> {
         self.catalog.read_barrier().await?;
         let view = self.catalog.view();
         check_peer(&view, from)?;
@@ -214,8 +190,8 @@ impl LinkAdmin {
         Err(Error::unavailable(Reason::SyncPending, message, Duration::from_secs(1)))
     }
 
-    /// The encoded [`MemberState`] of this region.
-    async fn respond(&self, table: &str) -> Result<Bytes> {
+    /// The [`MemberState`] of this region.
+    async fn respond(&self, table: &str) -> Result<wire::MemberState> {
         let view = self.catalog.view();
         let mut state = MemberState::of(&view, table);
         if let Some(table) = view.table(table)
@@ -223,7 +199,7 @@ impl LinkAdmin {
         {
             state.had_rows = self.had_rows(&view, table.id, round.id).await.ok().flatten();
         }
-        Ok(to_body(&to_json(&state)?))
+        state.into_wire()
     }
 
     /// Whether any tablet had rows when it froze for `round`; `None` until all have frozen.
@@ -239,7 +215,7 @@ impl LinkAdmin {
         table: TableId,
     ) -> impl Stream<Item = Result<TabletSync>> + Send + use<'_> {
         let tablets: Vec<_> = view.tablets_of(table).map(|tablet| tablet.id).collect();
-        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletMethod::SyncStatus, &false);
+        let call = |tablet| call_tablet(&*self.tablets, &self.clock, tablet, TabletCall::SyncStatus(false));
         stream::iter(tablets).map(call).buffered(TABLET_CALLS_MAX)
     }
 }

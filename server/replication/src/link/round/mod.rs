@@ -24,14 +24,16 @@ pub(crate) mod plan;
 pub(crate) mod progress;
 pub(crate) mod start;
 
+use crate::call::malformed;
 use bytes::Bytes;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tidemark_base::{Error, Reason, Result};
 use tidemark_catalog::{CatalogView, LinkRecord, PeerRecord, TableRecord};
+use tidemark_proto::replication as wire;
 
-/// What a region says about itself and one of its tables. It travels as JSON, in the catalog's format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// What a region says about itself and one of its tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberState {
     pub(crate) name: String,
     pub(crate) region: u16,
@@ -62,6 +64,32 @@ impl MemberState {
             had_rows: frozen.map(|frozen| frozen.had_rows),
             has_rows: None,
         }
+    }
+
+    pub(crate) fn into_wire(self) -> Result<wire::MemberState> {
+        Ok(wire::MemberState {
+            name: self.name,
+            region: self.region.into(),
+            cluster_id: self.cluster_id,
+            addresses: self.addresses,
+            peers: self.peers.iter().map(to_json).collect::<Result<_>>()?,
+            table: self.table.as_ref().map(to_json).transpose()?,
+            had_rows: self.had_rows,
+            has_rows: self.has_rows,
+        })
+    }
+
+    pub(crate) fn from_wire(state: wire::MemberState) -> Result<MemberState> {
+        Ok(MemberState {
+            name: state.name,
+            region: u16::try_from(state.region).map_err(|_| malformed("the region ID is out of range"))?,
+            cluster_id: state.cluster_id,
+            addresses: state.addresses,
+            peers: state.peers.iter().map(|json| from_json(json)).collect::<Result<_>>()?,
+            table: state.table.as_deref().map(from_json).transpose()?,
+            had_rows: state.had_rows,
+            has_rows: state.has_rows,
+        })
     }
 
     pub(crate) fn peer(&self, name: &str) -> Option<&PeerRecord> {
@@ -107,37 +135,7 @@ impl MemberState {
     }
 }
 
-/// The request of [`crate::PeerMethod::RoundStatus`]. The response is a [`MemberState`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct StatusRequest {
-    #[prost(string, tag = "1")]
-    pub(crate) table: String,
-    /// A survey: the response must reflect every completed catalog command, and say whether the table has rows.
-    #[prost(bool, tag = "2")]
-    pub(crate) linearizable: bool,
-    /// Advance the round first, instead of waiting for the next poll.
-    #[prost(bool, tag = "3")]
-    pub(crate) advance: bool,
-}
-
-/// The request of [`crate::PeerMethod::JoinRound`]. The response is a [`MemberState`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct JoinRequest {
-    #[prost(string, tag = "1")]
-    pub(crate) table: String,
-    #[prost(uint64, tag = "2")]
-    pub(crate) round: u64,
-    /// The `RoundPlan`, as JSON.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub(crate) plan: Bytes,
-    /// The caller's encoded `TableFamilies`.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub(crate) families: Bytes,
-    /// The caller's split keys; used only if the table is created.
-    #[prost(bytes = "bytes", repeated, tag = "5")]
-    pub(crate) split_at: Vec<Bytes>,
-}
-
+/// Encodes a record of the catalog for a call, in its stored form.
 pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes> {
     let json = serde_json::to_vec(value).map_err(|error| Error::internal(format!("cannot encode a round: {error}")));
     json.map(Bytes::from)

@@ -1,13 +1,15 @@
 //! Starts a sync round in the coordinator's region: surveys the members, plans the round and joins it.
 
+use super::MemberState;
 use super::families::{added, check_keeps_cells, reconcile, retention_differs};
 use super::plan::Survey;
-use super::{MemberState, StatusRequest};
+use crate::call::PeerCall;
 use crate::link::admin::{Enabled, LinkAdmin, ResyncPlan, known_peer};
 use crate::protocol::{FamilyQuery, RegionIdentity};
 use std::collections::{BTreeSet, VecDeque};
 use tidemark_base::{Error, ErrorKind, Reason, ReplicationMode, Result, TableId};
 use tidemark_catalog::{CatalogView, Command, MergeMode, PeerRecord, RoundPlan, Stamp, TableFamilies, TableRecord};
+use tidemark_proto::replication::StatusRequest;
 
 /// A round that has been planned. Nothing has changed yet.
 pub(crate) struct Proposal {
@@ -189,7 +191,7 @@ impl LinkAdmin {
             linearizable: true,
             advance: false,
         };
-        self.ask(view, &found, crate::PeerMethod::RoundStatus, &request).await
+        self.ask(view, &found, PeerCall::RoundStatus(request)).await
     }
 }
 

@@ -24,7 +24,7 @@ use tidemark_replication::{
     FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable,
     ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
-use tidemark_replication::{PeerMethod, ShipCopy, TabletMethod, tablet_call};
+use tidemark_replication::{PeerCall, PeerReply, ShipCopy, TabletCall, TabletReply, tablet_call};
 use tidemark_runtime::{Clock, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_tablet::storage::factory::MemoryFactory;
 use tidemark_tablet::{Split, Tablet, TabletDescriptor, TabletOptions, TabletSettings};
@@ -88,8 +88,8 @@ impl TabletAccess for LocalTablets {
         self.get(tablet)?.apply_remote(command).await
     }
 
-    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes> {
-        tablet_call::serve(&self.get(tablet)?, method, body).await
+    async fn call(&self, tablet: TabletId, call: TabletCall) -> Result<TabletReply> {
+        tablet_call::serve(&self.get(tablet)?, call).await
     }
 
     async fn set_schema(&self, tablet: TabletId, schema: Arc<TableSchema>) -> Result<()> {
@@ -100,6 +100,14 @@ impl TabletAccess for LocalTablets {
         Vec::new()
     }
 }
+
+/// Selects calls to a peer.
+pub type Calls = fn(&PeerCall) -> bool;
+
+pub const COPY_FILTER: Calls = |call| matches!(call, PeerCall::CopyFilter(_));
+pub const JOIN_ROUND: Calls = |call| matches!(call, PeerCall::JoinRound(_));
+/// Includes `JoinRound`, which has the same response.
+const ROUND_STATUS: Calls = |call| matches!(call, PeerCall::RoundStatus(_) | PeerCall::JoinRound(_));
 
 /// Injected faults for one direction of a link.
 #[derive(Default)]
@@ -114,8 +122,8 @@ pub struct Wire {
     pub delay_ms_max: AtomicU64,
     /// Holds messages in flight while set.
     pub hold: AtomicBool,
-    /// Calls of this method fail. `RoundStatus` includes `JoinRound`, which has the same response.
-    refused: Mutex<Option<PeerMethod>>,
+    /// These calls fail.
+    refused: Mutex<Option<Calls>>,
     /// Drops the response to the next `JoinRound`, and refuses `RoundStatus` from then on.
     pub cut_after_join: AtomicBool,
     /// Removes the families from responses to `identify`, so that rows overtake their schema change.
@@ -133,8 +141,8 @@ pub struct Wire {
 }
 
 impl Wire {
-    pub fn refuse(&self, method: Option<PeerMethod>) {
-        *self.refused.lock() = method;
+    pub fn refuse(&self, calls: Option<Calls>) {
+        *self.refused.lock() = calls;
     }
 }
 
@@ -219,20 +227,20 @@ impl PeerLink for TestLink {
         self.reach()?.on_release_table(request).await
     }
 
-    async fn call(&self, from: RegionIdentity, method: PeerMethod, body: Bytes) -> Result<Bytes> {
-        if method == PeerMethod::Verify {
+    async fn call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
+        if matches!(call, PeerCall::Verify(_)) {
             self.wire.verify_calls.fetch_add(1, Ordering::Relaxed);
         }
         let refused = *self.wire.refused.lock();
-        if refused == Some(method) || (refused, method) == (Some(PeerMethod::RoundStatus), PeerMethod::JoinRound) {
+        if refused.is_some_and(|is_refused| is_refused(&call)) {
             return Err(unreachable());
         }
         // The cut precedes the join, so that no concurrent poll can see its effect.
-        let is_cut = method == PeerMethod::JoinRound && self.wire.cut_after_join.swap(false, Ordering::Relaxed);
+        let is_cut = JOIN_ROUND(&call) && self.wire.cut_after_join.swap(false, Ordering::Relaxed);
         if is_cut {
-            self.wire.refuse(Some(PeerMethod::RoundStatus));
+            self.wire.refuse(Some(ROUND_STATUS));
         }
-        let response = self.reach()?.on_call(from, method, body).await;
+        let response = self.reach()?.on_call(from, call).await;
         if is_cut { Err(unreachable()) } else { response }
     }
 

@@ -7,14 +7,13 @@ use Role::*;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
-use prost::encoding::{bytes as bytes_field, string, uint32};
+use prost::encoding::{bytes as bytes_field, string};
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use serde_json::json;
 use std::collections::BTreeMap;
 use tidemark_base::{ErrorKind, Reason, RegionId};
 use tidemark_catalog::access::{AccessChange, Permission};
-use tidemark_replication::PeerMethod;
 
 /// Grants are on table `t`, which every request names, unless the name says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -190,11 +189,9 @@ impl Protos {
                     string::encode(tag, &"t".to_owned(), &mut out);
                 }
                 ("name", Type::String, "Region") => string::encode(tag, &region.to_owned(), &mut out),
-                ("write" | "header" | "from", Type::Message, "Data" | "Region") => {
+                ("write" | "header" | "from" | "round_status", Type::Message, "Data" | "Region") => {
                     bytes_field::encode(tag, &self.request(service, field.type_name(), region), &mut out);
                 }
-                ("method", _, "Region") => uint32::encode(tag, &PeerMethod::RoundStatus.code(), &mut out),
-                ("body", _, "Region") => bytes_field::encode(tag, &"t".to_owned().encode_to_vec(), &mut out),
                 _ => {}
             }
         }

@@ -1,16 +1,16 @@
 //! INV-65: a peer region reaches, and is sent, only the tables that it is granted.
 
-use super::{Client, encode, error, grant, revoke, settled};
+use super::{Client, error, grant, revoke, settled};
 use crate::world::request::*;
 use crate::world::secure::Security;
 use crate::world::{DEADLINE, Node, World};
-use bytes::Bytes;
 use prost::Message;
 use std::time::Duration;
 use tidemark_base::{Reason, RegionId, Result};
 use tidemark_catalog::access::Permission::{Read, Replicate};
+use tidemark_proto::replication::JoinRequest;
 use tidemark_proto::{region, v1};
-use tidemark_replication::PeerMethod;
+use tidemark_replication::PeerCall;
 use tidemark_replication::copy::CopyScope;
 
 async fn start(security: &Security) -> (World, World) {
@@ -173,20 +173,29 @@ async fn no_call_or_copy_reaches_another_table() {
     let (east, west) = (&east.nodes[0], &west.nodes[0]);
     grant(east, "region:west", Replicate, Some("granted")).await;
     let as_west = Client::new(&security, east, Some("test/node/west"));
-    let call = |method: PeerMethod, body: Bytes| {
-        let request = region::CallRequest {
-            from: identity(west),
-            method: method.code(),
-            body,
-        };
-        as_west.denial("/tidemark.region.v1.Region/Call", request)
+    let call = |peer_call: Option<PeerCall>| {
+        let from = identity(west);
+        as_west.denial(
+            "/tidemark.region.v1.Region/Call",
+            region::CallRequest { from, peer_call },
+        )
     };
-    for method in (0..1_000).filter_map(|code| PeerMethod::from_code(code).ok()) {
-        if ![PeerMethod::DrStatus, PeerMethod::SchemaChanged, PeerMethod::Heartbeat].contains(&method) {
-            let denial = call(method, encode(&"t".to_owned())).await;
-            assert_eq!(denial.reason(), Reason::AccessDenied, "{method:?}: {denial}");
+    // Tries every field number, so that it includes new calls. Each request names its table in field 1.
+    let mut denied = 0;
+    for number in 2..1_000 {
+        let mut request = Vec::new();
+        prost::encoding::message::encode(number, &"t".to_owned(), &mut request);
+        match region::CallRequest::decode(&request[..]).unwrap_or_default().peer_call {
+            None | Some(PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_)) => {}
+            named => {
+                let denial = call(named.clone()).await;
+                assert_eq!(denial.reason(), Reason::AccessDenied, "{named:?}: {denial}");
+                denied += 1;
+            }
         }
     }
+    assert_eq!(denied, 12);
+    assert_eq!(call(None).await.reason(), Reason::MessageUnsupported);
 
     // The header names the granted table, and the scope, which counts, another.
     let scope = CopyScope {
@@ -196,7 +205,7 @@ async fn no_call_or_copy_reaches_another_table() {
     let header = region::ShipRequest {
         from: identity(west),
         table: "granted".into(),
-        copy_scope: Some(encode(&scope)),
+        copy_scope: Some(scope),
         ..region::ShipRequest::default()
     };
     let chunk = region::ShipChunk {
@@ -239,13 +248,13 @@ async fn no_call_or_copy_reaches_another_table() {
         ownership: None,
         members: vec![member],
     };
-    let mut join = "granted".to_owned().encode_to_vec();
-    prost::encoding::bytes::encode(3, &serde_json::to_vec(&plan).unwrap(), &mut join);
-    let denial = call(PeerMethod::JoinRound, join.clone().into()).await;
+    let join = Some(PeerCall::JoinRound(JoinRequest {
+        table: "granted".into(),
+        plan: serde_json::to_vec(&plan).unwrap().into(),
+        ..JoinRequest::default()
+    }));
+    let denial = call(join.clone()).await;
     assert!(denial.next_action().contains("--to region:north"), "{denial}");
     grant(east, "region:north", Replicate, Some("granted")).await;
-    assert_eq!(
-        call(PeerMethod::JoinRound, join.into()).await.reason(),
-        Reason::PeerNotFound
-    );
+    assert_eq!(call(join).await.reason(), Reason::PeerMismatch);
 }

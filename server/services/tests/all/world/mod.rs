@@ -24,7 +24,7 @@ use tidemark_proto::v1::data_client::DataClient;
 use tidemark_proto::v1::replication_client::ReplicationClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
-use tidemark_replication::{TabletMethod, tablet_call};
+use tidemark_replication::{TabletCall, TabletReply, tablet_call};
 use tidemark_runtime::{CancellationToken, ClockVerdict, Metrics, RngSource, SharedClock, SystemClock, Tasks};
 use tidemark_services::data::inline_reads::InlineReads;
 use tidemark_services::rpc::admission::Limits;
@@ -561,10 +561,10 @@ impl TabletAccess for Tablets {
         self.all()
     }
 
-    async fn call(&self, tablet: TabletId, method: TabletMethod, body: Bytes) -> Result<Bytes> {
+    async fn call(&self, tablet: TabletId, call: TabletCall) -> Result<TabletReply> {
         match (self.leader(tablet)?, self.get(tablet)) {
-            (leader, Some(here)) if leader == self.node => tablet_call::serve(&here, method, body).await,
-            (leader, _) => self.nodes.call_tablet(leader, tablet, method, body).await,
+            (leader, Some(here)) if leader == self.node => tablet_call::serve(&here, call).await,
+            (leader, _) => self.nodes.call_tablet(leader, tablet, call).await,
         }
     }
 
