@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
         "tidemark/replication/v1/peer_call.proto",
+        "tidemark/replication/v1/report.proto",
         "tidemark/replication/v1/tablet_call.proto",
         "tidemark/replication/v1/verify.proto",
     ];

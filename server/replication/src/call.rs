@@ -25,7 +25,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The content of one variant of the reply `R`.
 pub(crate) trait FromReply<R>: Sized {
-    /// Fails with `MESSAGE_UNSUPPORTED` for another variant.
+    /// Fails with `UNSUPPORTED` for another variant.
     fn from_reply(reply: R) -> Result<Self>;
 }
 
@@ -94,18 +94,18 @@ pub fn stores_entries(call: &TabletCall) -> bool {
 }
 
 /// The call or reply in a `oneof`. A variant that this release does not know is decoded as `None`, and fails with
-/// `MESSAGE_UNSUPPORTED`.
+/// `UNSUPPORTED`.
 pub fn known<T>(oneof: Option<T>) -> Result<T> {
     oneof.ok_or_else(unsupported)
 }
 
 pub(crate) fn unsupported() -> Error {
     let message = "the replication call or reply is empty, or this release does not implement it";
-    Error::new(ErrorKind::Unsupported, Reason::MessageUnsupported, message).action("upgrade the node")
+    Error::new(ErrorKind::Unsupported, Reason::Unsupported, message).action("upgrade the node")
 }
 
 pub(crate) fn malformed(why: &str) -> Error {
-    Error::invalid(Reason::MessageUnsupported, format!("malformed replication call: {why}"))
+    Error::invalid(Reason::Unsupported, format!("malformed replication call: {why}"))
         .action("check that the nodes and regions run compatible releases")
 }
 

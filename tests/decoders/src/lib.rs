@@ -14,6 +14,7 @@ pub mod corpus;
 mod requests;
 
 use bytes::Bytes;
+use prost::Message;
 use tidemark_base::aggregate::{self, Decoding};
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{ColumnTypes, PackedBatch, TableSchema, ValueType, cells};
@@ -263,7 +264,7 @@ fn node_report(bytes: &[u8]) -> bool {
     let Ok(report) = NodeReport::decode(bytes) else {
         return false;
     };
-    assert_eq!(NodeReport::decode(&report.encode()), Ok(report));
+    assert_eq!(NodeReport::decode(&report.encode_to_vec()[..]), Ok(report));
     true
 }
 

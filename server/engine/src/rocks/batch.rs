@@ -3,7 +3,7 @@
 use super::db::{LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, STATE_PREFIX};
 use super::feed::FeedChange;
 use super::shared::SERIES_CF_INDEX;
-use crate::api::{Engine, EngineError, WriteBatch, WriteSize, is_durable_key};
+use crate::api::{EngineError, Feed, WriteBatch, WriteSize, is_durable_key};
 use crate::chunk::{Chunk, Record};
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;

@@ -184,6 +184,7 @@ impl RocksEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{Feed, Maintenance};
     use crate::rocks::{RocksSettings, RocksShared};
     use std::path::Path;
     use tidemark_runtime::ManualClock;

@@ -2,7 +2,7 @@
 
 use super::db::{GC_LEDGER_KEY, RocksEngine, SETTLED_KEY};
 use super::sweeper::Sweeper;
-use crate::api::{Engine, EngineError, GcReport, GcSafePoint};
+use crate::api::{Engine, EngineError, Feed, GcReport, GcSafePoint, Maintenance};
 use crate::gc::plan::{Ledger, Plan, PlanInput, Unit};
 use crate::gc::stats::GcStats;
 use crate::gc::target::Target;

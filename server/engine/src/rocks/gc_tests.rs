@@ -1,4 +1,5 @@
 //! White-box tests of a purge horizon that moves back while a flush or a GC is running.
+use crate::api::RowReader;
 
 use super::*;
 use crate::rocks::{RocksSettings, RocksShared};

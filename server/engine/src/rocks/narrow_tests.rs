@@ -1,6 +1,6 @@
 //! Tests of what narrowing does to the files.
 
-use crate::api::Engine;
+use crate::api::{Engine, Maintenance, RowReader};
 use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
 use std::path::Path;
 use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange};

@@ -106,7 +106,7 @@ impl RocksEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::Engine;
+    use crate::api::{Engine, Maintenance};
     use crate::rocks::RocksSettings;
     use tidemark_runtime::ManualClock;
 

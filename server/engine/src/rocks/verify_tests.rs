@@ -1,7 +1,7 @@
 //! Tests of file verification, against real RocksDB files.
 
 use super::*;
-use crate::api::Engine;
+use crate::api::{Engine, Maintenance};
 use crate::rocks::{RocksSettings, RocksShared};
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
 //! Row cache tests for INV-12 beyond the conformance suite: races, failed batches and the memory budget.
+use crate::api::RowReader;
 
 use super::batch::Tracking;
 use super::*;

@@ -9,7 +9,7 @@ pub use decision::DiskSpace;
 
 use crate::protocol::TabletAccess;
 use crate::settings::ReplicationSettings;
-use crate::status::report::BacklogReport;
+use crate::status::{self, report::BacklogReport};
 use decision::{Backlog, Expiry, Growth};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -181,7 +181,7 @@ impl BacklogGuard {
                 budget_bytes: backlog.budget_bytes,
                 seconds_left: decision::seconds_left(backlog, link.growth.rate(), total_rate, disk),
             };
-            if let Some(warning) = report.warning()
+            if let Some(warning) = status::backlog::warning(&report)
                 && link.warned_at.is_none_or(|at| now >= at + WARN_INTERVAL)
             {
                 link.warned_at = Some(now);

@@ -15,7 +15,7 @@ const CALL_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Serves [`TabletCall::Drain`]. Returns false if the wait timed out.
 pub(crate) async fn serve(tablet: &Tablet, request: DrainRequest) -> Result<bool> {
-    let invalid = |_| Error::invalid(Reason::RegionInvalid, "the region ID is out of range");
+    let invalid = |_| Error::invalid(Reason::RequestInvalid, "the region ID is out of range");
     let peer = RegionId(u16::try_from(request.peer).map_err(invalid)?);
     let drained = tokio::time::timeout(CALL_WAIT_MAX, tablet.wait_drained(peer, request.revision)).await;
     Ok(drained.ok().transpose()?.is_some())

@@ -143,7 +143,7 @@ impl Monitor {
         };
         if let Some((state, cause)) = broken {
             for stream in report.streams.iter_mut().filter(|_| link.expired) {
-                (stream.state, stream.cause) = (state, cause.message(&report.peer));
+                (stream.state, stream.cause) = (state.into(), cause.message(&report.peer));
             }
             report.state = state;
             report.cause = cause.message(&report.peer);

@@ -26,7 +26,7 @@ use crate::settings::ReplicationSettings;
 use crate::status::lag::millis_up;
 use crate::status::metrics::ReplicationMetrics;
 use crate::status::report::RpoReport;
-use crate::status::watermark::Watermark;
+use crate::status::watermark::{self, Watermark};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -211,10 +211,10 @@ impl Receiver {
         };
         if outcomes.iter().all(|outcome| outcome.contiguous_seq >= ship.last_seq) {
             let now_ms = self.clock.now_ms();
-            let with_lag = |lag_ms| Watermark::of_message(ship.last_seq, closed_ms, lag_ms, ship.lag_at_ms, now_ms);
-            stream.applied = stream.applied.merge(with_lag(ship.unacked_lag_ms));
+            let with_lag = |lag_ms| watermark::of_message(ship.last_seq, closed_ms, lag_ms, ship.lag_at_ms, now_ms);
+            stream.applied = watermark::merge(stream.applied, with_lag(ship.unacked_lag_ms));
             if outcomes.iter().all(|outcome| outcome.rows_quarantined_now == 0) {
-                stream.complete = stream.complete.merge(with_lag(ship.lag_ms));
+                stream.complete = watermark::merge(stream.complete, with_lag(ship.lag_ms));
             }
         }
     }
@@ -247,8 +247,9 @@ impl Receiver {
             if heartbeat.at_ms > 0 && stream.complete.seq == idle.last_seq {
                 stream.lag_ms = transit_ms;
                 (stream.lag_exact, stream.at) = (transit_ms <= EXACT_LAG_TRANSIT_MS_MAX, now);
-                let quiet = Watermark::of_message(idle.last_seq, idle.through_ms, 0, heartbeat.at_ms, now_ms);
-                (stream.applied, stream.complete) = (stream.applied.merge(quiet), stream.complete.merge(quiet));
+                let quiet = watermark::of_message(idle.last_seq, idle.through_ms, 0, heartbeat.at_ms, now_ms);
+                stream.applied = watermark::merge(stream.applied, quiet);
+                stream.complete = watermark::merge(stream.complete, quiet);
             }
             Some(idle.tablet)
         };
@@ -271,8 +272,8 @@ impl Receiver {
                 table: table.clone(),
                 peer: key.1.clone(),
                 tablet: *tablet,
-                start: reported.range.start.to_vec(),
-                end: reported.range.end.as_ref().map(|end| end.to_vec()),
+                start: reported.range.start.clone(),
+                end: reported.range.end.clone(),
                 rpo_ms: reported
                     .lag_ms
                     .saturating_add(millis_up(now.saturating_sub(reported.at))),

@@ -141,7 +141,7 @@ impl StreamView {
             peer: self.peer.clone(),
             tablet: self.tablet,
             term: self.term,
-            state,
+            state: state.into(),
             cause: message,
             action,
             lag_ms: lag.ms,

@@ -2,28 +2,27 @@
 
 use crate::status::report::{BacklogReport, LinkReport, NodeReport, StreamState};
 
-impl BacklogReport {
-    /// The share of the budget in use.
-    fn fill(&self) -> f64 {
-        self.budget_bytes
-            .map_or(0.0, |budget| self.bytes as f64 / budget.max(1) as f64)
-    }
+/// The share of the budget in use.
+fn fill(backlog: &BacklogReport) -> f64 {
+    backlog
+        .budget_bytes
+        .map_or(0.0, |budget| backlog.bytes as f64 / budget.max(1) as f64)
+}
 
-    /// The warning for an operator, if the backlog is past half of its budget.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let budget = self.budget_bytes.filter(|_| self.fill() > 0.5)?;
-        let when = match self.seconds_left {
-            Some(seconds @ ..120) => format!("in about {seconds} s"),
-            Some(seconds @ ..7_200) => format!("in about {} min", seconds / 60),
-            Some(seconds) => format!("in about {} h", seconds / 3_600),
-            None => "at the budget".to_owned(),
-        };
-        let BacklogReport { table, peer, bytes, .. } = self;
-        Some(format!(
-            "the backlog for {peer} takes {bytes} of {budget} bytes on a node, and the link expires {when}: restore \
-             shipping, or run: tidemark replication set {table} --peer {peer} --backlog-budget SIZE"
-        ))
-    }
+/// The warning for an operator, if the backlog is past half of its budget.
+pub(crate) fn warning(backlog: &BacklogReport) -> Option<String> {
+    let budget = backlog.budget_bytes.filter(|_| fill(backlog) > 0.5)?;
+    let when = match backlog.seconds_left {
+        Some(seconds @ ..120) => format!("in about {seconds} s"),
+        Some(seconds @ ..7_200) => format!("in about {} min", seconds / 60),
+        Some(seconds) => format!("in about {} h", seconds / 3_600),
+        None => "at the budget".to_owned(),
+    };
+    let BacklogReport { table, peer, bytes, .. } = backlog;
+    Some(format!(
+        "the backlog for {peer} takes {bytes} of {budget} bytes on a node, and the link expires {when}: restore \
+         shipping, or run: tidemark replication set {table} --peer {peer} --backlog-budget SIZE"
+    ))
 }
 
 /// Adds the nodes' backlogs to the status of a link.
@@ -31,7 +30,7 @@ pub(super) fn annotate(link: &mut LinkReport, reports: &[NodeReport]) {
     let all = reports.iter().flat_map(|report| &report.backlogs);
     let nodes = all.filter(|backlog| backlog.table == link.table && backlog.peer == link.peer);
     let seconds_left = nodes.clone().filter_map(|backlog| backlog.seconds_left).min();
-    let Some(fullest) = nodes.max_by(|a, b| a.fill().total_cmp(&b.fill())) else {
+    let Some(fullest) = nodes.max_by(|a, b| fill(a).total_cmp(&fill(b))) else {
         return;
     };
     let fullest = BacklogReport {
@@ -42,7 +41,7 @@ pub(super) fn annotate(link: &mut LinkReport, reports: &[NodeReport]) {
     link.outgoing.backlog_budget_bytes = fullest.budget_bytes;
     // The backlog of a link that keeps up only fluctuates.
     link.outgoing.backlog_seconds_left = seconds_left.filter(|_| link.state != StreamState::Streaming);
-    if let Some(warning) = fullest.warning() {
+    if let Some(warning) = warning(&fullest) {
         link.warn(&warning);
     }
 }

@@ -8,7 +8,7 @@
 //! explains a blocked stream, `sync` adds the sync round, `max_rpo` checks the table's limit, and [`metrics`] exports
 //! the gauges and counters.
 
-mod backlog;
+pub(crate) mod backlog;
 pub mod cause;
 pub mod lag;
 pub(crate) mod leaders;
@@ -174,7 +174,7 @@ fn merge_link(
     };
     let worst = streams
         .iter()
-        .max_by_key(|stream| (stream.state, !stream.cause.is_empty(), stream.lag_ms));
+        .max_by_key(|stream| (stream.state(), !stream.cause.is_empty(), stream.lag_ms));
     let outgoing = OutgoingReport {
         lag_ms: streams.iter().map(|stream| stream.lag_ms).max().unwrap_or(0),
         lag_exact: streams.iter().all(|stream| stream.lag_exact),
@@ -190,7 +190,7 @@ fn merge_link(
     let (state, (cause, action)) = match (link.state, link.paused, worst) {
         (LinkState::Preparing, ..) => (StreamState::Blocked, describe(Cause::EnableUnfinished)),
         (_, true, _) => (StreamState::Paused, describe(Cause::Paused)),
-        (_, _, Some(worst)) => (worst.state, (worst.cause.clone(), worst.action.clone())),
+        (_, _, Some(worst)) => (worst.state(), (worst.cause.clone(), worst.action.clone())),
         (_, _, None) => (StreamState::Streaming, Default::default()),
     };
     let duplicates = counters().map(|counters| counters.duplicates).sum();
@@ -262,7 +262,7 @@ fn unreported(link: &LinkInputs, tablet: TabletId, known: &LagCache, now: Now) -
         peer: link.peer.clone(),
         tablet: tablet.0,
         term: 0,
-        state: StreamState::Blocked,
+        state: StreamState::Blocked.into(),
         cause: cause.message(&link.peer),
         action: cause.action(&link.table, &link.peer),
         lag_ms: known.bound_ms(link, tablet, now.ms, now.monotonic),
@@ -375,10 +375,13 @@ fn watermark_micros<'a>(
     for stream in received {
         streams.insert(stream.tablet, stream);
         let merged = watermarks.entry(stream.tablet).or_default();
-        *merged = merged.merge(watermark(stream));
+        *merged = watermark::merge(*merged, watermark(stream));
     }
     let missing = (!cover_the_table(&streams)).then(Watermark::default);
-    let times = watermarks.into_values().chain(missing).map(|one| one.time_ms(hlc));
+    let times = watermarks
+        .into_values()
+        .chain(missing)
+        .map(|one| watermark::time_ms(one, hlc));
     let ms = times.min().unwrap_or(0);
     i64::try_from(ms.saturating_mul(1_000)).unwrap_or(i64::MAX)
 }

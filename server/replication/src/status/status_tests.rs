@@ -27,7 +27,7 @@ fn stream(tablet: u64, term: u64, state: StreamState, lag_ms: u64) -> StreamRepo
         peer: "west".into(),
         tablet,
         term,
-        state,
+        state: state.into(),
         cause: String::new(),
         action: String::new(),
         lag_ms,
@@ -200,7 +200,7 @@ fn preparing_and_paused_links_are_reported() {
 }
 
 fn watermark(ms: u64) -> Watermark {
-    Watermark::of_message(ms, ms, 0, ms, ms)
+    watermark::of_message(ms, ms, 0, ms, ms)
 }
 
 fn rpo_report(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> RpoReport {
@@ -208,8 +208,8 @@ fn rpo_report(tablet: u64, start: &str, end: Option<&str>, rpo_ms: u64) -> RpoRe
         table: "t".into(),
         peer: "west".into(),
         tablet,
-        start: start.as_bytes().to_vec(),
-        end: end.map(|end| end.as_bytes().to_vec()),
+        start: start.to_owned().into(),
+        end: end.map(|end| end.to_owned().into()),
         rpo_ms,
         rpo_exact: true,
         applied: Watermark::default(),

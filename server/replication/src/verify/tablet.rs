@@ -59,7 +59,8 @@ pub(crate) async fn serve(tablet: &Tablet, task: Task) -> Result<TabletReply> {
 /// Serves [`crate::TabletCall::Repair`].
 pub(crate) async fn repair(tablet: &Tablet, Repair { cut, chunk }: Repair) -> Result<()> {
     let chunk = Chunk::decode(chunk).and_then(|chunk| chunk.validate().map(|()| chunk));
-    let chunk = chunk.map_err(|error| Error::invalid(Reason::ChunkCorrupt, format!("malformed repair: {error}")))?;
+    let chunk =
+        chunk.map_err(|error| Error::invalid(Reason::MessageMalformed, format!("malformed repair: {error}")))?;
     tablet.repair(chunk, repair_ts(cut), cut.held_until_hlc).await?;
     Ok(())
 }

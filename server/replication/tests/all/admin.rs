@@ -260,7 +260,7 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
     // The link is paused immediately; its streams follow.
     let paused = east
         .until_status("t", "paused", |link| {
-            link.state == StreamState::Paused && link.streams.iter().all(|stream| stream.state == StreamState::Paused)
+            link.state == StreamState::Paused && link.streams.iter().all(|stream| stream.state() == StreamState::Paused)
         })
         .await;
     assert!(paused.action.contains("tidemark replication resume t --peer west"));

@@ -37,7 +37,7 @@ async fn a_paused_link_warns_and_then_expires_past_its_budget() {
     east.catalog.execute(budget).await.unwrap();
     east.replicator.pause("t", "west").await.unwrap();
     east.until_status("t", "paused", |link| {
-        link.streams.iter().all(|stream| stream.state == StreamState::Paused)
+        link.streams.iter().all(|stream| stream.state() == StreamState::Paused)
     })
     .await;
     fill(&east, "t", 7).await;

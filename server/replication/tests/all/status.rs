@@ -27,7 +27,7 @@ async fn lag_and_watermarks_are_true_while_the_hlc_leads_the_clock() {
 
     east.replicator.pause("t", "west").await.unwrap();
     east.until_status("t", "paused", |link| {
-        link.streams[0].state == StreamState::Paused && link.outgoing.lag_ms == 0
+        link.streams[0].state() == StreamState::Paused && link.outgoing.lag_ms == 0
     })
     .await;
     east.put("t", "c", "m", "2").await;

@@ -198,7 +198,7 @@ mod tests {
             (StreamState::Expired, Broken),
         ];
         for (state, expected) in states {
-            assert_eq!(condition(state, |_| {}), expected, "{state}");
+            assert_eq!(condition(state, |_| {}), expected, "{state:?}");
         }
         let streaming = |change: fn(&mut LinkReport)| condition(StreamState::Streaming, change);
         assert_eq!(streaming(|link| link.broken = true), Broken);

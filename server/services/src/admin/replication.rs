@@ -423,7 +423,7 @@ pub(crate) fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkS
     v1::LinkStatus {
         table: link.table,
         peer: link.peer,
-        state: link.state.name().to_owned(),
+        state: link.state.as_str_name().to_owned(),
         cause: link.cause,
         action: link.action,
         warning: warnings.join("; "),
@@ -472,7 +472,7 @@ fn wire_stream(context: &ServiceContext, stream: StreamReport) -> v1::StreamStat
     let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, stream.lag_ms, stream.lag_exact);
     v1::StreamStatus {
         tablet: stream.tablet,
-        state: stream.state.name().to_owned(),
+        state: stream.state().as_str_name().to_owned(),
         lag_ms,
         lag_exact,
         backlog_records: stream.backlog_records,

@@ -221,8 +221,7 @@ impl NodeClients {
             header: self.header(node),
         };
         let mut client = self.bulk_client(node)?;
-        let response = call_with_timeout(node, REPORT_TIMEOUT, client.replication_report(request)).await?;
-        NodeReport::decode(&response.report)
+        call_with_timeout(node, REPORT_TIMEOUT, client.replication_report(request)).await
     }
 
     /// Runs a replication call at the presumed leader of a tablet.

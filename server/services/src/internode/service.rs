@@ -22,7 +22,7 @@ use tidemark_consensus::{HandleError, MessageKind, RaftMessage};
 use tidemark_control::recovery;
 use tidemark_proto::internal::{self as wire, internode_server::Internode};
 use tidemark_replication::call::{known, stores_entries};
-use tidemark_replication::tablet_call;
+use tidemark_replication::{NodeReport, tablet_call};
 use tidemark_runtime::CancellationToken;
 use tidemark_tablet::Tablet;
 use tonic::{Request, Response, Status, Streaming};
@@ -165,10 +165,7 @@ impl Internode for InternodeService {
         Ok(Response::new(crate::data::activity::report(&self.context)))
     }
 
-    async fn replication_report(
-        &self,
-        request: Request<wire::ReplicationReportRequest>,
-    ) -> RpcResult<wire::ReplicationReportResponse> {
+    async fn replication_report(&self, request: Request<wire::ReplicationReportRequest>) -> RpcResult<NodeReport> {
         let (metadata, _, message) = request.into_parts();
         handle(
             &self.context,
@@ -177,8 +174,7 @@ impl Internode for InternodeService {
             ADMIN_TIMEOUT,
             |_| async move {
                 self.check_header(message.header)?;
-                let report = self.context.replicator.confirmed_node_report().await.encode().into();
-                Ok(wire::ReplicationReportResponse { report })
+                Ok(self.context.replicator.confirmed_node_report().await)
             },
         )
         .await

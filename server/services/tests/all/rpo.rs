@@ -62,7 +62,7 @@ async fn pause(east: &World) {
             .iter()
             .flat_map(|node| node.context.replicator.node_report().streams)
             .collect();
-        !streams.is_empty() && streams.iter().all(|stream| stream.state == StreamState::Paused)
+        !streams.is_empty() && streams.iter().all(|stream| stream.state() == StreamState::Paused)
     })
     .await;
 }

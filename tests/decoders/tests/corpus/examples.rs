@@ -1,6 +1,7 @@
 //! Corpus examples from public encoders. Private encoders write theirs in their crate's `decoders_tests.rs`.
 
 use bytes::Bytes;
+use prost::Message;
 use tidemark_base::aggregate::{GroupKey, Number, Sample, SampleValue, Stats, Sum, pack_groups};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::resume::{CellPosition, ResumeToken};
@@ -276,7 +277,7 @@ fn node_report() -> Vec<u8> {
         peer: peer(),
         tablet: 7,
         term: 2,
-        state: StreamState::Lagging,
+        state: StreamState::Lagging.into(),
         cause: "the peer is slow".into(),
         action: "wait".into(),
         lag_ms: u64::MAX,
@@ -311,7 +312,7 @@ fn node_report() -> Vec<u8> {
         table: table(),
         peer: peer(),
         tablet: 9,
-        start: vec![0, 255],
+        start: Bytes::from_static(&[0, 255]),
         end: None,
         rpo_ms: 5,
         rpo_exact: false,
@@ -326,7 +327,7 @@ fn node_report() -> Vec<u8> {
         rpo: vec![heard],
         ..NodeReport::default()
     };
-    report.encode()
+    report.encode_to_vec()
 }
 
 /// The identity file of a node's data directory.

@@ -1,4 +1,5 @@
 //! Tests of what expiry and the GC of a large tablet do to the stored partitions and the directory.
+use crate::api::{Maintenance, RowReader};
 
 use super::*;
 use crate::rocks::{RocksSettings, RocksShared};

@@ -1,4 +1,5 @@
 //! Tests of which files are merged, and of the files that a table has after it was written row by row.
+use crate::api::{Maintenance, RowReader};
 
 use super::*;
 use crate::Engine;

@@ -1,4 +1,5 @@
 //! Tests of the series column families: sealing, crashes, parts, splits, expiry and dropped families.
+use crate::api::{Maintenance, RowReader};
 
 use crate::rocks::RocksEngine;
 use crate::rocks::{RocksSettings, RocksShared};

@@ -84,7 +84,8 @@ pub(super) fn link_facts(here: &str, link: &LinkReport, started_ms: u64) -> Link
         problems.push(explain(format!("schema changes are pending: {pending}")));
     }
     let streams = link.state <= StreamState::Lagging;
-    let stalled = (!streams).then(|| explain(format!("the link from {here} to {peer} is {}", link.state)));
+    let state = link.state.as_str_name();
+    let stalled = (!streams).then(|| explain(format!("the link from {here} to {peer} is {state}")));
     // The RPO is kept in memory. After a restart, only the durable watermark tells what is missing.
     let watermark_ms = u64::try_from(incoming.complete_micros / 1_000).unwrap_or(0);
     let (rpo_ms, complete_through_ms) = match (incoming.rpo_exact, watermark_ms) {

@@ -253,7 +253,7 @@ impl LinkAdmin {
         if standing == Standing::Absent && leads(view, table, round) {
             let request = join_request(view, table, round)?;
             standing = match self.ask(view, peer, PeerCall::JoinRound(request)).await {
-                Err(error) if error.reason() == Reason::SyncSuperseded => Standing::Superseded,
+                Err(error) if error.reason() == Reason::Superseded => Standing::Superseded,
                 state => Standing::of(&state?, here, round.id, link),
             };
         }

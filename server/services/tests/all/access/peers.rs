@@ -195,7 +195,7 @@ async fn no_call_or_copy_reaches_another_table() {
         }
     }
     assert_eq!(denied, 12);
-    assert_eq!(call(None).await.reason(), Reason::MessageUnsupported);
+    assert_eq!(call(None).await.reason(), Reason::Unsupported);
 
     // The header names the granted table, and the scope, which counts, another.
     let scope = CopyScope {
@@ -256,5 +256,5 @@ async fn no_call_or_copy_reaches_another_table() {
     let denial = call(join.clone()).await;
     assert!(denial.next_action().contains("--to region:north"), "{denial}");
     grant(east, "region:north", Replicate, Some("granted")).await;
-    assert_eq!(call(join).await.reason(), Reason::PeerMismatch);
+    assert_eq!(call(join).await.reason(), Reason::PeerNotFound);
 }
