@@ -62,7 +62,7 @@ Develop
   test     formatting, clippy, rustdoc, all tests and the fast mutants; prints the time of each stage, the
            slowest tests, and those skipped for lack of root
   fmt      format the code
-  docs     regenerate docs/reference from the code
+  docs     regenerate docs/reference from the code, and the Rust client's protobuf code from proto/tidemark
 
 Test for longer
   interop [NAME[::TEST]]...
@@ -371,6 +371,17 @@ run_check() {
     fi
 }
 
+# The workspace enables every feature of the client, so only this step sees what its users compile.
+check_minimal_client() {
+    local client=(--locked --package tidemark-client) crates
+    cargo clippy "${client[@]}" -- --deny warnings
+    cargo clippy "${client[@]}" --no-default-features -- --deny warnings
+    crates="$(cargo tree "${client[@]}" --edges normal,build --prefix none)"
+    if grep -E '^(rcgen|protox|prost-build|axum) ' <<<"$crates"; then
+        die "the client depends on the crates above by default; put them behind a feature"
+    fi
+}
+
 install_nextest() {
     local prefix="$CACHE/nextest-$NEXTEST_VERSION"
     export PATH="$prefix/bin:$PATH"
@@ -405,6 +416,8 @@ run_tests() {
     check_formatting
     stage "clippy"
     cargo clippy "${TEST_BUILD[@]}" --features interop --all-targets -- --deny warnings
+    stage "minimal client"
+    check_minimal_client
     stage "rustdoc"
     RUSTDOCFLAGS="--deny warnings" cargo doc "${TEST_BUILD[@]}" --no-deps --lib
     stage "build"
@@ -687,7 +700,7 @@ case "$command" in
     check) run_check "$@" ;;
     test) run_tests ;;
     fmt) find_cargo; install_linters; cargo fmt --all ;;
-    docs) setup_with_kafka; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests reference_page_is_current ;;
+    docs) setup_with_kafka; UPDATE=1 cargo test "${TEST_BUILD[@]}" --quiet --tests -- reference_page_is_current generated_code ;;
     interop) run_interop "$@" ;;
     soak) run_soak "$@" ;;
     simulate) run_simulation "$@" ;;

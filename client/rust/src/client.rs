@@ -1,5 +1,6 @@
 //! The [`Client`] handle: connects to the configured regions and creates table and admin handles.
 
+#[cfg(feature = "admin")]
 use crate::admin::Admin;
 use crate::error::Result;
 use crate::options::ClientOptions;
@@ -67,6 +68,7 @@ impl Client {
     }
 
     /// Returns a handle that administers the active region. Use [`Admin::in_region`] to pin it to one region.
+    #[cfg(feature = "admin")]
     pub fn admin(&self) -> Admin {
         Admin::new(self.shared.clone())
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error as BaseError, ErrorKind, Reason};
 use tidemark_proto::v1;
+#[cfg(feature = "tls")]
 use tidemark_tls::{Role, TlsError};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -331,6 +332,7 @@ impl From<Status> for Failure {
                 leader,
             };
         }
+        #[cfg(feature = "tls")]
         if let Some(cause) = tidemark_tls::handshake_error(&status) {
             let reason = match cause {
                 TlsError::WrongServer { found: Some(found), .. } if found.role == Role::Node => Reason::WrongCluster,

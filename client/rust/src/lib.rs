@@ -29,7 +29,7 @@
 //! | Read and write single rows | [`Table`], [`RowMutation`], [`Row`] |
 //! | Ingest at high throughput | [`Writer`] and `examples/ingest.rs` |
 //! | Scan and aggregate | [`ScanRequest`], [`Filter`], [`AggregateRequest`] and `examples/scan.rs` |
-//! | Manage tables and replication | [`Admin`] |
+//! | Manage tables and replication | `Admin`, with the feature `admin` |
 //! | Handle errors | [`ClientError`] |
 //!
 //! # Regions
@@ -83,6 +83,7 @@
 //! `rpc::retry` classifies failures for four retry loops: `rpc::call`, `table::scan`, `table::query` and
 //! `writer::batcher`. Check all four when you change it.
 
+#[cfg(feature = "admin")]
 mod admin;
 mod client;
 mod error;
@@ -94,10 +95,12 @@ mod secret;
 mod table;
 mod writer;
 
+#[cfg(feature = "admin")]
 pub use admin::{
     AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
     RevokedCertificate, TokenInfo, WhoAmI,
 };
+#[cfg(feature = "admin")]
 pub use admin::{
     Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
     Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
@@ -105,10 +108,13 @@ pub use admin::{
     ScrubFinding, ScrubReport, StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification,
     VerifyPage, VerifyTotals,
 };
+#[cfg(feature = "admin")]
 pub use admin::{
     Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,
 };
+#[cfg(feature = "admin")]
 pub use admin::{Finding, Health};
+#[cfg(feature = "admin")]
 pub use admin::{LateChange, LatePage, LateTotals, LateWrite};
 pub use client::Client;
 pub use error::{ClientError, Result};
@@ -121,6 +127,7 @@ pub use secret::Secret;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
 pub use table::count::Count;
 pub use table::digest::Digest;
+#[cfg(feature = "backup")]
 pub use table::export::{ExportMark, ExportOptions, ExportPage, ExportPosition, LoadBatch};
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
@@ -130,7 +137,9 @@ pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleV
 pub use tidemark_base::schema::{CopyState, CopyUse, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
+#[cfg(feature = "dialer")]
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
+#[cfg(feature = "tls")]
 pub use tidemark_tls::TlsFiles;
 pub use writer::{WriteTicket, Writer, WriterOptions};
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tidemark_base::names::check_name;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
+#[cfg(feature = "tls")]
 use tidemark_tls::TlsFiles;
 
 /// A region's name and seed addresses. The client discovers the other nodes from the seeds.
@@ -75,6 +76,7 @@ pub struct ClientOptions {
     pub(crate) load_balanced: bool,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Option<String>,
+    #[cfg(feature = "tls")]
     pub(crate) tls: Option<TlsFiles>,
     pub(crate) token: Option<TokenSource>,
 }
@@ -98,6 +100,7 @@ impl ClientOptions {
                 load_balanced: false,
                 dialer: Dialer::system(),
                 cluster: None,
+                #[cfg(feature = "tls")]
                 tls: None,
                 token: None,
             },
@@ -175,12 +178,13 @@ impl ClientOptionsBuilder {
     ///
     /// A server must present a node certificate of the [cluster](Self::cluster). If the client knows no cluster name,
     /// a seed's certificate must be valid for the host in its address instead.
+    #[cfg(feature = "tls")]
     pub fn tls(mut self, files: TlsFiles) -> Self {
         self.options.tls = Some(files);
         self
     }
 
-    /// Authenticates with an API token or a JWT. Without [TLS](Self::tls), all addresses must be loopback addresses.
+    /// Authenticates with an API token or a JWT. Without TLS, all addresses must be loopback addresses.
     pub fn token(mut self, token: impl Into<Secret>) -> Self {
         self.options.token = Some(TokenSource::Fixed(token.into()));
         self
@@ -285,6 +289,7 @@ impl ClientOptionsBuilder {
     }
 
     /// Overrides how connections are opened, for example in a simulated network. Default: the operating system's TCP.
+    #[cfg(feature = "dialer")]
     pub fn dialer(mut self, dialer: Dialer) -> Self {
         self.options.dialer = dialer;
         self

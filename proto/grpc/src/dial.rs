@@ -2,27 +2,20 @@
 //!
 //! Servers and clients both use it, so it lives in this crate, which depends on tonic and on no server crate.
 
+#[cfg(feature = "tls")]
+use crate::handshake::{LastFailure, handshake};
 use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::sync::Arc;
 use std::time::Duration;
-use tidemark_tls::{ExpectedServer, Protocol, Tls, TlsError, handshake_error};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Instant;
+#[cfg(feature = "tls")]
+use tidemark_tls::{ExpectedServer, Tls};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::ConnectError;
 use tonic::codegen::http::Uri;
-use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint};
-
-/// Time for a busy server to get to a handshake, which unlike a TCP connection the kernel does not complete for it.
-const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(2);
-
-/// A channel repeats the error of a failed handshake for this long. Otherwise a node with an expired certificate would
-/// keep the others busy with one handshake per message.
-const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -42,7 +35,9 @@ pub trait Dial: Send + Sync + 'static {
 #[derive(Clone, Default)]
 pub struct Dialer {
     transport: Option<Arc<dyn Dial>>,
+    #[cfg(feature = "tls")]
     tls: Option<Tls>,
+    #[cfg(feature = "tls")]
     expected: ExpectedServer,
 }
 
@@ -56,16 +51,21 @@ impl Dialer {
     pub fn through(dial: Arc<dyn Dial>) -> Dialer {
         Dialer {
             transport: Some(dial),
-            ..Dialer::default()
+            #[cfg(feature = "tls")]
+            tls: None,
+            #[cfg(feature = "tls")]
+            expected: ExpectedServer::default(),
         }
     }
 
     /// Uses TLS on every connection. Endpoints keep the scheme `http`.
+    #[cfg(feature = "tls")]
     pub fn with_tls(self, tls: Tls) -> Dialer {
         Dialer { tls: Some(tls), ..self }
     }
 
     /// Returns a dialer that refuses any other server. Without TLS, it has no effect.
+    #[cfg(feature = "tls")]
     pub fn expecting(&self, expected: ExpectedServer) -> Dialer {
         Dialer {
             expected,
@@ -74,12 +74,14 @@ impl Dialer {
     }
 
     /// The certificates, if it uses TLS.
+    #[cfg(feature = "tls")]
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
     /// Changes when the certificates do. Cached channels should then be replaced, since their connections present the
     /// old certificate until it expires. Requests in flight finish on the old connections.
+    #[cfg(feature = "tls")]
     pub fn generation(&self) -> u64 {
         self.tls.as_ref().map_or(0, Tls::generation)
     }
@@ -96,20 +98,18 @@ impl Dialer {
     /// Creates a channel that connects on first use and reconnects after a failure.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());
+        #[cfg(feature = "tls")]
         let last_failure = Arc::new(LastFailure::default());
         let connector = tower::service_fn(move |uri: Uri| {
             let address = uri.authority().map(|authority| authority.as_str().to_owned());
             let connecting = dialer
                 .clone()
                 .connect(address.unwrap_or_default(), timeout.unwrap_or(Duration::MAX));
-            let last_failure = last_failure.clone();
+            #[cfg(feature = "tls")]
+            let connecting = last_failure.clone().or_connect(connecting);
             async move {
-                let outcome = match last_failure.recent() {
-                    Some(error) => Err(error.into()),
-                    None => connecting.await.inspect_err(|error| last_failure.record(error)),
-                };
                 // This type proves that no request was sent. tonic's timeout for custom connectors does not use it.
-                let stream = outcome.map_err(|error| ConnectError(error.into()))?;
+                let stream = connecting.await.map_err(|error| ConnectError(error.into()))?;
                 Ok::<_, ConnectError>(hyper_util::rt::TokioIo::new(stream))
             }
         });
@@ -118,14 +118,13 @@ impl Dialer {
 
     /// An unreachable host fails after `timeout` with or without TLS. The handshake's two round trips come on top.
     async fn connect(self, address: String, timeout: Duration) -> io::Result<Box<dyn ByteStream>> {
-        let timed_out = |what: &str| io::Error::new(io::ErrorKind::TimedOut, format!("{what} timeout"));
         let dialed = tokio::time::timeout(timeout, self.dial(address.clone())).await;
-        let stream = dialed.map_err(|_| timed_out("connect"))??;
-        let Some(tls) = self.tls else { return Ok(stream) };
-        let connector = tls.connector(self.expected, Protocol::Http2);
-        let timeout = timeout.saturating_mul(2).saturating_add(HANDSHAKE_ALLOWANCE);
-        let secured = tokio::time::timeout(timeout, connector.connect(&address, stream)).await;
-        Ok(Box::new(secured.map_err(|_| timed_out("TLS handshake"))??))
+        let stream = dialed.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connect timeout"))??;
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.tls {
+            return handshake(tls, self.expected, &address, stream, timeout).await;
+        }
+        Ok(stream)
     }
 
     fn dial(&self, address: String) -> Dialing {
@@ -136,57 +135,12 @@ impl Dialer {
     }
 }
 
-/// A channel's last failed handshake.
-#[derive(Default)]
-struct LastFailure(Mutex<Option<(Instant, TlsError)>>);
-
-impl LastFailure {
-    fn record(&self, error: &io::Error) {
-        if let (Some(failed), Ok(mut last)) = (handshake_error(error), self.0.lock()) {
-            *last = Some((Instant::now(), failed.clone()));
-        }
-    }
-
-    fn recent(&self) -> Option<TlsError> {
-        let (at, error) = self.0.lock().ok()?.clone()?;
-        (at.elapsed() < HANDSHAKE_BACKOFF).then_some(error)
-    }
-}
-
 impl fmt::Debug for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Dialer")
-            .field("custom_transport", &self.transport.is_some())
-            .field("tls", &self.tls)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Adapts a connection accepted from a custom transport for tonic's server.
-pub struct Accepted(pub Box<dyn ByteStream>);
-
-impl Connected for Accepted {
-    type ConnectInfo = ();
-
-    fn connect_info(&self) {}
-}
-
-impl AsyncRead for Accepted {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for Accepted {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        let mut fields = f.debug_struct("Dialer");
+        fields.field("custom_transport", &self.transport.is_some());
+        #[cfg(feature = "tls")]
+        fields.field("tls", &self.tls);
+        fields.finish_non_exhaustive()
     }
 }

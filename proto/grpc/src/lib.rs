@@ -6,9 +6,12 @@
 //! | Module | Protocol | Compatibility |
 //! |---|---|---|
 //! | [`v1`] | The public API | Long term |
-//! | [`internal`] | Between the nodes of one region | One release |
-//! | [`region`] | Between regions | Two releases |
-//! | [`replication`] | Messages of the two above | That of the protocol |
+//! | `internal` | Between the nodes of one region | One release |
+//! | `region` | Between regions | Two releases |
+//! | `replication` | Messages of the two above | That of the protocol |
+//!
+//! By default the crate has only the messages and client stubs of [`v1`], from checked-in code that `./x docs` updates.
+//! The feature `server` generates everything during the build, and the feature `tls` adds TLS to [`Dialer`].
 //!
 //! This crate contains no logic. The services and client crates convert these messages to domain types by hand.
 //!
@@ -16,10 +19,16 @@
 
 #![allow(missing_docs, clippy::all)]
 
+#[cfg(feature = "server")]
+mod accepted;
 pub mod dial;
+#[cfg(feature = "tls")]
+mod handshake;
 pub mod tcp;
 
-pub use dial::{Accepted, ByteStream, Dial, Dialer};
+#[cfg(feature = "server")]
+pub use accepted::Accepted;
+pub use dial::{ByteStream, Dial, Dialer};
 
 /// The response header with the time from which clients compute commit deadlines, in milliseconds since the Unix epoch.
 pub const TIME_HEADER: &str = "tidemark-time";
@@ -34,12 +43,17 @@ pub const IDENTITY_HEADER: &str = "tidemark-identity";
 
 /// The public API: `tidemark.v1`.
 pub mod v1 {
+    #[cfg(not(feature = "server"))]
+    include!("../generated/tidemark.v1.rs");
+    #[cfg(feature = "server")]
     tonic::include_proto!("tidemark.v1");
 }
 
+#[cfg(feature = "server")]
 pub use packages::{internal::v1 as internal, region::v1 as region, replication::v1 as replication};
 
 /// Generated code refers to another package by a relative path, so these modules are nested like the packages.
+#[cfg(feature = "server")]
 mod packages {
     pub mod internal {
         /// The protocol between the nodes of one region: `tidemark.internal.v1`.
@@ -64,4 +78,5 @@ mod packages {
 }
 
 /// Encoded file descriptors of all services, for gRPC reflection.
+#[cfg(feature = "server")]
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `identity` | The cluster, role and name in a certificate's URI. |
 //! | `certificate` | The parsed form of a certificate. |
-//! | `authority` | Creates a CA and issues certificates. |
+//! | `authority` | Creates a CA and issues certificates. Needs the feature `authority`. |
 //! | `material` | Parses and validates the CA, certificate and key files. |
 //! | `reload` | [`Tls`], the shared handle to the current material. |
 //! | `connector` | Opens connections and verifies the server (INV-62). |
@@ -13,6 +13,7 @@
 //! | `error` | What can go wrong, and the next step. |
 
 mod acceptor;
+#[cfg(any(test, feature = "authority"))]
 mod authority;
 mod certificate;
 mod connector;
@@ -25,6 +26,7 @@ mod stream;
 mod tests;
 
 pub use acceptor::{Acceptor, ConnectionInfo};
+#[cfg(any(test, feature = "authority"))]
 pub use authority::{Authority, Issued};
 pub use certificate::{Certificate, Fingerprint};
 pub use connector::{Connector, ExpectedServer};

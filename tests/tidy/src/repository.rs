@@ -31,9 +31,10 @@ pub struct Repository {
     files: Vec<File>,
 }
 
-/// Build output, caches, version control, editor state and the local cargo configuration that `./x` writes.
+/// Build output, generated code, caches, version control, editor state and the cargo configuration that `./x` writes.
 const SKIPPED: &[&str] = &[
     "target",
+    "generated",
     "certs",
     "dist",
     ".git",

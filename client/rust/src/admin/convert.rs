@@ -1,8 +1,8 @@
 //! Conversions between the public administration types and their protobuf messages.
 
 use super::{
-    ClusterStatus, Compression, Family, FamilyChange, Layout, LinkStatus, NodeStatus, Peer, StreamStatus, SyncStatus,
-    TableChange, TableInfo, TableSpec, TabletStatus,
+    ClusterStatus, Compression, Family, FamilyChange, Layout, NodeStatus, Peer, TableChange, TableInfo, TableSpec,
+    TabletStatus,
 };
 use crate::model::value::{column_types, wire_column, wire_types};
 use std::time::Duration;
@@ -149,59 +149,6 @@ impl From<v1::Peer> for Peer {
             name: peer.name,
             region_id: peer.region_id,
             addresses: peer.addresses,
-        }
-    }
-}
-
-impl From<v1::LinkStatus> for LinkStatus {
-    fn from(link: v1::LinkStatus) -> LinkStatus {
-        let outgoing = link.outgoing.unwrap_or_default();
-        let incoming = link.incoming.unwrap_or_default();
-        LinkStatus {
-            table: link.table,
-            peer: link.peer,
-            state: link.state,
-            cause: link.cause,
-            action: link.action,
-            warning: link.warning,
-            schema_pending: link.schema_pending,
-            clock_offset_ms: link.clock_offset_ms,
-            lag_ms: outgoing.lag_ms,
-            lag_exact: outgoing.lag_exact,
-            backlog_records: outgoing.backlog_records,
-            backlog_bytes: outgoing.backlog_bytes,
-            backlog_node_bytes: outgoing.backlog_node_bytes,
-            backlog_budget_bytes: outgoing.backlog_budget_bytes,
-            backlog_seconds_left: outgoing.backlog_seconds_left,
-            rows_shipped: outgoing.rows_shipped,
-            bytes_shipped: outgoing.bytes_shipped,
-            acknowledged_micros: outgoing.acknowledged_through_micros,
-            peer_rows_quarantined: outgoing.rows_quarantined,
-            rpo_ms: incoming.rpo_ms,
-            rpo_exact: incoming.rpo_exact,
-            applied_micros: incoming.applied_through_micros,
-            complete_micros: incoming.complete_through_micros,
-            rows_quarantined: incoming.rows_quarantined,
-            rows_applied: incoming.rows_applied,
-            streams: link.streams.into_iter().map(StreamStatus::from).collect(),
-            sync: link.sync.map(SyncStatus::from),
-            salvaged_cells: link.salvaged_cells,
-            incomplete: link.incomplete,
-            broken: link.broken,
-        }
-    }
-}
-
-impl From<v1::StreamStatus> for StreamStatus {
-    fn from(stream: v1::StreamStatus) -> StreamStatus {
-        StreamStatus {
-            tablet: stream.tablet,
-            state: stream.state,
-            lag_ms: stream.lag_ms,
-            lag_exact: stream.lag_exact,
-            backlog_records: stream.backlog_records,
-            backlog_bytes: stream.backlog_bytes,
-            cause: stream.cause,
         }
     }
 }

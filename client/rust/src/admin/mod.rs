@@ -26,13 +26,13 @@ mod scrub;
 mod sync;
 mod verify;
 
+pub use crate::model::link::{LinkStatus, StreamStatus, SyncStatus};
+pub use crate::model::ownership::{Failback, Ownership};
 pub use access::{
     AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
     RevokedCertificate, TokenInfo, WhoAmI,
 };
-pub use dr::{
-    Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,
-};
+pub use dr::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, SwitchoverOutcome, TableDrStatus};
 pub use health::{Finding, Health};
 pub use late::{LateChange, LatePage, LateTotals, LateWrite};
 pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
@@ -41,7 +41,7 @@ pub use recover::{RecoveredTablet, Recovery};
 pub use requests::{RequestList, RunningRequest};
 pub use salvage::{SalvagePage, SalvagedCell};
 pub use scrub::{ScrubFinding, ScrubReport};
-pub use sync::{LinkOptions, ResyncPlan, SyncStatus};
+pub use sync::{LinkOptions, ResyncPlan};
 pub use verify::{Difference, Verification, VerifyPage, VerifyTotals};
 
 /// The longest that a node reads a table to list its columns.
@@ -238,103 +238,6 @@ pub struct EnableOutcome {
 /// The result of [`Admin::disable_replication`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DisableOutcome;
-
-/// The status of a replication link (one table and one peer) in both directions, as seen by this region.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct LinkStatus {
-    /// The table name.
-    pub table: String,
-    /// The peer region's name.
-    pub peer: String,
-    /// The link state, such as `STREAMING`, `LAGGING`, `CONNECTING`, `PAUSED` or `BLOCKED`.
-    pub state: String,
-    /// Why the link is in this state.
-    pub cause: String,
-    /// The suggested operator action.
-    pub action: String,
-    /// A problem that does not stop the link, such as an incomplete mesh, with its remedy. Empty if there is none.
-    pub warning: String,
-    /// The schema changes that one side of the link has and the other lacks, such as `add-family events in west`.
-    pub schema_pending: Vec<String>,
-    /// How far the peer's clock is ahead of this region's, in milliseconds; `None` while the peer is unreachable.
-    pub clock_offset_ms: Option<i64>,
-    /// Replication lag: the age in milliseconds of the oldest local write that the peer has not applied (R23).
-    pub lag_ms: u64,
-    /// Whether `lag_ms` is exact. If false, it is an upper bound.
-    pub lag_exact: bool,
-    /// Feed records that the peer has not applied yet.
-    pub backlog_records: u64,
-    /// The size of those records.
-    pub backlog_bytes: u64,
-    /// Bytes of backlog on the node that is closest to its budget.
-    pub backlog_node_bytes: u64,
-    /// That node's budget. Past it, the link expires.
-    pub backlog_budget_bytes: Option<u64>,
-    /// Seconds until the link expires at the current growth; `None` if the backlog is not growing.
-    pub backlog_seconds_left: Option<u64>,
-    /// Row mutations shipped since the node started.
-    pub rows_shipped: u64,
-    /// Bytes shipped since the node started.
-    pub bytes_shipped: u64,
-    /// The peer has applied all local writes before this time, in microseconds by this region's clock.
-    pub acknowledged_micros: i64,
-    /// Row mutations of this region that wait in the peer's quarantine.
-    pub peer_rows_quarantined: u64,
-    /// Recovery point: how many milliseconds of the peer's writes would be missing here if the peer were lost now.
-    pub rpo_ms: u64,
-    /// Whether `rpo_ms` is exact. If false, it is an upper bound.
-    pub rpo_exact: bool,
-    /// The peer's writes before this time are applied here, possibly with gaps. In microseconds by either clock.
-    pub applied_micros: i64,
-    /// Like `applied_micros`, but without gaps.
-    pub complete_micros: i64,
-    /// Row mutations from the peer that are quarantined here because they cannot be applied yet.
-    pub rows_quarantined: u64,
-    /// Row mutations from the peer applied here since the node started.
-    pub rows_applied: u64,
-    /// The status of each tablet's stream, if requested.
-    pub streams: Vec<StreamStatus>,
-    /// The table's unfinished sync round, if there is one.
-    pub sync: Option<SyncStatus>,
-    /// The number of cells in this region's salvage list of the table; see [`Admin::read_salvage`].
-    pub salvaged_cells: u64,
-    /// Whether this region lacks data of the peer: during a copy, or after an expiry or a rollback.
-    pub incomplete: bool,
-    /// Whether the link needs a resync if its `cause` persists.
-    pub broken: bool,
-}
-
-impl LinkStatus {
-    /// Whether the link is shipping and its lag is at most `lag_max`.
-    ///
-    /// A link never counts as caught up while it is paused or blocked, before the peer has responded (`CONNECTING`), or
-    /// while rows wait in the peer's quarantine, a sync round is unfinished, a schema change is pending or this
-    /// region's copy is incomplete. Otherwise an inexact lag is an upper bound, so it is safe to compare.
-    pub fn has_caught_up(&self, lag_max: Duration) -> bool {
-        let ships = matches!(self.state.as_str(), "STREAMING" | "LAGGING");
-        let is_whole = self.sync.is_none() && !self.incomplete && self.schema_pending.is_empty();
-        ships && is_whole && self.peer_rows_quarantined == 0 && u128::from(self.lag_ms) <= lag_max.as_millis()
-    }
-}
-
-/// The status of one tablet's replication stream to one peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamStatus {
-    /// The tablet ID.
-    pub tablet: u64,
-    /// As in [`LinkStatus::state`].
-    pub state: String,
-    /// As in [`LinkStatus::lag_ms`].
-    pub lag_ms: u64,
-    /// As in [`LinkStatus::lag_exact`].
-    pub lag_exact: bool,
-    /// As in [`LinkStatus::backlog_records`].
-    pub backlog_records: u64,
-    /// As in [`LinkStatus::backlog_bytes`].
-    pub backlog_bytes: u64,
-    /// Why the stream is in this state.
-    pub cause: String,
-}
 
 /// The status of a region's nodes and tablets.
 #[derive(Clone, Debug, PartialEq, Eq)]

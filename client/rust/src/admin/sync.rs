@@ -43,21 +43,6 @@ pub struct ResyncPlan {
     pub notes: Vec<String>,
 }
 
-/// The progress of an unfinished sync round on one link.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SyncStatus {
-    /// `FREEZING` (the tablets prepare), `COPYING` (this region sends) or `COPIED` (it waits for the other regions).
-    pub phase: String,
-    /// What this region has sent to the peer in this round.
-    pub bytes_sent: u64,
-    /// The estimated share of the data that is copied in the direction that is further behind, in parts per million.
-    pub fraction_ppm: u32,
-    /// The estimated time until both directions are done, if known.
-    pub seconds_left: Option<u64>,
-    /// What the round is waiting for.
-    pub waiting_for: Vec<String>,
-}
-
 impl Admin {
     /// Enables bidirectional replication of a table, in both regions. Their existing data is merged in the background;
     /// see [`Admin::wait_for_sync`].
@@ -226,21 +211,10 @@ impl From<LinkOptions> for v1::LinkOptions {
     }
 }
 
-impl From<v1::SyncStatus> for SyncStatus {
-    fn from(sync: v1::SyncStatus) -> SyncStatus {
-        SyncStatus {
-            phase: sync.phase,
-            bytes_sent: sync.bytes_sent,
-            fraction_ppm: sync.fraction_ppm,
-            seconds_left: sync.seconds_left,
-            waiting_for: sync.waiting_for,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::SyncStatus;
 
     fn link(peer: &str, syncing: bool, broken: bool) -> LinkStatus {
         LinkStatus {

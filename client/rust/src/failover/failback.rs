@@ -11,9 +11,9 @@
 //! It is separate from the prober because a status request takes as long as the region's slowest node, and must not
 //! delay failure detection.
 
-use crate::admin::LinkStatus;
 use crate::error::Failure;
 use crate::failover::state::Event;
+use crate::model::link::LinkStatus;
 use crate::rpc::retry::jitter;
 use crate::rpc::shared::Shared;
 use std::sync::Weak;

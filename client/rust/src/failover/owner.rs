@@ -3,7 +3,7 @@
 //! Probes report the owner with its epoch, and the highest epoch wins. A rejected write names the owner sooner, but
 //! without an epoch, so it is only a *hint* that lasts until a probe can confirm it.
 
-use crate::admin::Ownership;
+use crate::model::ownership::Ownership;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::schema::{ReplicationMode, epoch_number};

@@ -1,6 +1,5 @@
 //! Conversions of typed values and column types to and from protobuf.
 
-use bytes::Bytes;
 use tidemark_base::{ColumnTypes, Value, ValueType};
 use tidemark_proto::v1;
 
@@ -38,6 +37,7 @@ pub(crate) fn cell_value(data: Option<v1::cell::Data>) -> Value {
     }
 }
 
+#[cfg(feature = "admin")]
 fn wire_type(value_type: ValueType) -> i32 {
     i32::from(match value_type {
         ValueType::Bytes => v1::ValueType::Bytes,
@@ -48,7 +48,8 @@ fn wire_type(value_type: ValueType) -> i32 {
     })
 }
 
-pub(crate) fn wire_column((qualifier, value_type): (Bytes, ValueType)) -> v1::ColumnType {
+#[cfg(feature = "admin")]
+pub(crate) fn wire_column((qualifier, value_type): (bytes::Bytes, ValueType)) -> v1::ColumnType {
     v1::ColumnType {
         qualifier,
         value_type: wire_type(value_type),
@@ -56,6 +57,7 @@ pub(crate) fn wire_column((qualifier, value_type): (Bytes, ValueType)) -> v1::Co
 }
 
 /// A family with nothing but these types. Those of an untyped family are unspecified.
+#[cfg(feature = "admin")]
 pub(crate) fn wire_types(types: ColumnTypes) -> v1::Family {
     v1::Family {
         value_type: if types.is_typed() { wire_type(types.default) } else { 0 },

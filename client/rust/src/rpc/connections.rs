@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::Dialer;
+#[cfg(feature = "tls")]
 use tidemark_tls::ExpectedServer;
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
@@ -163,6 +164,7 @@ impl Connections {
     }
 
     /// The transport for a new channel. With TLS, it accepts only the certificates of this region's nodes.
+    #[cfg(feature = "tls")]
     fn dialer(&self) -> Dialer {
         let dialer = self.options.dialer.clone();
         let Some(tls) = &self.credentials.tls else {
@@ -174,6 +176,11 @@ impl Connections {
             cluster: known(&identity.cluster),
             region: known(&identity.region),
         })
+    }
+
+    #[cfg(not(feature = "tls"))]
+    fn dialer(&self) -> Dialer {
+        self.options.dialer.clone()
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {

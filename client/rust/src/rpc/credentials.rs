@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
+#[cfg(feature = "tls")]
 use tidemark_tls::Tls;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
@@ -30,6 +31,7 @@ pub(crate) struct Presented {
 /// The credentials for all regions.
 #[derive(Debug)]
 pub(crate) struct Credentials {
+    #[cfg(feature = "tls")]
     pub(crate) tls: Option<Tls>,
     token_file: Option<PathBuf>,
     /// When the files were last read, and the result.
@@ -38,15 +40,21 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     pub(crate) fn load(options: &ClientOptions) -> Result<Credentials> {
+        #[cfg(feature = "tls")]
         let tls = options.tls.clone().map(Tls::load).transpose();
+        #[cfg(feature = "tls")]
         let tls = tls.map_err(|error| invalid(error.to_string()).with_action(error.next_step()))?;
         let (bearer, token_file) = match &options.token {
             None => (None, None),
             Some(TokenSource::Fixed(token)) => (Some(bearer(token.expose(), "the token")?), None),
             Some(TokenSource::File(path)) => (Some(read_bearer(path)?), Some(path.clone())),
         };
+        #[cfg(feature = "tls")]
         let certificates = tls.as_ref().map_or(0, Tls::generation);
+        #[cfg(not(feature = "tls"))]
+        let certificates = 0;
         Ok(Credentials {
+            #[cfg(feature = "tls")]
             tls,
             token_file,
             current: Mutex::new((Instant::now(), Arc::new(Presented { bearer, certificates }))),
@@ -67,6 +75,7 @@ impl Credentials {
 
     /// Reads the files. One that is missing or half-written leaves its credential unchanged.
     pub(crate) fn reload(&self) -> Arc<Presented> {
+        #[cfg(feature = "tls")]
         if let Some(Err(error)) = self.tls.as_ref().map(Tls::reload) {
             tracing::debug!(%error, "cannot reload the certificates");
         }
@@ -74,7 +83,10 @@ impl Credentials {
         if let Some(Err(error)) = &read {
             tracing::debug!(%error, "cannot reload the token");
         }
+        #[cfg(feature = "tls")]
         let certificates = self.tls.as_ref().map_or(0, Tls::generation);
+        #[cfg(not(feature = "tls"))]
+        let certificates = 0;
         let mut current = self.current.lock();
         let presented = Arc::new(Presented {
             bearer: read.and_then(Result::ok).or_else(|| current.1.bearer.clone()),
@@ -87,9 +99,13 @@ impl Credentials {
 
 /// Fails if a token would cross a network in plaintext on its way to `address`.
 pub(crate) fn check_token_is_protected(options: &ClientOptions, address: &str) -> Result<()> {
+    #[cfg(feature = "tls")]
+    if options.tls.is_some() {
+        return Ok(());
+    }
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    if options.token.is_none() || options.tls.is_some() || host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback()) {
+    if options.token.is_none() || host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback()) {
         return Ok(());
     }
     Err(invalid(format!("a token is not sent to {address} without TLS"))

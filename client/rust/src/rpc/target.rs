@@ -58,15 +58,18 @@ impl Target {
         v1::replication_client::ReplicationClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    #[cfg(feature = "admin")]
     pub(crate) fn dr(&self) -> v1::disaster_recovery_client::DisasterRecoveryClient<NodeChannel> {
         v1::disaster_recovery_client::DisasterRecoveryClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    #[cfg(feature = "admin")]
     pub(crate) fn cluster(&self) -> v1::cluster_client::ClusterClient<NodeChannel> {
         v1::cluster_client::ClusterClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    #[cfg(feature = "admin")]
     pub(crate) fn access(&self) -> v1::access_client::AccessClient<NodeChannel> {
         v1::access_client::AccessClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }

@@ -4,6 +4,7 @@ pub(crate) mod aggregate;
 mod canary;
 pub(crate) mod count;
 pub(crate) mod digest;
+#[cfg(feature = "backup")]
 pub(crate) mod export;
 mod grouping;
 pub(crate) mod peer_wait;
@@ -127,7 +128,7 @@ impl Table {
     }
 
     /// The value types of each family, by name. They come from the cached routing, so this rarely sends a request, and
-    /// may miss a recent schema change. [`Admin::get_table`](crate::Admin::get_table) does not use the cache.
+    /// may miss a recent schema change. `Admin::get_table` does not use the cache.
     pub async fn column_types(&self) -> Result<BTreeMap<String, ColumnTypes>> {
         let attempt = |target: Target| async move {
             let view = target.view.ok_or_else(|| crate::rpc::call::no_tablet(&self.name))?;
