@@ -32,6 +32,8 @@
 //! | Manage tables and replication | `Admin`, with the feature `admin` |
 //! | Handle errors | [`ClientError`] |
 //!
+//! The README has a short guide, and lists the features `tls`, `admin`, `backup` and `dialer`.
+//!
 //! # Regions
 //!
 //! A replicated table has an *owner*: the primary of an active-passive table, or the home region of an active-active
@@ -142,6 +144,11 @@ pub use tidemark_proto::{ByteStream, Dial, Dialer};
 #[cfg(feature = "tls")]
 pub use tidemark_tls::TlsFiles;
 pub use writer::{WriteTicket, Writer, WriterOptions};
+
+/// Compiles the examples of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 /// The wall-clock time in microseconds since the Unix epoch, for use as a cell's timestamp. A put with an explicit
 /// timestamp is idempotent and can be retried, unlike one with [`SERVER_TIMESTAMP`].
