@@ -98,6 +98,11 @@ impl ClientError {
         self
     }
 
+    /// Gives one row's error the region, node and attempts of the error that its call ended with.
+    pub(crate) fn in_call_of(self, call: &ClientError) -> ClientError {
+        self.at(&call.0.region, &call.0.node).with_attempts(call.0.attempts)
+    }
+
     /// Wraps the error as an unknown outcome, keeping the original as its source.
     pub(crate) fn into_unknown_outcome(self) -> ClientError {
         if self.0.kind == ErrorKind::UnknownOutcome {

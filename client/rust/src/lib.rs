@@ -131,6 +131,7 @@ pub use table::count::Count;
 pub use table::digest::Digest;
 #[cfg(feature = "backup")]
 pub use table::export::{ExportMark, ExportOptions, ExportPage, ExportPosition, LoadBatch};
+pub use table::mutate_rows::RowResults;
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};
 pub use table::scan_stream::{ChunkScan, RowChunk, Scan};

@@ -119,7 +119,9 @@ impl LiveTable {
         // This also waits for the tablets' leaders.
         let devices = (0..history.devices).step_by(history.devices.div_ceil(META_ROWS) as usize);
         let meta = |device| RowMutation::new(fleet::row(device)).put("meta", "firmware", history.start, "1.4.2");
-        runtime.block_on(table.mutate_rows(&devices.map(meta).collect::<Vec<_>>()))?;
+        runtime
+            .block_on(table.mutate_rows(&devices.map(meta).collect::<Vec<_>>()))
+            .into_result()?;
         Ok(LiveTable {
             table,
             history,
@@ -213,7 +215,7 @@ impl LiveTable {
         while !is_done.load(Ordering::Relaxed) {
             let (table, rows) = (self.table.clone(), self.next_rows(rate.rows_per_write));
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let write = async move { table.mutate_rows(&rows).await.map(|()| due.elapsed()) };
+            let write = async move { table.mutate_rows(&rows).await.into_result().map(|()| due.elapsed()) };
             writes.push(self.runtime.spawn(write));
             due += Duration::from_secs(1) / rate.writes_per_second;
         }

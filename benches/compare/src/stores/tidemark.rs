@@ -180,7 +180,7 @@ impl Sender for RowSender {
             mutation(&point, &self.names)
         });
         let rows: Vec<RowMutation> = rows.collect();
-        self.runtime.block_on(self.table.mutate_rows(&rows))?;
+        self.runtime.block_on(self.table.mutate_rows(&rows)).into_result()?;
         Ok(())
     }
 }

@@ -172,7 +172,7 @@ impl WritePath {
         let WritePath::Batches(table, rows) = self else {
             return Ok(());
         };
-        let written = table.mutate_rows(rows).await;
+        let written = table.mutate_rows(rows).await.into_result();
         rows.clear();
         written
     }

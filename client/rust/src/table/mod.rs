@@ -7,6 +7,7 @@ pub(crate) mod digest;
 #[cfg(feature = "backup")]
 pub(crate) mod export;
 mod grouping;
+pub(crate) mod mutate_rows;
 pub(crate) mod peer_wait;
 mod query;
 pub(crate) mod scan;
@@ -185,50 +186,6 @@ impl Table {
         self.shared
             .call(self.call(Some(mutation.row()), idempotency), attempt)
             .await
-    }
-
-    /// Writes a batch of rows with about one request per node. Each row mutation is atomic, and mutations of the same
-    /// row are applied in order. To batch individual writes automatically, use a [`Writer`](crate::Writer).
-    ///
-    /// Every mutation must be [idempotent](RowMutation::is_idempotent), because a retry resends all of a tablet's rows.
-    /// After an error, any subset of the rows may have been written. Concurrent calls are not ordered.
-    pub async fn mutate_rows(&self, rows: &[RowMutation]) -> Result<()> {
-        if let Some(row) = rows.iter().find(|row| !row.is_idempotent()) {
-            let message = format!("the mutation of row {:?} is not idempotent", row.row());
-            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::RequestInvalid, message);
-            return Err(error.with_action("use only puts with explicit timestamps, or use mutate_row or a Writer"));
-        }
-        if let [row] = rows {
-            return self.write_row(row).await.map(drop);
-        }
-        let deadline = self.shared.deadline();
-        let keys: Vec<&Bytes> = rows.iter().map(RowMutation::row).collect();
-        let groups = self.group_by_tablet(&keys, Idempotency::Idempotent, deadline).await;
-        let groups: Vec<Vec<&RowMutation>> = groups
-            .iter()
-            .map(|group| group.iter().map(|at| &rows[*at]).collect())
-            .collect();
-        let outbox = Outbox::default();
-        let writes = groups.iter().map(|group| self.mutate_group(&outbox, group, deadline));
-        // Finish every request even if one fails: a cancelled one could commit after this call has returned.
-        let outcomes = outbox.run(futures::future::join_all(writes)).await;
-        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
-    }
-
-    /// Writes rows that the cached routing assigns to one tablet. If it is stale, the server partitions the batch.
-    async fn mutate_group(&self, outbox: &Outbox, rows: &[&RowMutation], deadline: Instant) -> Result<Written> {
-        let token = new_token();
-        let attempt = |target: Target| async move {
-            let batch = self.encode(&target, rows.iter().copied())?;
-            let sending = Sending::Batch(outbox, Some(token));
-            self.write_batch(&target, sending, target.tablet_id(), batch).await
-        };
-        let first = rows.first().map(|row| &row.row()[..]);
-        let call = Call {
-            deadline,
-            ..self.call(first, Idempotency::Idempotent)
-        };
-        self.shared.call(call, attempt).await
     }
 
     /// Deletes the cells in a timestamp range from every row of a key range. The delete is not atomic across rows, and
@@ -534,17 +491,22 @@ impl Table {
         tablet: u64,
         batch: PackedBatch,
     ) -> std::result::Result<Written, Failure> {
-        let response = write(target, sending, self, tablet, &batch).await?;
-        match response.failures.into_iter().next().and_then(|failure| failure.error) {
-            Some(error) => Err(Failure {
-                error: ClientError::from_wire(error),
-                delivery: Delivery::Responded,
-                leader: None,
-            }),
-            None => Ok(Written {
-                region: self.shared.regions[target.region].name().to_string(),
-            }),
-        }
+        first_failure(write(target, sending, self, tablet, &batch).await?)?;
+        Ok(Written {
+            region: self.shared.regions[target.region].name().to_string(),
+        })
+    }
+}
+
+/// Fails the attempt if a row has failed.
+fn first_failure(response: v1::WriteResponse) -> std::result::Result<(), Failure> {
+    match response.failures.into_iter().next().and_then(|failure| failure.error) {
+        Some(error) => Err(Failure {
+            error: ClientError::from_wire(error),
+            delivery: Delivery::Responded,
+            leader: None,
+        }),
+        None => Ok(()),
     }
 }
 

@@ -32,7 +32,7 @@ fn take_rows(region: &FakeRegion) -> BTreeSet<Vec<u8>> {
 #[tokio::test]
 async fn all_writes_and_point_reads_agree_on_a_rows_region() {
     let (east, west, table) = halves().await;
-    table.mutate_rows(&puts()).await.unwrap();
+    table.mutate_rows(&puts()).await.into_result().unwrap();
     let expected = (take_rows(&east), take_rows(&west));
     assert_eq!(expected.0.len() + expected.1.len(), ROWS);
     assert!((70..130).contains(&expected.1.len()));
@@ -54,7 +54,7 @@ async fn all_writes_and_point_reads_agree_on_a_rows_region() {
     assert_eq!(rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), keys);
 
     table.set_region_weights(&[]).unwrap();
-    table.mutate_rows(&puts()).await.unwrap();
+    table.mutate_rows(&puts()).await.into_result().unwrap();
     assert_eq!(take_rows(&east).len(), ROWS);
 }
 
@@ -107,7 +107,7 @@ async fn the_rows_of_a_lost_region_fall_back_with_a_new_token_and_return() {
     west.restart_all();
     without_hanging(async {
         while take_rows(&west).is_empty() {
-            table.mutate_rows(&puts()).await.unwrap();
+            table.mutate_rows(&puts()).await.into_result().unwrap();
         }
     })
     .await;

@@ -26,7 +26,7 @@ async fn all_attempts_of_an_idempotent_write_share_one_token() {
     let table = client(&region).await.table("t");
     let put = |timestamp| RowMutation::new("a").put("m", "q", timestamp, "v");
     table.mutate_row(put(7)).await.unwrap();
-    table.mutate_rows(&[put(7)]).await.unwrap();
+    table.mutate_rows(&[put(7)]).await.into_result().unwrap();
     table.mutate_row(put(SERVER_TIMESTAMP)).await.unwrap();
     let tokens = region.state.lock().batch_tokens.clone();
     assert_eq!(tokens.iter().map(Vec::len).collect::<Vec<_>>(), [16, 16, 16, 16, 0]);
@@ -80,6 +80,23 @@ async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
 }
 
 #[tokio::test]
+async fn mutate_rows_reports_each_failed_row_and_writes_the_others() {
+    let region = FakeRegion::start("east", 1, &[]);
+    region.state.lock().poison.push("poison".into());
+    let table = client(&region).await.table("t");
+    let rows = [("a", "m"), ("poison", "m"), ("b", "missing"), ("c", "m")];
+    let rows = rows.map(|(row, family)| RowMutation::new(row).put(family, "q", 7, "v"));
+    let results = table.mutate_rows(&rows).await;
+    let reasons: Vec<_> = results.iter().map(|result| result.err().map(|e| e.reason())).collect();
+    assert_eq!(
+        reasons,
+        [None, Some(Reason::ValueTooLarge), Some(Reason::FamilyNotFound), None]
+    );
+    assert!(region.value("a", "q", 7).is_some() && region.value("c", "q", 7).is_some());
+    assert_eq!(results.into_result().unwrap_err().reason(), Reason::ValueTooLarge);
+}
+
+#[tokio::test]
 async fn mutate_rows_partitions_by_tablet_and_retries() {
     let region = FakeRegion::start("east", 2, &["row-2"]);
     let faults = [
@@ -95,7 +112,7 @@ async fn mutate_rows_partitions_by_tablet_and_retries() {
         .map(|n| put(n, "old"))
         .chain((0..4).map(|n| put(n, "new")))
         .collect();
-    table.mutate_rows(&rows).await.unwrap();
+    table.mutate_rows(&rows).await.into_result().unwrap();
     for n in 0..4 {
         assert_eq!(
             region.value(&format!("row-{n}"), "q", 7),
@@ -103,12 +120,12 @@ async fn mutate_rows_partitions_by_tablet_and_retries() {
             "row-{n}"
         );
     }
-    table.mutate_rows(&[]).await.unwrap();
+    table.mutate_rows(&[]).await.into_result().unwrap();
     let non_idempotent = [
         put(0, "x"),
         RowMutation::new("row-0").put("m", "q", SERVER_TIMESTAMP, "y"),
     ];
-    let error = table.mutate_rows(&non_idempotent).await.unwrap_err();
+    let error = table.mutate_rows(&non_idempotent).await.into_result().unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
         (ErrorKind::InvalidArgument, Reason::RequestInvalid)
@@ -546,7 +563,7 @@ async fn the_batches_for_one_node_share_a_request_and_are_retried_separately() {
     let region = FakeRegion::start("east", 2, &["b", "c", "d", "e", "f"]);
     region.state.lock().faults = [Fault::Reject("BUSY")].into();
     let table = client_without_timeouts(&region).await.table("t");
-    table.mutate_rows(&one_row_per_tablet(7)).await.unwrap();
+    table.mutate_rows(&one_row_per_tablet(7)).await.into_result().unwrap();
     let state = region.state.lock();
     assert_eq!(
         (state.write_streams, state.batch_tokens.len(), state.log.len()),

@@ -18,7 +18,7 @@ async fn groups_have_the_requested_functions_across_tablets() -> Result<()> {
         row.put("m", "temp", *at, *temp)
     });
     let b = RowMutation::new("b").put("m", "temp", 9, 3.0).put("m", "note", 9, "ok");
-    cluster.client.table("t").mutate_rows(&[a, b]).await?;
+    cluster.client.table("t").mutate_rows(&[a, b]).await.into_result()?;
     let mut flight = cluster.flight(0)?;
 
     let hourly = json!({"table": "t", "aggregate": {"every": "1h"}});
@@ -62,7 +62,7 @@ async fn results_keep_the_type_of_their_columns_and_are_never_rounded() -> Resul
         counts.put("m", "note", 1, "on").put("m", "note", 2, "off")
     };
     let rows = [row("a", LARGE + 2, LARGE), row("b", i64::MAX, 1)];
-    cluster.client.table("t").mutate_rows(&rows).await?;
+    cluster.client.table("t").mutate_rows(&rows).await.into_result()?;
     let mut flight = cluster.flight(0)?;
     let command = |row: &str, columns: &[&str]| {
         let functions = ["sum", "min", "max", "first", "last"];
@@ -85,7 +85,12 @@ async fn an_aggregate_resumes_after_every_batch() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &["b"]).await?;
     let row = |key| (0..3_000).fold(RowMutation::new(key), |row, at| row.put("m", "count", at, at));
-    cluster.client.table("t").mutate_rows(&[row("a"), row("b")]).await?;
+    cluster
+        .client
+        .table("t")
+        .mutate_rows(&[row("a"), row("b")])
+        .await
+        .into_result()?;
     let mut flight = cluster.flight(0)?;
     let mut command = json!({"table": "t", "aggregate": {"every": "1us", "functions": ["sum"]}});
     let groups = |key: &'static str| (0..3_000).map(move |at| json!([key, at, "count", f64::from(at)]));

@@ -19,7 +19,7 @@ pub async fn write_large_rows(cluster: &Cluster) -> Result<()> {
     let note = "x".repeat(64 << 10);
     let row = |n| RowMutation::new(key(n)).put("m", "note", 1, note.as_str());
     for rows in (0..ROWS).map(row).collect::<Vec<_>>().chunks(32) {
-        cluster.client.table("t").mutate_rows(rows).await?;
+        cluster.client.table("t").mutate_rows(rows).await.into_result()?;
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ async fn fleet() -> Result<(Cluster, FlightClient)> {
     let row = |n: u32| RowMutation::new(format!("d{n:03}")).put("m", "temp", 10, f64::from(n));
     let mut rows: Vec<RowMutation> = (0..149).map(row).collect();
     rows.push(row(149).put("m", "rare", 20, 0.5).put("_own", "x", 10, "x"));
-    cluster.client.table("t").mutate_rows(&rows).await?;
+    cluster.client.table("t").mutate_rows(&rows).await.into_result()?;
     let flight = cluster.flight(0)?;
     Ok((cluster, flight))
 }

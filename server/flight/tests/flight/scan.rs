@@ -27,7 +27,7 @@ async fn every_node_returns_a_row_that_is_longer_than_a_page_and_resumes_within_
     cells.extend([("bb", 1), ("e", 1)]);
     for chunk in cells.chunks(32) {
         let rows: Vec<RowMutation> = chunk.iter().map(|(row, tick)| cell(row, *tick)).collect();
-        table.mutate_rows(&rows).await?;
+        table.mutate_rows(&rows).await.into_result()?;
     }
     let expected: Vec<Value> = cells.iter().map(|(row, tick)| json!([row, tick])).collect();
 

@@ -79,7 +79,7 @@ async fn create_table(cluster: &TestCluster) -> Result<()> {
         (0..720).fold(RowMutation::new(b"a\xff<"), put),
         put(RowMutation::new("b"), 1),
     ];
-    Ok(cluster.clients[0].table("t").mutate_rows(&rows).await?)
+    Ok(cluster.clients[0].table("t").mutate_rows(&rows).await.into_result()?)
 }
 
 async fn check_cells(reader: Visitor<'_>) -> Result<()> {

@@ -121,7 +121,7 @@ async fn write_samples(table: &Table, start: i64, seconds: Range<i64>) -> Result
             seconds.end.to_string(),
         ));
     }
-    table.mutate_rows(&rows).await?;
+    table.mutate_rows(&rows).await.into_result()?;
     Ok(rows.iter().map(|row| 16 * row.len() as u64).sum())
 }
 
@@ -293,7 +293,7 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
             .create_table(TableSpec::new(TABLE, tidemark_harness::schema::families(TTL)))
             .await?;
         west.mutate_row(put("copied")).await?;
-        east.mutate_rows(&[put("deleted"), put("kept")]).await?;
+        east.mutate_rows(&[put("deleted"), put("kept")]).await.into_result()?;
         location.create(&cli, "full").await?;
 
         cluster.add_peers().await?;

@@ -63,7 +63,9 @@ async fn write_readings(east: &Client, row: &str) -> Result<()> {
     };
     let readings = (0..4_320).fold(RowMutation::new(row), put);
     let (table, rows) = (east.table(TABLE), [readings.put("notes", HOSTILE, now, HOSTILE)]);
-    retry("a write", || table.mutate_rows(&rows)).await
+    retry("a write", || async { table.mutate_rows(&rows).await.into_result() })
+        .await
+        .into_result()
 }
 
 async fn grant(east: &Client, permission: Permission, table: Option<&str>) -> Result<()> {

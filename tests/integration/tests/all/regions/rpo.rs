@@ -29,7 +29,10 @@ async fn writes_are_confirmed(cluster: &TestCluster) -> Result<()> {
     expect_rows(&cluster.table(WEST), "", 1_000).await?;
     let rows = [row("a-batch"), row("z-batch")];
     table
-        .wait_for_peer(TIMEOUT, |table| async move { table.mutate_rows(&rows).await })
+        .wait_for_peer(
+            TIMEOUT,
+            |table| async move { table.mutate_rows(&rows).await.into_result() },
+        )
         .await?
         .peer?;
     expect_rows(&cluster.table(WEST), "", 1_002).await
