@@ -374,7 +374,6 @@ run_check() {
 # The workspace enables every feature of the client, so only this step sees what its users compile.
 check_minimal_client() {
     local client=(--locked --package tidemark-client) crates
-    cargo clippy "${client[@]}" -- --deny warnings
     cargo clippy "${client[@]}" --no-default-features -- --deny warnings
     crates="$(cargo tree "${client[@]}" --edges normal,build --prefix none)"
     if grep -E '^(rcgen|protox|prost-build|axum) ' <<<"$crates"; then

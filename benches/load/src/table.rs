@@ -37,10 +37,7 @@ fn family(layout: Layout, value_type: ValueType) -> Family {
         Layout::Cells => tidemark_client::Layout::Cells,
         Layout::Series => tidemark_client::Layout::Series { block: None },
     };
-    Family {
-        layout: Some(layout),
-        ..Family::typed(FAMILY, value_type)
-    }
+    Family::typed(FAMILY, value_type).layout(layout)
 }
 
 /// Creates a table of `float64` metrics; see [`create_typed`].
@@ -76,11 +73,7 @@ pub async fn create_with(
             _ => {}
         }
     }
-    let spec = TableSpec {
-        split_at,
-        if_not_exists: true,
-        ..TableSpec::new(name, [family])
-    };
+    let spec = TableSpec::new(name, [family]).split_at(split_at).if_not_exists(true);
     admin.create_table(spec).await?;
     wait_for_leaders(client, name).await?;
     Ok(client.table(name))

@@ -127,11 +127,7 @@ pub async fn create(
 
 /// The settings that must not change during a backup. Columns may be added, because no stored value depends on that.
 fn fixed(family: &Family) -> Family {
-    Family {
-        name: family.name.clone(),
-        types: family.types.at_creation(),
-        ..*family
-    }
+    family.clone().types(family.types.at_creation())
 }
 
 fn tablets(info: &TableInfo) -> Vec<PartRows> {
@@ -354,11 +350,7 @@ impl Job<'_> {
             Some((rows, None)) => of_previous(&rows, true),
             None => of_previous(rest, self.base.is_none()),
         };
-        let options = ExportOptions {
-            since,
-            full,
-            ..ExportOptions::default()
-        };
+        let options = ExportOptions::default().since(since).full(full);
         (rows, options)
     }
 
@@ -370,7 +362,7 @@ impl Job<'_> {
         previous: Option<ExportMark>,
     ) -> Result<Copied> {
         let (rest, first) = self.start_of(&writer.index.spans, rest);
-        let first = ExportOptions { previous, ..first };
+        let first = first.previous(previous);
         let empty = Piece {
             rows: rest.clone(),
             full: false,

@@ -364,15 +364,13 @@ impl Batch {
             return Ok(());
         };
         (self.cells_bytes, self.block_cells) = (0, 0);
-        let batch = LoadBatch {
-            layer: self.layer,
-            rows: RowRange {
-                start: Bytes::from(first),
-                end: RowRange::row(&last).end,
-            },
-            cells: self.cells.finish(),
-            blocks: self.blocks.finish(),
+        let rows = RowRange {
+            start: Bytes::from(first),
+            end: RowRange::row(&last).end,
         };
+        let batch = LoadBatch::new(self.layer, rows)
+            .cells(self.cells.finish())
+            .blocks(self.blocks.finish());
         sink.load(batch).await
     }
 }

@@ -143,7 +143,7 @@ impl StoredFamily {
             compression: compression.map_or("lz4", |(_, name)| *name).to_owned(),
             block_ms: match family.layout {
                 Some(Layout::Series { block }) => Some(block.map_or(3_600_000, |block| block.as_millis() as u64)),
-                Some(Layout::Cells) | None => None,
+                _ => None,
             },
             value_type: family.types.default.to_string(),
             column_types: overrides.map(|(name, kind)| (hex(name), kind.to_string())).collect(),
@@ -167,14 +167,14 @@ impl StoredFamily {
         }
         (types.is_automatic, types.is_default_family) = (self.auto_types, self.is_default);
         let block = self.block_ms.map(Duration::from_millis);
-        Some(Family {
-            name: self.name.clone(),
-            ttl: self.ttl_ms.map(Duration::from_millis),
-            max_versions: self.max_versions,
-            compression: COMPRESSIONS.iter().find(|(_, name)| *name == self.compression)?.0,
-            layout: Some(block.map_or(Layout::Cells, |_| Layout::Series { block })),
-            types,
-        })
+        Some(
+            Family::new(&self.name)
+                .ttl(self.ttl_ms.map(Duration::from_millis))
+                .max_versions(self.max_versions)
+                .compression(COMPRESSIONS.iter().find(|(_, name)| *name == self.compression)?.0)
+                .layout(block.map_or(Layout::Cells, |_| Layout::Series { block }))
+                .types(types),
+        )
     }
 
     /// The timestamps that have not expired at this time (R10).

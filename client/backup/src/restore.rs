@@ -197,13 +197,11 @@ pub(crate) fn table_spec(
     let wanted = options.tablets_max.unwrap_or(parts.len());
     let tablets = wanted.min(parts.len()).min(TABLETS_AT_CREATE_MAX);
     let start_of = |tablet: usize| parts[tablet * parts.len() / tablets].start.to_vec();
-    Ok(TableSpec {
-        split_at: (1..tablets).map(start_of).collect(),
-        max_future: Some(MAX_FUTURE_WHILE_LOADING),
+    Ok(TableSpec::new(name, families)
+        .split_at((1..tablets).map(start_of))
+        .max_future(MAX_FUTURE_WHILE_LOADING)
         // This makes the request safe to retry.
-        if_not_exists: true,
-        ..TableSpec::new(name, families)
-    })
+        .if_not_exists(true))
 }
 
 struct Job<'a> {
@@ -333,17 +331,10 @@ impl Job<'_> {
     }
 
     async fn apply_settings(&self, table: &str) -> Result<()> {
-        let with_ttl = |family: &Family| {
-            Some(FamilyChange {
-                ttl: Some(Some(family.ttl?)),
-                ..FamilyChange::new(&family.name)
-            })
-        };
-        let change = TableChange {
-            set_families: self.spec.families.iter().filter_map(with_ttl).collect(),
-            max_future: Some(Duration::from_millis(self.manifest.max_future_ms)),
-            ..TableChange::default()
-        };
+        let with_ttl = |family: &Family| Some(FamilyChange::new(&family.name).ttl(family.ttl?));
+        let change = TableChange::default()
+            .set_families(self.spec.families.iter().filter_map(with_ttl))
+            .max_future(Duration::from_millis(self.manifest.max_future_ms));
         // The client does not retry a change of a table, but this one can safely be repeated.
         if self.admin.alter_table(table, change.clone()).await.is_err() {
             self.admin.alter_table(table, change).await?;

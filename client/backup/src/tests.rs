@@ -67,14 +67,8 @@ async fn write_lease(store: &Store, manifest: &Manifest, released: bool) {
 }
 
 fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
-    let limited = Family {
-        max_versions: Some(2),
-        ..Family::new("b")
-    };
-    let expiring = Family {
-        ttl: Some(Duration::from_millis(1)),
-        ..Family::new("c")
-    };
+    let limited = Family::new("b").max_versions(2);
+    let expiring = Family::new("c").ttl(Duration::from_millis(1));
     let families = [Family::new("a"), limited, expiring];
     let families = FAMILY_IDS.iter().zip(&families);
     Manifest {
@@ -286,15 +280,13 @@ fn golden() {
         (manifest.id.table(), manifest.id.started_ms()),
         ("a-b", 1_767_232_800_007)
     );
-    let family = Family {
-        ttl: Some(Duration::from_millis(8)),
-        compression: Compression::Zstd,
-        layout: Some(Layout::Series {
+    let family = Family::new("m")
+        .ttl(Duration::from_millis(8))
+        .compression(Compression::Zstd)
+        .layout(Layout::Series {
             block: Some(Duration::from_millis(9)),
-        }),
-        types: ColumnTypes::all(ValueType::Float64).with([0xff_u8], ValueType::Bool),
-        ..Family::new("m")
-    };
+        })
+        .types(ColumnTypes::all(ValueType::Float64).with([0xff_u8], ValueType::Bool));
     assert_eq!(manifest.families, [StoredFamily::new(7, &family)]);
     assert_eq!(manifest.families[0].settings(), Some(family));
     let (rows, mark) = manifest.mark(&RowRange::all());

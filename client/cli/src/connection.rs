@@ -135,10 +135,7 @@ impl Settings {
             false => self.address.clone(),
         };
         let lists = [first, self.region_addresses.clone()].into_iter().enumerate();
-        let regions = lists.map(|(at, addresses)| RegionEndpoints {
-            name: self.expect_region.get(at).cloned(),
-            addresses,
-        });
+        let regions = lists.map(|(at, addresses)| RegionEndpoints::new(self.expect_region.get(at).cloned(), addresses));
         regions.filter(|region| !region.addresses.is_empty()).collect()
     }
 

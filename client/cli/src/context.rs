@@ -139,10 +139,7 @@ impl Context {
         known.extend(peers.into_iter().map(|peer| (peer.name, peer.addresses)));
         // Without TLS, each region may have its own cluster name.
         settings.cluster = settings.cluster.filter(|_| settings.ca.is_some());
-        let mut options = settings.options().retry(RetryPolicy {
-            deadline: timeout,
-            ..RetryPolicy::default()
-        });
+        let mut options = settings.options().retry(RetryPolicy::default().deadline(timeout));
         for name in names {
             let (_, addresses) = (known.iter().find(|(known, _)| known == name))
                 .ok_or_else(|| Failure::usage(format!("the addresses of region {name} are unknown")))?;
@@ -207,10 +204,7 @@ fn with_timeout(options: ClientOptionsBuilder, timeout: Duration) -> ClientOptio
     options
         .request_timeout(timeout.clamp(min, Duration::from_secs(30)))
         .startup_timeout(timeout.clamp(min, STARTUP_TIMEOUT))
-        .retry(RetryPolicy {
-            deadline: timeout.max(min),
-            ..RetryPolicy::default()
-        })
+        .retry(RetryPolicy::default().deadline(timeout.max(min)))
 }
 
 /// Adds what the settings have to do with a failure to connect.

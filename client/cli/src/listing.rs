@@ -158,10 +158,7 @@ impl<W: Write> SeriesTable<W> {
             self.print_page()?;
         }
         self.bytes += cells.iter().map(cell_bytes).sum::<usize>();
-        self.lines.push(Row {
-            key: key.to_vec().into(),
-            cells: cells.to_vec(),
-        });
+        self.lines.push(Row::new(key.to_vec(), cells.to_vec()));
         Ok(())
     }
 
@@ -196,13 +193,12 @@ mod tests {
     use super::*;
 
     fn cell(family: &str, qualifier: &'static str, value: &'static str) -> Cell {
-        Cell {
-            family: family.into(),
-            qualifier: qualifier.into(),
-            timestamp: 1_000_000,
-            value: value.into(),
-            value_type: Default::default(),
-        }
+        Cell::new(
+            family,
+            qualifier,
+            1_000_000,
+            tidemark_client::Value::Bytes(value.into()),
+        )
     }
 
     #[test]

@@ -150,10 +150,7 @@ struct RowBuffer {
 impl RowBuffer {
     fn new(key: &[u8], has_latest: bool) -> RowBuffer {
         RowBuffer {
-            row: Row {
-                key: key.to_vec().into(),
-                cells: Vec::new(),
-            },
+            row: Row::new(key.to_vec(), Vec::new()),
             bytes: 0,
             first: i64::MAX,
             last: i64::MIN,

@@ -4,21 +4,13 @@ use crate::dataset::ParquetFile;
 use crate::layout::{Families, RowType};
 use crate::location::Location;
 use crate::{DAY_MICROS, Export, Kind, Reader, Shape, Target, is_parquet, list};
-use bytes::Bytes;
 use object_store::memory::InMemory;
 use std::path::Path;
 use std::sync::Arc;
 use tidemark_client::{Cell, ColumnTypes, Value, ValueType};
 
 fn cell(qualifier: &'static str, timestamp: i64, value: impl Into<Value>) -> Cell {
-    let value = value.into();
-    Cell {
-        family: "m".into(),
-        qualifier: qualifier.into(),
-        timestamp,
-        value: value.with_stored(Bytes::copy_from_slice),
-        value_type: value.value_type(),
-    }
+    Cell::new("m", qualifier, timestamp, value)
 }
 
 fn wide(qualifiers: &[&str]) -> Shape {

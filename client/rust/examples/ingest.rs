@@ -78,21 +78,14 @@ fn options() -> Result<ClientOptions> {
 
 /// Creates the table in every reachable region, so that it exists after a failover.
 async fn create_table(client: &Client) -> Result<()> {
-    let metrics = Family {
-        ttl: Some(Duration::from_secs(30 * 86_400)),
-        layout: Some(Layout::Series { block: None }),
-        ..Family::typed("m", ValueType::Float64)
-    };
-    let metadata = Family {
-        max_versions: Some(1),
-        ..Family::typed("meta", ValueType::String)
-    };
-    let spec = TableSpec {
+    let metrics = Family::typed("m", ValueType::Float64)
+        .ttl(Duration::from_secs(30 * 86_400))
+        .layout(Layout::Series { block: None });
+    let metadata = Family::typed("meta", ValueType::String).max_versions(1);
+    let spec = TableSpec::new(TABLE, [metrics, metadata])
         // One tablet per device type.
-        split_at: vec![b"thermostat-".to_vec(), b"truck-".to_vec()],
-        if_not_exists: true,
-        ..TableSpec::new(TABLE, [metrics, metadata])
-    };
+        .split_at(["thermostat-", "truck-"])
+        .if_not_exists(true);
     for index in 0..client.options().regions().len() {
         match client.admin().in_region_at(index)?.create_table(spec.clone()).await {
             Ok(_) => {}

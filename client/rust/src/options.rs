@@ -13,6 +13,7 @@ use tidemark_tls::TlsFiles;
 
 /// A region's name and seed addresses. The client discovers the other nodes from the seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RegionEndpoints {
     /// The servers' `region.name`. Servers of another region reject the client's requests. With `None`, the client
     /// learns the name; see [`ClientOptionsBuilder::unnamed_region`].
@@ -22,8 +23,19 @@ pub struct RegionEndpoints {
     pub addresses: Vec<String>,
 }
 
+impl RegionEndpoints {
+    /// A region with these seed addresses.
+    pub fn new(name: Option<String>, addresses: impl IntoIterator<Item = impl Into<String>>) -> RegionEndpoints {
+        RegionEndpoints {
+            name,
+            addresses: addresses.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
 /// Exponential backoff and the overall deadline for retries.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct RetryPolicy {
     /// The backoff before the first retry. Default: 20 ms. Jitter shortens every backoff by up to half.
     pub initial: Duration,
@@ -49,6 +61,32 @@ impl Default for RetryPolicy {
             multiplier: 2.0,
             deadline: Duration::from_secs(30),
         }
+    }
+}
+
+impl RetryPolicy {
+    /// Sets [`initial`](field@Self::initial).
+    pub fn initial(mut self, initial: Duration) -> RetryPolicy {
+        self.initial = initial;
+        self
+    }
+
+    /// Sets [`max`](field@Self::max).
+    pub fn max(mut self, max: Duration) -> RetryPolicy {
+        self.max = max;
+        self
+    }
+
+    /// Sets [`multiplier`](field@Self::multiplier).
+    pub fn multiplier(mut self, multiplier: f64) -> RetryPolicy {
+        self.multiplier = multiplier;
+        self
+    }
+
+    /// Sets [`deadline`](field@Self::deadline).
+    pub fn deadline(mut self, deadline: Duration) -> RetryPolicy {
+        self.deadline = deadline;
+        self
     }
 }
 
@@ -142,10 +180,7 @@ impl ClientOptionsBuilder {
     /// `name` must be the servers' `region.name`. A server of another region rejects every request, and the client
     /// skips it. The client carries on when the region is rebuilt under the same names.
     pub fn region<A: Into<String>>(self, name: impl Into<String>, addresses: impl IntoIterator<Item = A>) -> Self {
-        self.endpoints(RegionEndpoints {
-            name: Some(name.into()),
-            addresses: addresses.into_iter().map(Into::into).collect(),
-        })
+        self.endpoints(RegionEndpoints::new(Some(name.into()), addresses))
     }
 
     /// Like [`region`](Self::region), for whichever region responds at these addresses first. If they lead to several
@@ -154,10 +189,7 @@ impl ClientOptionsBuilder {
     /// Unless a [cluster](Self::cluster) is named, the client also remembers the cluster's ID, so it must be restarted
     /// after the region was rebuilt. The default name `local` counts as no name in this respect.
     pub fn unnamed_region<A: Into<String>>(self, addresses: impl IntoIterator<Item = A>) -> Self {
-        self.endpoints(RegionEndpoints {
-            name: None,
-            addresses: addresses.into_iter().map(Into::into).collect(),
-        })
+        self.endpoints(RegionEndpoints::new(None, addresses))
     }
 
     /// Like [`region`](Self::region), for a [`RegionEndpoints`] value.

@@ -83,19 +83,13 @@ impl DemoCluster {
         self.add_peer(EAST, WEST).await?;
         self.add_peer(WEST, EAST).await?;
         let types = ColumnTypes::all(ValueType::Float64).with(PROBE_QUALIFIER, ValueType::Int64);
-        let spec = TableSpec {
-            split_at: self.splits.iter().map(|s| s.clone().into_bytes()).collect(),
-            // Makes the request safe to retry.
-            if_not_exists: true,
-            ..TableSpec::new(
-                TABLE,
-                [Family {
-                    types,
-                    layout: Some(Layout::Series { block: None }),
-                    ..Family::new(FAMILY)
-                }],
-            )
-        };
+        let spec = TableSpec::new(
+            TABLE,
+            [Family::new(FAMILY).types(types).layout(Layout::Series { block: None })],
+        )
+        .split_at(&self.splits)
+        // Makes the request safe to retry.
+        .if_not_exists(true);
         self.region_clients[0]
             .admin()
             .create_table(spec)
@@ -106,11 +100,7 @@ impl DemoCluster {
 
     async fn add_peer(&self, local: usize, remote: usize) -> Result<()> {
         let region = &self.world.regions[remote];
-        let peer = Peer {
-            name: region.name.clone(),
-            region_id: region.id.into(),
-            addresses: region.addresses(),
-        };
+        let peer = Peer::new(&region.name, region.id.into(), region.addresses());
         let (admin, principal) = (self.region_clients[local].admin(), format!("region:{}", region.name));
         let added = admin.add_peer(peer).await;
         added.with_context(|| format!("peer add in {}", REGIONS[local]))?;

@@ -123,10 +123,7 @@ impl Run {
         )));
         for (tablet, row) in self.probe_rows.iter().enumerate() {
             // No linger, so that probes measure availability and not batching delay.
-            let no_linger = WriterOptions {
-                linger: Duration::ZERO,
-                ..WriterOptions::default()
-            };
+            let no_linger = WriterOptions::default().linger(Duration::ZERO);
             let probing = probe(
                 self.shared.clone(),
                 table.writer(no_linger),

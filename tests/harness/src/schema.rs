@@ -18,17 +18,12 @@ const BLOCK: Duration = Duration::from_millis(100);
 
 /// The families `m:type=float64,layout=series,ttl=TTL` and `meta:type=string,max-versions=3`.
 pub fn families(ttl: Duration) -> Vec<Family> {
-    let mut readings = Family {
-        ttl: Some(ttl),
-        layout: Some(Layout::Series { block: Some(BLOCK) }),
-        ..Family::typed(FAMILY, ValueType::Float64)
-    };
+    let mut readings = Family::typed(FAMILY, ValueType::Float64)
+        .ttl(ttl)
+        .layout(Layout::Series { block: Some(BLOCK) });
     let overrides = &mut readings.types.overrides;
     overrides.extend(UNTYPED.map(|column| (column.into(), ValueType::Bytes)));
     overrides.insert(COUNTER.into(), ValueType::Int64);
-    let meta = Family {
-        max_versions: Some(META_VERSIONS),
-        ..Family::typed(META, ValueType::String)
-    };
+    let meta = Family::typed(META, ValueType::String).max_versions(META_VERSIONS);
     vec![readings, meta]
 }

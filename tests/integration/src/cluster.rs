@@ -98,12 +98,10 @@ impl TestCluster {
 
     /// Like [`TestCluster::create`], for a test that needs a table without rows.
     pub async fn create_empty(&self, splits: &[&str]) -> Result<()> {
-        let spec = TableSpec {
-            split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
+        let spec = TableSpec::new(TABLE, schema::families(expiring::TTL))
+            .split_at(splits)
             // Lets the client retry if a busy machine causes a timeout or an election.
-            if_not_exists: true,
-            ..TableSpec::new(TABLE, schema::families(expiring::TTL))
-        };
+            .if_not_exists(true);
         self.clients[0]
             .admin()
             .create_table(spec)
@@ -124,11 +122,7 @@ impl TestCluster {
     /// Tells the region `local` that its peer `remote` is at `addresses`.
     pub async fn add_peer(&self, local: usize, remote: usize, addresses: Vec<String>) -> Result<()> {
         let region = &self.world.regions[remote];
-        let peer = Peer {
-            name: region.name.clone(),
-            region_id: region.id.into(),
-            addresses,
-        };
+        let peer = Peer::new(&region.name, region.id.into(), addresses);
         self.clients[local].admin().add_peer(peer).await.context("peer add")?;
         Ok(())
     }

@@ -40,10 +40,7 @@ impl Load {
     pub fn start(table: &Table, prefix: &str, writers: usize, value_bytes: usize) -> Load {
         let (stop, _) = watch::channel(false);
         let progress = watch::Sender::new(Progress::default());
-        let writer = table.writer(WriterOptions {
-            linger: Duration::from_millis(1),
-            ..WriterOptions::default()
-        });
+        let writer = table.writer(WriterOptions::default().linger(Duration::from_millis(1)));
         let start = |n: usize| {
             let rows = format!("{}{n:02}-", prefix);
             tokio::spawn(write_rows(

@@ -34,11 +34,7 @@ impl Operator {
         }
         let operator = Operator { clients };
         for (here, there) in [(0, 1), (1, 0)] {
-            let peer = Peer {
-                name: REGIONS[there].to_owned(),
-                region_id: there as u32 + 1,
-                addresses: addresses[there].clone(),
-            };
+            let peer = Peer::new(REGIONS[there], there as u32 + 1, addresses[there].clone());
             let added = operator.clients[here].admin().add_peer(peer).await;
             added.with_context(|| format!("peer add in {}", REGIONS[here]))?;
         }
@@ -56,10 +52,7 @@ impl Operator {
                 .context("replication enable")?;
         }
         for region in 0..REGIONS.len() {
-            let newest = Family {
-                max_versions: Some(1),
-                ..Family::new(FAMILY)
-            };
+            let newest = Family::new(FAMILY).max_versions(1);
             operator.create(region, PROBES, &PROBE_SPLITS, vec![newest]).await?;
         }
         wait_for("both links to run", LINK_TIMEOUT, || operator.quiescent()).await?;
@@ -67,13 +60,11 @@ impl Operator {
     }
 
     async fn create(&self, region: usize, name: &str, splits: &[&str], families: Vec<Family>) -> Result<()> {
-        let spec = TableSpec {
-            split_at: splits.iter().map(|s| s.as_bytes().to_vec()).collect(),
+        let spec = TableSpec::new(name, families)
+            .split_at(splits)
             // Makes the request safe to retry.
-            if_not_exists: true,
-            max_future: Some(2 * LASTING),
-            ..TableSpec::new(name, families)
-        };
+            .if_not_exists(true)
+            .max_future(2 * LASTING);
         let created = self.clients[region].admin().create_table(spec).await;
         created.with_context(|| format!("table create {name} in {}", REGIONS[region]))?;
         Ok(())

@@ -59,17 +59,12 @@ pub fn tables(seed: u64, regions: usize) -> Vec<TableRecord> {
 
 /// The tables of a region that the history covers.
 fn table_specs(region: usize) -> [TableSpec; 2] {
-    let versions = Family {
-        max_versions: Some(FIRST_LIMIT),
-        ..Family::new(VERSIONS)
-    };
-    let shared = TableSpec {
-        split_at: SPLITS[region].iter().map(|row| row.as_bytes().to_vec()).collect(),
-        ..TableSpec::new(
-            SHARED,
-            [Family::new(FAMILY)].into_iter().chain(retention::first_families()),
-        )
-    };
+    let versions = Family::new(VERSIONS).max_versions(FIRST_LIMIT);
+    let shared = TableSpec::new(
+        SHARED,
+        [Family::new(FAMILY)].into_iter().chain(retention::first_families()),
+    )
+    .split_at(SPLITS[region]);
     [TableSpec::new(own_table(region), [counter_family(), versions]), shared]
 }
 
@@ -91,10 +86,7 @@ pub(crate) async fn setup(
             .chain(synced)
             .chain(owned.map(|_| dr::table_spec(seed, region)))
         {
-            let spec = TableSpec {
-                if_not_exists: true,
-                ..spec
-            };
+            let spec = spec.if_not_exists(true);
             until_done("table create", || admin.create_table(spec.clone())).await?;
         }
         turmoil::Result::Ok(())
@@ -103,10 +95,7 @@ pub(crate) async fn setup(
     // The round in which the third region joins also links it with the second.
     let link = async |(table, owner, mode): (&str, usize, _)| {
         let admin = clients[owner].admin();
-        let options = LinkOptions {
-            mode,
-            ..LinkOptions::default()
-        };
+        let options = LinkOptions::default().mode(mode);
         for peer in (1..regions).map(|n| REGIONS[(owner + n) % regions]) {
             until_done("replication enable", || {
                 admin.enable_replication_with(table, peer, options)
@@ -137,11 +126,11 @@ pub(crate) async fn setup(
 pub(crate) async fn register_peers(client: &Client, region: usize, regions: usize) -> turmoil::Result {
     let admin = client.admin();
     for other in (0..regions).filter(|other| *other != region) {
-        let peer = Peer {
-            name: REGIONS[other].to_owned(),
-            region_id: other as u32 + 1,
-            addresses: (1..=NODES).map(|node| address(other, node)).collect(),
-        };
+        let peer = Peer::new(
+            REGIONS[other],
+            other as u32 + 1,
+            (1..=NODES).map(|node| address(other, node)),
+        );
         until_done("peer add", || admin.add_peer(peer.clone())).await?;
     }
     Ok(())
@@ -221,10 +210,7 @@ async fn add_family(client: &Client) -> turmoil::Result {
         {
             return Ok(());
         }
-        let change = TableChange {
-            add_families: vec![Family::new(LATER_FAMILY)],
-            ..TableChange::default()
-        };
+        let change = TableChange::default().add_families([Family::new(LATER_FAMILY)]);
         if let Err(error) = admin.alter_table(SHARED, change).await {
             tracing::debug!(%error, "retrying");
         }

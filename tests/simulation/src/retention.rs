@@ -59,11 +59,9 @@ pub fn days_ago(days: u32) -> i64 {
 }
 
 fn family(name: &str, ttl_days: Option<u32>, max_versions: Option<u32>) -> Family {
-    Family {
-        ttl: ttl_days.map(|days| DAY * days),
-        max_versions,
-        ..Family::new(name)
-    }
+    Family::new(name)
+        .ttl(ttl_days.map(|days| DAY * days))
+        .max_versions(max_versions)
 }
 
 fn micros(ttl: Duration) -> i64 {
@@ -249,14 +247,9 @@ async fn set(client: &Client, all: &[Client], wanted: &Family, control: &Control
 }
 
 async fn alter(client: &Client, wanted: &Family) -> Result<(), ClientError> {
-    let change = TableChange {
-        set_families: vec![FamilyChange {
-            ttl: Some(wanted.ttl),
-            max_versions: Some(wanted.max_versions),
-            ..FamilyChange::new(&wanted.name)
-        }],
-        ..TableChange::default()
-    };
+    let change = TableChange::default().set_families([FamilyChange::new(&wanted.name)
+        .ttl(wanted.ttl)
+        .max_versions(wanted.max_versions)]);
     client.admin().alter_table(SHARED, change).await.map(drop)
 }
 
@@ -267,11 +260,9 @@ async fn strictest(all: &[Client], name: &str) -> Result<Family, ClientError> {
         let families = client.admin().get_table(SHARED).await?.families;
         found.extend(families.into_iter().filter(|family| family.name == name));
     }
-    Ok(Family {
-        ttl: found.iter().filter_map(|family| family.ttl).min(),
-        max_versions: found.iter().filter_map(|family| family.max_versions).min(),
-        ..Family::new(name)
-    })
+    Ok(Family::new(name)
+        .ttl(found.iter().filter_map(|family| family.ttl).min())
+        .max_versions(found.iter().filter_map(|family| family.max_versions).min()))
 }
 
 /// Counts the situations of [`MARKS`] in a history.

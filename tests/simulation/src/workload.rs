@@ -69,19 +69,13 @@ pub(crate) fn counter_family() -> Family {
 
 /// Connects a client that retries idempotent operations.
 pub async fn connect(who: &str, region: usize, connect_timeout: Duration) -> Result<Client, ClientError> {
-    let retry = RetryPolicy {
-        deadline: Duration::from_secs(5),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(Duration::from_secs(5));
     connect_with(who, region, connect_timeout, REQUEST_TIMEOUT, retry).await
 }
 
 /// Connects a client that waits long enough for a resync. A retry would start the copy again.
 pub(crate) async fn connect_patient(region: usize) -> Result<Client, ClientError> {
-    let retry = RetryPolicy {
-        deadline: 5 * REQUEST_TIMEOUT,
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(5 * REQUEST_TIMEOUT);
     connect_with(ADMIN_HOST, region, REQUEST_TIMEOUT, 2 * REQUEST_TIMEOUT, retry).await
 }
 
@@ -100,12 +94,11 @@ pub(crate) async fn connect_single_attempt(region: usize) -> Result<Client, Clie
 fn no_retry(deadline: Duration) -> RetryPolicy {
     // A backoff longer than the deadline disables retries.
     let never = Duration::from_secs(60);
-    RetryPolicy {
-        initial: never,
-        max: never,
-        multiplier: 1.0,
-        deadline,
-    }
+    RetryPolicy::default()
+        .initial(never)
+        .max(never)
+        .multiplier(1.0)
+        .deadline(deadline)
 }
 
 async fn connect_with(

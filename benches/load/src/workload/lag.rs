@@ -163,11 +163,11 @@ async fn wait_for_link(admin: &Admin, table: &str, is_ready: impl Fn(&LinkStatus
 /// Describes a region for registration as a peer.
 async fn as_peer(admin: &Admin) -> Result<Peer> {
     let status = admin.cluster_status(false).await?;
-    Ok(Peer {
-        name: status.region,
-        region_id: status.region_id,
-        addresses: status.nodes.into_iter().map(|node| node.address).collect(),
-    })
+    Ok(Peer::new(
+        status.region,
+        status.region_id,
+        status.nodes.into_iter().map(|node| node.address),
+    ))
 }
 
 /// The status of a table's link.

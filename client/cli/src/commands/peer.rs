@@ -42,11 +42,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
     let admin = context.admin().await?;
     match command {
         Command::Add(add) => {
-            let peer = Peer {
-                name: add.name,
-                region_id: add.region_id,
-                addresses: add.addresses,
-            };
+            let peer = Peer::new(add.name, add.region_id, add.addresses);
             let peer = admin.add_peer(peer).await?;
             let fields = [
                 ("peer", peer.name.into()),

@@ -99,17 +99,15 @@ pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange>
         (Some(layout), current) if layout == current.unwrap_or(Layout::Cells) => {}
         _ => return Err(fixed("the layout")),
     }
-    let change = FamilyChange {
-        ttl: names("ttl").then_some(given.ttl),
-        max_versions: names("max-versions").then_some(given.max_versions),
-        compression: names("compression").then_some(given.compression),
-        auto_types: names("auto-types").then_some(given.types.is_automatic),
-        is_default: names("default").then_some(given.types.is_default_family),
-        column_types: (given.types.overrides.iter())
-            .map(|(qualifier, value_type)| (qualifier.to_vec(), *value_type))
-            .collect(),
-        name: given.name,
-    };
+    let columns = given.types.overrides.iter();
+    let columns = columns.map(|(qualifier, value_type)| (qualifier.to_vec(), *value_type));
+    let mut change = FamilyChange::new(&given.name)
+        .compression(names("compression").then_some(given.compression))
+        .auto_types(names("auto-types").then_some(given.types.is_automatic))
+        .default_family(names("default").then_some(given.types.is_default_family))
+        .column_types(columns);
+    change.ttl = names("ttl").then_some(given.ttl);
+    change.max_versions = names("max-versions").then_some(given.max_versions);
     match change == FamilyChange::new(&current.name) {
         true => Err(
             Failure::usage(format!("--set-family {text} names no setting that can change")).hint(
@@ -147,10 +145,8 @@ pub(crate) fn format(family: &Family) -> String {
     if let Some(versions) = family.max_versions {
         settings.push(format!("max-versions={versions}"));
     }
-    match family.compression {
-        Compression::Lz4 => {}
-        Compression::None => settings.push("compression=none".to_owned()),
-        Compression::Zstd => settings.push("compression=zstd".to_owned()),
+    if family.compression != Compression::default() {
+        settings.push(format!("compression={}", family.compression.name()));
     }
     match family.layout {
         Some(Layout::Series { block }) => {

@@ -151,7 +151,7 @@ impl Connection {
         for addresses in [&self.address, &self.region_addresses] {
             if !addresses.is_empty() {
                 let (name, addresses) = (names.next(), addresses.clone());
-                options = options.endpoints(RegionEndpoints { name, addresses });
+                options = options.endpoints(RegionEndpoints::new(name, addresses));
             }
         }
         ensure!(

@@ -63,6 +63,7 @@ impl Permission {
 
 /// A permission in a scope. It is displayed as `PERMISSION:TABLE`, or as `PERMISSION:*` on the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Privilege {
     /// What is allowed.
     pub permission: Permission,
@@ -92,6 +93,7 @@ impl fmt::Display for Privilege {
 
 /// What happens to the grants imported from a region when its own grant is revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ImportedGrants {
     /// They stay effective. For a region that is lost or retired.
     Keep,
@@ -112,6 +114,7 @@ pub enum GrantEffect {
 
 /// A grant that has not been revoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct GrantInfo {
     /// Who holds it.
     pub principal: String,
@@ -125,6 +128,7 @@ pub struct GrantInfo {
 
 /// An API token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TokenInfo {
     /// The ID, which is unique even if the name is not.
     pub id: String,
@@ -144,6 +148,7 @@ pub struct TokenInfo {
 
 /// A revoked certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RevokedCertificate {
     /// The SHA-256 of the certificate's public key.
     pub fingerprint: Vec<u8>,
@@ -155,6 +160,7 @@ pub struct RevokedCertificate {
 
 /// A region's access policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AccessList {
     /// The grants, by principal.
     pub grants: Vec<GrantInfo>,
@@ -168,6 +174,7 @@ pub struct AccessList {
 
 /// A token that was just created.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NewToken {
     /// The ID.
     pub id: String,
@@ -181,6 +188,7 @@ pub struct NewToken {
 
 /// The client as a region sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WhoAmI {
     /// The caller, as the audit log names it.
     pub caller: String,
@@ -200,6 +208,7 @@ pub struct WhoAmI {
 
 /// What became of the grants on a table that was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DroppedGrants {
     /// Revoked with the table.
     pub revoked: u32,

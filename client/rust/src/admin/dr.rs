@@ -28,6 +28,7 @@ pub struct SwitchoverOutcome {
 
 /// Options of [`Admin::failover`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FailoverOptions {
     /// Report what may be missing, and change nothing.
     pub dry_run: bool,
@@ -35,8 +36,23 @@ pub struct FailoverOptions {
     pub force: bool,
 }
 
+impl FailoverOptions {
+    /// Sets [`dry_run`](field@Self::dry_run).
+    pub fn dry_run(mut self, dry_run: bool) -> FailoverOptions {
+        self.dry_run = dry_run;
+        self
+    }
+
+    /// Sets [`force`](field@Self::force).
+    pub fn force(mut self, force: bool) -> FailoverOptions {
+        self.force = force;
+        self
+    }
+}
+
 /// The result of [`Admin::failover`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FailoverOutcome {
     /// The previous owner. It is the promoted region if nothing was left to do.
     pub from: String,
@@ -52,6 +68,7 @@ pub struct FailoverOutcome {
 
 /// The result of [`Admin::dr_status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DrStatus {
     /// The region that responded.
     pub region: String,
@@ -61,6 +78,7 @@ pub struct DrStatus {
 
 /// A table's owner, and whether its other regions could take over now.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TableDrStatus {
     /// The table name.
     pub table: String,
@@ -83,6 +101,7 @@ impl TableDrStatus {
 
 /// A region that could take over from a table's owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Candidate {
     /// The region name.
     pub region: String,

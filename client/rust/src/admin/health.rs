@@ -9,6 +9,7 @@ use tidemark_proto::v1;
 
 /// The result of [`Admin::health`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Health {
     /// The region name.
     pub region: String,
@@ -28,6 +29,7 @@ pub struct Health {
 
 /// A problem or a running operation. Tablets with the same cause share one.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Finding {
     /// A stable name, such as `NODE_DOWN`. Those of links start with `LINK_`.
     pub kind: String,

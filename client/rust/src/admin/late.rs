@@ -54,6 +54,7 @@ pub enum LateChange {
 
 /// The size of a table's list of late writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LateTotals {
     /// Late writes in the list. Those of dropped families are counted but not returned.
     pub listed: u64,
@@ -67,6 +68,7 @@ pub struct LateTotals {
 
 /// The result of [`Admin::late_writes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LatePage {
     /// The writes. There may be none although more pages follow.
     pub writes: Vec<LateWrite>,

@@ -9,7 +9,7 @@ use crate::table::scan::Consistency;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{ColumnTypes, Reason, RowRange, ValueType};
+use tidemark_base::{Reason, RowRange};
 use tidemark_proto::v1;
 
 mod access;
@@ -22,6 +22,7 @@ mod quarantine;
 mod recover;
 mod requests;
 mod salvage;
+mod schema;
 mod scrub;
 mod sync;
 mod verify;
@@ -40,144 +41,13 @@ pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use recover::{RecoveredTablet, Recovery};
 pub use requests::{RequestList, RunningRequest};
 pub use salvage::{SalvagePage, SalvagedCell};
+pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
 pub use scrub::{ScrubFinding, ScrubReport};
 pub use sync::{LinkOptions, ResyncPlan};
 pub use verify::{Difference, Verification, VerifyPage, VerifyTotals};
 
 /// The longest that a node reads a table to list its columns.
 const COLUMN_SCAN_TIMEOUT: Duration = Duration::from_secs(3_600);
-
-/// The on-disk compression of a column family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Compression {
-    /// LZ4: fast. The default.
-    #[default]
-    Lz4,
-    /// No compression.
-    None,
-    /// Zstandard: smaller than LZ4, but slower.
-    Zstd,
-}
-
-/// The storage layout of a column family. It affects performance and size, never query results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
-    /// One record per cell.
-    Cells,
-    /// Columnar blocks, one per row and time interval. Intended for time series.
-    Series {
-        /// The time interval that a block covers, from 10 ms to 31 days. `None` means one hour.
-        block: Option<Duration>,
-    },
-}
-
-/// The settings of a column family.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Family {
-    /// The family name.
-    pub name: String,
-    /// Time to live, measured from a cell's timestamp and truncated to milliseconds. `None` means no expiry.
-    pub ttl: Option<Duration>,
-    /// How many versions of each column to keep. `None` keeps all.
-    pub max_versions: Option<u32>,
-    /// The on-disk compression.
-    pub compression: Compression,
-    /// The storage layout, fixed at creation. With `None` the server chooses: [`Layout::Series`] if the default type is
-    /// `float64` or `int64` and `max_versions` is not 1, and otherwise [`Layout::Cells`].
-    pub layout: Option<Layout>,
-    /// The types of the columns. The default means untyped.
-    pub types: ColumnTypes,
-}
-
-impl Family {
-    /// A family with default settings: no TTL and no version limit.
-    pub fn new(name: impl Into<String>) -> Family {
-        Family {
-            name: name.into(),
-            ..Family::default()
-        }
-    }
-
-    /// A family with default settings whose columns all have this type.
-    pub fn typed(name: impl Into<String>, value_type: ValueType) -> Family {
-        Family {
-            types: ColumnTypes::all(value_type),
-            ..Family::new(name)
-        }
-    }
-}
-
-/// The definition of a table, for [`Admin::create_table`].
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct TableSpec {
-    /// The table name.
-    pub name: String,
-    /// The column families; at least one.
-    pub families: Vec<Family>,
-    /// Split points: the start keys of the second and later tablets, in ascending order.
-    pub split_at: Vec<Vec<u8>>,
-    /// How far a cell's timestamp may be ahead of the server's clock. `None` means one day.
-    pub max_future: Option<Duration>,
-    /// Succeed if the table already exists with the same families.
-    pub if_not_exists: bool,
-}
-
-impl TableSpec {
-    /// A table with a single tablet and default settings.
-    pub fn new(name: impl Into<String>, families: impl IntoIterator<Item = Family>) -> TableSpec {
-        TableSpec {
-            name: name.into(),
-            families: families.into_iter().collect(),
-            ..TableSpec::default()
-        }
-    }
-}
-
-/// A change of some of a family's settings. `None` keeps a setting. Its own type and its layout cannot change.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct FamilyChange {
-    /// The family name.
-    pub name: String,
-    /// The new time to live; `Some(None)` removes it. A lower one permanently hides older cells.
-    pub ttl: Option<Option<Duration>>,
-    /// The new version limit; `Some(None)` removes it. A lower one permanently deletes older versions.
-    pub max_versions: Option<Option<u32>>,
-    /// The new on-disk compression.
-    pub compression: Option<Compression>,
-    /// Qualifiers and their new types. Stored values are kept, and read as the new type where that is possible.
-    pub column_types: Vec<(Vec<u8>, ValueType)>,
-    /// Whether a new column gets the type of its first value.
-    pub auto_types: Option<bool>,
-    /// Whether columns that name no family belong to this one.
-    pub is_default: Option<bool>,
-}
-
-impl FamilyChange {
-    /// A change that names no setting yet.
-    pub fn new(name: impl Into<String>) -> FamilyChange {
-        FamilyChange {
-            name: name.into(),
-            ..FamilyChange::default()
-        }
-    }
-}
-
-/// A schema change, for [`Admin::alter_table`]. It also reaches the regions that the table is replicated with.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct TableChange {
-    /// Families to add.
-    pub add_families: Vec<Family>,
-    /// Changes of existing families.
-    pub set_families: Vec<FamilyChange>,
-    /// Names of families to drop, with all their cells.
-    pub drop_families: Vec<String>,
-    /// A new limit on how far a cell's timestamp may be ahead of the server's clock.
-    pub max_future: Option<Duration>,
-    /// A new [`TableInfo::max_rpo`], from 1 second to 30 days. `Some(None)` removes it.
-    pub max_rpo: Option<Option<Duration>>,
-    /// A new [`TableInfo::rpo_throttle`]. The table must have or get a `max_rpo`.
-    pub rpo_throttle: Option<bool>,
-}
 
 /// The schema and metadata of an existing table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,6 +83,7 @@ pub struct TableInfo {
 
 /// A peer region.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Peer {
     /// The name that the peer region is configured with.
     pub name: String,
@@ -222,8 +93,24 @@ pub struct Peer {
     pub addresses: Vec<String>,
 }
 
+impl Peer {
+    /// A peer with this name and ID, and the addresses of some of its nodes.
+    pub fn new(
+        name: impl Into<String>,
+        region_id: u32,
+        addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Peer {
+        Peer {
+            name: name.into(),
+            region_id,
+            addresses: addresses.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
 /// The schema changes that [`Admin::enable_replication`] made.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct EnableOutcome {
     /// Whether the table was created in the peer region.
     pub created_at_peer: bool,
@@ -241,6 +128,7 @@ pub struct DisableOutcome;
 
 /// The status of a region's nodes and tablets.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClusterStatus {
     /// The region name.
     pub region: String,
@@ -258,6 +146,7 @@ pub struct ClusterStatus {
 
 /// The status of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// The node ID.
     pub id: u64,
@@ -285,6 +174,7 @@ pub struct NodeStatus {
 
 /// The status of one tablet.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TabletStatus {
     /// The tablet ID.
     pub tablet: u64,

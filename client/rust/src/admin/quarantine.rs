@@ -8,6 +8,7 @@ use tidemark_proto::v1;
 
 /// The row mutations of one feed record from a peer that are quarantined in one tablet (R17).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct QuarantineEntry {
     /// The entry ID, for [`Admin::discard_quarantine`].
     pub id: String,
@@ -34,6 +35,7 @@ pub struct QuarantineEntry {
 
 /// The result of [`Admin::list_quarantine`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Quarantine {
     /// The entries, ordered by tablet and then oldest first.
     pub entries: Vec<QuarantineEntry>,
@@ -43,6 +45,7 @@ pub struct Quarantine {
 
 /// The result of [`Admin::discard_quarantine`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Discarded {
     /// The number of entries discarded.
     pub entries: u64,

@@ -9,6 +9,7 @@ use tidemark_proto::v1;
 
 /// What an unsafe recovery changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Recovery {
     /// The nodes that are removed for good.
     pub lost: Vec<u64>,
@@ -26,6 +27,7 @@ pub struct Recovery {
 
 /// A tablet that continues from one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RecoveredTablet {
     /// The tablet's ID.
     pub id: u64,

@@ -9,6 +9,7 @@ use tidemark_proto::v1;
 
 /// A read, scan, aggregate or write stream that a client has open.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RunningRequest {
     /// For [`Admin::cancel_request`].
     pub id: String,
@@ -26,6 +27,7 @@ pub struct RunningRequest {
 
 /// The result of [`Admin::list_requests`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RequestList {
     /// The oldest first, and at most 1,000 of each node.
     pub requests: Vec<RunningRequest>,

@@ -10,6 +10,7 @@ use tidemark_proto::v1;
 
 /// A cell that a resync kept out of the table, because a purged delete covered it or may have covered it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SalvagedCell {
     /// The row key.
     pub row: Bytes,
@@ -23,6 +24,7 @@ pub struct SalvagedCell {
 
 /// The result of [`Admin::read_salvage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SalvagePage {
     /// The cells. There may be none although more pages follow.
     pub cells: Vec<SalvagedCell>,

@@ -8,6 +8,7 @@ use tidemark_proto::v1;
 
 /// Something that is wrong with a tablet, or that could not be checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ScrubFinding {
     /// The tablet's ID.
     pub tablet: u64,
@@ -17,6 +18,7 @@ pub struct ScrubFinding {
 
 /// The progress or the result of [`Admin::scrub_table`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ScrubReport {
     /// The table's tablets.
     pub tablets: u32,

@@ -18,6 +18,7 @@ const BROKEN_MAX: Duration = Duration::from_secs(20);
 
 /// One region's settings of a replication link. `None` keeps the current value, and 0 selects the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LinkOptions {
     /// The limit on the rate at which a sync round copies existing data, in bytes per second.
     pub copy_rate: Option<u64>,
@@ -28,8 +29,29 @@ pub struct LinkOptions {
     pub mode: Option<ReplicationMode>,
 }
 
+impl LinkOptions {
+    /// Sets [`copy_rate`](field@Self::copy_rate).
+    pub fn copy_rate(mut self, copy_rate: impl Into<Option<u64>>) -> LinkOptions {
+        self.copy_rate = copy_rate.into();
+        self
+    }
+
+    /// Sets [`backlog_budget`](field@Self::backlog_budget).
+    pub fn backlog_budget(mut self, backlog_budget: impl Into<Option<u64>>) -> LinkOptions {
+        self.backlog_budget = backlog_budget.into();
+        self
+    }
+
+    /// Sets [`mode`](field@Self::mode).
+    pub fn mode(mut self, mode: impl Into<Option<ReplicationMode>>) -> LinkOptions {
+        self.mode = mode.into();
+        self
+    }
+}
+
 /// What a resync does, or would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ResyncPlan {
     /// Whether the peer was rebuilt: it is not the cluster that this region knew under its name.
     pub new_cluster: bool,

@@ -57,6 +57,7 @@ pub struct VerifyPage {
 
 /// The counts of a verification. Those of differences are in cells, and exclude the second pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct VerifyTotals {
     /// Cells compared.
     pub cells: u64,
@@ -89,6 +90,7 @@ impl VerifyTotals {
 
 /// Cells of one column that differ in the same way, or an unreadable range of rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Difference {
     /// `changed`, `missing`, `extra`, `rewritten` or `unreadable`; see [`VerifyTotals`].
     pub kind: String,

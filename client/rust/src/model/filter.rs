@@ -8,6 +8,7 @@ use tidemark_proto::v1::{self, compare, qualifier_filter, value_filter};
 
 /// A comparison between a cell's value and an operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CompareOp {
     /// `=`
     Equal,

@@ -83,6 +83,7 @@ impl LinkStatus {
 
 /// The status of one tablet's replication stream to one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StreamStatus {
     /// The tablet ID.
     pub tablet: u64,
@@ -102,6 +103,7 @@ pub struct StreamStatus {
 
 /// The progress of an unfinished sync round on one link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SyncStatus {
     /// `FREEZING` (the tablets prepare), `COPYING` (this region sends) or `COPIED` (it waits for the other regions).
     pub phase: String,

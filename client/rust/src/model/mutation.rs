@@ -45,6 +45,7 @@ pub struct RowMutation {
 
 /// The acknowledgement of a write that a quorum has on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Written {
     /// The name of the region that acknowledged the write.
     pub region: String,

@@ -13,6 +13,7 @@ use tidemark_proto::v1;
 
 /// A row returned by a read or scan, with the cells that matched the filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Row {
     /// The row key.
     pub key: Bytes,
@@ -22,6 +23,7 @@ pub struct Row {
 
 /// One version of a column.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Cell {
     /// The family name.
     pub family: Arc<str>,
@@ -36,18 +38,28 @@ pub struct Cell {
 }
 
 impl Cell {
-    pub(crate) fn from_wire(family: Arc<str>, cell: v1::Cell) -> Cell {
-        let value = cell_value(cell.data);
+    /// A cell as a read would return it, for tests of code that processes rows.
+    pub fn new(
+        family: impl Into<Arc<str>>,
+        qualifier: impl Into<Bytes>,
+        timestamp: i64,
+        value: impl Into<Value>,
+    ) -> Cell {
+        let value = value.into();
         Cell {
-            family,
-            qualifier: cell.qualifier,
-            timestamp: cell.timestamp,
+            family: family.into(),
+            qualifier: qualifier.into(),
+            timestamp,
             value_type: value.value_type(),
             value: match value {
                 Value::Bytes(bytes) => bytes,
                 other => other.with_stored(Bytes::copy_from_slice),
             },
         }
+    }
+
+    pub(crate) fn from_wire(family: Arc<str>, cell: v1::Cell) -> Cell {
+        Cell::new(family, cell.qualifier, cell.timestamp, cell_value(cell.data))
     }
 
     /// The value in its column's type. A number or bool that was [stripped](crate::Filter::strip_values) is empty
@@ -68,6 +80,11 @@ impl Cell {
 }
 
 impl Row {
+    /// A row with these cells, which must be [in order](Row::cells).
+    pub fn new(key: impl Into<Bytes>, cells: Vec<Cell>) -> Row {
+        Row { key: key.into(), cells }
+    }
+
     /// The newest value of a column among this row's cells, in its stored form.
     pub fn value(&self, family: &str, qualifier: impl AsRef<[u8]>) -> Option<&Bytes> {
         self.cell(family, qualifier).map(|cell| &cell.value)

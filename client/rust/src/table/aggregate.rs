@@ -96,6 +96,7 @@ impl AggregateRequest {
 
 /// The statistics of one column in one time bucket.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct AggregateGroup {
     /// The row key. Empty unless the request groups by row.
     pub row: Bytes,

@@ -11,6 +11,7 @@ use tonic::{Response, Status, Streaming};
 
 /// The result of [`Table::count`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Count {
     /// The number of rows with at least one matching cell.
     pub rows: u64,

@@ -28,6 +28,7 @@ const FAN_OUT: usize = 16;
 
 /// An order-independent digest of a table's visible cells. Equal hashes mean equal contents.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Digest {
     /// The number of rows.
     pub rows: u64,

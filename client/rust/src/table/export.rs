@@ -37,6 +37,7 @@ impl ExportMark {
 
 /// How [`Table::export`] relates a page to earlier ones. The default reads all cells.
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct ExportOptions {
     /// The mark that an earlier export got for all of the range. Only the changes since then are returned.
     pub since: Option<ExportMark>,
@@ -48,12 +49,39 @@ pub struct ExportOptions {
     pub inside: Option<ExportPosition>,
 }
 
-/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `PIN_EXPIRED`.
+impl ExportOptions {
+    /// Sets [`since`](field@Self::since).
+    pub fn since(mut self, since: impl Into<Option<ExportMark>>) -> ExportOptions {
+        self.since = since.into();
+        self
+    }
+
+    /// Sets [`full`](field@Self::full).
+    pub fn full(mut self, full: bool) -> ExportOptions {
+        self.full = full;
+        self
+    }
+
+    /// Sets [`previous`](field@Self::previous).
+    pub fn previous(mut self, previous: impl Into<Option<ExportMark>>) -> ExportOptions {
+        self.previous = previous.into();
+        self
+    }
+
+    /// Sets [`inside`](field@Self::inside).
+    pub fn inside(mut self, inside: impl Into<Option<ExportPosition>>) -> ExportOptions {
+        self.inside = inside.into();
+        self
+    }
+}
+
+/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `HOLD_EXPIRED`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExportPosition(v1::ExportPosition);
 
 /// One page of an export. `backup.proto` describes how to apply it to an earlier export.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct ExportPage {
     /// The families when the page was read, with the IDs that `cells` and `blocks` use.
     pub families: Vec<(u32, Family)>,
@@ -85,6 +113,7 @@ pub struct ExportPage {
 
 /// Exported cells for [`Table::load`], in row order, with the family IDs of the table that gets them. At most 16 MiB.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LoadBatch {
     /// At each coordinate the greatest layer wins, and any ordinary write wins over all layers.
     pub layer: u16,
@@ -94,6 +123,30 @@ pub struct LoadBatch {
     pub cells: Bytes,
     /// Packed blocks.
     pub blocks: Bytes,
+}
+
+impl LoadBatch {
+    /// An empty batch for these rows.
+    pub fn new(layer: u16, rows: RowRange) -> LoadBatch {
+        LoadBatch {
+            layer,
+            rows,
+            cells: Bytes::new(),
+            blocks: Bytes::new(),
+        }
+    }
+
+    /// Sets [`cells`](field@Self::cells).
+    pub fn cells(mut self, cells: Bytes) -> LoadBatch {
+        self.cells = cells;
+        self
+    }
+
+    /// Sets [`blocks`](field@Self::blocks).
+    pub fn blocks(mut self, blocks: Bytes) -> LoadBatch {
+        self.blocks = blocks;
+        self
+    }
 }
 
 impl Table {

@@ -58,6 +58,7 @@ pub struct Table {
 
 /// One operation of [`Table::read_modify_write`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Rule {
     /// Appends to the newest value of a `bytes` or `string` column. A missing value counts as empty.
     Append {

@@ -8,6 +8,7 @@ use tidemark_proto::v1;
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Consistency {
     /// Sees every write that was acknowledged before the read of each tablet began. The default.
     #[default]

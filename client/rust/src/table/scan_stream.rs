@@ -50,6 +50,7 @@ pub struct Scan {
 
 /// Consecutive cells of one row: at most about 256 KiB, or one larger cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RowChunk {
     /// The row's key and at least one of its cells.
     pub row: Row,

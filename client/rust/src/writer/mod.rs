@@ -39,6 +39,7 @@ const INBOX_WRITES: usize = 4_096;
 
 /// The batching and buffering limits of a [`Writer`]. Out-of-range values are clamped.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WriterOptions {
     /// The maximum size of queued and in-flight mutations, above which [`Writer::write`] waits. Default: 64 MiB; range:
     /// 1 KiB to 4 GiB. Encoded in-flight batches can use as much memory again.
@@ -76,6 +77,42 @@ impl Default for WriterOptions {
 }
 
 impl WriterOptions {
+    /// Sets [`buffer_bytes_max`](field@Self::buffer_bytes_max).
+    pub fn buffer_bytes_max(mut self, buffer_bytes_max: usize) -> WriterOptions {
+        self.buffer_bytes_max = buffer_bytes_max;
+        self
+    }
+
+    /// Sets [`batch_bytes`](field@Self::batch_bytes).
+    pub fn batch_bytes(mut self, batch_bytes: usize) -> WriterOptions {
+        self.batch_bytes = batch_bytes;
+        self
+    }
+
+    /// Sets [`batch_rows`](field@Self::batch_rows).
+    pub fn batch_rows(mut self, batch_rows: usize) -> WriterOptions {
+        self.batch_rows = batch_rows;
+        self
+    }
+
+    /// Sets [`linger`](field@Self::linger).
+    pub fn linger(mut self, linger: Duration) -> WriterOptions {
+        self.linger = linger;
+        self
+    }
+
+    /// Sets [`in_flight_max`](field@Self::in_flight_max).
+    pub fn in_flight_max(mut self, in_flight_max: usize) -> WriterOptions {
+        self.in_flight_max = in_flight_max;
+        self
+    }
+
+    /// Sets [`wait_for_peer`](field@Self::wait_for_peer).
+    pub fn wait_for_peer(mut self, wait_for_peer: impl Into<Option<Duration>>) -> WriterOptions {
+        self.wait_for_peer = wait_for_peer.into();
+        self
+    }
+
     fn bounded(self) -> WriterOptions {
         WriterOptions {
             buffer_bytes_max: self.buffer_bytes_max.clamp(1 << 10, u32::MAX as usize),

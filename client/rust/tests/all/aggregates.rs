@@ -6,12 +6,10 @@ use std::time::Duration;
 use tidemark_client::{AggregateGroup, AggregateRequest, Client, Reason, Result, RetryPolicy, ScanRequest};
 
 async fn aggregate(region: &FakeRegion, deadline: Duration) -> Result<Vec<AggregateGroup>> {
-    let retry = RetryPolicy {
-        initial: Duration::from_millis(1),
-        max: Duration::from_millis(5),
-        deadline,
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default()
+        .initial(Duration::from_millis(1))
+        .max(Duration::from_millis(5))
+        .deadline(deadline);
     let client = Client::connect(options(&[region]).dialer(region.in_memory()).retry(retry).build()?).await?;
     let request = AggregateRequest::of(ScanRequest::all()).by_row();
     client.table("t").aggregate(request).try_collect().await

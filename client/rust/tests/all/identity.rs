@@ -5,10 +5,7 @@ use tidemark_client::{Client, ClientOptions, ClientOptionsBuilder, Reason, Resul
 
 /// Connects with timeouts that never expire, so that every error that a test sees was reported at once.
 pub async fn connect(options: ClientOptionsBuilder) -> Result<Client> {
-    let retry = RetryPolicy {
-        deadline: NEVER,
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(NEVER);
     let options = options.request_timeout(NEVER).retry(retry);
     let options = options.probe_timeout(NEVER / 10).connect_timeout(NEVER / 10);
     without_hanging(Client::connect(options.build()?)).await

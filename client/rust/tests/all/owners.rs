@@ -39,12 +39,10 @@ async fn writes_wait_out_a_switchover_and_reads_follow_them() {
             region.state.lock().ownership.hidden = hidden;
         }
         // An ordinary backoff would exceed the deadline.
-        let retry = RetryPolicy {
-            initial: Duration::from_secs(60),
-            max: Duration::from_secs(60),
-            deadline: Duration::from_secs(25),
-            ..RetryPolicy::default()
-        };
+        let retry = RetryPolicy::default()
+            .initial(Duration::from_secs(60))
+            .max(Duration::from_secs(60))
+            .deadline(Duration::from_secs(25));
         let options = options(&[&east, &west])
             .retry(retry)
             .probe_timeout(Duration::from_secs(10));
@@ -119,10 +117,7 @@ async fn a_client_that_starts_during_an_outage_waits_for_the_failover_and_never_
     let [mut east, west] = regions(ActivePassive, "east");
     west.fill(1);
     east.kill_all();
-    let retry = RetryPolicy {
-        deadline: Duration::from_secs(2),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(Duration::from_secs(2));
     let options = options(&[&east, &west])
         .retry(retry)
         .failback_after(Duration::from_millis(200));

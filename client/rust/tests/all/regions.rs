@@ -211,11 +211,9 @@ async fn a_sent_non_idempotent_write_does_not_fail_over() {
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
     // A long backoff, so that no retry is in flight during the failover.
-    let retry = RetryPolicy {
-        initial: Duration::from_secs(20),
-        max: Duration::from_secs(20),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default()
+        .initial(Duration::from_secs(20))
+        .max(Duration::from_secs(20));
     let options = options(&[&east, &west]).retry(retry);
     let client = Client::connect(options.build().unwrap()).await.unwrap();
     let table = client.table("t");
@@ -349,18 +347,13 @@ async fn writes_expire_when_the_failover_region_has_no_routing() {
     let east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
     west.state.lock().routing_rejected = Some("UNAVAILABLE");
-    let retry = RetryPolicy {
-        initial: Duration::from_millis(500),
-        max: Duration::from_millis(500),
-        deadline: Duration::from_secs(3),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default()
+        .initial(Duration::from_millis(500))
+        .max(Duration::from_millis(500))
+        .deadline(Duration::from_secs(3));
     let options = options(&[&east, &west]).retry(retry).build().unwrap();
     let client = Client::connect(options).await.unwrap();
-    let writer = client.table("t").writer(WriterOptions {
-        in_flight_max: 1,
-        ..WriterOptions::default()
-    });
+    let writer = client.table("t").writer(WriterOptions::default().in_flight_max(1));
     let put = |row: &str| RowMutation::new(row).put("m", "q", 7, "v");
     let requests = || east.state.lock().writes.get(&0).copied().unwrap_or(0);
     east.state.lock().faults = vec![Fault::Reject("BUSY"); 100].into();
@@ -410,10 +403,7 @@ async fn an_incomplete_copy_gets_no_requests_and_the_error_says_so() {
     let mut east = FakeRegion::start("east", 1, &[]);
     let west = FakeRegion::start("west", 1, &[]);
     west.state.lock().incomplete = true;
-    let retry = RetryPolicy {
-        deadline: Duration::from_millis(500),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(Duration::from_millis(500));
     let options = options(&[&east, &west]).retry(retry).build().unwrap();
     let connect = || Client::connect(options.clone());
     let running = connect().await.unwrap().table("t");

@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, options};
 use futures::TryStreamExt;
 use std::time::Duration;
-use tidemark_client::{Client, Count, Digest, Filter, Reason, RetryPolicy, Row, RowMutation, RowRange, ScanRequest};
+use tidemark_client::{Client, Digest, Filter, Reason, RetryPolicy, Row, RowMutation, RowRange, ScanRequest};
 
 async fn client(region: &FakeRegion) -> Client {
     client_until(region, RetryPolicy::default().deadline).await
@@ -11,12 +11,10 @@ async fn client(region: &FakeRegion) -> Client {
 
 /// A client with short backoffs and the given retry deadline.
 async fn client_until(region: &FakeRegion, deadline: Duration) -> Client {
-    let retry = RetryPolicy {
-        initial: Duration::from_millis(1),
-        max: Duration::from_millis(5),
-        deadline,
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default()
+        .initial(Duration::from_millis(1))
+        .max(Duration::from_millis(5))
+        .deadline(deadline);
     Client::connect(options(&[region]).retry(retry).build().expect("valid options"))
         .await
         .expect("the region responds")
@@ -112,7 +110,7 @@ async fn ranges_points_and_counts() {
     expected.reverse();
     assert_eq!(keys(&rows), expected);
     let count = table.count(ScanRequest::prefix("row-0")).await.unwrap();
-    assert_eq!(count, Count { rows: 100, cells: 300 });
+    assert_eq!((count.rows, count.cells), (100, 300));
     let none: Vec<Row> = table.scan(ScanRequest::ranges([])).try_collect().await.unwrap();
     assert!(none.is_empty());
 
@@ -256,12 +254,7 @@ async fn a_client_without_retries_discovers_a_new_family() {
     let region = FakeRegion::start("east", 1, &[]);
     // The first backoff already exceeds the deadline.
     let never = Duration::from_secs(60);
-    let once = RetryPolicy {
-        initial: never,
-        max: never,
-        deadline: never / 4,
-        ..RetryPolicy::default()
-    };
+    let once = RetryPolicy::default().initial(never).max(never).deadline(never / 4);
     let connect = async || {
         let options = options(&[&region]).retry(once.clone()).build().unwrap();
         let table = Client::connect(options).await.unwrap().table("t");

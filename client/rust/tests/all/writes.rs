@@ -6,11 +6,9 @@ use std::time::Duration;
 use tidemark_client::{Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_TIMESTAMP, WriterOptions};
 
 fn quick() -> RetryPolicy {
-    RetryPolicy {
-        initial: Duration::from_millis(2),
-        max: Duration::from_millis(50),
-        ..RetryPolicy::default()
-    }
+    RetryPolicy::default()
+        .initial(Duration::from_millis(2))
+        .max(Duration::from_millis(50))
 }
 
 async fn client(region: &FakeRegion) -> Client {
@@ -147,11 +145,10 @@ async fn mutations_of_a_row_are_applied_in_order_despite_faults() {
         _ => Fault::None,
     });
     region.state.lock().faults = faults.collect();
-    let writer = client(&region).await.table("t").writer(WriterOptions {
-        batch_rows: 3,
-        linger: Duration::from_millis(1),
-        ..WriterOptions::default()
-    });
+    let writer = client(&region)
+        .await
+        .table("t")
+        .writer(WriterOptions::default().batch_rows(3).linger(Duration::from_millis(1)));
     let mut tickets = Vec::new();
     for n in 0..200 {
         for row in 0..4 {
@@ -180,11 +177,10 @@ async fn a_writer_waits_when_its_memory_is_used_up() {
     const BYTES_MAX: usize = 64 << 10;
     let region = FakeRegion::start("east", 1, &[]);
     region.gate.send_replace(false);
-    let writer = client(&region).await.table("t").writer(WriterOptions {
-        buffer_bytes_max: BYTES_MAX,
-        batch_bytes: 8 << 10,
-        ..WriterOptions::default()
-    });
+    let options = WriterOptions::default()
+        .buffer_bytes_max(BYTES_MAX)
+        .batch_bytes(8 << 10);
+    let writer = client(&region).await.table("t").writer(options);
     let task = {
         let writer = writer.clone();
         tokio::spawn(async move {
@@ -435,10 +431,7 @@ async fn a_token_is_kept_over_retries() {
 #[tokio::test]
 async fn writes_end_by_their_deadline_and_a_dropped_writer_finishes() {
     let mut region = FakeRegion::start("east", 1, &[]);
-    let retry = RetryPolicy {
-        deadline: Duration::from_secs(3),
-        ..quick()
-    };
+    let retry = quick().deadline(Duration::from_secs(3));
     let client = Client::connect(options(&[&region]).retry(retry).build().unwrap())
         .await
         .unwrap();
@@ -500,10 +493,7 @@ async fn requests_to_a_silent_leader_move_to_its_successor() {
 #[tokio::test]
 async fn the_deadline_bounds_an_in_flight_batch() {
     let region = FakeRegion::start("east", 1, &[]);
-    let retry = RetryPolicy {
-        deadline: Duration::from_secs(3),
-        ..quick()
-    };
+    let retry = quick().deadline(Duration::from_secs(3));
     let options = options(&[&region]).request_timeout(NEVER).retry(retry).build().unwrap();
     let client = Client::connect(options).await.unwrap();
     region.gate.send_replace(false);
@@ -530,10 +520,7 @@ async fn a_slow_leader_is_not_abandoned() {
 }
 
 async fn client_without_timeouts(region: &FakeRegion) -> Client {
-    let retry = RetryPolicy {
-        deadline: NEVER,
-        ..quick()
-    };
+    let retry = quick().deadline(NEVER);
     let options = options(&[region]).request_timeout(NEVER).retry(retry);
     Client::connect(options.build().unwrap()).await.unwrap()
 }
@@ -574,10 +561,10 @@ async fn the_batches_for_one_node_share_a_request_and_are_retried_separately() {
 
 /// Writes one row to each tablet, and sends them together.
 async fn write_together(region: &FakeRegion, timestamp: i64) -> Vec<tidemark_client::WriteTicket> {
-    let writer = client_without_timeouts(region).await.table("t").writer(WriterOptions {
-        linger: NEVER,
-        ..WriterOptions::default()
-    });
+    let writer = client_without_timeouts(region)
+        .await
+        .table("t")
+        .writer(WriterOptions::default().linger(NEVER));
     let mut tickets = Vec::new();
     for row in one_row_per_tablet(timestamp) {
         tickets.push(writer.write(row).await.unwrap());

@@ -14,10 +14,7 @@ use tonic::Code;
 async fn fleet() -> Result<(Cluster, FlightClient)> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &["d050", "d100"]).await?;
-    let change = TableChange {
-        add_families: vec![Family::new("_own")],
-        ..TableChange::default()
-    };
+    let change = TableChange::default().add_families([Family::new("_own")]);
     cluster.client.admin().alter_table("t", change).await?;
     let row = |n: u32| RowMutation::new(format!("d{n:03}")).put("m", "temp", 10, f64::from(n));
     let mut rows: Vec<RowMutation> = (0..149).map(row).collect();
@@ -172,11 +169,7 @@ async fn a_ticket_works_in_a_standby_region_whose_status_says_that_it_takes_no_w
     let regions = &cluster.world.regions;
     let other = Client::connect(ClientOptions::single(regions[1].addresses())?).await?;
     for (client, peer) in [(&cluster.client, &regions[1]), (&other, &regions[0])] {
-        let peer = tidemark_client::Peer {
-            name: peer.name.clone(),
-            region_id: peer.id.into(),
-            addresses: peer.addresses(),
-        };
+        let peer = tidemark_client::Peer::new(&peer.name, peer.id.into(), peer.addresses());
         client.admin().add_peer(peer).await?;
     }
     let admin = cluster.client.admin();

@@ -69,10 +69,7 @@ impl Visitor<'_> {
 
 /// Writes the values 0 to 719, one per hour for 30 days, and a row without the prefix `a`.
 async fn create_table(cluster: &TestCluster) -> Result<()> {
-    let spec = TableSpec {
-        if_not_exists: true,
-        ..TableSpec::new("t", [Family::typed("m", ValueType::Int64)])
-    };
+    let spec = TableSpec::new("t", [Family::typed("m", ValueType::Int64)]).if_not_exists(true);
     cluster.clients[0].admin().create_table(spec).await?;
     let put = |row: RowMutation, hour: i64| row.put("m", "v", hour * HOUR_MICROS, hour);
     let rows = [

@@ -126,20 +126,13 @@ async fn write_samples(table: &Table, start: i64, seconds: Range<i64>) -> Result
 }
 
 async fn create_table(cluster: &TestCluster) -> Result<()> {
-    let samples = Family {
-        layout: Some(Layout::Series { block: None }),
-        ttl: Some(Duration::from_secs(30 * 86_400)),
-        ..Family::typed(FAMILY, ValueType::Float64)
-    };
-    let state = Family {
-        max_versions: Some(1),
-        ..Family::new("state")
-    };
-    let spec = TableSpec {
-        split_at: vec![b"d100".to_vec()],
-        if_not_exists: true,
-        ..TableSpec::new(TABLE, [samples, state, Family::new("notes"), Family::new("blobs")])
-    };
+    let samples = Family::typed(FAMILY, ValueType::Float64)
+        .layout(Layout::Series { block: None })
+        .ttl(Duration::from_secs(30 * 86_400));
+    let state = Family::new("state").max_versions(1);
+    let spec = TableSpec::new(TABLE, [samples, state, Family::new("notes"), Family::new("blobs")])
+        .split_at(["d100"])
+        .if_not_exists(true);
     cluster.clients[0].admin().create_table(spec).await?;
     Ok(())
 }
@@ -155,19 +148,11 @@ async fn change_everything(cluster: &TestCluster, start: i64) -> Result<()> {
         .mutate_row(RowMutation::new("d003").put(FAMILY, "v", start, 0.5))
         .await?;
     table.delete_range(RowRange::prefix(b"d25"), start..).await?;
-    let change = TableChange {
-        drop_families: vec!["notes".into()],
-        set_families: vec![FamilyChange {
-            ttl: Some(Some(Duration::from_secs(24 * 3_600))),
-            ..FamilyChange::new(FAMILY)
-        }],
-        ..TableChange::default()
-    };
+    let change = TableChange::default()
+        .drop_families(["notes"])
+        .set_families([FamilyChange::new(FAMILY).ttl(Duration::from_secs(24 * 3_600))]);
     admin.alter_table(TABLE, change).await?;
-    let change = TableChange {
-        add_families: vec![Family::new("notes")],
-        ..TableChange::default()
-    };
+    let change = TableChange::default().add_families([Family::new("notes")]);
     admin.alter_table(TABLE, change).await?;
     table
         .mutate_row(RowMutation::new("d005").put("notes", "n", 2, "new"))

@@ -81,10 +81,7 @@ async fn certificates_and_the_ca_rotate_under_replicated_writes() {
         cluster.replicate(&[]).await?;
         cluster.wait_caught_up().await?;
         // A busy machine may cause an election, so the writer retries. The logs show whether a handshake has failed.
-        let retry = RetryPolicy {
-            deadline: TIMEOUT,
-            ..RetryPolicy::default()
-        };
+        let retry = RetryPolicy::default().deadline(TIMEOUT);
         let options = ClientOptions::builder().region("east", cluster.world.regions[0].addresses());
         let writer = Client::connect(options.tls(cluster.world.certs()?.admin()).retry(retry).build()?).await?;
         let (table, written, is_done) = (writer.table(TABLE), AtomicU64::new(0), AtomicBool::new(false));
@@ -153,11 +150,7 @@ async fn a_node_with_the_wrong_certificate_cannot_join_or_pass_for_a_peer() {
         }
         let admin = cluster.clients[0].admin();
         ensure!(admin.cluster_status(false).await?.nodes.len() == 1, "a node has joined");
-        let west = Peer {
-            name: "west".into(),
-            region_id: 0,
-            addresses,
-        };
+        let west = Peer::new("west", 0, addresses);
         let error = admin.add_peer(west).await.err().context("east passed for west")?;
         ensure!(error.reason() == Reason::TlsFailed, "{error}");
         ensure!(error.message().contains("names tidemark://test/node/east"), "{error}");

@@ -187,10 +187,7 @@ async fn wait_for_load(table: &Table) -> Result<()> {
 
 /// Connects with a short deadline. The client retries `StorageFull` until its deadline, because space may be freed.
 async fn short_deadline_client(cluster: &TestCluster) -> Result<Client> {
-    let retry = RetryPolicy {
-        deadline: Duration::from_secs(1),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(Duration::from_secs(1));
     let addresses = cluster.world.regions[0].addresses();
     Ok(Client::connect(
         ClientOptions::builder()

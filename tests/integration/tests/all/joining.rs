@@ -36,10 +36,7 @@ async fn a_new_node_registers_forwards_and_receives_tablets() {
         let row = client.table(TABLE).get("a-row").await?.context("the row is missing")?;
         ensure!(row.cells.len() == 1, "{row:?}");
         // With two nodes, tablets have one replica each, so the new node receives one of the two.
-        let spec = TableSpec {
-            split_at: vec![b"m".to_vec()],
-            ..TableSpec::new("later", [Family::new(FAMILY)])
-        };
+        let spec = TableSpec::new("later", [Family::new(FAMILY)]).split_at(["m"]);
         client.admin().create_table(spec).await.context("table create")?;
         for row in ["a", "z"] {
             client.table("later").put(row, FAMILY, "q", now_micros(), "v").await?;

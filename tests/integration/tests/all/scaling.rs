@@ -94,11 +94,9 @@ async fn a_dead_node_is_replaced_without_an_operator() {
             list.node(2).is_some_and(|node| node.liveness == NodeLiveness::Dead),
             "{list:?}"
         );
-        let spec = TableSpec {
-            split_at: vec![b"m".to_vec()],
-            if_not_exists: true,
-            ..TableSpec::new("later", [Family::new(FAMILY)])
-        };
+        let spec = TableSpec::new("later", [Family::new(FAMILY)])
+            .split_at(["m"])
+            .if_not_exists(true);
         admin.create_table(spec).await.context("table create")?;
         let tablets = admin.cluster_status(true).await?.tablets;
         ensure!(

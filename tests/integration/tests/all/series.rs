@@ -81,14 +81,8 @@ fn series() -> Layout {
 
 async fn create(cluster: &TestCluster) -> Result<()> {
     for (name, layout) in [(TABLE, Some(series())), (CELLS, None)] {
-        let family = Family {
-            layout,
-            ..Family::new(FAMILY)
-        };
-        let spec = TableSpec {
-            split_at: vec![b"d-10".to_vec()],
-            ..TableSpec::new(name, [family])
-        };
+        let family = Family::new(FAMILY).layout(layout);
+        let spec = TableSpec::new(name, [family]).split_at(["d-10"]);
         cluster.clients[0].admin().create_table(spec).await?;
     }
     Ok(())

@@ -16,10 +16,7 @@ async fn unnamed(addresses: Vec<String>) -> tidemark_client::Result<Client> {
 }
 
 async fn create_table(client: &Client) -> Result<()> {
-    let spec = TableSpec {
-        if_not_exists: true,
-        ..TableSpec::new(TABLE, [Family::new(FAMILY)])
-    };
+    let spec = TableSpec::new(TABLE, [Family::new(FAMILY)]).if_not_exists(true);
     client.admin().create_table(spec).await?;
     Ok(())
 }

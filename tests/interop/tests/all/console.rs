@@ -34,21 +34,15 @@ async fn replicate(world: &World) -> Result<Client> {
         let client = Client::connect(options.tls(world.certs()?.admin()).build()?).await?;
         let (admin, principal) = (client.admin(), format!("region:{}", other.name));
         retry("a grant", || admin.grant(&principal, &[Permission::Replicate], None)).await?;
-        let peer = Peer {
-            name: other.name.clone(),
-            region_id: other.id.into(),
-            addresses: other.addresses(),
-        };
+        let peer = Peer::new(&other.name, other.id.into(), other.addresses());
         retry("the peer", || admin.add_peer(peer.clone())).await?;
         clients.push(client);
     }
     let east = clients.swap_remove(0);
     let (admin, splits) = (east.admin(), (10..70).map(|split| format!("device-{split}")));
-    let spec = TableSpec {
-        split_at: splits.chain([HOSTILE.to_owned()]).map(String::into_bytes).collect(),
-        if_not_exists: true,
-        ..TableSpec::new(TABLE, [Family::typed("m", ValueType::Float64), Family::new("notes")])
-    };
+    let spec = TableSpec::new(TABLE, [Family::typed("m", ValueType::Float64), Family::new("notes")])
+        .split_at(splits.chain([HOSTILE.to_owned()]))
+        .if_not_exists(true);
     retry("the table", || admin.create_table(spec.clone())).await?;
     retry("the link", || admin.enable_replication(TABLE, "west")).await?;
     Ok(east)

@@ -107,11 +107,9 @@ pub(super) async fn connect(addresses: &[String], regions: &[usize], deadline: D
     for region in regions {
         builder = builder.region(REGIONS[*region], [addresses[*region].clone()]);
     }
-    let retry = RetryPolicy {
-        max: Duration::from_millis(200),
-        deadline,
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default()
+        .max(Duration::from_millis(200))
+        .deadline(deadline);
     let builder = builder
         .failback_after(Duration::from_secs(2))
         .startup_timeout(Duration::from_secs(30));

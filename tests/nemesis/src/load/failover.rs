@@ -18,11 +18,11 @@ pub(super) async fn connect(home: usize, addresses: &[Vec<String>]) -> Result<Cl
         .connect_timeout(Duration::from_millis(500))
         .failback_after(Duration::from_secs(2))
         .startup_timeout(Duration::from_secs(30))
-        .retry(RetryPolicy {
-            max: Duration::from_millis(100),
-            deadline: Duration::from_secs(25),
-            ..RetryPolicy::default()
-        })
+        .retry(
+            RetryPolicy::default()
+                .max(Duration::from_millis(100))
+                .deadline(Duration::from_secs(25)),
+        )
         .build()?;
     Client::connect(options)
         .await

@@ -316,17 +316,14 @@ pub(crate) async fn connect(region: usize, addresses: &[String], retry_mode: Ret
         .request_timeout(Duration::from_millis(1_500));
     let retry = match retry_mode {
         // The first backoff exceeds the deadline, so there is no second attempt.
-        RetryMode::Never => RetryPolicy {
-            initial: Duration::from_secs(60),
-            max: Duration::from_secs(60),
-            multiplier: 1.0,
-            deadline: Duration::from_secs(2),
-        },
-        RetryMode::Idempotent => RetryPolicy {
-            max: Duration::from_millis(100),
-            deadline: Duration::from_secs(25),
-            ..RetryPolicy::default()
-        },
+        RetryMode::Never => RetryPolicy::default()
+            .initial(Duration::from_secs(60))
+            .max(Duration::from_secs(60))
+            .multiplier(1.0)
+            .deadline(Duration::from_secs(2)),
+        RetryMode::Idempotent => RetryPolicy::default()
+            .max(Duration::from_millis(100))
+            .deadline(Duration::from_secs(25)),
     };
     let options = builder.startup_timeout(Duration::from_secs(30)).retry(retry).build()?;
     Client::connect(options)

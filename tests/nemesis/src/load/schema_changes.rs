@@ -45,9 +45,8 @@ pub(super) async fn change(shared: Arc<Shared>, clients: [Client; 2], mut pacer:
         let holding = &clients[holder.region];
         set_paused(holding, true).await;
         alter_until(holding, add_spares).await;
-        let add = |names: &[String]| TableChange {
-            add_families: Vec::from_iter((!names.iter().any(|name| name == family)).then(|| Family::new(family))),
-            ..drop_spares(names)
+        let add = |names: &[String]| {
+            drop_spares(names).add_families((!names.iter().any(|name| name == family)).then(|| Family::new(family)))
         };
         alter_until(&clients[writer.region], add).await;
         set_paused(holding, false).await;
@@ -144,17 +143,11 @@ fn add_spares(names: &[String]) -> TableChange {
     let unused = (0..FAMILIES_MAX)
         .map(|n| format!("{SPARE}{n}"))
         .filter(|name| !names.contains(name));
-    TableChange {
-        add_families: unused.take(FAMILIES_MAX - names.len()).map(Family::new).collect(),
-        ..TableChange::default()
-    }
+    TableChange::default().add_families(unused.take(FAMILIES_MAX - names.len()).map(Family::new))
 }
 
 fn drop_spares(names: &[String]) -> TableChange {
-    TableChange {
-        drop_families: names.iter().filter(|name| name.starts_with(SPARE)).cloned().collect(),
-        ..TableChange::default()
-    }
+    TableChange::default().drop_families(names.iter().filter(|name| name.starts_with(SPARE)).cloned())
 }
 
 /// Alters the table until `plan`, given the names of its families, has nothing left to change. A response may be lost,

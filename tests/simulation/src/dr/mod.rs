@@ -42,17 +42,11 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
 
 /// A region's table. It has two tablets, so that a switchover must fence and drain several.
 pub(crate) fn table_spec(seed: u64, region: usize) -> TableSpec {
-    let versions = Family {
-        max_versions: Some(FIRST_LIMIT),
-        ..Family::new(VERSIONS)
-    };
+    let versions = Family::new(VERSIONS).max_versions(FIRST_LIMIT);
     let split = SPLITS
         .choose(&mut rng::stream(seed, &format!("owned table {region}")))
         .copied();
-    TableSpec {
-        split_at: split.into_iter().map(|row| row.as_bytes().to_vec()).collect(),
-        ..TableSpec::new(TABLE, [counter_family(), versions])
-    }
+    TableSpec::new(TABLE, [counter_family(), versions]).split_at(split)
 }
 
 /// Plays the story until the faults end, requires one more switchover to succeed, and checks the table.

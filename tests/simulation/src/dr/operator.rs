@@ -115,7 +115,11 @@ impl<'a> Operator<'a> {
                 self.links.pause(format!("{} is unreachable", REGIONS[region])).await;
                 continue;
             };
-            match client.admin().failover(TABLE, FailoverOptions { dry_run, force }).await {
+            match client
+                .admin()
+                .failover(TABLE, FailoverOptions::default().dry_run(dry_run).force(force))
+                .await
+            {
                 Ok(outcome) => break outcome,
                 Err(error) => {
                     is_tracked = false;

@@ -88,7 +88,7 @@ impl Epilogue<'_> {
                     let admin = operator.clients[survivor].admin();
                     let (dry_run, force) = (false, true);
                     until_done("failover", || {
-                        admin.failover(SHARED, FailoverOptions { dry_run, force })
+                        admin.failover(SHARED, FailoverOptions::default().dry_run(dry_run).force(force))
                     })
                     .await?;
                 }

@@ -30,10 +30,7 @@ const DELETE_AFTER: Duration = Duration::from_millis(800);
 
 /// The table's schema.
 pub fn table_spec() -> TableSpec {
-    let family = Family {
-        ttl: Some(TTL),
-        ..Family::new(FAMILY)
-    };
+    let family = Family::new(FAMILY).ttl(TTL);
     TableSpec::new(TABLE, [family])
 }
 

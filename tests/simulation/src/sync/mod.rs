@@ -36,10 +36,7 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 /// The family whose TTL is raised. Its cells are one day old, so none expires.
 fn expiring(ttl_days: u32) -> Family {
-    Family {
-        ttl: Some(DAY * ttl_days),
-        ..Family::new(EXPIRING)
-    }
+    Family::new(EXPIRING).ttl(DAY * ttl_days)
 }
 
 /// A region's table, with its own splits and layout; `None` if its first link is to create it.
@@ -49,19 +46,10 @@ pub(crate) fn table_spec(seed: u64, story: &Story, region: usize) -> Option<Tabl
     let layout = blocks
         .get(rng.random_range(0..3))
         .map(|&block| Layout::Series { block });
-    let plain = Family {
-        layout,
-        ..Family::new(FAMILY)
-    };
-    let versions = Family {
-        max_versions: Some(FIRST_LIMIT),
-        ..Family::new(VERSIONS)
-    };
+    let plain = Family::new(FAMILY).layout(layout);
+    let versions = Family::new(VERSIONS).max_versions(FIRST_LIMIT);
     let splits = SPLITS.iter().filter(|_| rng.random_ratio(1, 4));
-    (story.absent != Some(region)).then(|| TableSpec {
-        split_at: splits.map(|row| row.as_bytes().to_vec()).collect(),
-        ..TableSpec::new(TABLE, [plain, versions, expiring(2)])
-    })
+    (story.absent != Some(region)).then(|| TableSpec::new(TABLE, [plain, versions, expiring(2)]).split_at(splits))
 }
 
 /// Plays the story, and checks the table once its links are healthy.

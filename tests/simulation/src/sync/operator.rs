@@ -61,10 +61,7 @@ impl Operator {
     }
 
     async fn execute(&self, table: &str, step: Step) -> Result<(), ClientError> {
-        let options = LinkOptions {
-            copy_rate: self.copy_rate.filter(|_| table == super::TABLE),
-            ..LinkOptions::default()
-        };
+        let options = LinkOptions::default().copy_rate(self.copy_rate.filter(|_| table == super::TABLE));
         match step {
             Step::Wait(time) => tokio::time::sleep(time).await,
             Step::Enable(here, peer) => {
@@ -88,13 +85,8 @@ impl Operator {
             },
             Step::RaiseTtl => {
                 for client in &self.clients {
-                    let change = TableChange {
-                        set_families: vec![FamilyChange {
-                            ttl: Some(expiring(4).ttl),
-                            ..FamilyChange::new(crate::retention::EXPIRING)
-                        }],
-                        ..TableChange::default()
-                    };
+                    let change = TableChange::default()
+                        .set_families([FamilyChange::new(crate::retention::EXPIRING).ttl(expiring(4).ttl)]);
                     client.admin().alter_table(table, change).await?;
                 }
             }
@@ -103,10 +95,7 @@ impl Operator {
     }
 
     async fn expire(&self, table: &str, admin: &Admin, peer: &str) -> Result<(), ClientError> {
-        let budget = |bytes| LinkOptions {
-            backlog_budget: Some(bytes),
-            ..LinkOptions::default()
-        };
+        let budget = |bytes| LinkOptions::default().backlog_budget(bytes);
         loop {
             let links = admin.replication_status(Some(table), false).await?;
             if links.iter().any(|link| link.peer == peer && link.state == "EXPIRED") {

@@ -76,10 +76,7 @@ impl Worker {
 }
 
 async fn connect_everywhere(preferred: usize, regions: usize) -> Result<Client, ClientError> {
-    let retry = RetryPolicy {
-        deadline: 3 * REQUEST_TIMEOUT,
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(3 * REQUEST_TIMEOUT);
     let mut options = ClientOptions::builder()
         .request_timeout(REQUEST_TIMEOUT)
         .retry(retry)

@@ -154,13 +154,11 @@ impl FleetRun {
             !self.peer || client.options().regions().len() == 2,
             "--peer needs a second region: pass its nodes with --region-addresses"
         );
-        let family = Family {
-            ttl: (!self.no_ttl).then(|| Duration::from_micros(plan.retention() as u64)),
-            layout: Some(Layout::Series {
+        let family = Family::typed(FAMILY, ValueType::Float64)
+            .ttl((!self.no_ttl).then(|| Duration::from_micros(plan.retention() as u64)))
+            .layout(Layout::Series {
                 block: Some(Duration::from_micros(plan.block as u64)),
-            }),
-            ..Family::typed(FAMILY, ValueType::Float64)
-        };
+            });
         let splits = Fleet::of(plan.devices, 1).splits(plan.tablets);
         let table = table::create_with(client, &self.table, family, splits, true).await?;
         if self.peer {

@@ -183,7 +183,6 @@ impl Timeline {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
-    use tidemark_client::ValueType;
 
     fn timeline() -> Timeline {
         Timeline {
@@ -195,14 +194,9 @@ mod tests {
 
     /// The cells of position 7 in the given rounds, in the order of a response.
     fn cells(timeline: &Timeline, rounds: &[i64]) -> Vec<Cell> {
-        let cell = |metric: usize, round: i64| Cell {
-            family: "m".into(),
-            qualifier: timeline.names[metric].clone().into(),
-            timestamp: timeline.timestamp(7, round),
-            value: Value::Float64(timeline.values(7, round)[metric])
-                .with_stored(<[u8]>::to_vec)
-                .into(),
-            value_type: ValueType::Float64,
+        let cell = |metric: usize, round: i64| {
+            let value = timeline.values(7, round)[metric];
+            Cell::new("m", timeline.names[metric].clone(), timeline.timestamp(7, round), value)
         };
         let column = |metric| rounds.iter().map(move |round| (metric, *round));
         (0..METRICS)

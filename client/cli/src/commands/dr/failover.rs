@@ -57,10 +57,9 @@ pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
     let (total, force) = (tables.len(), failover.force);
     let mut failures = Vec::new();
     // The server refuses an unsafe plan before the prompt. A dry run lists the same objections as notes.
-    let plan = FailoverOptions {
-        dry_run: true,
-        force: force || failover.dry_run,
-    };
+    let plan = FailoverOptions::default()
+        .dry_run(true)
+        .force(force || failover.dry_run);
     let mut outcomes = request(&admin, tables, plan, &mut failures).await;
     if let Some((_, first)) = outcomes.first() {
         let action = format!("promoting region {}", first.candidate.region);
@@ -77,7 +76,7 @@ pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
     }
     if !failover.dry_run {
         let tables = outcomes.into_iter().map(|(table, _)| table).collect();
-        outcomes = request(&admin, tables, FailoverOptions { dry_run: false, force }, &mut failures).await;
+        outcomes = request(&admin, tables, FailoverOptions::default().force(force), &mut failures).await;
     }
     let printed = print(&outcomes, context);
     conclude("failover", total, failures).and(printed)

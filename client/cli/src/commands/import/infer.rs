@@ -362,11 +362,7 @@ impl<'a> Inference<'a> {
 
     /// The families of a series table for the readings.
     pub(super) fn families(&self) -> Result<Vec<Family>> {
-        let family = |name: &str, types| Family {
-            layout: Some(Layout::Series { block: None }),
-            types,
-            ..Family::new(name)
-        };
+        let family = |name: &str, types| Family::new(name).layout(Layout::Series { block: None }).types(types);
         if self.families.is_empty() {
             return Ok(vec![family(DEFAULT_FAMILY, ColumnTypes::all(ValueType::Float64))]);
         }

@@ -94,21 +94,16 @@ struct Options {
 
 impl From<Options> for LinkOptions {
     fn from(options: Options) -> LinkOptions {
-        LinkOptions {
-            copy_rate: options.copy_rate,
-            backlog_budget: options.backlog_budget,
-            mode: None,
-        }
+        LinkOptions::default()
+            .copy_rate(options.copy_rate)
+            .backlog_budget(options.backlog_budget)
     }
 }
 
 pub(super) async fn enable(enable: Enable, context: &Context) -> Result<()> {
     let admin = context.admin_with_timeout(context.timeout_or(START_TIMEOUT)).await?;
     let (table, peer) = (&enable.link.table, resolve_peer(&admin, &enable.link, false).await?);
-    let options = LinkOptions {
-        mode: enable.mode.map(Into::into),
-        ..LinkOptions::from(enable.options)
-    };
+    let options = LinkOptions::from(enable.options).mode(enable.mode.map(tidemark_client::ReplicationMode::from));
     let outcome = admin.enable_replication_with(table, &peer, options).await?;
     print_warnings(&outcome.warnings);
     let mut fields = vec![

@@ -72,14 +72,12 @@ enum RpoAction {
 
 /// Returns the changed table.
 pub(super) async fn run(alter: Alter, context: &Context) -> Result<TableInfo> {
-    let mut change = TableChange {
-        add_families: families(&alter.add_family)?,
-        set_families: Vec::new(),
-        drop_families: alter.drop_family,
-        max_future: alter.max_future,
-        max_rpo: alter.max_rpo.map(|limit| limit.0),
-        rpo_throttle: alter.on_max_rpo.map(|action| action == RpoAction::Throttle),
-    };
+    let mut change = TableChange::default()
+        .add_families(families(&alter.add_family)?)
+        .drop_families(alter.drop_family)
+        .max_future(alter.max_future)
+        .rpo_throttle(alter.on_max_rpo.map(|action| action == RpoAction::Throttle));
+    change.max_rpo = alter.max_rpo.map(|limit| limit.0);
     let named = families(&alter.set_family)?;
     if named.is_empty() && change == TableChange::default() {
         return Err(Failure::usage("nothing to change").hint("tidemark table alter --help"));
@@ -174,10 +172,9 @@ mod tests {
             ownership: None,
         };
         let loss = |text: &str| {
-            let change = TableChange {
-                set_families: vec![family::parse_change(text, find(&table, &text[..1]).unwrap()).unwrap()],
-                ..TableChange::default()
-            };
+            let change =
+                TableChange::default()
+                    .set_families([family::parse_change(text, find(&table, &text[..1]).unwrap()).unwrap()]);
             losses(&table, &change).unwrap().pop()
         };
         for safe in [

@@ -192,13 +192,10 @@ fn spec(create: Create) -> Result<TableSpec> {
             "--split-at keys must be distinct and in ascending order",
         ));
     }
-    Ok(TableSpec {
-        families: families(&create.families)?,
-        split_at,
-        max_future: create.max_future,
-        if_not_exists: create.if_not_exists,
-        ..TableSpec::new(create.table, [])
-    })
+    Ok(TableSpec::new(create.table, families(&create.families)?)
+        .split_at(split_at)
+        .max_future(create.max_future)
+        .if_not_exists(create.if_not_exists))
 }
 
 fn families(texts: &[String]) -> Result<Vec<Family>> {

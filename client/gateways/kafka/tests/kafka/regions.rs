@@ -10,18 +10,11 @@ async fn replicated(mode: ReplicationMode) -> Result<(World, Client, Client)> {
     let world = World::start(WorldOptions::two(1)).await?;
     let (east, west) = (connect(&world.regions[0]).await?, connect(&world.regions[1]).await?);
     for (client, remote) in [(&east, &world.regions[1]), (&west, &world.regions[0])] {
-        let peer = Peer {
-            name: remote.name.clone(),
-            region_id: remote.id.into(),
-            addresses: remote.addresses(),
-        };
+        let peer = Peer::new(&remote.name, remote.id.into(), remote.addresses());
         client.admin().add_peer(peer).await?;
     }
     create_table(&east).await?;
-    let options = LinkOptions {
-        mode: Some(mode),
-        ..LinkOptions::default()
-    };
+    let options = LinkOptions::default().mode(mode);
     east.admin().enable_replication_with(TABLE, "west", options).await?;
     Ok((world, east, west))
 }
@@ -48,10 +41,7 @@ async fn a_lost_primary_loses_no_reading() -> Result<()> {
     ingest.wait_metric("cells_total", |cells| cells >= 10).await?;
     world.regions[0].kill_all()?;
     world.regions[1].start_all()?;
-    let options = FailoverOptions {
-        dry_run: false,
-        force: true,
-    };
+    let options = FailoverOptions::default().force(true);
     wait_for("the failover", TIMEOUT, || async {
         Ok(Some(west.admin().failover(TABLE, options).await?))
     })

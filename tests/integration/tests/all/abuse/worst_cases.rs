@@ -26,19 +26,13 @@ const VALUE_BYTES: usize = VALUE_BYTES_MAX - RESPONSE_ENVELOPE_BYTES;
 
 /// Creates the table and the rows that the reads need. Returns the table and the ID of its family `m`.
 pub async fn prepare(client: &Client) -> Result<(TableInfo, u32)> {
-    let series = Family {
-        layout: Some(Layout::Series { block: None }),
-        ..Family::typed("n", ValueType::Float64)
-    };
+    let series = Family::typed("n", ValueType::Float64).layout(Layout::Series { block: None });
     let families = vec![
         Family::typed("m", ValueType::Bytes),
         Family::typed("s", ValueType::String),
         series,
     ];
-    let spec = TableSpec {
-        if_not_exists: true,
-        ..TableSpec::new(COSTLY, families)
-    };
+    let spec = TableSpec::new(COSTLY, families).if_not_exists(true);
     let (info, table, now) = (
         client.admin().create_table(spec).await?,
         client.table(COSTLY),

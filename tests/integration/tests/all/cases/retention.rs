@@ -184,10 +184,7 @@ async fn backfill_is_retryable_until_the_peer_has_raised_its_ttl() {
         link(&cluster, "pause").await?;
         set_family(&cluster, EAST, "m:ttl=30d").await?;
         let (east, old) = (cluster.table(EAST), now_micros() - 10 * DAY);
-        let retry = RetryPolicy {
-            deadline: Duration::from_secs(2),
-            ..RetryPolicy::default()
-        };
+        let retry = RetryPolicy::default().deadline(Duration::from_secs(2));
         let options = ClientOptions::builder().region("east", cluster.world.regions[EAST].addresses());
         let impatient = Client::connect(options.retry(retry).build()?).await?.table(TABLE);
         let pending = wait_for("backfill to be rejected", TIMEOUT, || async {

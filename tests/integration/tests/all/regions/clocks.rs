@@ -232,10 +232,7 @@ async fn wait_offset(cluster: &TestCluster, region: usize, expected_ms: i64) -> 
 /// Waits until east rejects a write because of its clock.
 async fn wait_clock_skew(cluster: &TestCluster) -> Result<()> {
     // The client retries this error until its deadline.
-    let retry = RetryPolicy {
-        deadline: Duration::from_millis(500),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(Duration::from_millis(500));
     let options = ClientOptions::builder().region("east", cluster.world.regions[EAST].addresses());
     let table = Client::connect(options.retry(retry).build()?).await?.table(TABLE);
     wait_for("a write to fail with CLOCK_SKEW", TIMEOUT, || async {

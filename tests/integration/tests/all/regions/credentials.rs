@@ -44,10 +44,7 @@ async fn start() -> Result<(TestCluster, [Service; 2])> {
     east.grant("region:west", &[Replicate], Some(TABLE)).await?;
     west.grant("region:east", &[Replicate], Some(TABLE)).await?;
     cluster.replicate(&[]).await?;
-    let other = TableSpec {
-        if_not_exists: true,
-        ..TableSpec::new(OTHER_TABLE, [Family::new(FAMILY)])
-    };
+    let other = TableSpec::new(OTHER_TABLE, [Family::new(FAMILY)]).if_not_exists(true);
     west.create_table(other).await?;
 
     let grants = [Privilege::new(Write, Some(TABLE))];

@@ -216,10 +216,7 @@ async fn a_wiped_region_is_rebuilt_and_gets_no_clients_until_it_is_complete() {
 async fn expect_no_failover_to_east(cluster: &TestCluster) -> Result<()> {
     let mut options = tidemark_client::ClientOptions::builder()
         .probe_timeout(TIMEOUT / 2)
-        .retry(RetryPolicy {
-            deadline: Duration::from_secs(1),
-            ..RetryPolicy::default()
-        });
+        .retry(RetryPolicy::default().deadline(Duration::from_secs(1)));
     for region in cluster.world.regions.iter().rev() {
         options = options.region(&region.name, region.addresses());
     }

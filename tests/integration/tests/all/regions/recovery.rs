@@ -32,10 +32,7 @@ async fn a_stale_survivor_is_recovered_and_its_peer_returns_what_it_missed() {
         cluster.world.regions[EAST].node(1)?.stop(TIMEOUT)?;
         put_rows(&east, "late-", 10).await?;
         put_rows(&east, "missed-", 10).await?;
-        let other = || TableSpec {
-            if_not_exists: true,
-            ..TableSpec::new("other", [Family::new(FAMILY)])
-        };
+        let other = || TableSpec::new("other", [Family::new(FAMILY)]).if_not_exists(true);
         cluster.clients[EAST].admin().create_table(other()).await?;
         cluster.wait_equal().await?;
         cli.rejected(&recover("1"), 1, &["node decommission 1"]).await?;

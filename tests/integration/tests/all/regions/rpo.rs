@@ -13,10 +13,7 @@ use tidemark_integration::expiring::fixed_timestamp;
 const PEER_PENDING: i32 = 6;
 
 fn waiting(timeout: Duration) -> WriterOptions {
-    WriterOptions {
-        wait_for_peer: Some(timeout),
-        ..WriterOptions::default()
-    }
+    WriterOptions::default().wait_for_peer(timeout)
 }
 
 async fn writes_are_confirmed(cluster: &TestCluster) -> Result<()> {
@@ -73,10 +70,7 @@ async fn writes_are_throttled(cluster: &TestCluster) -> Result<()> {
     let east = cluster.cli(EAST)?;
     let alter = ["table", "alter", TABLE, "--max-rpo", "1s", "--on-max-rpo", "throttle"];
     ensure!(east.ok(&alter).await?.contains("throttle"));
-    let retry = RetryPolicy {
-        deadline: Duration::from_secs(2),
-        ..RetryPolicy::default()
-    };
+    let retry = RetryPolicy::default().deadline(Duration::from_secs(2));
     let client = Client::connect(both_regions(cluster).retry(retry).build()?).await?;
     wait_for("a write to be rejected", TIMEOUT, || async {
         let error = client.table(TABLE).mutate_row(row("throttled")).await.err();

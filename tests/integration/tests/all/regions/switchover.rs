@@ -27,10 +27,7 @@ struct Increments {
 
 impl Increments {
     async fn start(cluster: &TestCluster) -> Result<Increments> {
-        let retry = RetryPolicy {
-            deadline: TIMEOUT,
-            ..RetryPolicy::default()
-        };
+        let retry = RetryPolicy::default().deadline(TIMEOUT);
         let table = Client::connect(both_regions(cluster).retry(retry).build()?)
             .await?
             .table(TABLE);

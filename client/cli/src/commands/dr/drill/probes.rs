@@ -56,16 +56,11 @@ impl Probes {
         let admin = client.admin().in_region(regions[0])?;
         let info = admin.get_table(name).await?;
         if info.families.iter().all(|family| family.name != FAMILY) {
-            let family = Family {
-                ttl: Some(TTL),
+            let family = Family::typed(FAMILY, ValueType::Int64)
+                .ttl(TTL)
                 // Each increment reads its counter, which takes longer as a time block fills.
-                layout: Some(Layout::Cells),
-                ..Family::typed(FAMILY, ValueType::Int64)
-            };
-            let change = TableChange {
-                add_families: vec![family],
-                ..TableChange::default()
-            };
+                .layout(Layout::Cells);
+            let change = TableChange::default().add_families([family]);
             admin.alter_table(name, change).await?;
         }
         let table = client.table(name);

@@ -118,10 +118,7 @@ impl<'a> Regions<'a> {
         let (peer, mut attempts) = (self.peer(region), Vec::new());
         for known in self.configured.borrow().iter() {
             if known.name.as_deref().is_none_or(|name| name == region) {
-                let named = RegionEndpoints {
-                    name: Some(region.to_owned()),
-                    addresses: known.addresses.clone(),
-                };
+                let named = RegionEndpoints::new(Some(region.to_owned()), known.addresses.clone());
                 attempts.push(self.context.client_of_region(TIMEOUT, named).boxed_local());
             }
         }
@@ -143,11 +140,11 @@ impl<'a> Regions<'a> {
     /// The region as it describes itself.
     pub(super) async fn describe(&self, region: &str) -> Result<Peer> {
         let status = self.admin(region).await?.cluster_status(false).await?;
-        Ok(Peer {
-            name: status.region,
-            region_id: status.region_id,
-            addresses: status.nodes.into_iter().map(|node| node.address).collect(),
-        })
+        Ok(Peer::new(
+            status.region,
+            status.region_id,
+            status.nodes.into_iter().map(|node| node.address),
+        ))
     }
 
     /// Gives a redeployed region what it needs to replicate the table with `peer`. A registration that exists stays.

@@ -183,10 +183,7 @@ impl<'a> Job<'a> {
         let (info, ownership) = self.owned()?;
         let throttle = ownership.failback.as_ref().and_then(|record| record.throttle);
         if throttle.is_some() && throttle == info.max_rpo && !info.rpo_throttle {
-            let change = TableChange {
-                rpo_throttle: Some(true),
-                ..TableChange::default()
-            };
+            let change = TableChange::default().rpo_throttle(true);
             self.regions.admin(owner).await?.alter_table(table, change).await?;
             self.outcome.is_throttle_restored = true;
             self.say("max-rpo throttles again");

@@ -64,11 +64,11 @@ pub(super) struct Loader {
 impl Loader {
     pub(super) fn new(import: &Import, client: &Client, schema: Schema, bar: ProgressBar, is_verbose: bool) -> Loader {
         Loader {
-            writer: client.table(import.table()).writer(WriterOptions {
-                linger: LINGER,
-                wait_for_peer: import.peer_wait.wait_for_peer,
-                ..WriterOptions::default()
-            }),
+            writer: client.table(import.table()).writer(
+                WriterOptions::default()
+                    .linger(LINGER)
+                    .wait_for_peer(import.peer_wait.wait_for_peer),
+            ),
             schema,
             bar,
             progress: Progress::new(import.on_error, is_verbose),

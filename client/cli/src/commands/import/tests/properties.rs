@@ -84,7 +84,7 @@ proptest! {
                 let record = fields.iter().map(|field| (*field).into()).chain(last);
                 printer.push(record.take(names.len()).collect()).unwrap();
                 printer.finish().unwrap();
-                let family = Family { types: ColumnTypes::all(value.value_type()), ..Family::new("m") };
+                let family = Family::new("m").types(ColumnTypes::all(value.value_type()));
                 prop_assert_eq!(read_into(family, out, &[]), [format!("{row} {time} {qualifier}={value}")]);
             }
         }

@@ -10,10 +10,7 @@ fn file(values: &[&str]) -> String {
 }
 
 fn typed(value_type: ValueType) -> Family {
-    Family {
-        types: ColumnTypes::all(value_type),
-        ..Family::new("m")
-    }
+    Family::new("m").types(ColumnTypes::all(value_type))
 }
 
 #[test]

@@ -1,0 +1,284 @@
+//! The definitions of tables and families, and changes to them.
+
+use std::time::Duration;
+use tidemark_base::{ColumnTypes, ValueType};
+
+/// The on-disk compression of a column family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Compression {
+    /// LZ4: fast. The default.
+    #[default]
+    Lz4,
+    /// No compression.
+    None,
+    /// Zstandard: smaller than LZ4, but slower.
+    Zstd,
+}
+
+impl Compression {
+    /// `lz4`, `none` or `zstd`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Compression::Lz4 => "lz4",
+            Compression::None => "none",
+            Compression::Zstd => "zstd",
+        }
+    }
+}
+
+/// The storage layout of a column family. It affects performance and size, never query results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Layout {
+    /// One record per cell.
+    Cells,
+    /// Columnar blocks, one per row and time interval. Intended for time series.
+    Series {
+        /// The time interval that a block covers, from 10 ms to 31 days. `None` means one hour.
+        block: Option<Duration>,
+    },
+}
+
+/// The settings of a column family.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Family {
+    /// The family name.
+    pub name: String,
+    /// Time to live, measured from a cell's timestamp and truncated to milliseconds. `None` means no expiry.
+    pub ttl: Option<Duration>,
+    /// How many versions of each column to keep. `None` keeps all.
+    pub max_versions: Option<u32>,
+    /// The on-disk compression.
+    pub compression: Compression,
+    /// The storage layout, fixed at creation. With `None` the server chooses: [`Layout::Series`] if the default type is
+    /// `float64` or `int64` and `max_versions` is not 1, and otherwise [`Layout::Cells`].
+    pub layout: Option<Layout>,
+    /// The types of the columns. The default means untyped.
+    pub types: ColumnTypes,
+}
+
+impl Family {
+    /// A family with default settings: no TTL and no version limit.
+    pub fn new(name: impl Into<String>) -> Family {
+        Family {
+            name: name.into(),
+            ..Family::default()
+        }
+    }
+
+    /// A family with default settings whose columns all have this type.
+    pub fn typed(name: impl Into<String>, value_type: ValueType) -> Family {
+        Family {
+            types: ColumnTypes::all(value_type),
+            ..Family::new(name)
+        }
+    }
+
+    /// Sets [`ttl`](field@Self::ttl).
+    pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Family {
+        self.ttl = ttl.into();
+        self
+    }
+
+    /// Sets [`max_versions`](field@Self::max_versions).
+    pub fn max_versions(mut self, max_versions: impl Into<Option<u32>>) -> Family {
+        self.max_versions = max_versions.into();
+        self
+    }
+
+    /// Sets [`compression`](field@Self::compression).
+    pub fn compression(mut self, compression: Compression) -> Family {
+        self.compression = compression;
+        self
+    }
+
+    /// Sets [`layout`](field@Self::layout).
+    pub fn layout(mut self, layout: impl Into<Option<Layout>>) -> Family {
+        self.layout = layout.into();
+        self
+    }
+
+    /// Sets [`types`](field@Self::types).
+    pub fn types(mut self, types: ColumnTypes) -> Family {
+        self.types = types;
+        self
+    }
+}
+
+/// The definition of a table, for [`Admin::create_table`](crate::Admin::create_table).
+///
+/// ```
+/// use std::time::Duration;
+/// use tidemark_client::{Family, TableSpec, ValueType};
+/// let metrics = Family::typed("m", ValueType::Float64).ttl(Duration::from_secs(30 * 86_400));
+/// let metadata = Family::new("meta").max_versions(1);
+/// let spec = TableSpec::new("telemetry", [metrics, metadata]).split_at(["m"]).if_not_exists(true);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct TableSpec {
+    /// The table name.
+    pub name: String,
+    /// The column families; at least one.
+    pub families: Vec<Family>,
+    /// Split points: the start keys of the second and later tablets, in ascending order.
+    pub split_at: Vec<Vec<u8>>,
+    /// How far a cell's timestamp may be ahead of the server's clock. `None` means one day.
+    pub max_future: Option<Duration>,
+    /// Succeed if the table already exists with the same families.
+    pub if_not_exists: bool,
+}
+
+impl TableSpec {
+    /// A table with a single tablet and default settings.
+    pub fn new(name: impl Into<String>, families: impl IntoIterator<Item = Family>) -> TableSpec {
+        TableSpec {
+            name: name.into(),
+            families: families.into_iter().collect(),
+            ..TableSpec::default()
+        }
+    }
+
+    /// Sets [`split_at`](field@Self::split_at).
+    pub fn split_at(mut self, split_at: impl IntoIterator<Item = impl AsRef<[u8]>>) -> TableSpec {
+        self.split_at = split_at.into_iter().map(|key| key.as_ref().to_vec()).collect();
+        self
+    }
+
+    /// Sets [`max_future`](field@Self::max_future).
+    pub fn max_future(mut self, max_future: impl Into<Option<Duration>>) -> TableSpec {
+        self.max_future = max_future.into();
+        self
+    }
+
+    /// Sets [`if_not_exists`](field@Self::if_not_exists).
+    pub fn if_not_exists(mut self, if_not_exists: bool) -> TableSpec {
+        self.if_not_exists = if_not_exists;
+        self
+    }
+}
+
+/// A change of some of a family's settings. `None` keeps a setting. Its own type and its layout cannot change.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct FamilyChange {
+    /// The family name.
+    pub name: String,
+    /// The new time to live; `Some(None)` removes it. A lower one permanently hides older cells.
+    pub ttl: Option<Option<Duration>>,
+    /// The new version limit; `Some(None)` removes it. A lower one permanently deletes older versions.
+    pub max_versions: Option<Option<u32>>,
+    /// The new on-disk compression.
+    pub compression: Option<Compression>,
+    /// Qualifiers and their new types. Stored values are kept, and read as the new type where that is possible.
+    pub column_types: Vec<(Vec<u8>, ValueType)>,
+    /// Whether a new column gets the type of its first value.
+    pub auto_types: Option<bool>,
+    /// Whether columns that name no family belong to this one.
+    pub is_default: Option<bool>,
+}
+
+impl FamilyChange {
+    /// A change that names no setting yet.
+    pub fn new(name: impl Into<String>) -> FamilyChange {
+        FamilyChange {
+            name: name.into(),
+            ..FamilyChange::default()
+        }
+    }
+
+    /// Changes [`ttl`](field@Self::ttl). `None` removes the limit.
+    pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> FamilyChange {
+        self.ttl = Some(ttl.into());
+        self
+    }
+
+    /// Changes [`max_versions`](field@Self::max_versions). `None` removes the limit.
+    pub fn max_versions(mut self, max_versions: impl Into<Option<u32>>) -> FamilyChange {
+        self.max_versions = Some(max_versions.into());
+        self
+    }
+
+    /// Sets [`compression`](field@Self::compression).
+    pub fn compression(mut self, compression: impl Into<Option<Compression>>) -> FamilyChange {
+        self.compression = compression.into();
+        self
+    }
+
+    /// Sets [`column_types`](field@Self::column_types).
+    pub fn column_types(mut self, column_types: impl IntoIterator<Item = (Vec<u8>, ValueType)>) -> FamilyChange {
+        self.column_types = column_types.into_iter().collect();
+        self
+    }
+
+    /// Sets [`auto_types`](field@Self::auto_types).
+    pub fn auto_types(mut self, auto_types: impl Into<Option<bool>>) -> FamilyChange {
+        self.auto_types = auto_types.into();
+        self
+    }
+
+    /// Sets [`is_default`](field@Self::is_default).
+    pub fn default_family(mut self, is_default: impl Into<Option<bool>>) -> FamilyChange {
+        self.is_default = is_default.into();
+        self
+    }
+}
+
+/// A schema change, for [`Admin::alter_table`](crate::Admin::alter_table). It also reaches the regions that the table
+/// is replicated with.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct TableChange {
+    /// Families to add.
+    pub add_families: Vec<Family>,
+    /// Changes of existing families.
+    pub set_families: Vec<FamilyChange>,
+    /// Names of families to drop, with all their cells.
+    pub drop_families: Vec<String>,
+    /// A new limit on how far a cell's timestamp may be ahead of the server's clock.
+    pub max_future: Option<Duration>,
+    /// A new [`TableInfo::max_rpo`](crate::TableInfo::max_rpo), from 1 second to 30 days. `Some(None)` removes it.
+    pub max_rpo: Option<Option<Duration>>,
+    /// A new [`TableInfo::rpo_throttle`](crate::TableInfo::rpo_throttle). The table must have or get a `max_rpo`.
+    pub rpo_throttle: Option<bool>,
+}
+
+impl TableChange {
+    /// Sets [`add_families`](field@Self::add_families).
+    pub fn add_families(mut self, add_families: impl IntoIterator<Item = Family>) -> TableChange {
+        self.add_families = add_families.into_iter().collect();
+        self
+    }
+
+    /// Sets [`set_families`](field@Self::set_families).
+    pub fn set_families(mut self, set_families: impl IntoIterator<Item = FamilyChange>) -> TableChange {
+        self.set_families = set_families.into_iter().collect();
+        self
+    }
+
+    /// Sets [`drop_families`](field@Self::drop_families).
+    pub fn drop_families(mut self, drop_families: impl IntoIterator<Item = impl Into<String>>) -> TableChange {
+        self.drop_families = drop_families.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets [`max_future`](field@Self::max_future).
+    pub fn max_future(mut self, max_future: impl Into<Option<Duration>>) -> TableChange {
+        self.max_future = max_future.into();
+        self
+    }
+
+    /// Changes [`max_rpo`](field@Self::max_rpo). `None` removes the limit.
+    pub fn max_rpo(mut self, max_rpo: impl Into<Option<Duration>>) -> TableChange {
+        self.max_rpo = Some(max_rpo.into());
+        self
+    }
+
+    /// Sets [`rpo_throttle`](field@Self::rpo_throttle).
+    pub fn rpo_throttle(mut self, rpo_throttle: impl Into<Option<bool>>) -> TableChange {
+        self.rpo_throttle = rpo_throttle.into();
+        self
+    }
+}
