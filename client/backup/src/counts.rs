@@ -4,7 +4,7 @@ use crate::error::Result;
 use crate::index::{Count, Piece};
 use crate::manifest::StoredFamily;
 use tidemark_base::{RowRange, TimestampRange};
-use tidemark_client::{Filter, ScanRequest, Table};
+use tidemark_client::{Filter, ScanRequest, Table, Timestamp};
 
 /// What a table without TTLs has in some rows.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Count {
 /// have expired.
 pub(crate) async fn count(
     table: &Table,
-    (rows, end): (&RowRange, Option<i64>),
+    (rows, end): (&RowRange, Option<Timestamp>),
     expected: &[(RowRange, Count)],
     families: &[StoredFamily],
     now_micros: i64,
@@ -67,15 +67,27 @@ pub(crate) async fn count(
         let found = match count.from {
             i64::MIN if range == rows => total.cells,
             i64::MIN => scan(range, Filter::new()).await?.cells,
-            from => scan(range, Filter::new().timestamps(from..)).await?.cells,
+            from => {
+                scan(
+                    range,
+                    Filter::new().timestamps(tidemark_client::TimestampRange::from_micros(from..)),
+                )
+                .await?
+                .cells
+            }
         };
         counted.mismatch = counted.mismatch.or_else(|| count.check(range, found));
     }
     for family in families {
         // No cell has a negative timestamp.
-        let live_from = family.live_at(now_micros).from.min(end.unwrap_or(i64::MAX));
+        let live_from = family
+            .live_at(now_micros)
+            .from
+            .min(end.map_or(i64::MAX, Timestamp::as_micros));
         if live_from > 0 {
-            let expired = Filter::new().families([&family.name]).timestamps(..live_from);
+            let expired = Filter::new()
+                .families([&family.name])
+                .timestamps(tidemark_client::TimestampRange::from_micros(..live_from));
             counted.expired_cells += scan(rows, expired).await?.cells;
         }
     }

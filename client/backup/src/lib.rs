@@ -91,5 +91,5 @@ impl<'a> Meter<'a> {
 
 /// Milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> i64 {
-    tidemark_client::now_micros() / 1_000
+    tidemark_client::Timestamp::now().as_micros() / 1_000
 }

@@ -20,7 +20,7 @@ use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, FamilyId, RowRange};
 use tidemark_client::{
     Admin, Client, ClientError, ExportOptions, Family, FamilyChange, Filter, LoadBatch, ScanRequest, Table,
-    TableChange, TableInfo, TableSpec, TimestampRange,
+    TableChange, TableInfo, TableSpec, Timestamp, TimestampRange,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -149,7 +149,7 @@ async fn restore_leased(
 
 /// The prefix of the temporary tables for the requested name, and the name for this backup and these options.
 pub(crate) fn temporary_name(manifest: &Manifest, options: &RestoreOptions) -> (String, String) {
-    let (rows, TimestampRange { start, end }) = (&options.rows, options.timestamps);
+    let (rows, (start, end)) = (&options.rows, micros(options.timestamps));
     let (name, without_ttl) = (&options.table, options.without_ttl);
     let mut key = format!("{} {name} {start:?} {end:?} {without_ttl}", manifest.id).into_bytes();
     put_slice(&mut key, &rows.start);
@@ -157,6 +157,10 @@ pub(crate) fn temporary_name(manifest: &Manifest, options: &RestoreOptions) -> (
     let prefix = format!("{name:.41}.restoring-");
     let name = format!("{prefix}{:012x}", xxh3_64(&key) >> 16);
     (prefix, name)
+}
+
+fn micros(TimestampRange { start, end }: TimestampRange) -> (Option<i64>, Option<i64>) {
+    (start.map(Timestamp::as_micros), end.map(Timestamp::as_micros))
 }
 
 /// The requested rows of each part that has some.
@@ -247,7 +251,7 @@ impl Job<'_> {
             found.map(|(id, _)| (stored, FamilyId(*id)))
         });
         let altered = || BackupError::rejected(format!("table {} has lost a family", info.name), "drop that table");
-        let TimestampRange { start, end } = self.options.timestamps;
+        let (start, end) = micros(self.options.timestamps);
         let wanted = Wanted {
             families: families.collect::<Option<_>>().ok_or_else(altered)?,
             timestamps: tidemark_base::TimestampRange::for_read(start, end).map_err(ClientError::from)?,

@@ -125,7 +125,7 @@ impl WideColumns {
     /// The record for the cells of one row and timestamp, which are in column order, and the number of cells that have
     /// no column in it.
     pub(crate) fn record(&self, key: &[u8], cells: &[Cell]) -> (Vec<Value>, usize) {
-        let time = cells.first().map(|cell| format_time(cell.timestamp));
+        let time = cells.first().map(|cell| format_time(cell.timestamp.as_micros()));
         let mut record = vec![escape(key).into(), time.into()];
         let (mut rest, mut found) = (cells.iter().peekable(), 0);
         for (family, qualifier) in &self.0 {
@@ -191,12 +191,13 @@ impl<W: Write> SeriesTable<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidemark_client::Timestamp;
 
     fn cell(family: &str, qualifier: &'static str, value: &'static str) -> Cell {
         Cell::new(
             family,
             qualifier,
-            1_000_000,
+            Timestamp::from_micros(1_000_000),
             tidemark_client::Value::Bytes(value.into()),
         )
     }

@@ -12,7 +12,7 @@ use futures::TryStreamExt;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use tidemark_client::{Cell, Filter, Row, RowRange, ScanRequest, Table};
+use tidemark_client::{Cell, Filter, Row, RowRange, ScanRequest, Table, TimestampRange};
 
 /// The most bytes of cells that are buffered, unless they all have one timestamp.
 const BUFFER_BYTES: usize = 8 << 20;
@@ -110,7 +110,8 @@ impl WideScan {
         window: RangeInclusive<i64>,
     ) -> Result<Option<(Vec<Cell>, usize)>> {
         let can_shrink = window.start() < window.end();
-        let request = ScanRequest::range(RowRange::row(&long.row.key)).filter(self.filter.clone().timestamps(window));
+        let request = ScanRequest::range(RowRange::row(&long.row.key))
+            .filter(self.filter.clone().timestamps(TimestampRange::from_micros(window)));
         let mut chunks = table.scan_chunks(request);
         let (mut cells, mut bytes) = (Vec::new(), 0);
         while let Some(chunk) = chunks.try_next().await? {
@@ -128,8 +129,8 @@ impl WideScan {
 /// Sorts cells by timestamp and visits each timestamp's cells.
 pub(crate) fn visit_lines(key: &[u8], mut cells: Vec<Cell>, each: EachLine<'_>) -> Result<()> {
     // The sort is stable, so the columns keep their order.
-    cells.sort_by_key(|cell| cell.timestamp);
-    let mut lines = cells.chunk_by(|a, b| a.timestamp == b.timestamp);
+    cells.sort_by_key(|cell| cell.timestamp.as_micros());
+    let mut lines = cells.chunk_by(|a, b| a.timestamp.as_micros() == b.timestamp.as_micros());
     lines.try_for_each(|line| each(key, line))
 }
 
@@ -165,7 +166,10 @@ impl RowBuffer {
     fn extend(&mut self, cells: Vec<Cell>) {
         for cell in &cells {
             self.bytes += cell_bytes(cell);
-            (self.first, self.last) = (self.first.min(cell.timestamp), self.last.max(cell.timestamp));
+            (self.first, self.last) = (
+                self.first.min(cell.timestamp.as_micros()),
+                self.last.max(cell.timestamp.as_micros()),
+            );
         }
         self.row.cells.extend(cells);
         if !self.is_long() {
@@ -174,11 +178,11 @@ impl RowBuffer {
         let cells = std::mem::take(&mut self.row.cells);
         let Some(spans) = &mut self.spans else { return };
         for column in cells.chunk_by(|a, b| a.family == b.family && a.qualifier == b.qualifier) {
-            let (newest, oldest) = (&column[0], column[column.len() - 1].timestamp);
+            let (newest, oldest) = (&column[0], column[column.len() - 1].timestamp.as_micros());
             let family = spans.entry(newest.family.clone()).or_default();
             let span = family
                 .entry(newest.qualifier.to_vec())
-                .or_insert(oldest..=newest.timestamp);
+                .or_insert(oldest..=newest.timestamp.as_micros());
             *span = oldest..=*span.end();
         }
     }
@@ -189,7 +193,7 @@ impl RowBuffer {
             let span = spans
                 .get(&cell.family)
                 .and_then(|family| family.get(&cell.qualifier[..]));
-            span.is_some_and(|span| span.contains(&cell.timestamp))
+            span.is_some_and(|span| span.contains(&cell.timestamp.as_micros()))
         })
     }
 }

@@ -164,7 +164,7 @@ impl BatchBuilder {
             }
         }
         self.rows.push_name(row)?;
-        self.timestamps.append_value(first.timestamp);
+        self.timestamps.append_value(first.timestamp.as_micros());
         let values: usize = cells.iter().map(|cell| cell.value.len()).sum();
         self.bytes += row.len() + values + 8 * self.schema.fields().len();
         Ok(found)

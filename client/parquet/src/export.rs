@@ -136,7 +136,7 @@ impl Export {
     pub fn push(&mut self, row: &[u8], cells: &[Cell]) -> Result<()> {
         let per_record = if self.batch.is_wide() { cells.len().max(1) } else { 1 };
         for record in cells.chunks(per_record) {
-            let day = record[0].timestamp.div_euclid(DAY_MICROS);
+            let day = record[0].timestamp.as_micros().div_euclid(DAY_MICROS);
             if self.target.by_day && self.day != Some(day) {
                 self.start_day(day)?;
             }

@@ -7,10 +7,10 @@ use crate::{DAY_MICROS, Export, Kind, Reader, Shape, Target, is_parquet, list};
 use object_store::memory::InMemory;
 use std::path::Path;
 use std::sync::Arc;
-use tidemark_client::{Cell, ColumnTypes, Value, ValueType};
+use tidemark_client::{Cell, ColumnTypes, Timestamp, Value, ValueType};
 
 fn cell(qualifier: &'static str, timestamp: i64, value: impl Into<Value>) -> Cell {
-    Cell::new("m", qualifier, timestamp, value)
+    Cell::new("m", qualifier, Timestamp::from_micros(timestamp), value)
 }
 
 fn wide(qualifiers: &[&str]) -> Shape {

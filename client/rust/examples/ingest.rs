@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 use tidemark_client::{
-    Client, ClientOptions, ErrorKind, Family, Layout, Result, RowMutation, TableSpec, ValueType, WriterOptions,
-    now_micros,
+    Client, ClientOptions, ErrorKind, Family, Layout, Result, RowMutation, TableSpec, Timestamp, ValueType,
+    WriterOptions,
 };
 
 const TABLE: &str = "devices";
@@ -102,7 +102,7 @@ async fn create_table(client: &Client) -> Result<()> {
 ///
 /// Explicit timestamps make the mutation idempotent, so the writer can resend it, also to another region.
 fn reading(device: u32, round: u32) -> RowMutation {
-    let now = now_micros();
+    let now = Timestamp::now();
     let value = |base: f64| (base * 10.0 + f64::from((device + round * 7) % 50)) / 10.0;
     let row = match device % 3 {
         0 => RowMutation::new(format!("meter-{device:05}")).put("m", "power", now, value(1_200.0)),

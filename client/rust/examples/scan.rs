@@ -43,7 +43,11 @@ async fn run() -> Result<()> {
         for cell in &row.cells {
             let qualifier = String::from_utf8_lossy(&cell.qualifier);
             let value = cell.typed();
-            println!("  {}:{qualifier} = {value} at {}", cell.family, cell.timestamp);
+            println!(
+                "  {}:{qualifier} = {value} at {}",
+                cell.family,
+                cell.timestamp.as_micros()
+            );
         }
     }
 

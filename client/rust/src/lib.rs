@@ -6,7 +6,7 @@
 //!
 //! ```no_run
 //! use futures::TryStreamExt;
-//! use tidemark_client::{Client, ClientOptions, RowMutation, ScanRequest, now_micros};
+//! use tidemark_client::{Client, ClientOptions, RowMutation, ScanRequest, Timestamp};
 //!
 //! # async fn example() -> Result<(), tidemark_client::ClientError> {
 //! let options = ClientOptions::builder()
@@ -15,7 +15,7 @@
 //!     .build()?;
 //! let client = Client::connect(options).await?;
 //! let table = client.table("telemetry");
-//! table.mutate_row(RowMutation::new("device-17").put("m", "temperature", now_micros(), 21.5)).await?;
+//! table.mutate_row(RowMutation::new("device-17").put("m", "temperature", Timestamp::now(), 21.5)).await?;
 //! let mut rows = table.scan(ScanRequest::prefix("device-"));
 //! while let Some(row) = rows.try_next().await? {
 //!     println!("{:?}", row.key);
@@ -121,8 +121,9 @@ pub use admin::{LateChange, LatePage, LateTotals, LateWrite};
 pub use client::Client;
 pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};
-pub use model::mutation::{RowMutation, SERVER_TIMESTAMP, Written};
+pub use model::mutation::{RowMutation, Written};
 pub use model::row::{Cell, Row};
+pub use model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
 pub use secret::Secret;
@@ -150,11 +151,3 @@ pub use writer::{WriteTicket, Writer, WriterOptions};
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
-
-/// The wall-clock time in microseconds since the Unix epoch, for use as a cell's timestamp. A put with an explicit
-/// timestamp is idempotent and can be retried, unlike one with [`SERVER_TIMESTAMP`].
-pub fn now_micros() -> i64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |d| i64::try_from(d.as_micros()).unwrap_or(i64::MAX))
-}

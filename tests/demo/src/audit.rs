@@ -49,7 +49,12 @@ impl ScanResult {
         if row.key.starts_with(SENSOR_ROWS) {
             let cells = row.cells.iter().map(|c| {
                 (
-                    (row.key.clone(), c.family.to_string(), c.qualifier.clone(), c.timestamp),
+                    (
+                        row.key.clone(),
+                        c.family.to_string(),
+                        c.qualifier.clone(),
+                        c.timestamp.as_micros(),
+                    ),
                     c.value.clone(),
                 )
             });
@@ -64,15 +69,21 @@ impl ScanResult {
             for cell in &row.cells {
                 let is_probe = *cell.family == *FAMILY && cell.qualifier == PROBE_QUALIFIER.as_bytes();
                 self.unexpected_cells += u64::from(!is_probe);
-                self.probes_different += u64::from(is_probe && cell.typed() != cell.timestamp.into());
-                timestamps.insert(cell.timestamp);
+                self.probes_different += u64::from(is_probe && cell.typed() != cell.timestamp.as_micros().into());
+                timestamps.insert(cell.timestamp.as_micros());
             }
             return;
         }
         let ledger = shared.ledger.lock();
         for cell in &row.cells {
             self.unexpected_cells += u64::from(*cell.family != *FAMILY);
-            ledger.observe(&mut self.check, &row.key, &cell.qualifier, cell.timestamp, &cell.value);
+            ledger.observe(
+                &mut self.check,
+                &row.key,
+                &cell.qualifier,
+                cell.timestamp.as_micros(),
+                &cell.value,
+            );
         }
     }
 

@@ -10,7 +10,7 @@ use std::io::Write;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
-use tidemark_client::{Permission, WriterOptions, now_micros};
+use tidemark_client::{Permission, Timestamp, WriterOptions};
 use tidemark_harness::ready::{https_get, wait_for};
 use tidemark_harness::world::binary;
 use tokio::signal::unix::{SignalKind, signal};
@@ -134,6 +134,10 @@ async fn write_readings(cluster: &DemoCluster, seed: u64) {
     );
     loop {
         tokio::time::sleep(WRITE_INTERVAL).await;
-        drop(writer.write(mutation(&fleet.next_point(), now_micros())).await);
+        drop(
+            writer
+                .write(mutation(&fleet.next_point(), Timestamp::now().as_micros()))
+                .await,
+        );
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tidemark_client::{ClientError, RowMutation, WriteTicket, Writer, now_micros};
+use tidemark_client::{ClientError, RowMutation, Timestamp, WriteTicket, Writer};
 use tidemark_harness::oracle::Acknowledged;
 use tokio::sync::{mpsc, watch};
 
@@ -86,7 +86,7 @@ impl LoadState {
     /// Returns a unique, increasing timestamp close to the wall clock.
     pub fn next_timestamp(&self) -> i64 {
         let mut last = self.last_timestamp.lock();
-        *last = now_micros().max(*last + 1);
+        *last = Timestamp::now().as_micros().max(*last + 1);
         *last
     }
 
@@ -162,7 +162,7 @@ pub fn mutation(point: &Point, timestamp: i64) -> RowMutation {
         .iter()
         .zip(point.values)
         .fold(RowMutation::new(device_row(point.device)), |row, (kind, value)| {
-            row.put(FAMILY, kind.name, timestamp, reading(value))
+            row.put(FAMILY, kind.name, Timestamp::from_micros(timestamp), reading(value))
         })
 }
 
@@ -211,7 +211,8 @@ pub async fn probe(shared: Arc<LoadState>, writer: Writer, tablet: usize, row: S
     while !*stop.borrow() {
         interval.tick().await;
         let timestamp = shared.next_timestamp();
-        let mutation = RowMutation::new(&row).put(FAMILY, PROBE_QUALIFIER, timestamp, timestamp);
+        let mutation =
+            RowMutation::new(&row).put(FAMILY, PROBE_QUALIFIER, Timestamp::from_micros(timestamp), timestamp);
         let result = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
@@ -241,7 +242,7 @@ pub async fn load_series(shared: &LoadState, writer: &Writer, series: &[Series])
             let mutation = readings
                 .iter()
                 .fold(RowMutation::new(&row), |mutation, (timestamp, value)| {
-                    mutation.put(FAMILY, READING, *timestamp, *value)
+                    mutation.put(FAMILY, READING, Timestamp::from_micros(*timestamp), *value)
                 });
             tickets.push((readings, writer.write(mutation).await));
         }

@@ -24,7 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Digest, WriterOptions, now_micros};
+use tidemark_client::{Client, Digest, Timestamp, WriterOptions};
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::wait_for;
 use tokio::sync::watch;
@@ -236,7 +236,7 @@ impl Run {
         tokio::time::sleep_until(end.into()).await;
 
         self.progress.phase("restarting the two zones");
-        let returned_micros = now_micros();
+        let returned_micros = Timestamp::now().as_micros();
         self.cluster.world.start_all().await?;
         // A remaining backlog would count towards the next phase's RPO.
         self.wait_caught_up(returned_micros).await?;
@@ -308,7 +308,7 @@ impl Run {
     async fn restart_region(&mut self) -> Result<()> {
         self.progress.phase("restarting east");
         let began = Instant::now();
-        let returned_micros = now_micros();
+        let returned_micros = Timestamp::now().as_micros();
         let east = self.cluster.world.region(REGIONS[EAST])?;
         east.start_all()?;
         east.wait_ready(READY_TIMEOUT).await?;
@@ -371,7 +371,7 @@ impl Run {
     }
 
     async fn digests(&self) -> Result<[Digest; 2]> {
-        let now = now_micros();
+        let now = Timestamp::now();
         let [east, west] = [EAST, WEST].map(|region| self.cluster.region_clients[region].table(TABLE));
         let (east, west) = tokio::join!(east.digest(Vec::new(), Some(now)), west.digest(Vec::new(), Some(now)));
         Ok([east?, west?])
@@ -396,12 +396,12 @@ impl Run {
         let began = Instant::now();
         self.cluster.resync_east().await?;
         self.report.rebuild_ms = millis(began.elapsed());
-        self.wait_caught_up(now_micros()).await?;
+        self.wait_caught_up(Timestamp::now().as_micros()).await?;
         self.progress.phase("verifying, and auditing the new east cell by cell");
         let verified = self.cluster.verify().await?;
         (self.report.verified, self.report.verified_cells) = (verified.equal, verified.totals.cells);
         let table = self.cluster.region_clients[EAST].table(TABLE);
-        let digest = table.digest(Vec::new(), Some(now_micros())).await?;
+        let digest = table.digest(Vec::new(), Some(Timestamp::now())).await?;
         let region = self.audit_region(EAST, "rebuilt east", &digest).await?;
         self.report.regions.push(region);
         Ok(())

@@ -5,7 +5,7 @@ use crate::expiring;
 use anyhow::{Context, Result, ensure};
 use std::future::Future;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Digest, LinkStatus, Peer, Table, TableSpec, now_micros};
+use tidemark_client::{Client, ClientOptions, Digest, LinkStatus, Peer, Table, TableSpec, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions, schema};
 
@@ -182,12 +182,20 @@ impl TestCluster {
     pub async fn wait_equal(&self) -> Result<Digest> {
         self.wait_caught_up().await?;
         wait_for("both regions to be equal", TIMEOUT, || async {
-            let now = Some(now_micros());
-            let east = self.table(0).digest(Vec::new(), now).await?;
-            let west = self.table(1).digest(Vec::new(), now).await?;
+            let now = Some(Timestamp::now().as_micros());
+            let east = self
+                .table(0)
+                .digest(Vec::new(), now.map(Timestamp::from_micros))
+                .await?;
+            let west = self
+                .table(1)
+                .digest(Vec::new(), now.map(Timestamp::from_micros))
+                .await?;
             ensure!(east == west, "east {east:?}, west {west:?}");
             Ok(Some(
-                self.table(0).digest(Vec::new(), Some(expiring::gone_micros())).await?,
+                self.table(0)
+                    .digest(Vec::new(), Some(Timestamp::from_micros(expiring::gone_micros())))
+                    .await?,
             ))
         })
         .await

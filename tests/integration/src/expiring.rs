@@ -10,7 +10,7 @@
 use crate::cluster::{FAMILY, TIMEOUT};
 use anyhow::Result;
 use std::time::Duration;
-use tidemark_client::{RowMutation, Table, now_micros};
+use tidemark_client::{RowMutation, Table, Timestamp};
 use tidemark_harness::ready::wait_for;
 
 /// The TTL of the test table's readings. It exceeds the time limit of a test.
@@ -27,9 +27,14 @@ pub async fn write(table: &Table, splits: &[&str]) -> Result<()> {
     for start in [""].iter().chain(splits) {
         // A write that takes too long is rejected, because its first reading has expired.
         wait_for("the old readings to be written", TIMEOUT, || async {
-            let expired = now_micros() - TTL.as_micros() as i64;
+            let expired = Timestamp::now().as_micros() - TTL.as_micros() as i64;
             let row = (2..READINGS).fold(RowMutation::new(format!("{start}{ROW_SUFFIX}")), |row, n| {
-                row.put(FAMILY, "temperature", expired + n * INTERVAL_MICROS, n as f64)
+                row.put(
+                    FAMILY,
+                    "temperature",
+                    Timestamp::from_micros(expired + n * INTERVAL_MICROS),
+                    n as f64,
+                )
             });
             Ok(Some(table.mutate_row(row).await?))
         })
@@ -45,11 +50,11 @@ pub fn is_row(key: &[u8]) -> bool {
 
 /// A time at which the old readings have expired, and the test's own cells have not.
 pub fn gone_micros() -> i64 {
-    now_micros() + READINGS * INTERVAL_MICROS
+    Timestamp::now().as_micros() + READINGS * INTERVAL_MICROS
 }
 
 /// The same recent timestamp throughout a test, for writes that must overwrite each other.
 pub fn fixed_timestamp() -> i64 {
-    static FIRST_USE: std::sync::LazyLock<i64> = std::sync::LazyLock::new(now_micros);
+    static FIRST_USE: std::sync::LazyLock<i64> = std::sync::LazyLock::new(|| Timestamp::now().as_micros());
     *FIRST_USE
 }

@@ -4,7 +4,7 @@ use crate::cluster::{FAMILY, TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use std::time::Duration;
-use tidemark_client::{RowMutation, Table, Writer, WriterOptions, now_micros};
+use tidemark_client::{RowMutation, Table, Timestamp, Writer, WriterOptions};
 use tidemark_harness::oracle::{Acknowledged, Coordinate};
 use tidemark_harness::schema::META;
 use tokio::sync::watch;
@@ -97,7 +97,7 @@ async fn write_rows(
     let mut count = 0u64;
     while !*stop.borrow() {
         count += 1;
-        let (row, timestamp) = (format!("{rows}{count:08}"), now_micros());
+        let (row, timestamp) = (format!("{rows}{count:08}"), Timestamp::now().as_micros());
         let value = value_of(&row, value_bytes);
         let cells = [
             (FAMILY, "a", value.clone()),
@@ -110,10 +110,10 @@ async fn write_rows(
             (META, "firmware", Bytes::from_static(b"1.4")),
         ];
         let mutation = RowMutation::new(&row)
-            .put(FAMILY, "a", timestamp, &cells[0].2)
-            .put(FAMILY, "b", timestamp, &cells[1].2)
-            .put(FAMILY, "temperature", timestamp, count as f64)
-            .put(META, "firmware", timestamp, "1.4");
+            .put(FAMILY, "a", Timestamp::from_micros(timestamp), &cells[0].2)
+            .put(FAMILY, "b", Timestamp::from_micros(timestamp), &cells[1].2)
+            .put(FAMILY, "temperature", Timestamp::from_micros(timestamp), count as f64)
+            .put(META, "firmware", Timestamp::from_micros(timestamp), "1.4");
         let outcome = match writer.write(mutation).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),

@@ -24,7 +24,12 @@ pub async fn cells_matching(table: &Table, request: ScanRequest) -> Result<Vec<(
         let cells = row.cells.into_iter();
         out.extend(cells.map(|c| {
             (
-                (row.key.clone(), c.family.to_string(), c.qualifier, c.timestamp),
+                (
+                    row.key.clone(),
+                    c.family.to_string(),
+                    c.qualifier,
+                    c.timestamp.as_micros(),
+                ),
                 c.value,
             )
         }));

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_checkers::history::{self, FinalState, SeenRow, TableState};
-use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, ValueType, now_micros};
+use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, Timestamp, ValueType};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::schema::{self, META, META_VERSIONS};
 
@@ -95,7 +95,7 @@ impl Operator {
         wait_for("the regions to converge", limit, || async {
             self.quiescent().await?;
             for table in REPLICATED {
-                let [east, west] = self.digests(table, now_micros()).await?;
+                let [east, west] = self.digests(table, Timestamp::now().as_micros()).await?;
                 ensure!(
                     east == west,
                     "digests of {table} differ: east {} rows {} cells, west {} rows {} cells",
@@ -113,8 +113,8 @@ impl Operator {
     async fn digests(&self, table: &str, now_micros: i64) -> Result<[Digest; 2]> {
         let [east, west] = [0, 1].map(|region| self.clients[region].table(table));
         let (east, west) = tokio::join!(
-            east.digest(Vec::new(), Some(now_micros)),
-            west.digest(Vec::new(), Some(now_micros))
+            east.digest(Vec::new(), Some(Timestamp::from_micros(now_micros))),
+            west.digest(Vec::new(), Some(Timestamp::from_micros(now_micros)))
         );
         Ok([east?, west?])
     }
@@ -122,7 +122,7 @@ impl Operator {
     /// Reads the full content of the replicated tables in each region.
     pub async fn final_states(&self) -> Result<Vec<FinalState>> {
         // The scans run at different times, so the states are those after the last expiring reading has gone.
-        let now_micros = now_micros() + TTL.as_micros() as i64;
+        let now_micros = Timestamp::now().as_micros() + TTL.as_micros() as i64;
         let mut states: Vec<FinalState> = REGIONS
             .iter()
             .map(|region| FinalState {

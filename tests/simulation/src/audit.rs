@@ -16,7 +16,7 @@ use tidemark_checkers::history::{
     TableState,
 };
 use tidemark_client::{
-    Client, ClientError, Digest, ErrorKind, Family, LinkOptions, LinkStatus, Peer, TableChange, TableSpec,
+    Client, ClientError, Digest, ErrorKind, Family, LinkOptions, LinkStatus, Peer, TableChange, TableSpec, Timestamp,
 };
 use tidemark_tablet::ReplicationState;
 
@@ -187,7 +187,9 @@ pub async fn change_schema(seed: u64, regions: usize, control: Control) -> turmo
         control
             .recorder
             .begin(Operation::begun(id + n, client, region, SHARED, &row, action, call));
-        let response = table.put(&row, LATER_FAMILY, "q", 1, &value).await;
+        let response = table
+            .put(&row, LATER_FAMILY, "q", Timestamp::from_micros(1), &value)
+            .await;
         let outcome = match &response {
             Ok(_) => Outcome::Ok,
             Err(error) if error.is_unknown_outcome() => Outcome::Unknown,
@@ -335,7 +337,11 @@ async fn digests(clients: &[Client], control: &Control) -> Option<Vec<Digest>> {
     let now = Some(time::wall_micros());
     let mut digests = Vec::new();
     for (region, client) in clients.iter().enumerate() {
-        match client.table(SHARED).digest(Vec::new(), now).await {
+        match client
+            .table(SHARED)
+            .digest(Vec::new(), now.map(Timestamp::from_micros))
+            .await
+        {
             Ok(digest) => digests.push(digest),
             Err(error) => {
                 control.awaits(format!("{} has not returned a digest: {error}", REGIONS[region]));

@@ -19,7 +19,7 @@ use tidemark_checkers::history::{
 };
 use tidemark_client::{
     Client, ClientError, ClientOptions, Family, Filter, Reason, RetryPolicy, Row, RowMutation, Rule, ScanRequest,
-    Table, TimestampRange,
+    Table, Timestamp, TimestampRange,
 };
 
 /// The table that both regions have.
@@ -275,7 +275,9 @@ impl Worker {
         let value = self.value(id, 0);
         let mutations = vec![Mutation::put(family, qualifier, timestamp, &value)];
         let asked = self.begin(table, row, id, true, Action::Write { mutations });
-        let response = table.put(row, family, qualifier, timestamp, &value).await;
+        let response = table
+            .put(row, family, qualifier, Timestamp::from_micros(timestamp), &value)
+            .await;
         self.end(asked, &response, |_| None);
         response.is_ok()
     }
@@ -287,7 +289,7 @@ impl Worker {
         for n in 0..self.rng.random_range(1..=3) {
             let (qualifier, timestamp) = (self.qualifier(), self.rng.random_range(1..=4));
             let value = self.value(id, n);
-            mutation = mutation.put(FAMILY, &qualifier, timestamp, &value);
+            mutation = mutation.put(FAMILY, &qualifier, Timestamp::from_micros(timestamp), &value);
             // The later put of one coordinate replaces the earlier one.
             mutations.retain(|m| match m {
                 Mutation::Put {
@@ -377,7 +379,7 @@ impl Worker {
         let (qualifier, timestamp) = (self.qualifier(), self.rng.random_range(1..=4));
         let mut put = |what: &str| {
             let value = self.value(id, what);
-            let mutation = RowMutation::new(row).put(FAMILY, &qualifier, timestamp, &value);
+            let mutation = RowMutation::new(row).put(FAMILY, &qualifier, Timestamp::from_micros(timestamp), &value);
             (mutation, vec![Mutation::put(FAMILY, &qualifier, timestamp, &value)])
         };
         let ((yes, on_match), (no, on_mismatch)) = (put("full"), put("empty"));
@@ -404,7 +406,7 @@ pub(crate) fn recorded_cell(cell: &tidemark_client::Cell) -> Cell {
     Cell {
         family: cell.family.to_string(),
         qualifier: Octets::from(&cell.qualifier),
-        timestamp: cell.timestamp,
+        timestamp: cell.timestamp.as_micros(),
         value: Octets::from(&cell.value),
         commit_ts: None,
     }

@@ -13,7 +13,7 @@ use tidemark_bench::fleet::{self, Fleet, Generator, HOUR, SECOND, START_MICROS};
 use tidemark_bench::latency::Latencies;
 use tidemark_bench::workload::mutation;
 use tidemark_client::{
-    AggregateRequest, Client, ClientOptions, Filter, RowMutation, ScanRequest, Table, WriterOptions, now_micros,
+    AggregateRequest, Client, ClientOptions, Filter, RowMutation, ScanRequest, Table, Timestamp, WriterOptions,
 };
 use tokio::runtime::Runtime;
 
@@ -41,7 +41,7 @@ pub(crate) struct Rate {
 
 /// The start of the current time block.
 pub(crate) fn this_hour() -> i64 {
-    now_micros() / HOUR * HOUR
+    Timestamp::now().as_micros() / HOUR * HOUR
 }
 
 /// The readings that a table is loaded with.
@@ -118,7 +118,9 @@ impl LiveTable {
         let table = runtime.block_on(async { anyhow::Ok(Client::connect(options).await?.table(name)) })?;
         // This also waits for the tablets' leaders.
         let devices = (0..history.devices).step_by(history.devices.div_ceil(META_ROWS) as usize);
-        let meta = |device| RowMutation::new(fleet::row(device)).put("meta", "firmware", history.start, "1.4.2");
+        let meta = |device| {
+            RowMutation::new(fleet::row(device)).put("meta", "firmware", Timestamp::from_micros(history.start), "1.4.2")
+        };
         runtime
             .block_on(table.mutate_rows(&devices.map(meta).collect::<Vec<_>>()))
             .into_result()?;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use std::time::Instant;
 use tidemark_bench::fleet::{self, HOUR};
 use tidemark_bench::table::FAMILY;
-use tidemark_client::{Filter, RowRange, ScanRequest};
+use tidemark_client::{Filter, RowRange, ScanRequest, TimestampRange};
 use tidemark_compare::report::median;
 
 impl Run<'_> {
@@ -30,7 +30,7 @@ impl Run<'_> {
             let filter = Filter::new()
                 .families([FAMILY])
                 .qualifiers(["metric_00"])
-                .timestamps(window);
+                .timestamps(TimestampRange::from_micros(window));
             let (bytes, _) = table.with_writes(MODEST_RATE, || {
                 NetMeter::calibrate(&[&cluster])?;
                 let before = cluster.bytes_read()?;
@@ -63,7 +63,9 @@ impl Run<'_> {
         let ours = start(&setup)?;
         let theirs = setup.baseline(self.options).as_ref().map(start).transpose()?;
         let read_ms = |table: &LiveTable, device: u64| {
-            let filter = Filter::new().families([FAMILY]).timestamps(history.start..history.end);
+            let filter = Filter::new()
+                .families([FAMILY])
+                .timestamps(TimestampRange::from_micros(history.start..history.end));
             let scan = ScanRequest::range(RowRange::row(fleet::row(device).as_bytes())).filter(filter);
             let started = Instant::now();
             table.aggregate(scan, history.samples() / history.devices)?;

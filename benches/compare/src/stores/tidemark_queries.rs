@@ -7,7 +7,9 @@ use futures::TryStreamExt;
 use std::time::{Duration, Instant};
 use tidemark_bench::fleet;
 use tidemark_bench::table::FAMILY;
-use tidemark_client::{AggregateRequest, CompareOp, Filter, Number, Row, RowRange, ScanRequest, Table, Value};
+use tidemark_client::{
+    AggregateRequest, CompareOp, Filter, Number, Row, RowRange, ScanRequest, Table, TimestampRange, Value,
+};
 use tokio::runtime::Handle;
 
 pub(super) struct TableReader {
@@ -56,8 +58,10 @@ fn filter(query: &Query) -> Filter {
     let window = query.window.clone();
     match query.kind {
         Kind::Latest => filter.latest(1),
-        Kind::Above(threshold) => filter.timestamps(window).value(CompareOp::Greater, threshold),
-        Kind::Max(_) | Kind::Mean(_) | Kind::Raw => filter.timestamps(window),
+        Kind::Above(threshold) => filter
+            .timestamps(TimestampRange::from_micros(window))
+            .value(CompareOp::Greater, threshold),
+        Kind::Max(_) | Kind::Mean(_) | Kind::Raw => filter.timestamps(TimestampRange::from_micros(window)),
     }
 }
 
@@ -82,7 +86,7 @@ async fn aggregate(table: &Table, query: &Query, bucket: i64) -> Result<Vec<Read
         readings.push(Reading {
             host,
             metric: metric_of(&group.qualifier).context("an unknown column")?,
-            time: Some(group.bucket),
+            time: Some(group.bucket.as_micros()),
             value: value.context("a group without numbers")?,
         });
     }
@@ -100,7 +104,7 @@ fn push_cells(readings: &mut Vec<Reading>, row: &Row, kind: Kind) -> Result<()> 
             readings.push(Reading {
                 host,
                 metric,
-                time: (kind != Kind::Latest).then_some(cell.timestamp),
+                time: (kind != Kind::Latest).then_some(cell.timestamp.as_micros()),
                 value,
             });
         }

@@ -15,7 +15,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Instant;
-use tidemark_client::{ClientError, RowMutation, Table, WriteTicket, Writer, WriterOptions};
+use tidemark_client::{ClientError, RowMutation, Table, Timestamp, WriteTicket, Writer, WriterOptions};
 
 const CLIENTS: u64 = 8;
 /// Samples generated before a run to measure the generator's own cost.
@@ -207,7 +207,9 @@ pub fn mutation(point: &Point<'_>, names: &[String]) -> RowMutation {
     let bytes = names.iter().map(|name| name.len() + 8).sum();
     let row = RowMutation::with_capacity(fleet::row(point.device), names.len(), bytes);
     let columns = names.iter().zip(point.values);
-    columns.fold(row, |row, (name, value)| row.put(FAMILY, name, point.timestamp, *value))
+    columns.fold(row, |row, (name, value)| {
+        row.put(FAMILY, name, Timestamp::from_micros(point.timestamp), *value)
+    })
 }
 
 impl Worker for Collector {

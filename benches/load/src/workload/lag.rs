@@ -18,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ClientError, LinkStatus, Peer, Table, now_micros};
+use tidemark_client::{Admin, Client, ClientError, LinkStatus, Peer, Table, Timestamp};
 
 const PROBERS: u64 = 64;
 /// How long to wait for the link to start streaming, or to catch up.
@@ -184,8 +184,10 @@ struct Prober {
 
 impl Worker for Prober {
     async fn run(&mut self) -> std::result::Result<OpResult, ClientError> {
-        let timestamp = now_micros();
-        self.here.put(&self.row, FAMILY, "probe", timestamp, 1.0).await?;
+        let timestamp = Timestamp::now().as_micros();
+        self.here
+            .put(&self.row, FAMILY, "probe", Timestamp::from_micros(timestamp), 1.0)
+            .await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let mut done = OpResult {
             rows: 1,
@@ -194,7 +196,7 @@ impl Worker for Prober {
         };
         loop {
             let row = self.there.get(&self.row).await?;
-            if row.is_some_and(|row| row.cells.iter().any(|cell| cell.timestamp == timestamp)) {
+            if row.is_some_and(|row| row.cells.iter().any(|cell| cell.timestamp.as_micros() == timestamp)) {
                 return Ok(done);
             }
             if Instant::now() >= deadline {

@@ -9,7 +9,7 @@ use crate::table::{self, FAMILY};
 use anyhow::Result;
 use clap::Args;
 use serde::Serialize;
-use tidemark_client::{ClientError, Filter, Row, Table};
+use tidemark_client::{ClientError, Filter, Row, Table, TimestampRange};
 
 /// Options of `latest`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -106,7 +106,9 @@ impl Worker for HourReader {
         let first = self.rng.below(self.fleet.points - points + 1);
         let from = self.fleet.due(device, first);
         let hour = from..from + points as i64 * self.fleet.interval_micros();
-        let filter = Filter::new().families([FAMILY]).timestamps(hour);
+        let filter = Filter::new()
+            .families([FAMILY])
+            .timestamps(TimestampRange::from_micros(hour));
         let row = self.table.get_filtered(fleet::row(device), filter).await?;
         Ok(check_rows(row.as_slice(), 1, points * self.fleet.metrics))
     }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidemark_base::RowRange;
 use tidemark_client::{
-    ClientError, Filter, RowMutation, ScanRequest, Table, ValueType, Writer, WriterOptions, now_micros,
+    ClientError, Filter, RowMutation, ScanRequest, Table, Timestamp, ValueType, Writer, WriterOptions,
 };
 
 const ZIPF_SKEW: f64 = 0.99;
@@ -177,7 +177,7 @@ fn bytes(rng: &mut SplitMix64) -> Vec<u8> {
 }
 
 fn whole_row(record: u64, rng: &mut SplitMix64) -> RowMutation {
-    let timestamp = now_micros();
+    let timestamp = Timestamp::now();
     (0..FIELDS).fold(RowMutation::new(row(record)), |mutation, n| {
         mutation.put(FAMILY, field(n), timestamp, bytes(rng))
     })
@@ -254,7 +254,9 @@ impl Client {
     async fn update(&mut self) -> std::result::Result<OpResult, ClientError> {
         let record = self.record();
         let (name, value) = (field(self.rng.below(FIELDS)), bytes(&mut self.rng));
-        self.table.put(row(record), FAMILY, name, now_micros(), value).await?;
+        self.table
+            .put(row(record), FAMILY, name, Timestamp::now(), value)
+            .await?;
         Ok(OpResult {
             rows: 1,
             samples: 1,

@@ -135,7 +135,7 @@ impl Aggregate {
             self.by_row.then(|| escape(&group.row)),
             Some(group.family),
             Some(escape(&group.qualifier)),
-            self.every.map(|_| local_time(group.bucket, zone)),
+            self.every.map(|_| local_time(group.bucket.as_micros(), zone)),
         ];
         let statistics: [Value; STATISTICS.len()] = [
             stats.count.into(),

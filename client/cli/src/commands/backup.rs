@@ -18,7 +18,7 @@ use tidemark_backup::{
     Backup, BackupError, BackupId, CHAIN_DEFAULT, CreateOptions, Manifest, PARALLEL_DEFAULT, Progress, RestoreOptions,
     Retention, State, Store,
 };
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 
 /// The default for `--timeout`, which applies to each page or batch. It outlasts the loss of a node.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -437,7 +437,9 @@ impl Prune {
                 (None, None) => usize::MAX,
                 (keep, _) => keep.unwrap_or(1) as usize,
             },
-            since_ms: self.keep_within.map(|within| now_micros() / 1_000 - within_ms(within)),
+            since_ms: self
+                .keep_within
+                .map(|within| Timestamp::now().as_micros() / 1_000 - within_ms(within)),
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::syntax::bytes::{column, unescape};
 use crate::syntax::selection::{CellSelection, Selection};
 use crate::syntax::time;
 use clap::Args;
-use tidemark_client::{RowMutation, TimestampRange, now_micros};
+use tidemark_client::{RowMutation, Timestamp, TimestampRange};
 
 /// Delete a row, part of a row, or a range of rows
 #[derive(Debug, Args)]
@@ -81,7 +81,10 @@ pub(crate) async fn run(delete: Delete, context: &Context) -> Result<()> {
 
 fn timestamps(delete: &Delete) -> Result<TimestampRange> {
     if let Some(text) = &delete.timestamp {
-        return Ok(TimestampRange::one(time::timestamp(text, now_micros())?));
+        return Ok(TimestampRange::one(Timestamp::from_micros(time::timestamp(
+            text,
+            Timestamp::now().as_micros(),
+        )?)));
     }
     let cells = CellSelection {
         since: delete.since.clone(),

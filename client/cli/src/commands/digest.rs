@@ -8,7 +8,7 @@ use crate::syntax::time::{format_time, parse_time};
 use clap::Args;
 use indicatif::ProgressBar;
 use std::fmt::Write;
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 
 /// Hash a table's visible cells, to compare regions
 #[derive(Debug, Args)]
@@ -33,14 +33,16 @@ pub(crate) struct Digest {
 }
 
 pub(crate) async fn run(digest: Digest, context: &Context) -> Result<()> {
-    let now = parse_time(digest.now.as_deref().unwrap_or("now"), now_micros())?;
+    let now = parse_time(digest.now.as_deref().unwrap_or("now"), Timestamp::now().as_micros())?;
     let table = context.pinned_table(&digest.table).await?;
     let table = table.with_consistency(digest.consistency.announce());
     // indicatif hides the spinner if stderr is not a terminal.
     let bar = ProgressBar::new_spinner();
     let on_progress =
         |sum: &tidemark_client::Digest| bar.set_message(format!("{} rows, {} cells", sum.rows, sum.cells));
-    let found = table.digest_with_progress(Vec::new(), Some(now), on_progress).await;
+    let found = table
+        .digest_with_progress(Vec::new(), Some(Timestamp::from_micros(now)), on_progress)
+        .await;
     bar.finish_and_clear();
     let found = found?;
     let fields = [

@@ -7,7 +7,7 @@ use crate::syntax::bytes::unescape;
 use crate::syntax::time;
 use crate::syntax::value::{Assignment, TableTypes};
 use clap::Args;
-use tidemark_client::{ClientError, RowMutation, SERVER_TIMESTAMP, now_micros};
+use tidemark_client::{ClientError, RowMutation, SERVER_TIMESTAMP, Timestamp};
 
 /// Atomically write cells to a row
 #[derive(Debug, Args)]
@@ -32,10 +32,10 @@ pub(crate) struct Put {
 }
 
 pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
-    let now = now_micros();
+    let now = Timestamp::now().as_micros();
     let timestamp = match put.timestamp.as_deref() {
         None => now,
-        Some("server") => SERVER_TIMESTAMP,
+        Some("server") => SERVER_TIMESTAMP.as_micros(),
         Some(text) => time::timestamp(text, now)?,
     };
     let (row, cells) = (unescape(&put.row)?, assignments(&put.cells)?);
@@ -60,7 +60,12 @@ pub(crate) fn assignments(cells: &[String]) -> Result<Vec<Assignment>> {
 pub(crate) fn mutation(row: &[u8], cells: &[Assignment], types: &TableTypes, timestamp: i64) -> Result<RowMutation> {
     let mut mutation = RowMutation::new(row);
     for cell in cells {
-        mutation = mutation.put(&cell.family, &cell.qualifier, timestamp, cell.value(types)?);
+        mutation = mutation.put(
+            &cell.family,
+            &cell.qualifier,
+            Timestamp::from_micros(timestamp),
+            cell.value(types)?,
+        );
     }
     Ok(mutation)
 }

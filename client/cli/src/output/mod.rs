@@ -174,7 +174,7 @@ pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<
             key.clone().into(),
             (*cell.family).into(),
             escape(&cell.qualifier).into(),
-            format_time(cell.timestamp).into(),
+            format_time(cell.timestamp.as_micros()).into(),
             json_value(&cell.typed()),
         ])?;
     }

@@ -7,7 +7,7 @@ use crate::syntax::value::infer;
 use crate::wide::WideScan;
 use clap::Args;
 use std::collections::BTreeSet;
-use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, TimestampRange, Value, now_micros};
+use tidemark_client::{CompareOp, Filter, RowRange, ScanRequest, Timestamp, TimestampRange, Value};
 
 /// Flags that select rows and cells.
 #[derive(Clone, Debug, Default, Args)]
@@ -196,11 +196,11 @@ impl CellSelection {
 
     /// The selected timestamp range.
     pub(crate) fn timestamps(&self) -> Result<TimestampRange> {
-        let now = now_micros();
+        let now = Timestamp::now().as_micros();
         let at = |text: &Option<String>| text.as_deref().map(|text| parse_time(text, now)).transpose();
         let timestamps = TimestampRange {
-            start: at(&self.since)?,
-            end: at(&self.until)?,
+            start: at(&self.since)?.map(Timestamp::from_micros),
+            end: at(&self.until)?.map(Timestamp::from_micros),
         };
         if timestamps
             .start

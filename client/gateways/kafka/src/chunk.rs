@@ -9,7 +9,7 @@ use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_client::{RowMutation, WriteTicket, Writer};
+use tidemark_client::{RowMutation, Timestamp, WriteTicket, Writer};
 use tidemark_mapping::Point;
 
 /// The size at which a chunk is written without waiting for more messages.
@@ -125,7 +125,12 @@ fn mutation(point: &Point<'_>) -> RowMutation {
     let bytes = point.cells.iter().map(|cell| cell.qualifier.len() + 8).sum();
     let mut row = RowMutation::with_capacity(point.row, point.cells.len(), bytes);
     for cell in point.cells {
-        row = row.put(cell.family, cell.qualifier, point.timestamp, cell.value.clone());
+        row = row.put(
+            cell.family,
+            cell.qualifier,
+            Timestamp::from_micros(point.timestamp),
+            cell.value.clone(),
+        );
     }
     row
 }

@@ -114,10 +114,7 @@ impl Admin {
 }
 
 fn from_wire(write: v1::LateWrite) -> Option<LateWrite> {
-    let times = |range: Option<v1::TimestampRange>| {
-        let v1::TimestampRange { start, end } = range.unwrap_or_default();
-        TimestampRange { start, end }
-    };
+    let times = |range: Option<v1::TimestampRange>| TimestampRange::from_wire(range.unwrap_or_default());
     let delete = |family, qualifier, range| LateChange::Delete {
         family,
         qualifier,

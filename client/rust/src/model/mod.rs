@@ -7,5 +7,6 @@ pub(crate) mod mutation;
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) mod ownership;
 pub(crate) mod row;
+pub(crate) mod timestamp;
 pub(crate) mod timestamp_range;
 pub(crate) mod value;

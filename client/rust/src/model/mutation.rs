@@ -1,6 +1,7 @@
 //! Row mutations and their wire encodings. A flat representation keeps a row of ten cells to a few allocations.
 
 use crate::error::ClientError;
+use crate::model::timestamp::{SERVER_TIMESTAMP, Timestamp};
 use crate::model::timestamp_range::TimestampRange;
 use crate::model::value::wire_put;
 use crate::rpc::routing::FamilyView;
@@ -9,11 +10,7 @@ use tidemark_base::codec::same_name;
 use tidemark_base::value::{Value, ValueType};
 use tidemark_base::{BatchBuilder, MutationRef, Reason, Scope};
 
-pub use tidemark_base::batch::SERVER_TIMESTAMP;
-
 /// Puts and deletes on one row, applied in order and atomically, in peer regions too.
-///
-/// Timestamps are microseconds since the Unix epoch.
 ///
 /// # Retries
 ///
@@ -26,8 +23,8 @@ pub use tidemark_base::batch::SERVER_TIMESTAMP;
 /// made in between. For these, a lost response results in an unknown outcome.
 ///
 /// ```
-/// use tidemark_client::{RowMutation, SERVER_TIMESTAMP};
-/// let safe = RowMutation::new("device-17").put("m", "temperature", 1_700_000_000_000_000, 21.5);
+/// use tidemark_client::{RowMutation, SERVER_TIMESTAMP, Timestamp};
+/// let safe = RowMutation::new("device-17").put("m", "temperature", Timestamp::now(), 21.5);
 /// assert!(safe.is_idempotent());
 /// assert!(!safe.put("m", "humidity", SERVER_TIMESTAMP, 40).is_idempotent());
 /// ```
@@ -104,19 +101,25 @@ impl RowMutation {
         }
     }
 
-    /// Writes one cell. `timestamp` is in microseconds since the Unix epoch, or [`SERVER_TIMESTAMP`].
+    /// Writes one cell. `timestamp` may be [`SERVER_TIMESTAMP`].
     ///
     /// The value must fit the column's type, or the mutation fails with `TYPE_MISMATCH`: an `f64`, or an integer that
     /// it holds exactly, for `float64`; an integer for `int64`; a `bool` for `bool`; text or bytes for `string` (UTF-8
     /// only) and for untyped columns.
     #[inline(always)]
-    pub fn put(mut self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64, value: impl Into<Value>) -> Self {
+    pub fn put(
+        mut self,
+        family: &str,
+        qualifier: impl AsRef<[u8]>,
+        timestamp: Timestamp,
+        value: impl Into<Value>,
+    ) -> Self {
         // Inlining only this wrapper avoids moving the whole mutation for each cell.
         self.push_put(family, qualifier.as_ref(), timestamp, &value.into());
         self
     }
 
-    fn push_put(&mut self, family: &str, qualifier: &[u8], timestamp: i64, value: &Value) {
+    fn push_put(&mut self, family: &str, qualifier: &[u8], timestamp: Timestamp, value: &Value) {
         let op = Op::Put {
             family: self.family(family),
             qualifier_bytes: self.append(qualifier),
@@ -125,14 +128,14 @@ impl RowMutation {
                 ValueType::String => ValueType::Bytes,
                 other => other,
             },
-            timestamp,
+            timestamp: timestamp.as_micros(),
         };
         self.is_idempotent &= timestamp != SERVER_TIMESTAMP;
         self.ops.push(op);
     }
 
     /// Deletes the cell of a column that has this timestamp.
-    pub fn delete_cell(self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: i64) -> Self {
+    pub fn delete_cell(self, family: &str, qualifier: impl AsRef<[u8]>, timestamp: Timestamp) -> Self {
         self.delete_column_timestamps(family, qualifier, TimestampRange::one(timestamp))
     }
 
@@ -389,9 +392,19 @@ mod tests {
     fn a_mistyped_put_fails_only_its_own_mutation() {
         let known = family(ColumnTypes::all(ValueType::Float64).with("state", ValueType::String));
         let mut batch = BatchBuilder::default();
-        let row = || RowMutation::new("r").put("m", "a", 5, 2).put("m", "state", 5, "on");
+        let row = || {
+            RowMutation::new("r").put("m", "a", Timestamp::from_micros(5), 2).put(
+                "m",
+                "state",
+                Timestamp::from_micros(5),
+                "on",
+            )
+        };
         row().encode(&known, &mut batch).unwrap();
-        for bad in [row().put("m", "b", 5, "21.50000"), row().put("m", "state", 6, 1.5)] {
+        for bad in [
+            row().put("m", "b", Timestamp::from_micros(5), "21.50000"),
+            row().put("m", "state", Timestamp::from_micros(6), 1.5),
+        ] {
             let Err(EncodeError::Invalid(error)) = bad.encode(&known, &mut batch) else {
                 panic!("{bad:?} was accepted");
             };
@@ -412,16 +425,18 @@ mod tests {
         let mut batch = BatchBuilder::default();
         let row = RowMutation::new("r")
             .delete_row(TimestampRange::ALL)
-            .put("m", "a", 5, "x")
+            .put("m", "a", Timestamp::from_micros(5), "x")
             .delete_column("m", "b")
-            .put("m", "c", 6, "yz");
+            .put("m", "c", Timestamp::from_micros(6), "yz");
         row.encode(&ids, &mut batch).unwrap();
         assert!(matches!(
-            RowMutation::new("r").put("n", "a", 5, "x").encode(&ids, &mut batch),
+            RowMutation::new("r").put("n", "a", Timestamp::from_micros(5), "x").encode(&ids, &mut batch),
             Err(EncodeError::FamilyNotFound(name)) if name == "n"
         ));
         assert!(matches!(
-            RowMutation::new("").put("m", "a", 5, "x").encode(&ids, &mut batch),
+            RowMutation::new("")
+                .put("m", "a", Timestamp::from_micros(5), "x")
+                .encode(&ids, &mut batch),
             Err(EncodeError::Invalid(_))
         ));
         let packed = batch.finish().unwrap();

@@ -1,6 +1,7 @@
 //! Read results: rows and cells, and their decoding from the packed wire format.
 
 use crate::error::ClientError;
+use crate::model::timestamp::Timestamp;
 use crate::model::value::cell_value;
 use crate::rpc::routing::FamilyView;
 use bytes::Bytes;
@@ -29,8 +30,8 @@ pub struct Cell {
     pub family: Arc<str>,
     /// The column qualifier.
     pub qualifier: Bytes,
-    /// The timestamp, in microseconds since the Unix epoch.
-    pub timestamp: i64,
+    /// The timestamp.
+    pub timestamp: Timestamp,
     /// The value in its stored form; see [`Cell::typed`].
     pub value: Bytes,
     /// The type of the column, unless the value was written with an earlier type and cannot be converted.
@@ -42,7 +43,7 @@ impl Cell {
     pub fn new(
         family: impl Into<Arc<str>>,
         qualifier: impl Into<Bytes>,
-        timestamp: i64,
+        timestamp: Timestamp,
         value: impl Into<Value>,
     ) -> Cell {
         let value = value.into();
@@ -59,7 +60,12 @@ impl Cell {
     }
 
     pub(crate) fn from_wire(family: Arc<str>, cell: v1::Cell) -> Cell {
-        Cell::new(family, cell.qualifier, cell.timestamp, cell_value(cell.data))
+        Cell::new(
+            family,
+            cell.qualifier,
+            Timestamp::from_micros(cell.timestamp),
+            cell_value(cell.data),
+        )
     }
 
     /// The value in its column's type. A number or bool that was [stripped](crate::Filter::strip_values) is empty
@@ -183,7 +189,7 @@ pub(crate) fn unpack(packed: &Bytes, families: &[FamilyView]) -> Result<Vec<Row>
             row.cells.push(Cell {
                 family: family.name.clone(),
                 qualifier: packed.slice_ref(cell.qualifier),
-                timestamp: cell.timestamp,
+                timestamp: Timestamp::from_micros(cell.timestamp),
                 value: if is_converted {
                     Bytes::copy_from_slice(value)
                 } else {

@@ -1,25 +1,26 @@
 //! The half-open range of cell timestamps that filters and deletes take.
 
-use std::ops::{Range, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
+use crate::model::timestamp::Timestamp;
+use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 use tidemark_proto::v1;
 
-/// The timestamps in `[start, end)`, in microseconds since the Unix epoch. Rust ranges convert into it.
+/// The timestamps in `[start, end)`. Rust ranges of [`Timestamp`] convert into it.
 ///
 /// A request with an inverted range fails with `REQUEST_INVALID`. If `start == end`, a read returns nothing and a delete
 /// fails with `REQUEST_INVALID`.
 ///
 /// ```
-/// use tidemark_client::{Filter, RowMutation};
-/// let (march, april) = (1_709_251_200_000_000, 1_711_929_600_000_000);
+/// use tidemark_client::{Filter, RowMutation, Timestamp};
+/// let (march, april) = (Timestamp::from_secs(1_709_251_200), Timestamp::from_secs(1_711_929_600));
 /// let in_march = Filter::new().timestamps(march..april);
 /// let before_march = RowMutation::new("pump").delete_row(..march);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimestampRange {
     /// The first timestamp in the range; `None` = unbounded.
-    pub start: Option<i64>,
+    pub start: Option<Timestamp>,
     /// The first timestamp after the range; `None` = unbounded.
-    pub end: Option<i64>,
+    pub end: Option<Timestamp>,
 }
 
 impl TimestampRange {
@@ -27,52 +28,77 @@ impl TimestampRange {
     pub const ALL: TimestampRange = TimestampRange { start: None, end: None };
 
     /// Exactly one timestamp.
-    pub fn one(timestamp: i64) -> TimestampRange {
+    pub fn one(timestamp: Timestamp) -> TimestampRange {
         (timestamp..=timestamp).into()
+    }
+
+    /// From a range of microseconds since the Unix epoch.
+    pub fn from_micros(range: impl RangeBounds<i64>) -> TimestampRange {
+        let start = match range.start_bound() {
+            Bound::Included(&start) => Some(start),
+            Bound::Excluded(&start) => Some(start.saturating_add(1)),
+            Bound::Unbounded => None,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(&end) => end.checked_add(1),
+            Bound::Excluded(&end) => Some(end),
+            Bound::Unbounded => None,
+        };
+        TimestampRange::from_wire(v1::TimestampRange { start, end })
+    }
+
+    pub(crate) fn from_wire(range: v1::TimestampRange) -> TimestampRange {
+        let [start, end] = [range.start, range.end].map(|bound| bound.map(Timestamp::from_micros));
+        TimestampRange { start, end }
+    }
+
+    fn micros(self) -> [Option<i64>; 2] {
+        [self.start, self.end].map(|bound| bound.map(Timestamp::as_micros))
     }
 
     /// The inclusive form that a packed batch holds.
     pub(crate) fn for_delete(self) -> tidemark_base::Result<tidemark_base::TimestampRange> {
-        tidemark_base::TimestampRange::for_delete(self.start, self.end)
+        let [start, end] = self.micros();
+        tidemark_base::TimestampRange::for_delete(start, end)
     }
 
     pub(crate) fn to_wire(self) -> Option<v1::TimestampRange> {
-        let TimestampRange { start, end } = self;
+        let [start, end] = self.micros();
         (self != TimestampRange::ALL).then_some(v1::TimestampRange { start, end })
     }
 }
 
-impl From<Range<i64>> for TimestampRange {
-    fn from(range: Range<i64>) -> TimestampRange {
+impl From<Range<Timestamp>> for TimestampRange {
+    fn from(range: Range<Timestamp>) -> TimestampRange {
         let (start, end) = (Some(range.start), Some(range.end));
         TimestampRange { start, end }
     }
 }
 
-impl From<RangeInclusive<i64>> for TimestampRange {
-    fn from(range: RangeInclusive<i64>) -> TimestampRange {
-        let (start, end) = (Some(*range.start()), range.end().checked_add(1));
+impl From<RangeInclusive<Timestamp>> for TimestampRange {
+    fn from(range: RangeInclusive<Timestamp>) -> TimestampRange {
+        let (start, end) = (Some(*range.start()), range.end().successor());
         TimestampRange { start, end }
     }
 }
 
-impl From<RangeFrom<i64>> for TimestampRange {
-    fn from(range: RangeFrom<i64>) -> TimestampRange {
+impl From<RangeFrom<Timestamp>> for TimestampRange {
+    fn from(range: RangeFrom<Timestamp>) -> TimestampRange {
         let start = Some(range.start);
         TimestampRange { start, end: None }
     }
 }
 
-impl From<RangeTo<i64>> for TimestampRange {
-    fn from(range: RangeTo<i64>) -> TimestampRange {
+impl From<RangeTo<Timestamp>> for TimestampRange {
+    fn from(range: RangeTo<Timestamp>) -> TimestampRange {
         let end = Some(range.end);
         TimestampRange { start: None, end }
     }
 }
 
-impl From<RangeToInclusive<i64>> for TimestampRange {
-    fn from(range: RangeToInclusive<i64>) -> TimestampRange {
-        let end = range.end.checked_add(1);
+impl From<RangeToInclusive<Timestamp>> for TimestampRange {
+    fn from(range: RangeToInclusive<Timestamp>) -> TimestampRange {
+        let end = range.end.successor();
         TimestampRange { start: None, end }
     }
 }
@@ -90,12 +116,15 @@ mod tests {
     #[test]
     fn rust_ranges_keep_their_meaning() {
         let inclusive = |range: TimestampRange| range.for_delete().map(|range| (range.from, range.to)).unwrap();
-        assert_eq!(inclusive((3..7).into()), (3, 6));
-        assert_eq!(inclusive((3..=7).into()), (3, 7));
-        assert_eq!(inclusive((3..).into()), (3, i64::MAX));
-        assert_eq!(inclusive((..7).into()), (i64::MIN, 6));
-        assert_eq!(inclusive((..=7).into()), (i64::MIN, 7));
+        let [three, seven, last] = [3, 7, i64::MAX].map(Timestamp::from_micros);
+        assert_eq!(inclusive((three..seven).into()), (3, 6));
+        assert_eq!(inclusive((three..=seven).into()), (3, 7));
+        assert_eq!(inclusive((three..).into()), (3, i64::MAX));
+        assert_eq!(inclusive((..seven).into()), (i64::MIN, 6));
+        assert_eq!(inclusive((..=seven).into()), (i64::MIN, 7));
         assert_eq!(inclusive((..).into()), (i64::MIN, i64::MAX));
-        assert_eq!(inclusive(TimestampRange::one(i64::MAX)), (i64::MAX, i64::MAX));
+        assert_eq!(inclusive(TimestampRange::one(last)), (i64::MAX, i64::MAX));
+        assert_eq!(TimestampRange::from_micros(3..=7), (three..=seven).into());
+        assert_eq!(TimestampRange::from_micros(..7), (..seven).into());
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::error::{ClientError, Result};
 use crate::model::filter::wire_range;
+use crate::model::timestamp::Timestamp;
 use crate::rpc::target::Target;
 use crate::table::Table;
 use crate::table::query::{Query, QueryRequest};
@@ -104,8 +105,8 @@ pub struct AggregateGroup {
     pub family: String,
     /// The column qualifier.
     pub qualifier: Bytes,
-    /// The start of the bucket in microseconds since the Unix epoch, or 0 if the request has no buckets.
-    pub bucket: i64,
+    /// The start of the bucket, or the Unix epoch if the request has no buckets.
+    pub bucket: Timestamp,
     /// Count, sum, minimum, maximum, mean, first and last value.
     pub stats: Stats,
 }
@@ -166,7 +167,7 @@ fn groups(packed: &[u8]) -> Result<Vec<AggregateGroup>> {
             row: key.row,
             family: String::from(&*key.family),
             qualifier: key.qualifier,
-            bucket: key.bucket,
+            bucket: Timestamp::from_micros(key.bucket),
             stats,
         });
     });

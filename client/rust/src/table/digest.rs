@@ -10,6 +10,7 @@
 
 use crate::error::{ClientError, Result};
 use crate::model::filter::{Filter, wire_range};
+use crate::model::timestamp::Timestamp;
 use crate::rpc::call::Call;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
@@ -56,20 +57,20 @@ impl Digest {
 impl Table {
     /// Computes the digest of the given ranges, or of the whole table if `ranges` is empty.
     ///
-    /// `now_micros` is the time at which TTLs are evaluated, and defaults to the local clock. To compare two regions,
+    /// `now` is the time at which TTLs are evaluated, and defaults to the local clock. To compare two regions,
     /// pass the same value to both and stop all writers: concurrent writes may or may not be included. If that time is
     /// over 10 s ago and a cell has expired since, the call fails with `TIMESTAMP_INVALID`: pass a later one.
     ///
     /// A large table is read in chunks. The retry deadline applies to each chunk, not to the whole call.
-    pub async fn digest(&self, ranges: Vec<RowRange>, now_micros: Option<i64>) -> Result<Digest> {
-        self.digest_with_progress(ranges, now_micros, |_| {}).await
+    pub async fn digest(&self, ranges: Vec<RowRange>, now: Option<Timestamp>) -> Result<Digest> {
+        self.digest_with_progress(ranges, now, |_| {}).await
     }
 
     /// Like [`Table::digest`], but calls `progress` with the running total after each chunk.
     pub async fn digest_with_progress(
         &self,
         ranges: Vec<RowRange>,
-        now_micros: Option<i64>,
+        now: Option<Timestamp>,
         mut progress: impl FnMut(&Digest),
     ) -> Result<Digest> {
         // Pin the region: a sum of chunks from two regions would describe neither.
@@ -82,7 +83,7 @@ impl Table {
             region: Some(region),
             ..self.clone()
         };
-        let now_micros = now_micros.unwrap_or_else(crate::now_micros);
+        let now_micros = now.unwrap_or_else(Timestamp::now).as_micros();
         let whole = match ranges.is_empty() {
             true => ScanRequest::all(),
             false => ScanRequest::ranges(ranges),

@@ -17,6 +17,7 @@ use crate::error::{ClientError, Delivery, Failure, Result, leaves_outcome_unknow
 use crate::model::filter::Filter;
 use crate::model::mutation::{EncodeError, RowMutation, Written, family_not_found};
 use crate::model::row::Row;
+use crate::model::timestamp::Timestamp;
 use crate::model::timestamp_range::TimestampRange;
 use crate::rpc::call::Call;
 use crate::rpc::coalescer::SingleWrite;
@@ -150,7 +151,7 @@ impl Table {
         row: impl AsRef<[u8]>,
         family: &str,
         qualifier: impl AsRef<[u8]>,
-        timestamp: i64,
+        timestamp: Timestamp,
         value: impl Into<Value>,
     ) -> Result<Written> {
         self.mutate_row(RowMutation::new(row).put(family, qualifier, timestamp, value))

@@ -3,6 +3,7 @@
 use super::WriterOptions;
 use super::batcher::Batcher;
 use super::task::encode;
+use crate::Timestamp;
 use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::model::mutation::{RowMutation, family_not_found};
 use crate::options::RetryPolicy;
@@ -87,7 +88,7 @@ impl Harness {
             let (row, value) = word.split_at(1);
             let (done, ticket) = oneshot::channel();
             let deadline = self.now() + Duration::from_secs(30);
-            let put = RowMutation::new(row).put("m", "q", 7, value);
+            let put = RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), value);
             let now = self.now();
             self.batcher.push(PendingWrite::new(put, done, None, deadline), now);
             self.tickets.push(ticket);
@@ -405,7 +406,7 @@ fn a_request_that_omits_a_row_has_no_token() {
     let mut harness = Harness::new();
     harness.write("a1 b1 c1");
     let mut batch = harness.poll_at(0).pop().unwrap();
-    batch.rows[1].mutation = RowMutation::new("b").put("unknown", "q", 7, "1");
+    batch.rows[1].mutation = RowMutation::new("b").put("unknown", "q", Timestamp::from_micros(7), "1");
     assert_eq!(encode("t", &batch).request_token, None);
 }
 

@@ -145,10 +145,10 @@ impl WriterOptions {
 ///
 /// ```no_run
 /// # async fn example(table: tidemark_client::Table) -> Result<(), tidemark_client::ClientError> {
-/// use tidemark_client::{RowMutation, WriterOptions, now_micros};
+/// use tidemark_client::{RowMutation, Timestamp, WriterOptions};
 /// let writer = table.writer(WriterOptions::default());
 /// for device in 0..10_000 {
-///     let row = RowMutation::new(format!("device-{device:05}")).put("m", "temperature", now_micros(), 21.5);
+///     let row = RowMutation::new(format!("device-{device:05}")).put("m", "temperature", Timestamp::now(), 21.5);
 ///     let _ticket = writer.write(row).await?;
 /// }
 /// writer.close().await?;

@@ -3,6 +3,7 @@
 use super::WriterOptions;
 use super::batcher::Batcher;
 use super::batcher_tests::{failure, view};
+use crate::Timestamp;
 use crate::error::{Delivery, Result};
 use crate::model::mutation::RowMutation;
 use crate::options::RetryPolicy;
@@ -107,7 +108,7 @@ impl RandomLoad {
         let row = Bytes::from_static([&b"a"[..], b"b", b"c", b"d"][self.rng.below(4)]);
         let log = self.rows.entry(row.clone()).or_default();
         let (done, ticket) = oneshot::channel();
-        let put = RowMutation::new(&row).put("m", "q", log.pushed as i64, "value");
+        let put = RowMutation::new(&row).put("m", "q", Timestamp::from_micros(log.pushed as i64), "value");
         log.pushed += 1;
         let now = self.now();
         let deadline = now + self.timeout;

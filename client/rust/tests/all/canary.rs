@@ -3,7 +3,7 @@
 use crate::fake::{FakeRegion, Fault, eventually, options, without_hanging};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_client::{Client, Filter, Reason, RowMutation, Table, WriterOptions};
+use tidemark_client::{Client, Filter, Reason, RowMutation, Table, Timestamp, WriterOptions};
 
 const ROWS: usize = 200;
 
@@ -20,7 +20,7 @@ async fn halves() -> (FakeRegion, FakeRegion, Table) {
 }
 
 fn puts() -> Vec<RowMutation> {
-    let put = |n| RowMutation::new(format!("row-{n:03}")).put("m", "q", 7, "v");
+    let put = |n| RowMutation::new(format!("row-{n:03}")).put("m", "q", Timestamp::from_micros(7), "v");
     (0..ROWS).map(put).collect()
 }
 
@@ -66,7 +66,14 @@ async fn invalid_weights_change_nothing() {
     assert_eq!(reason(&[("east", 1), ("north", 0)]), Reason::RequestInvalid);
     assert_eq!(reason(&[("east", 0)]), Reason::OptionsInvalid);
     assert_eq!(reason(&[("east", 1), ("east", 2)]), Reason::OptionsInvalid);
-    assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "west");
+    assert_eq!(
+        table
+            .put("a", "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .unwrap()
+            .region,
+        "west"
+    );
 }
 
 #[tokio::test]
@@ -74,7 +81,12 @@ async fn a_moved_row_waits_for_its_write_in_the_old_region() {
     let (east, west, table) = halves().await;
     table.set_region_weights(&[("east", 1)]).unwrap();
     let writer = table.writer(WriterOptions::default());
-    let write = async |row: &str| writer.write(RowMutation::new(row).put("m", "q", 7, "v")).await.unwrap();
+    let write = async |row: &str| {
+        writer
+            .write(RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v"))
+            .await
+            .unwrap()
+    };
     east.gate.send_replace(false);
     let first = write("a").await;
     eventually("the write is in flight", || east.state.lock().bytes_in_flight > 0).await;

@@ -4,8 +4,8 @@ use crate::fake::{FakeRegion, eventually, options, without_hanging};
 use crate::identity::{connect, put};
 use futures::TryStreamExt;
 use std::path::Path;
-use tidemark_client::WriterOptions;
 use tidemark_client::{ClientOptions, ErrorKind, Reason, RowMutation, SERVER_TIMESTAMP, ScanRequest, TlsFiles};
+use tidemark_client::{Timestamp, WriterOptions};
 use tidemark_tls::{Authority, Tls};
 
 fn require(region: &FakeRegion, token: &str) {
@@ -94,7 +94,10 @@ async fn a_rejected_token_fails_at_once_and_causes_no_failover() {
     eventually("three probes", || east.state.lock().security.rejections >= before + 3).await;
     assert_eq!(put(&client).await, Err(Reason::TokenRejected));
     let writer = client.table("t").writer(WriterOptions::default());
-    let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
+    let ticket = writer
+        .write(RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v"))
+        .await
+        .unwrap();
     assert_eq!(
         without_hanging(ticket).await.unwrap_err().reason(),
         Reason::TokenRejected
@@ -109,7 +112,10 @@ async fn a_denial_is_reported_unless_another_region_has_the_grant() {
     let write = async || {
         let client = connect(options(&[&east, &west])).await.unwrap();
         let writer = client.table("t").writer(WriterOptions::default());
-        let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
+        let ticket = writer
+            .write(RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v"))
+            .await
+            .unwrap();
         without_hanging(ticket).await
     };
     east.state.lock().routing_rejected = Some("PERMISSION_DENIED");

@@ -1,7 +1,9 @@
 //! The cluster check (INV-67): what a client expects, what it learns, and what it does about a wrong node.
 
 use crate::fake::{FakeRegion, NEVER, options, without_hanging};
-use tidemark_client::{Client, ClientOptions, ClientOptionsBuilder, Reason, Result, RetryPolicy, SERVER_TIMESTAMP};
+use tidemark_client::{
+    Client, ClientOptions, ClientOptionsBuilder, Reason, Result, RetryPolicy, SERVER_TIMESTAMP, Timestamp,
+};
 
 /// Connects with timeouts that never expire, so that every error that a test sees was reported at once.
 pub async fn connect(options: ClientOptionsBuilder) -> Result<Client> {
@@ -96,7 +98,7 @@ async fn a_region_whose_addresses_were_all_taken_over_is_lost() {
     let client = client.await.unwrap();
     assert_eq!(put(&client).await.unwrap(), "east");
     east.state.lock().region = "north".into();
-    let written = without_hanging(client.table("t").put("a", "m", "q", 7, "v")).await;
+    let written = without_hanging(client.table("t").put("a", "m", "q", Timestamp::from_micros(7), "v")).await;
     assert_eq!(written.unwrap().region, "west");
     assert_eq!(east.state.lock().log.len(), 1);
 }

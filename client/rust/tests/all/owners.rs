@@ -4,7 +4,7 @@ use crate::fake::{FakeRegion, Fault, NEVER, eventually, options, without_hanging
 use std::time::Duration;
 use tidemark_base::schema::ReplicationMode::{self, ActiveActive, ActivePassive};
 use tidemark_client::{
-    Client, ClientError, ErrorKind, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, Table, WriterOptions,
+    Client, ClientError, ErrorKind, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, Table, Timestamp, WriterOptions,
 };
 
 /// East and west, which agree on the owner in epoch 1.
@@ -109,7 +109,14 @@ async fn only_conditional_writes_go_to_the_home_region() {
     table.set_region_weights(&[("east", 1)]).unwrap();
     conditional(&table).await.unwrap();
     assert_eq!(west.state.lock().tokens.len(), 1);
-    assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "east");
+    assert_eq!(
+        table
+            .put("a", "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .unwrap()
+            .region,
+        "east"
+    );
 }
 
 #[tokio::test]
@@ -151,14 +158,16 @@ async fn a_failover_releases_a_write_that_hangs_in_the_old_primary() {
     let [east, west] = regions(ActivePassive, "east");
     let options = options(&[&east, &west]).request_timeout(NEVER).build().unwrap();
     let table = Client::connect(options).await.unwrap().table("t");
-    table.put("a", "m", "q", 7, "v").await.unwrap();
+    table.put("a", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
     east.gate.send_replace(false);
     let fail_over = async {
         eventually("the write is in flight", || east.state.lock().bytes_in_flight > 0).await;
         east.state.lock().silent = Some(0);
         west.set_owner(ActivePassive, "west", 3);
     };
-    let (written, ()) = without_hanging(async { tokio::join!(table.put("a", "m", "q", 8, "v"), fail_over) }).await;
+    let (written, ()) =
+        without_hanging(async { tokio::join!(table.put("a", "m", "q", Timestamp::from_micros(8), "v"), fail_over) })
+            .await;
     assert_eq!(written.unwrap().region, "west");
 }
 

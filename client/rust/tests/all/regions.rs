@@ -3,7 +3,8 @@
 use crate::fake::{FakeRegion, Fault, HANG_TIMEOUT, NEVER, State, eventually, options, without_hanging};
 use std::time::{Duration, Instant};
 use tidemark_client::{
-    Client, ClientOptions, ErrorKind, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, ScanRequest, WriterOptions,
+    Client, ClientOptions, ErrorKind, Reason, RetryPolicy, RowMutation, SERVER_TIMESTAMP, ScanRequest, Timestamp,
+    WriterOptions,
 };
 use tidemark_proto::v1;
 
@@ -21,7 +22,7 @@ async fn the_client_fails_over_and_fails_back_after_a_delay() {
     let client = Client::connect(options).await.unwrap();
     let table = client.table("t");
     let writer = table.writer(WriterOptions::default());
-    let put = |n: usize| RowMutation::new(format!("row-{n}")).put("m", "q", 7, n.to_string());
+    let put = |n: usize| RowMutation::new(format!("row-{n}")).put("m", "q", Timestamp::from_micros(7), n.to_string());
     for n in 0..10 {
         assert_eq!(writer.write(put(n)).await.unwrap().await.unwrap().region, "east");
     }
@@ -83,7 +84,7 @@ async fn failback_waits_for_the_last_write_of_a_busy_client() {
     west.state.lock().links = vec![link("t", "STREAMING", LAG.as_millis() as u64)];
     let writer = client.table("t").writer(WriterOptions::default());
     let write = async || {
-        let put = RowMutation::new("a").put("m", "q", 7, "v");
+        let put = RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v");
         writer.write(put).await.unwrap().await.unwrap().region
     };
     let mut last_in_west = Instant::now();
@@ -140,7 +141,7 @@ async fn a_running_writer_leaves_a_region_that_still_responds() {
         let (east, _west, client) = quick_stall_failover().await;
         let writer = client.table("t").writer(WriterOptions::default());
         let write = async || {
-            let put = RowMutation::new("a").put("m", "q", 7, "v");
+            let put = RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v");
             writer.write(put).await.unwrap().await.unwrap().region
         };
         assert_eq!(write().await, "east");
@@ -157,7 +158,10 @@ async fn a_pinned_write_reports_a_full_disk() {
     let (east, _west, client) = quick_stall_failover().await;
     east.state.lock().faults = [Fault::Reject("STORAGE_FULL")].into();
     let table = client.table("t").in_region("east").unwrap();
-    let error = table.put("a", "m", "q", 7, "v").await.unwrap_err();
+    let error = table
+        .put("a", "m", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
 }
 
@@ -190,7 +194,10 @@ async fn losing_one_node_does_not_cause_failover() {
         .unwrap();
     let table = client.table("t");
     for n in 0..9 {
-        table.put(format!("row-{n}"), "m", "q", 7, "v").await.unwrap();
+        table
+            .put(format!("row-{n}"), "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .unwrap();
     }
     east.kill(1);
     for tablet in &mut east.state.lock().tablets {
@@ -199,7 +206,10 @@ async fn losing_one_node_does_not_cause_failover() {
     let until = Instant::now() + Duration::from_millis(1_500);
     let mut n = 0;
     while Instant::now() < until {
-        let written = table.put(format!("row-{}", n % 9), "m", "q", 8, "v").await.unwrap();
+        let written = table
+            .put(format!("row-{}", n % 9), "m", "q", Timestamp::from_micros(8), "v")
+            .await
+            .unwrap();
         assert_eq!(written.region, "east");
         n += 1;
     }
@@ -217,7 +227,7 @@ async fn a_sent_non_idempotent_write_does_not_fail_over() {
     let options = options(&[&east, &west]).retry(retry);
     let client = Client::connect(options.build().unwrap()).await.unwrap();
     let table = client.table("t");
-    table.put("a", "m", "q", 7, "v").await.unwrap();
+    table.put("a", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
     east.gate.send_replace(false);
     let writer = table.writer(WriterOptions::default());
     let in_flight = writer
@@ -307,7 +317,7 @@ async fn a_stalled_region_causes_failover_although_it_serves_routing() {
         let (east, _west, client) = quick_stall_failover().await;
         east.state.lock().faults = vec![Fault::Reject(kind); 10_000].into();
         let table = client.table("t");
-        let put = table.put("a", "m", "q", 7, "v");
+        let put = table.put("a", "m", "q", Timestamp::from_micros(7), "v");
         let written = tokio::time::timeout(HANG_TIMEOUT, put).await;
         let region = written.unwrap_or_else(|_| panic!("{kind}: timed out waiting for failover"));
         assert_eq!(region.unwrap().region, "west");
@@ -327,17 +337,31 @@ async fn read_timeouts_do_not_cause_failover() {
     };
     let finished = tokio::time::timeout(Duration::from_secs(2), reading).await;
     assert!(finished.is_err(), "a read succeeded, so the client failed over");
-    assert_eq!(table.put("a", "m", "q", 7, "v").await.unwrap().region, "east");
+    assert_eq!(
+        table
+            .put("a", "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .unwrap()
+            .region,
+        "east"
+    );
 }
 
 #[tokio::test]
 async fn a_table_missing_from_both_regions_does_not_prevent_failover() {
     let (east, _west, client) = quick_stall_failover().await;
     let table = client.table("t");
-    table.put("a", "m", "q", 7, "v").await.unwrap();
+    table.put("a", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
     assert!(client.table("missing").get("a").await.is_err());
     east.state.lock().silent = Some(0);
-    assert_eq!(table.put("a", "m", "q", 8, "v").await.unwrap().region, "west");
+    assert_eq!(
+        table
+            .put("a", "m", "q", Timestamp::from_micros(8), "v")
+            .await
+            .unwrap()
+            .region,
+        "west"
+    );
 }
 
 /// When the region is lost, one rejected batch is queued behind another that hangs. The next region rejects routing
@@ -354,7 +378,7 @@ async fn writes_expire_when_the_failover_region_has_no_routing() {
     let options = options(&[&east, &west]).retry(retry).build().unwrap();
     let client = Client::connect(options).await.unwrap();
     let writer = client.table("t").writer(WriterOptions::default().in_flight_max(1));
-    let put = |row: &str| RowMutation::new(row).put("m", "q", 7, "v");
+    let put = |row: &str| RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v");
     let requests = || east.state.lock().writes.get(&0).copied().unwrap_or(0);
     east.state.lock().faults = vec![Fault::Reject("BUSY"); 100].into();
     let again = writer.write(put("a")).await.unwrap();
@@ -380,7 +404,11 @@ async fn not_found_errors_do_not_mask_a_stalled_region() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
-    let written = client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
+    let written = client
+        .table("t")
+        .put("a", "m", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap();
     assert_eq!(written.region, "west");
     reader.abort();
 }
@@ -388,7 +416,11 @@ async fn not_found_errors_do_not_mask_a_stalled_region() {
 #[tokio::test]
 async fn a_missing_table_blocks_failback() {
     let (mut east, _west, client) = away_from_east().await;
-    client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
+    client
+        .table("t")
+        .put("a", "m", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap();
     assert!(client.table("missing").get("a").await.is_err());
     east.state.lock().routing_rejected = Some("NOT_FOUND");
     east.restart_all();
@@ -407,7 +439,14 @@ async fn an_incomplete_copy_gets_no_requests_and_the_error_says_so() {
     let options = options(&[&east, &west]).retry(retry).build().unwrap();
     let connect = || Client::connect(options.clone());
     let running = connect().await.unwrap().table("t");
-    without_hanging(async { while running.put("a", "m", "q", 7, "v").await.is_err() {} }).await;
+    without_hanging(async {
+        while running
+            .put("a", "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .is_err()
+        {}
+    })
+    .await;
     eventually("west is probed for the table", || west.state.lock().probes >= 3).await;
     east.kill_all();
     let started_later = connect().await.unwrap().table("t");
@@ -415,7 +454,13 @@ async fn an_incomplete_copy_gets_no_requests_and_the_error_says_so() {
         (running, "table t is incomplete"),
         (started_later, "copy of it is incomplete"),
     ] {
-        let error = async || table.put("b", "m", "q", 7, "v").await.unwrap_err().to_string();
+        let error = async || {
+            table
+                .put("b", "m", "q", Timestamp::from_micros(7), "v")
+                .await
+                .unwrap_err()
+                .to_string()
+        };
         without_hanging(async { while !error().await.contains(expected) {} }).await;
     }
     assert!(west.state.lock().writes.is_empty());
@@ -424,7 +469,11 @@ async fn an_incomplete_copy_gets_no_requests_and_the_error_says_so() {
 #[tokio::test]
 async fn replication_lag_blocks_failback() {
     let (mut east, west, client) = away_from_east().await;
-    client.table("t").put("a", "m", "q", 7, "v").await.unwrap();
+    client
+        .table("t")
+        .put("a", "m", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap();
     // The client does not use table `other`, so its lag must not block failback.
     let other = link("other", "BLOCKED", 7_200_000);
     west.state.lock().links = vec![other.clone(), link("t", "LAGGING", 7_200_000)];

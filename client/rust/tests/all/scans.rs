@@ -3,7 +3,9 @@
 use crate::fake::{FakeRegion, options};
 use futures::TryStreamExt;
 use std::time::Duration;
-use tidemark_client::{Client, Digest, Filter, Reason, RetryPolicy, Row, RowMutation, RowRange, ScanRequest};
+use tidemark_client::{
+    Client, Digest, Filter, Reason, RetryPolicy, Row, RowMutation, RowRange, ScanRequest, Timestamp,
+};
 
 async fn client(region: &FakeRegion) -> Client {
     client_until(region, RetryPolicy::default().deadline).await
@@ -56,7 +58,7 @@ async fn chunks_resume_inside_a_row_and_from_a_token() {
     region.fill(40);
     let table = client(&region).await.table("t");
     let long = (0..50).fold(RowMutation::new("row-010"), |row, n| {
-        row.put("m", format!("x{n}"), 7, "v")
+        row.put("m", format!("x{n}"), Timestamp::from_micros(7), "v")
     });
     table.mutate_row(long).await.unwrap();
     let cells = |row: &Row| {
@@ -171,7 +173,9 @@ async fn a_stream_that_ends_inside_a_row_is_resumed() {
 async fn a_row_that_never_completes_fails_the_scan() {
     let region = FakeRegion::start("east", 1, &[]);
     // More cells than fit in one message.
-    let wide = (0..8).fold(RowMutation::new("wide"), |row, n| row.put("m", format!("q{n}"), 7, "v"));
+    let wide = (0..8).fold(RowMutation::new("wide"), |row, n| {
+        row.put("m", format!("q{n}"), Timestamp::from_micros(7), "v")
+    });
     client(&region).await.table("t").mutate_row(wide).await.unwrap();
     region.state.lock().scan_ends = vec![1; 10_000].into();
     let table = client_until(&region, Duration::from_millis(400)).await.table("t");
@@ -202,7 +206,10 @@ async fn an_unread_scan_does_not_block_other_responses() {
     let mut scan = table.scan(ScanRequest::all());
     let mut rows = 0;
     while let Some(row) = scan.try_next().await.unwrap() {
-        table.put(&row.key, "m", "seen", 7, "x").await.unwrap();
+        table
+            .put(&row.key, "m", "seen", Timestamp::from_micros(7), "x")
+            .await
+            .unwrap();
         rows += 1;
     }
     assert_eq!(rows, 128);
@@ -235,13 +242,16 @@ async fn a_digest_that_times_out_is_split_into_chunks() {
     let region = FakeRegion::start("east", 1, &["row-050"]);
     region.fill(100);
     let table = client_until(&region, Duration::from_secs(4)).await.table("t");
-    let whole = table.digest(Vec::new(), Some(7)).await.unwrap();
+    let whole = table.digest(Vec::new(), Some(Timestamp::from_micros(7))).await.unwrap();
     assert_eq!((whole.rows, whole.cells), (100, 300));
     // Fewer rows than one tablet has.
     region.state.lock().digest_rows_max = 30;
     let mut seen = Vec::new();
     let observer = |sum: &Digest| seen.push(sum.rows);
-    let pieces = table.digest_with_progress(Vec::new(), Some(7), observer).await.unwrap();
+    let pieces = table
+        .digest_with_progress(Vec::new(), Some(Timestamp::from_micros(7)), observer)
+        .await
+        .unwrap();
     assert_eq!(pieces, whole);
     assert!(
         seen.len() > 2 && seen.is_sorted() && seen.last() == Some(&100),
@@ -258,13 +268,13 @@ async fn a_client_without_retries_discovers_a_new_family() {
     let connect = async || {
         let options = options(&[&region]).retry(once.clone()).build().unwrap();
         let table = Client::connect(options).await.unwrap().table("t");
-        table.put("a", "m", "q", 7, "v").await.unwrap();
+        table.put("a", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
         table
     };
     let (writer, reader) = (connect().await, connect().await);
     region.state.lock().families.push("late".to_owned());
     let routings = region.state.lock().routings;
-    let put = || writer.put("a", "late", "q", 7, "v");
+    let put = || writer.put("a", "late", "q", Timestamp::from_micros(7), "v");
     let scan = || reader.scan(ScanRequest::all()).try_collect::<Vec<Row>>();
     assert_eq!(put().await.unwrap_err().reason(), Reason::FamilyNotFound);
     put().await.unwrap();

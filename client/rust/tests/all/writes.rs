@@ -3,7 +3,9 @@
 use crate::fake::{FakeRegion, Fault, NEVER, eventually, options, without_hanging};
 use std::collections::HashMap;
 use std::time::Duration;
-use tidemark_client::{Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_TIMESTAMP, WriterOptions};
+use tidemark_client::{
+    Client, ErrorKind, Reason, RetryPolicy, RowMutation, Rule, SERVER_TIMESTAMP, Timestamp, WriterOptions,
+};
 
 fn quick() -> RetryPolicy {
     RetryPolicy::default()
@@ -22,10 +24,10 @@ async fn all_attempts_of_an_idempotent_write_share_one_token() {
     let region = FakeRegion::start("east", 1, &[]);
     region.state.lock().faults = [Fault::Lost, Fault::None, Fault::Lost].into();
     let table = client(&region).await.table("t");
-    let put = |timestamp| RowMutation::new("a").put("m", "q", timestamp, "v");
+    let put = |timestamp| RowMutation::new("a").put("m", "q", Timestamp::from_micros(timestamp), "v");
     table.mutate_row(put(7)).await.unwrap();
     table.mutate_rows(&[put(7)]).await.into_result().unwrap();
-    table.mutate_row(put(SERVER_TIMESTAMP)).await.unwrap();
+    table.mutate_row(put(SERVER_TIMESTAMP.as_micros())).await.unwrap();
     let tokens = region.state.lock().batch_tokens.clone();
     assert_eq!(tokens.iter().map(Vec::len).collect::<Vec<_>>(), [16, 16, 16, 16, 0]);
     assert!(tokens[0] == tokens[1] && tokens[1] != tokens[2] && tokens[2] == tokens[3]);
@@ -35,12 +37,16 @@ async fn all_attempts_of_an_idempotent_write_share_one_token() {
 async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
-    table.put("warm", "m", "q", 7, "v").await.unwrap();
+    table
+        .put("warm", "m", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap();
     region.state.lock().poison = vec![b"d".to_vec()];
     let write_all = async |rows: [&str; 6], faults: &[Fault]| {
         region.state.lock().faults = faults.iter().copied().collect();
         region.state.lock().batch_tokens.clear();
-        let results = futures::future::join_all(rows.map(|row| table.put(row, "m", "q", 7, "v"))).await;
+        let results =
+            futures::future::join_all(rows.map(|row| table.put(row, "m", "q", Timestamp::from_micros(7), "v"))).await;
         for (row, result) in rows.iter().zip(results) {
             assert_eq!(result.is_ok(), *row != "d", "{row}: {result:?}");
             assert_eq!(region.value(row, "q", 7).is_some(), *row != "d", "{row}");
@@ -62,8 +68,15 @@ async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
 
     // A write that is cancelled while it waits is not sent, and a row with a distant timestamp is sent alone.
     region.state.lock().batch_tokens.clear();
-    let mut writes = [("q", 7), ("cancelled", 7), ("d", 7), ("r", 7), ("distant", 1 << 40)]
-        .map(|(row, timestamp)| Some(Box::pin(table.put(row, "m", "q", timestamp, "v"))));
+    let mut writes = [("q", 7), ("cancelled", 7), ("d", 7), ("r", 7), ("distant", 1 << 40)].map(|(row, timestamp)| {
+        Some(Box::pin(table.put(
+            row,
+            "m",
+            "q",
+            Timestamp::from_micros(timestamp),
+            "v",
+        )))
+    });
     for write in writes.iter_mut().flatten() {
         assert!(futures::poll!(write).is_pending());
     }
@@ -83,7 +96,7 @@ async fn mutate_rows_reports_each_failed_row_and_writes_the_others() {
     region.state.lock().poison.push("poison".into());
     let table = client(&region).await.table("t");
     let rows = [("a", "m"), ("poison", "m"), ("b", "missing"), ("c", "m")];
-    let rows = rows.map(|(row, family)| RowMutation::new(row).put(family, "q", 7, "v"));
+    let rows = rows.map(|(row, family)| RowMutation::new(row).put(family, "q", Timestamp::from_micros(7), "v"));
     let results = table.mutate_rows(&rows).await;
     let reasons: Vec<_> = results.iter().map(|result| result.err().map(|e| e.reason())).collect();
     assert_eq!(
@@ -105,7 +118,8 @@ async fn mutate_rows_partitions_by_tablet_and_retries() {
     ];
     region.state.lock().faults = faults.into_iter().collect();
     let table = client(&region).await.table("t");
-    let put = |n: usize, value: &str| RowMutation::new(format!("row-{n}")).put("m", "q", 7, value);
+    let put =
+        |n: usize, value: &str| RowMutation::new(format!("row-{n}")).put("m", "q", Timestamp::from_micros(7), value);
     let rows: Vec<RowMutation> = (0..4)
         .map(|n| put(n, "old"))
         .chain((0..4).map(|n| put(n, "new")))
@@ -152,7 +166,7 @@ async fn mutations_of_a_row_are_applied_in_order_despite_faults() {
     let mut tickets = Vec::new();
     for n in 0..200 {
         for row in 0..4 {
-            let put = RowMutation::new(format!("row-{row}")).put("m", "q", 7, n.to_string());
+            let put = RowMutation::new(format!("row-{row}")).put("m", "q", Timestamp::from_micros(7), n.to_string());
             tickets.push(writer.write(put).await.unwrap());
         }
     }
@@ -186,7 +200,8 @@ async fn a_writer_waits_when_its_memory_is_used_up() {
         tokio::spawn(async move {
             let mut tickets = Vec::new();
             for n in 0..500 {
-                let put = RowMutation::new(format!("row-{n}")).put("m", "q", 7, vec![b'x'; 1_000]);
+                let put =
+                    RowMutation::new(format!("row-{n}")).put("m", "q", Timestamp::from_micros(7), vec![b'x'; 1_000]);
                 tickets.push(writer.write(put).await.unwrap());
             }
             for ticket in tickets {
@@ -216,7 +231,10 @@ async fn redirects_are_cached() {
     region.state.lock().tablets[0].reported_leader = Some(1);
     let table = client(&region).await.table("t");
     for n in 0..10 {
-        table.put(format!("row-{n}"), "m", "q", 7, "v").await.unwrap();
+        table
+            .put(format!("row-{n}"), "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .unwrap();
     }
     let writes = region.state.lock().writes.clone();
     assert_eq!(
@@ -230,18 +248,18 @@ async fn redirects_are_cached() {
 async fn a_rejection_without_a_hint_refreshes_the_routing() {
     let region = FakeRegion::start("east", 2, &[]);
     let table = client(&region).await.table("t");
-    table.put("a", "m", "q", 7, "v").await.unwrap();
+    table.put("a", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
     let before = {
         let mut state = region.state.lock();
         state.reject_forwarding = true;
         state.tablets[0].leader = 1;
         state.routings
     };
-    table.put("b", "m", "q", 7, "v").await.unwrap();
+    table.put("b", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
     let writer = table.writer(WriterOptions::default());
     region.state.lock().tablets[0].leader = 0;
     writer
-        .write(RowMutation::new("c").put("m", "q", 7, "v"))
+        .write(RowMutation::new("c").put("m", "q", Timestamp::from_micros(7), "v"))
         .await
         .unwrap()
         .await
@@ -256,16 +274,19 @@ async fn an_unknown_family_is_looked_up_once_and_then_an_error() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
-    table.put("a", "m", "q", 7, "v").await.unwrap();
+    table.put("a", "m", "q", Timestamp::from_micros(7), "v").await.unwrap();
     let routings = region.state.lock().routings;
-    let error = table.put("a", "late", "q", 7, "v").await.unwrap_err();
+    let error = table
+        .put("a", "late", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap_err();
     assert_eq!(
         (error.kind(), error.reason()),
         (ErrorKind::InvalidArgument, Reason::FamilyNotFound)
     );
     assert_eq!(region.state.lock().routings, routings + 1);
     let ticket = writer
-        .write(RowMutation::new("a").put("late", "q", 7, "v"))
+        .write(RowMutation::new("a").put("late", "q", Timestamp::from_micros(7), "v"))
         .await
         .unwrap();
     let error = ticket.await.unwrap_err();
@@ -275,9 +296,12 @@ async fn an_unknown_family_is_looked_up_once_and_then_an_error() {
     );
     assert!(error.action().contains("table alter"), "{error}");
     region.state.lock().families.push("late".to_owned());
-    table.put("a", "late", "q", 7, "v").await.unwrap();
+    table
+        .put("a", "late", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap();
     writer
-        .write(RowMutation::new("b").put("late", "q", 7, "v"))
+        .write(RowMutation::new("b").put("late", "q", Timestamp::from_micros(7), "v"))
         .await
         .unwrap()
         .await
@@ -289,7 +313,7 @@ async fn writes_find_a_recreated_table() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
-    let row = |row: &str| RowMutation::new(row).put("m", "q", 7, "v");
+    let row = |row: &str| RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v");
     table.mutate_row(row("a")).await.unwrap();
     region.recreate();
     table.mutate_row(row("b")).await.unwrap();
@@ -305,7 +329,7 @@ async fn a_lost_response_is_an_unknown_outcome_only_for_non_idempotent_writes() 
     let table = client(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
     let once = || RowMutation::new("a").put("m", "q", SERVER_TIMESTAMP, "v");
-    let idempotent = || RowMutation::new("a").put("m", "q", 7, "v");
+    let idempotent = || RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v");
     let next = |fault| region.state.lock().faults.push_back(fault);
 
     next(Fault::Lost);
@@ -348,7 +372,7 @@ async fn an_invalid_row_does_not_fail_its_batch() {
     let region = FakeRegion::start("east", 1, &[]);
     region.state.lock().poison.push(b"bad".to_vec());
     let writer = client(&region).await.table("t").writer(WriterOptions::default());
-    let write = |row: &str| writer.write(RowMutation::new(row).put("m", "q", 7, "v"));
+    let write = |row: &str| writer.write(RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v"));
     let (good, bad, empty, later) = (
         write("a").await.unwrap(),
         write("bad").await.unwrap(),
@@ -368,7 +392,7 @@ async fn each_clone_of_a_writer_sees_an_error_once() {
     region.state.lock().poison.push(b"bad".to_vec());
     let writer = client(&region).await.table("t").writer(WriterOptions::default());
     let other = writer.clone();
-    let bad = RowMutation::new("bad").put("m", "q", 7, "v");
+    let bad = RowMutation::new("bad").put("m", "q", Timestamp::from_micros(7), "v");
     let _ticket = writer.write(bad).await.unwrap();
     assert_eq!(other.flush().await.unwrap_err().reason(), Reason::RowTooLarge);
     assert_eq!(writer.flush().await.unwrap_err().reason(), Reason::RowTooLarge);
@@ -382,12 +406,19 @@ async fn a_missing_table_is_an_error_and_nothing_hangs() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("missing");
     assert_eq!(
-        table.put("a", "m", "q", 7, "v").await.unwrap_err().kind(),
+        table
+            .put("a", "m", "q", Timestamp::from_micros(7), "v")
+            .await
+            .unwrap_err()
+            .kind(),
         ErrorKind::NotFound
     );
     let writer = table.writer(WriterOptions::default());
     for row in ["a", "a", "b"] {
-        let ticket = writer.write(RowMutation::new(row).put("m", "q", 7, "v")).await.unwrap();
+        let ticket = writer
+            .write(RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v"))
+            .await
+            .unwrap();
         assert_eq!(ticket.await.unwrap_err().kind(), ErrorKind::NotFound);
     }
     assert!(writer.close().await.is_err());
@@ -437,11 +468,17 @@ async fn writes_end_by_their_deadline_and_a_dropped_writer_finishes() {
         .unwrap();
     let table = client.table("t");
     let writer = table.writer(WriterOptions::default());
-    let kept = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
+    let kept = writer
+        .write(RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v"))
+        .await
+        .unwrap();
     drop(writer);
     kept.await.unwrap();
     region.kill(0);
-    let error = table.put("a", "m", "q", 7, "v").await.unwrap_err();
+    let error = table
+        .put("a", "m", "q", Timestamp::from_micros(7), "v")
+        .await
+        .unwrap_err();
     // The first attempt may have used the connection just as it broke.
     assert!(
         matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::UnknownOutcome),
@@ -450,7 +487,10 @@ async fn writes_end_by_their_deadline_and_a_dropped_writer_finishes() {
     // Backoffs of at least 25 ms allow about 120 attempts before the deadline. A slower machine makes fewer.
     assert!((2..200).contains(&error.attempts()), "{error:?}");
     let writer = table.writer(WriterOptions::default());
-    let ticket = writer.write(RowMutation::new("a").put("m", "q", 7, "v")).await.unwrap();
+    let ticket = writer
+        .write(RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v"))
+        .await
+        .unwrap();
     let error = without_hanging(ticket).await.unwrap_err();
     assert!(error.attempts() < 200, "{error:?}");
 }
@@ -461,10 +501,13 @@ async fn requests_to_a_silent_leader_move_to_its_successor() {
     let region = FakeRegion::start("east", 3, &[]);
     let table = client_without_timeouts(&region).await.table("t");
     let writer = table.writer(WriterOptions::default());
-    table.put("a", "m", "q", 7, "before").await.unwrap();
+    table
+        .put("a", "m", "q", Timestamp::from_micros(7), "before")
+        .await
+        .unwrap();
     region.state.lock().silent = Some(0);
     let batched = writer
-        .write(RowMutation::new("b").put("m", "q", 7, "after"))
+        .write(RowMutation::new("b").put("m", "q", Timestamp::from_micros(7), "after"))
         .await
         .unwrap();
     let once = RowMutation::new("c").put("m", "q", SERVER_TIMESTAMP, "v");
@@ -478,7 +521,7 @@ async fn requests_to_a_silent_leader_move_to_its_successor() {
         .await;
         region.state.lock().tablets[0].leader = 1;
     };
-    let put = table.put("a", "m", "q", 7, "after");
+    let put = table.put("a", "m", "q", Timestamp::from_micros(7), "after");
     let all = async { tokio::join!(put, batched, table.mutate_row(once), election) };
     let (put, batched, once, ()) = without_hanging(all).await;
     put.unwrap();
@@ -498,7 +541,7 @@ async fn the_deadline_bounds_an_in_flight_batch() {
     let client = Client::connect(options).await.unwrap();
     region.gate.send_replace(false);
     let writer = client.table("t").writer(WriterOptions::default());
-    let put = RowMutation::new("a").put("m", "q", 7, "v");
+    let put = RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v");
     let ticket = writer.write(put).await.unwrap();
     assert!(without_hanging(ticket).await.unwrap_err().is_unknown_outcome());
 }
@@ -534,14 +577,14 @@ async fn a_load_balanced_client_follows_neither_routing_nor_redirects() {
     assert!(options.clone().region("west", ["127.0.0.1:1"]).build().is_err());
     let table = Client::connect(options.build().unwrap()).await.unwrap().table("t");
     for n in 0..6 {
-        let row = RowMutation::new(format!("row-{n}")).put("m", "q", 7, "v");
+        let row = RowMutation::new(format!("row-{n}")).put("m", "q", Timestamp::from_micros(7), "v");
         table.mutate_row(row).await.unwrap();
     }
     assert_eq!(region.state.lock().writes.keys().collect::<Vec<_>>(), [&1]);
 }
 
 fn one_row_per_tablet(timestamp: i64) -> Vec<RowMutation> {
-    let put = |row: char| RowMutation::new(row.to_string()).put("m", "q", timestamp, "v");
+    let put = |row: char| RowMutation::new(row.to_string()).put("m", "q", Timestamp::from_micros(timestamp), "v");
     ('a'..='f').map(put).collect()
 }
 
@@ -588,7 +631,7 @@ async fn a_stuck_tablet_does_not_hold_back_the_others_in_its_request() {
 async fn a_broken_stream_leaves_its_unanswered_writes_unknown() {
     let region = FakeRegion::start("east", 1, &["b", "c", "d", "e", "f"]);
     region.state.lock().faults = [Fault::Lost; 6].into();
-    for ticket in write_together(&region, SERVER_TIMESTAMP).await {
+    for ticket in write_together(&region, SERVER_TIMESTAMP.as_micros()).await {
         assert!(without_hanging(ticket).await.unwrap_err().is_unknown_outcome());
     }
     assert_eq!(region.state.lock().write_streams, 1);

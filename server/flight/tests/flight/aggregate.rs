@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Reader, descriptor, get, names, read, status};
 use anyhow::Result;
 use serde_json::{Value, json};
-use tidemark_client::RowMutation;
+use tidemark_client::{RowMutation, Timestamp};
 use tidemark_harness::WorldOptions;
 use tonic::Code;
 
@@ -15,9 +15,11 @@ async fn groups_have_the_requested_functions_across_tablets() -> Result<()> {
     cluster.create("t", &["b"]).await?;
     let temps = [(1, 4.0), (2, 1.0), (3, f64::NAN), (4, 10.0), (5, 5.0), (23 * HOUR, 7.0)];
     let a = temps.iter().fold(RowMutation::new("a"), |row, (at, temp)| {
-        row.put("m", "temp", *at, *temp)
+        row.put("m", "temp", Timestamp::from_micros(*at), *temp)
     });
-    let b = RowMutation::new("b").put("m", "temp", 9, 3.0).put("m", "note", 9, "ok");
+    let b = RowMutation::new("b")
+        .put("m", "temp", Timestamp::from_micros(9), 3.0)
+        .put("m", "note", Timestamp::from_micros(9), "ok");
     cluster.client.table("t").mutate_rows(&[a, b]).await.into_result()?;
     let mut flight = cluster.flight(0)?;
 
@@ -57,9 +59,11 @@ async fn results_keep_the_type_of_their_columns_and_are_never_rounded() -> Resul
     cluster.create("t", &[]).await?;
     let row = |key, first: i64, last: i64| {
         let counts = RowMutation::new(key)
-            .put("m", "count", 1, first)
-            .put("m", "count", 2, last);
-        counts.put("m", "note", 1, "on").put("m", "note", 2, "off")
+            .put("m", "count", Timestamp::from_micros(1), first)
+            .put("m", "count", Timestamp::from_micros(2), last);
+        counts
+            .put("m", "note", Timestamp::from_micros(1), "on")
+            .put("m", "note", Timestamp::from_micros(2), "off")
     };
     let rows = [row("a", LARGE + 2, LARGE), row("b", i64::MAX, 1)];
     cluster.client.table("t").mutate_rows(&rows).await.into_result()?;
@@ -84,7 +88,11 @@ async fn results_keep_the_type_of_their_columns_and_are_never_rounded() -> Resul
 async fn an_aggregate_resumes_after_every_batch() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &["b"]).await?;
-    let row = |key| (0..3_000).fold(RowMutation::new(key), |row, at| row.put("m", "count", at, at));
+    let row = |key| {
+        (0..3_000).fold(RowMutation::new(key), |row, at| {
+            row.put("m", "count", Timestamp::from_micros(at), at)
+        })
+    };
     cluster
         .client
         .table("t")

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Reader, TIMEOUT, descriptor, get, status, tickets};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use tidemark_client::RowMutation;
+use tidemark_client::{RowMutation, Timestamp};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 
@@ -17,7 +17,7 @@ fn key(n: usize) -> String {
 pub async fn write_large_rows(cluster: &Cluster) -> Result<()> {
     cluster.create("t", &[]).await?;
     let note = "x".repeat(64 << 10);
-    let row = |n| RowMutation::new(key(n)).put("m", "note", 1, note.as_str());
+    let row = |n| RowMutation::new(key(n)).put("m", "note", Timestamp::from_micros(1), note.as_str());
     for rows in (0..ROWS).map(row).collect::<Vec<_>>().chunks(32) {
         cluster.client.table("t").mutate_rows(rows).await.into_result()?;
     }
@@ -56,7 +56,7 @@ async fn a_stream_and_its_ticket_survive_a_split_and_the_loss_of_the_leader() ->
     records.extend(reader.next_records().await?.0);
     cluster.world.regions[0].nodes[leader].kill()?;
     // The stream has this row only if it reads the last tablet after the split and the election.
-    let late = RowMutation::new(key(ROWS)).put("m", "note", 1, "late");
+    let late = RowMutation::new(key(ROWS)).put("m", "note", Timestamp::from_micros(1), "late");
     cluster.client.table("t").mutate_row(late).await?;
     records.extend(reader.rest().await?);
     let expected: Vec<String> = (0..=ROWS).map(key).collect();

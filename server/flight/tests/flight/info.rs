@@ -5,7 +5,7 @@ use anyhow::Result;
 use arrow_flight::{FlightClient, FlightDescriptor, FlightInfo};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
-use tidemark_client::{Client, ClientOptions, Family, RowMutation, TableChange, TableSpec, ValueType};
+use tidemark_client::{Client, ClientOptions, Family, RowMutation, TableChange, TableSpec, Timestamp, ValueType};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::{http_get, wait_for};
 use tonic::Code;
@@ -16,9 +16,14 @@ async fn fleet() -> Result<(Cluster, FlightClient)> {
     cluster.create("t", &["d050", "d100"]).await?;
     let change = TableChange::default().add_families([Family::new("_own")]);
     cluster.client.admin().alter_table("t", change).await?;
-    let row = |n: u32| RowMutation::new(format!("d{n:03}")).put("m", "temp", 10, f64::from(n));
+    let row = |n: u32| RowMutation::new(format!("d{n:03}")).put("m", "temp", Timestamp::from_micros(10), f64::from(n));
     let mut rows: Vec<RowMutation> = (0..149).map(row).collect();
-    rows.push(row(149).put("m", "rare", 20, 0.5).put("_own", "x", 10, "x"));
+    rows.push(row(149).put("m", "rare", Timestamp::from_micros(20), 0.5).put(
+        "_own",
+        "x",
+        Timestamp::from_micros(10),
+        "x",
+    ));
     cluster.client.table("t").mutate_rows(&rows).await.into_result()?;
     let flight = cluster.flight(0)?;
     Ok((cluster, flight))
@@ -89,7 +94,12 @@ async fn tables_are_listed_with_declared_and_sampled_columns() -> Result<()> {
     let (cluster, mut flight) = fleet().await?;
     cluster.create("empty", &[]).await?;
     cluster.create("cased", &[]).await?;
-    let row = RowMutation::new("r").put("m", "t", 1, 1.0).put("m", "T", 1, 2.0);
+    let row = RowMutation::new("r").put("m", "t", Timestamp::from_micros(1), 1.0).put(
+        "m",
+        "T",
+        Timestamp::from_micros(1),
+        2.0,
+    );
     cluster.client.table("cased").mutate_row(row).await?;
     let refused = status(get(&mut flight, &json!({"table": "cased"})).await)?;
     assert!(refused.message().contains("ignores case"), "{refused}");
@@ -114,7 +124,9 @@ async fn tables_are_listed_with_declared_and_sampled_columns() -> Result<()> {
 #[tokio::test]
 async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
     let (cluster, mut flight) = fleet().await?;
-    let many = (0..4_097).fold(RowMutation::new("many"), |row, n| row.put("m", format!("c{n}"), 1, 1.0));
+    let many = (0..4_097).fold(RowMutation::new("many"), |row, n| {
+        row.put("m", format!("c{n}"), Timestamp::from_micros(1), 1.0)
+    });
     cluster.client.table("t").mutate_row(many).await?;
     for (command, parts) in [
         (json!({"table": "t"}), ["FILTER_INVALID", "long form"]),
@@ -160,7 +172,7 @@ async fn errors_have_their_reason_and_next_step_in_the_message() -> Result<()> {
 async fn a_ticket_works_in_a_standby_region_whose_status_says_that_it_takes_no_writes() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::two(1)).await?;
     cluster.create("t", &["k"]).await?;
-    let row = RowMutation::new("z").put("m", "temp", 1, 1.5);
+    let row = RowMutation::new("z").put("m", "temp", Timestamp::from_micros(1), 1.5);
     cluster.client.table("t").mutate_row(row).await?;
     let mut east = cluster.flight(0)?;
     let alone = table_status(&mut east, "t").await?;

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Reader, get, read, status};
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tidemark_client::RowMutation;
+use tidemark_client::{RowMutation, Timestamp};
 use tidemark_harness::WorldOptions;
 use tonic::Code;
 
@@ -21,7 +21,8 @@ async fn every_node_returns_a_row_that_is_longer_than_a_page_and_resumes_within_
     let cluster = Cluster::start(WorldOptions::one(3)).await?;
     cluster.create("t", &["c", "d"]).await?;
     let (table, note) = (cluster.client.table("t"), "x".repeat(64 << 10));
-    let cell = |row: &str, tick: i64| RowMutation::new(row).put("m", "note", tick, note.as_str());
+    let cell =
+        |row: &str, tick: i64| RowMutation::new(row).put("m", "note", Timestamp::from_micros(tick), note.as_str());
     let mut cells = vec![("a", 1)];
     cells.extend((1..=TICKS).map(|tick| ("b", tick)));
     cells.extend([("bb", 1), ("e", 1)]);
@@ -54,9 +55,14 @@ async fn conditions_keep_whole_records_or_single_cells() -> Result<()> {
     let cluster = Cluster::start(WorldOptions::one(1)).await?;
     cluster.create("t", &[]).await?;
     let large = (1i64 << 53) + 1;
-    let mut row = RowMutation::new("r").put("m", "count", 4, 4i64);
+    let mut row = RowMutation::new("r").put("m", "count", Timestamp::from_micros(4), 4i64);
     for (tick, temp, count) in [(1, 10.0, large), (2, 30.0, large - 1), (3, f64::NAN, 3)] {
-        row = row.put("m", "temp", tick, temp).put("m", "count", tick, count);
+        row = row.put("m", "temp", Timestamp::from_micros(tick), temp).put(
+            "m",
+            "count",
+            Timestamp::from_micros(tick),
+            count,
+        );
     }
     cluster.client.table("t").mutate_row(row).await?;
     let mut flight = cluster.flight(0)?;

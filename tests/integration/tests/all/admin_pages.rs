@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tidemark_client::{Family, Permission, RowMutation, TableSpec, ValueType};
+use tidemark_client::{Family, Permission, RowMutation, TableSpec, Timestamp, ValueType};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{TlsFiles, WorldOptions, https_get};
 use tidemark_integration::cluster::{TIMEOUT, TestCluster, run_test};
@@ -71,7 +71,7 @@ impl Visitor<'_> {
 async fn create_table(cluster: &TestCluster) -> Result<()> {
     let spec = TableSpec::new("t", [Family::typed("m", ValueType::Int64)]).if_not_exists(true);
     cluster.clients[0].admin().create_table(spec).await?;
-    let put = |row: RowMutation, hour: i64| row.put("m", "v", hour * HOUR_MICROS, hour);
+    let put = |row: RowMutation, hour: i64| row.put("m", "v", Timestamp::from_micros(hour * HOUR_MICROS), hour);
     let rows = [
         (0..720).fold(RowMutation::new(b"a\xff<"), put),
         put(RowMutation::new("b"), 1),

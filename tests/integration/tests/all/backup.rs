@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidemark_client::{
-    Family, FamilyChange, Layout, RowMutation, RowRange, ScanRequest, Table, TableChange, TableSpec, ValueType,
-    now_micros,
+    Family, FamilyChange, Layout, RowMutation, RowRange, ScanRequest, Table, TableChange, TableSpec, Timestamp,
+    TimestampRange, ValueType,
 };
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
@@ -85,7 +85,7 @@ async fn contents(table: &Table) -> Result<Vec<(Bytes, String, Bytes, i64, Bytes
                 row.key.clone(),
                 cell.family.to_string(),
                 cell.qualifier,
-                cell.timestamp,
+                cell.timestamp.as_micros(),
                 cell.value,
             ));
         }
@@ -112,12 +112,17 @@ async fn write_samples(table: &Table, start: i64, seconds: Range<i64>) -> Result
     for device in 0..DEVICES {
         let mut row = RowMutation::new(format!("d{device:03}"));
         for second in seconds.clone() {
-            row = row.put(FAMILY, "v", start + second * 1_000_000, rand::random::<f64>());
+            row = row.put(
+                FAMILY,
+                "v",
+                Timestamp::from_micros(start + second * 1_000_000),
+                rand::random::<f64>(),
+            );
         }
         rows.push(row.put(
             "state",
             "seen",
-            start + seconds.end * 1_000_000,
+            Timestamp::from_micros(start + seconds.end * 1_000_000),
             seconds.end.to_string(),
         ));
     }
@@ -142,12 +147,14 @@ async fn change_everything(cluster: &TestCluster, start: i64) -> Result<()> {
     let (table, admin) = (cluster.table(0), cluster.clients[0].admin());
     table.mutate_row(RowMutation::new("d001").delete_row(..)).await?;
     table
-        .mutate_row(RowMutation::new("d002").delete_cell(FAMILY, "v", start))
+        .mutate_row(RowMutation::new("d002").delete_cell(FAMILY, "v", Timestamp::from_micros(start)))
         .await?;
     table
-        .mutate_row(RowMutation::new("d003").put(FAMILY, "v", start, 0.5))
+        .mutate_row(RowMutation::new("d003").put(FAMILY, "v", Timestamp::from_micros(start), 0.5))
         .await?;
-    table.delete_range(RowRange::prefix(b"d25"), start..).await?;
+    table
+        .delete_range(RowRange::prefix(b"d25"), TimestampRange::from_micros(start..))
+        .await?;
     let change = TableChange::default()
         .drop_families(["notes"])
         .set_families([FamilyChange::new(FAMILY).ttl(Duration::from_secs(24 * 3_600))]);
@@ -155,7 +162,7 @@ async fn change_everything(cluster: &TestCluster, start: i64) -> Result<()> {
     let change = TableChange::default().add_families([Family::new("notes")]);
     admin.alter_table(TABLE, change).await?;
     table
-        .mutate_row(RowMutation::new("d005").put("notes", "n", 2, "new"))
+        .mutate_row(RowMutation::new("d005").put("notes", "n", Timestamp::from_micros(2), "new"))
         .await?;
     Ok(())
 }
@@ -166,13 +173,13 @@ async fn incremental_backups_are_small_and_restore_exactly_into_a_smaller_cluste
         let (mut source, target) = (TestCluster::one(3, "").await?, TestCluster::one(1, "").await?);
         create_table(&source).await?;
         let (table, cli, location) = (source.table(0), source.cli(0)?, Location(tempfile::tempdir()?));
-        let start = now_micros() - 3 * HOUR;
+        let start = Timestamp::now().as_micros() - 3 * HOUR;
         write_samples(&table, start, 0..100).await?;
         table
-            .mutate_row(RowMutation::new("d004").put("notes", "n", 1, "old"))
+            .mutate_row(RowMutation::new("d004").put("notes", "n", Timestamp::from_micros(1), "old"))
             .await?;
         for timestamp in 0..10 {
-            let blob = RowMutation::new("d150").put("blobs", "", timestamp, vec![7u8; 1 << 20]);
+            let blob = RowMutation::new("d150").put("blobs", "", Timestamp::from_micros(timestamp), vec![7u8; 1 << 20]);
             table.mutate_row(blob).await?;
         }
         let full = location.create(&cli, "full").await?;
@@ -273,7 +280,7 @@ async fn incremental_backups_have_copied_and_late_rows_of_a_peer() {
         cluster.create_empty(&[]).await?;
         let (east, west, cli) = (cluster.table(0), cluster.table(1), cluster.cli(0)?);
         let (west_admin, location) = (cluster.clients[1].admin(), Location(tempfile::tempdir()?));
-        let put = |row: &str| RowMutation::new(row).put(FAMILY, "v", fixed_timestamp(), row);
+        let put = |row: &str| RowMutation::new(row).put(FAMILY, "v", Timestamp::from_micros(fixed_timestamp()), row);
         west_admin
             .create_table(TableSpec::new(TABLE, tidemark_harness::schema::families(TTL)))
             .await?;
@@ -317,7 +324,10 @@ async fn neither_a_rollback_nor_a_new_table_continues_or_displaces_a_chain() {
         let mut cluster = TestCluster::one(1, "").await?;
         create_table(&cluster).await?;
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
-        let (start, snapshot) = (now_micros() - HOUR, cluster.world.root().join("snapshot"));
+        let (start, snapshot) = (
+            Timestamp::now().as_micros() - HOUR,
+            cluster.world.root().join("snapshot"),
+        );
         write_samples(&table, start, 0..2).await?;
         location.create(&cli, "full").await?;
         cluster.world.regions[0].stop_all(TIMEOUT)?;
@@ -364,7 +374,12 @@ async fn an_incomplete_copy_is_backed_up_only_on_request_and_as_partial() {
             let value: Vec<u8> = (0..8 << 10)
                 .flat_map(|_| rand::random::<u128>().to_le_bytes())
                 .collect();
-            let put = RowMutation::new(format!("r{row:02}")).put(FAMILY, "v", fixed_timestamp(), value);
+            let put = RowMutation::new(format!("r{row:02}")).put(
+                FAMILY,
+                "v",
+                Timestamp::from_micros(fixed_timestamp()),
+                value,
+            );
             cluster.table(0).mutate_row(put).await?;
         }
         let (east, west, location) = (cluster.cli(0)?, cluster.cli(1)?, Location(tempfile::tempdir()?));
@@ -404,7 +419,7 @@ async fn a_restore_counts_the_cells_that_have_expired_and_can_keep_them() {
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
         // A slow machine may need several attempts to finish a backup before its cell expires.
         let expiring = || async {
-            let timestamp = now_micros() - 30 * 24 * HOUR + 3_000_000;
+            let timestamp = Timestamp::from_micros(Timestamp::now().as_micros() - 30 * 24 * HOUR + 3_000_000);
             table
                 .mutate_row(RowMutation::new("d").put(FAMILY, "v", timestamp, 0.5))
                 .await?;
@@ -434,16 +449,17 @@ async fn a_table_is_restored_while_its_cells_expire() {
         let cluster = TestCluster::one(1, "").await?;
         cluster.create(&["m"]).await?;
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
-        let expired = || now_micros() - TTL.as_micros() as i64;
+        let expired = || Timestamp::now().as_micros() - TTL.as_micros() as i64;
         // One cell expires every 5 ms, for a minute.
         let first = wait_for("the old readings to be written", TIMEOUT, || async {
             let first = expired() + 2_000_000;
-            let put = |row: RowMutation, n: i64| row.put(FAMILY, "level", first + n * 5_000, 0.5);
+            let put =
+                |row: RowMutation, n: i64| row.put(FAMILY, "level", Timestamp::from_micros(first + n * 5_000), 0.5);
             table.mutate_row((0..12_000).fold(RowMutation::new("old"), put)).await?;
             Ok(Some(first))
         })
         .await?;
-        table.put("recent", FAMILY, "level", now_micros(), 1.5).await?;
+        table.put("recent", FAMILY, "level", Timestamp::now(), 1.5).await?;
         location.create(&cli, "full").await?;
         wait_for("expiry to begin", TIMEOUT, || async {
             Ok((expired() > first).then_some(()))

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use tidemark_base::limits::{QUALIFIER_BYTES_MAX, ROW_BYTES_MAX};
-use tidemark_client::{ErrorKind, Filter, RowMutation, ScanRequest, now_micros};
+use tidemark_client::{ErrorKind, Filter, RowMutation, ScanRequest, Timestamp};
 use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
 use tidemark_integration::scan;
@@ -118,7 +118,10 @@ async fn a_failed_export_preserves_the_existing_file() {
         );
         // A wide export takes its columns from the selected rows, not from the table's first rows.
         for (row, qualifier) in [("a", "x"), ("b", "y")] {
-            cluster.table(0).put(row, FAMILY, qualifier, now_micros(), 1.0).await?;
+            cluster
+                .table(0)
+                .put(row, FAMILY, qualifier, Timestamp::now(), 1.0)
+                .await?;
         }
         let wide = [
             "export",
@@ -148,20 +151,33 @@ async fn limits_are_enforced_at_the_boundary() {
         let cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
         let table = cluster.table(0);
-        let put = |row: &str, qualifier: &str| RowMutation::new(row).put(FAMILY, qualifier, now_micros(), 1.0);
+        let put = |row: &str, qualifier: &str| RowMutation::new(row).put(FAMILY, qualifier, Timestamp::now(), 1.0);
         table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX), "x")).await?;
         table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX))).await?;
         let day = 24 * 3600 * 1_000_000;
         table
-            .put("r", FAMILY, "q", now_micros() + day - 60_000_000, "v")
+            .put(
+                "r",
+                FAMILY,
+                "q",
+                Timestamp::from_micros(Timestamp::now().as_micros() + day - 60_000_000),
+                "v",
+            )
             .await?;
         let rejected = [
             table.mutate_row(put(&"k".repeat(ROW_BYTES_MAX + 1), "x")).await,
             table.mutate_row(put("r", &"q".repeat(QUALIFIER_BYTES_MAX + 1))).await,
             table.mutate_row(put("", "x")).await,
-            table.mutate_row(RowMutation::new("r").put("none", "q", 1, "v")).await,
             table
-                .mutate_row(RowMutation::new("r").put(FAMILY, "q", now_micros() + day + 60_000_000, "v"))
+                .mutate_row(RowMutation::new("r").put("none", "q", Timestamp::from_micros(1), "v"))
+                .await,
+            table
+                .mutate_row(RowMutation::new("r").put(
+                    FAMILY,
+                    "q",
+                    Timestamp::from_micros(Timestamp::now().as_micros() + day + 60_000_000),
+                    "v",
+                ))
                 .await,
         ];
         for (case, outcome) in rejected.into_iter().enumerate() {

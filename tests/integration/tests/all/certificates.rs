@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tidemark_client::{Client, ClientOptions, Peer, Permission, Reason, RetryPolicy, now_micros};
+use tidemark_client::{Client, ClientOptions, Peer, Permission, Reason, RetryPolicy, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{Certs, NodeProcess, NodeSpec, WorldOptions};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -88,7 +88,7 @@ async fn certificates_and_the_ca_rotate_under_replicated_writes() {
         let writing = async {
             while !is_done.load(Ordering::Relaxed) {
                 let row = format!("row-{}", written.load(Ordering::Relaxed));
-                table.put(row.as_str(), FAMILY, "q", now_micros(), "v").await?;
+                table.put(row.as_str(), FAMILY, "q", Timestamp::now(), "v").await?;
                 written.fetch_add(1, Ordering::Relaxed);
             }
             anyhow::Ok(())
@@ -164,7 +164,10 @@ async fn a_plaintext_region_moves_to_tls_and_then_grows() {
     run_test(async {
         let mut cluster = TestCluster::one(1, "").await?;
         cluster.create(&[]).await?;
-        cluster.table(0).put("a-row", FAMILY, "q", now_micros(), "v").await?;
+        cluster
+            .table(0)
+            .put("a-row", FAMILY, "q", Timestamp::now(), "v")
+            .await?;
         let root = cluster.world.root().to_owned();
         let (certs, east) = (Certs::create(root.join("ca"), "prod")?, &mut cluster.world.regions[0]);
         east.kill_all()?;

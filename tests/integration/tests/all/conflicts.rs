@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::{Duration, Instant};
-use tidemark_client::{RowMutation, Table, TimestampRange};
+use tidemark_client::{RowMutation, Table, Timestamp, TimestampRange};
 use tidemark_integration::cluster::{FAMILY, TestCluster, run_test};
 use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_integration::history::{Effect, History};
@@ -102,9 +102,12 @@ fn random_mutation(rng: &mut ChaCha8Rng, value: &str) -> (RowMutation, Vec<(Coor
     };
     let mutation = RowMutation::new(&row);
     match rng.random_range(0..100) {
-        0..60 => (mutation.put(FAMILY, &qualifier, timestamp, value), vec![(own, put)]),
+        0..60 => (
+            mutation.put(FAMILY, &qualifier, Timestamp::from_micros(timestamp), value),
+            vec![(own, put)],
+        ),
         60..70 => (
-            mutation.delete_cell(FAMILY, &qualifier, timestamp),
+            mutation.delete_cell(FAMILY, &qualifier, Timestamp::from_micros(timestamp)),
             vec![(own, Effect::Delete)],
         ),
         70..80 => (
@@ -118,9 +121,12 @@ fn random_mutation(rng: &mut ChaCha8Rng, value: &str) -> (RowMutation, Vec<(Coor
             let mut effects = in_row(&|c| *c != own);
             effects.push((own, put));
             (
-                mutation
-                    .delete_row(TimestampRange::ALL)
-                    .put(FAMILY, &qualifier, timestamp, value),
+                mutation.delete_row(TimestampRange::ALL).put(
+                    FAMILY,
+                    &qualifier,
+                    Timestamp::from_micros(timestamp),
+                    value,
+                ),
                 effects,
             )
         }

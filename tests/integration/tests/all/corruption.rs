@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use tidemark_base::NodeId;
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
@@ -129,7 +129,7 @@ async fn a_single_damaged_replica_is_reported_and_recovers_with_its_file() {
             output.stderr
         );
         // The replica keeps serving what it can.
-        cluster.table(0).put("z", FAMILY, "q", now_micros(), "v").await?;
+        cluster.table(0).put("z", FAMILY, "q", Timestamp::now(), "v").await?;
         let marker = tablet_dir(&cluster.world.regions[0].nodes[0].data_dir())?.join("DAMAGED");
         wait_for("the mark", TIMEOUT, || async { Ok(marker.exists().then_some(())) }).await?;
 

@@ -5,14 +5,13 @@ use anyhow::{Result, ensure};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::json;
 use std::fs;
-use tidemark_client::{Permission, now_micros};
+use tidemark_client::{Permission, Timestamp};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 fn sign(key: &rcgen::KeyPair) -> Result<String> {
-    let claims =
-        json!({"iss": "idp", "aud": "db", "sub": "ada", "roles": ["bi"], "exp": now_micros() / 1_000_000 + 3_600});
+    let claims = json!({"iss": "idp", "aud": "db", "sub": "ada", "roles": ["bi"], "exp": Timestamp::now().as_micros() / 1_000_000 + 3_600});
     let key = EncodingKey::from_ec_der(&key.serialize_der());
     Ok(jsonwebtoken::encode(&Header::new(Algorithm::ES256), &claims, &key)?)
 }

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, ErrorKind, RetryPolicy, ScanRequest, Table, now_micros};
+use tidemark_client::{Client, ClientOptions, ErrorKind, RetryPolicy, ScanRequest, Table, Timestamp};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -31,7 +31,10 @@ async fn the_disk_reserve_blocks_only_writes() {
         let cluster = TestCluster::start(options).await?;
         cluster.create(&[]).await?;
         let table = short_deadline_client(&cluster).await?.table(TABLE);
-        cluster.table(0).put("before", FAMILY, "q", now_micros(), "v").await?;
+        cluster
+            .table(0)
+            .put("before", FAMILY, "q", Timestamp::now(), "v")
+            .await?;
 
         let ballast = disk.path().join("ballast");
         fill(&ballast, disk.free()?.saturating_sub(16 * MIB))?;
@@ -41,7 +44,7 @@ async fn the_disk_reserve_blocks_only_writes() {
 
         std::fs::remove_file(&ballast)?;
         wait_for("writes to resume", TIMEOUT, || async {
-            table.put("after", FAMILY, "q", now_micros(), "v").await?;
+            table.put("after", FAMILY, "q", Timestamp::now(), "v").await?;
             Ok(Some(()))
         })
         .await?;
@@ -78,7 +81,7 @@ async fn enospc_under_load_loses_nothing() {
         // Refill the disk on every attempt, because flushes let the node purge log segments and free space.
         wait_for("writes to be rejected", TIMEOUT, || async {
             ensure!(fill(&ballast, u64::MAX).is_err());
-            Ok(table.put("during", FAMILY, "q", now_micros(), "v").await.err())
+            Ok(table.put("during", FAMILY, "q", Timestamp::now(), "v").await.err())
         })
         .await?;
         wait_for("the background load to hit the full disk", TIMEOUT, || async {
@@ -92,7 +95,7 @@ async fn enospc_under_load_loses_nothing() {
         );
         std::fs::remove_file(&ballast)?;
         wait_for("writes to resume", TIMEOUT, || async {
-            table.put("after", FAMILY, "q", now_micros(), "v").await?;
+            table.put("after", FAMILY, "q", Timestamp::now(), "v").await?;
             Ok(Some(()))
         })
         .await?;
@@ -116,20 +119,23 @@ async fn apply_resumes_after_enospc() {
         };
         cluster.create(&[]).await?;
         let table = short_deadline_client(&cluster).await?.table(TABLE);
-        cluster.table(0).put("before", FAMILY, "q", now_micros(), "v").await?;
+        cluster
+            .table(0)
+            .put("before", FAMILY, "q", Timestamp::now(), "v")
+            .await?;
         let load = Load::start(&table, "k", 4, 4 << 10);
         let ballast = disk.path().join("ballast");
         let rejected = "the tablet's disk is full";
         wait_for("the engine to report a full disk", TIMEOUT, || async {
             ensure!(fill(&ballast, u64::MAX).is_err(), "the file system did not fill up");
-            let error = table.put("during", FAMILY, "q", now_micros(), "v").await.err();
+            let error = table.put("during", FAMILY, "q", Timestamp::now(), "v").await.err();
             Ok(error.filter(|error| error.kind() == ErrorKind::StorageFull && error.to_string().contains(rejected)))
         })
         .await?;
         // Writes stay rejected and reads stay available for as long as the disk is full.
         for _ in 0..10 {
             let _ = fill(&ballast, u64::MAX);
-            let write = table.put("during", FAMILY, "q", now_micros(), "v").await;
+            let write = table.put("during", FAMILY, "q", Timestamp::now(), "v").await;
             ensure!(write.is_err(), "a write was accepted on a full disk");
             wait_storage_full(&table).await?;
             let row = cluster.table(0).get("before").await?.context("the row is missing")?;
@@ -138,7 +144,7 @@ async fn apply_resumes_after_enospc() {
         }
         std::fs::remove_file(&ballast)?;
         wait_for("writes to resume", TIMEOUT, || async {
-            table.put("after", FAMILY, "q", now_micros(), "v").await?;
+            table.put("after", FAMILY, "q", Timestamp::now(), "v").await?;
             Ok(Some(()))
         })
         .await?;
@@ -168,7 +174,7 @@ pub(crate) fn mount_or_skip(test: &str, path: &Path, mib: u32) -> Result<Option<
 /// Waits until a write fails with `StorageFull`. On a slow machine, an attempt may time out instead.
 async fn wait_storage_full(table: &Table) -> Result<()> {
     wait_for("a write to fail with StorageFull", TIMEOUT, || async {
-        match table.put("during", FAMILY, "q", now_micros(), "v").await {
+        match table.put("during", FAMILY, "q", Timestamp::now(), "v").await {
             Ok(_) => Ok(None),
             Err(error) if error.kind() == ErrorKind::StorageFull => Ok(Some(())),
             Err(error) => Err(error.into()),

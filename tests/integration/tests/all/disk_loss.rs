@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::load::{Load, ensure_nothing_lost};
@@ -167,7 +167,7 @@ async fn ensure_healthy(cluster: &mut TestCluster, nodes: &[u64]) -> Result<()> 
         .await?;
     }
     for row in ["a", "k1-x", "k2-x"] {
-        cluster.table(0).put(row, FAMILY, "q", now_micros(), "v").await?;
+        cluster.table(0).put(row, FAMILY, "q", Timestamp::now(), "v").await?;
     }
     Ok(())
 }

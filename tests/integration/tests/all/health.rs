@@ -1,7 +1,7 @@
 //! A region that loses nodes: what health, readiness, metrics and logs report, and what can still be read.
 
 use anyhow::{Result, ensure};
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
@@ -55,7 +55,7 @@ async fn the_last_of_three_nodes_exports_its_data_after_a_restart() {
         let mut cluster = TestCluster::one(3, "").await?;
         cluster.create_empty(&["h", "q"]).await?;
         for row in ["a", "b", "i", "r", "z"] {
-            cluster.table(0).put(row, FAMILY, "q", now_micros(), "7").await?;
+            cluster.table(0).put(row, FAMILY, "q", Timestamp::now(), "7").await?;
         }
         let cli = Tidemark::new(&cluster.world.regions[0].addresses()[..1])?;
         let reads: [&[&str]; 7] = [

@@ -1,7 +1,7 @@
 //! Adding nodes to a region: a new node registers, becomes ready, forwards requests and receives new tablets.
 
 use anyhow::{Context, ensure};
-use tidemark_client::{Client, ClientOptions, Family, TableSpec, now_micros};
+use tidemark_client::{Client, ClientOptions, Family, TableSpec, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::world::binary;
 use tidemark_harness::{NodeProcess, NodeSpec};
@@ -15,7 +15,7 @@ async fn a_new_node_registers_forwards_and_receives_tablets() {
         cluster.create(&["m"]).await?;
         cluster
             .table(0)
-            .put("a-row", FAMILY, "q", now_micros(), "before")
+            .put("a-row", FAMILY, "q", Timestamp::now(), "before")
             .await?;
         let root = cluster.world.root().to_owned();
         let east = &mut cluster.world.regions[0];
@@ -39,7 +39,10 @@ async fn a_new_node_registers_forwards_and_receives_tablets() {
         let spec = TableSpec::new("later", [Family::new(FAMILY)]).split_at(["m"]);
         client.admin().create_table(spec).await.context("table create")?;
         for row in ["a", "z"] {
-            client.table("later").put(row, FAMILY, "q", now_micros(), "v").await?;
+            client
+                .table("later")
+                .put(row, FAMILY, "q", Timestamp::now(), "v")
+                .await?;
         }
         let status = client.admin().cluster_status(true).await?;
         let tablets: Vec<_> = status.tablets.iter().filter(|tablet| tablet.table == "later").collect();
@@ -58,7 +61,7 @@ async fn new_seeds_join_the_existing_catalog() {
         cluster.create(&[]).await?;
         cluster
             .table(0)
-            .put("a-row", FAMILY, "q", now_micros(), "before")
+            .put("a-row", FAMILY, "q", Timestamp::now(), "before")
             .await?;
         let root = cluster.world.root().to_owned();
         let east = &mut cluster.world.regions[0];

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tidemark_base::limits::FAMILIES_MAX;
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
@@ -37,12 +37,18 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
         let east = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let west = Tidemark::new(&cluster.world.regions[1].addresses())?;
         add_extra_in_east_only(&east, &west).await?;
-        cluster.table(0).put("a", FAMILY, "q", now_micros(), "known").await?;
         cluster
             .table(0)
-            .put("b", "extra", "q", now_micros(), "unknown at the peer")
+            .put("a", FAMILY, "q", Timestamp::now(), "known")
             .await?;
-        cluster.table(0).put("c", FAMILY, "q", now_micros(), "known").await?;
+        cluster
+            .table(0)
+            .put("b", "extra", "q", Timestamp::now(), "unknown at the peer")
+            .await?;
+        cluster
+            .table(0)
+            .put("c", FAMILY, "q", Timestamp::now(), "known")
+            .await?;
         wait_for("the other rows to replicate", TIMEOUT, || async {
             let known = scan::cells(&cluster.table(1)).await?.len();
             let waiting = cluster.link(1).await?.rows_quarantined;
@@ -102,7 +108,10 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         );
         add_extra_in_east_only(&east, &west).await?;
         for row in ["one", "two"] {
-            cluster.table(0).put(row, "extra", "q", now_micros(), "waits").await?;
+            cluster
+                .table(0)
+                .put(row, "extra", "q", Timestamp::now(), "waits")
+                .await?;
         }
         let waiting = wait_for("both rows to be quarantined", TIMEOUT, || async {
             let listed = entries(&west.ok(&list).await?)?;
@@ -146,7 +155,7 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         east.ok(&["replication", "wait", TABLE]).await?;
         cluster
             .table(0)
-            .put("three", "extra", "q", now_micros(), "comes")
+            .put("three", "extra", "q", Timestamp::now(), "comes")
             .await?;
         wait_for("the next row to replicate", TIMEOUT, || async {
             Ok(cluster.table(1).get("three").await?)

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_client::{LinkStatus, RowMutation, ScanRequest, Table, WriterOptions, now_micros};
+use tidemark_client::{LinkStatus, RowMutation, ScanRequest, Table, Timestamp, WriterOptions};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
@@ -60,7 +60,7 @@ async fn write_rows(table: &Table, prefix: &str, count: u32, value: &str) -> Res
     let mut tickets = Vec::new();
     for n in 0..count {
         let row = RowMutation::new(format!("{prefix}{n:05}"));
-        tickets.push(writer.write(row.put(FAMILY, "q", now_micros(), value)).await?);
+        tickets.push(writer.write(row.put(FAMILY, "q", Timestamp::now(), value)).await?);
     }
     for ticket in tickets {
         ticket.await?;
@@ -109,13 +109,18 @@ async fn count_whole_mutations(table: &Table) -> Result<u64> {
 /// Repeatedly writes 20 cells with one timestamp to a few rows. Returns the number of mutations when stopped.
 async fn write_whole_rows(table: Table, stop: Arc<AtomicBool>) -> Result<u64> {
     let writer = table.writer(WriterOptions::default());
-    let (mut timestamp, mut written) = (now_micros(), 0);
+    let (mut timestamp, mut written) = (Timestamp::now().as_micros(), 0);
     while !stop.load(Ordering::Relaxed) {
         let mut tickets = Vec::new();
         for row in 0..6 {
             timestamp += 1;
             let mutation = (0..CELLS).fold(RowMutation::new(format!("w-{row}")), |m, cell| {
-                m.put(FAMILY, format!("cell-{cell:02}"), timestamp, timestamp as f64)
+                m.put(
+                    FAMILY,
+                    format!("cell-{cell:02}"),
+                    Timestamp::from_micros(timestamp),
+                    timestamp as f64,
+                )
             });
             tickets.push(writer.write(mutation).await?);
         }
@@ -174,7 +179,7 @@ async fn replication_can_be_enabled_on_a_table_with_rows() {
         let cluster = TestCluster::two(1).await?;
         cluster.add_peers().await?;
         cluster.create(&[]).await?;
-        cluster.table(0).put("row", FAMILY, "q", now_micros(), "v").await?;
+        cluster.table(0).put("row", FAMILY, "q", Timestamp::now(), "v").await?;
         cluster.clients[0].admin().enable_replication(TABLE, "west").await?;
         let digest = cluster.wait_equal().await?;
         ensure!(digest.rows == 1, "{digest:?}");

@@ -1,7 +1,7 @@
 //! Recovery after crashes and restarts, snapshot catch-up, and the flushes that bound log replay.
 
 use anyhow::{Context, Result, ensure};
-use tidemark_client::{ScanRequest, now_micros};
+use tidemark_client::{ScanRequest, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::expiring::gone_micros;
@@ -23,12 +23,18 @@ async fn all_nodes_killed_lose_nothing_acknowledged() {
         let result = load.end().await?;
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)?;
         // Repeat without writes in flight.
-        let before = cluster.table(0).digest(Vec::new(), Some(gone_micros())).await?;
+        let before = cluster
+            .table(0)
+            .digest(Vec::new(), Some(Timestamp::from_micros(gone_micros())))
+            .await?;
         let east = &mut cluster.world.regions[0];
         east.kill_all()?;
         east.start_all()?;
         east.wait_ready(TIMEOUT).await?;
-        let after = cluster.table(0).digest(Vec::new(), Some(gone_micros())).await?;
+        let after = cluster
+            .table(0)
+            .digest(Vec::new(), Some(Timestamp::from_micros(gone_micros())))
+            .await?;
         ensure!(before == after, "a restart changed the digest: {before:?}, {after:?}");
         Ok(())
     })
@@ -45,7 +51,7 @@ async fn a_follower_behind_a_purged_log_catches_up_by_snapshot() {
         cluster.create(&[]).await?;
         cluster
             .table(0)
-            .put("a-row", FAMILY, "q", now_micros(), "before")
+            .put("a-row", FAMILY, "q", Timestamp::now(), "before")
             .await?;
         let leader = cluster.leader_of(0, b"k").await?;
         let follower = leader % 3 + 1;
@@ -169,7 +175,10 @@ async fn an_idle_tablet_is_flushed_under_memtable_pressure() {
         let fill = async |from: &str, rows: usize| {
             for row in 0..rows {
                 let row = format!("{from}{row:03}");
-                cluster.table(0).put(&row, FAMILY, "q", now_micros(), &value).await?;
+                cluster
+                    .table(0)
+                    .put(&row, FAMILY, "q", Timestamp::now(), &value)
+                    .await?;
             }
             anyhow::Ok(())
         };
@@ -200,7 +209,7 @@ async fn a_graceful_stop_leaves_nothing_to_replay() {
         cluster.create(&[]).await?;
         for row in 0..100 {
             let row = format!("k{row:03}");
-            cluster.table(0).put(&row, FAMILY, "q", now_micros(), "v").await?;
+            cluster.table(0).put(&row, FAMILY, "q", Timestamp::now(), "v").await?;
         }
         let applied = position(&cluster, 1, "applied").await?;
         ensure!(

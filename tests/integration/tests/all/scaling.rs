@@ -1,7 +1,7 @@
 //! Scaling out and in, and replacing nodes, under load. Each client knows only addresses that disappear.
 
 use anyhow::{Context, ensure};
-use tidemark_client::{Family, NodeLiveness, TableSpec, now_micros};
+use tidemark_client::{Family, NodeLiveness, TableSpec, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{NodeSpec, WorldOptions};
 use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, run_test};
@@ -155,7 +155,7 @@ async fn a_sleeping_node_and_a_peer_follow_the_replacement_of_all_seeds() {
         node.start()?;
         east.wait_ready(TIMEOUT).await?;
 
-        cluster.table(1).put("west", FAMILY, "q", now_micros(), "v").await?;
+        cluster.table(1).put("west", FAMILY, "q", Timestamp::now(), "v").await?;
         cluster.wait_equal().await?;
         ensure!(cluster.table(0).get("west").await?.is_some());
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(1)).await?)

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_client::{
-    AggregateRequest, Family, Filter, Layout, NumberForm, RowMutation, ScanRequest, Table, TableSpec, TimestampRange,
-    WriterOptions, now_micros,
+    AggregateRequest, Family, Filter, Layout, NumberForm, RowMutation, ScanRequest, Table, TableSpec, Timestamp,
+    TimestampRange, WriterOptions,
 };
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -54,7 +54,7 @@ async fn a_series_family_matches_a_cell_family() {
             peer_table.families[0].layout == Some(series()),
             "the peer created the table as {peer_table:?}"
         );
-        let began = (now_micros() / PERIOD_MICROS - POINTS) * PERIOD_MICROS;
+        let began = (Timestamp::now().as_micros() / PERIOD_MICROS - POINTS) * PERIOD_MICROS;
         write(&cluster, began, 0..POINTS * 2 / 3).await?;
         ensure_same(&cluster).await?;
         // Unflushed data is replayed from the Raft log. Blocks and unpacked points exist both before and after the
@@ -100,7 +100,7 @@ async fn write(cluster: &TestCluster, began: i64, points: std::ops::Range<i64>) 
         for point in points.clone() {
             for device in 0..DEVICES {
                 let number = |metric: i64| ((points.start + point * 7 + device * 3 + metric) % 500) as f64 / 10.0;
-                let at = began + point * PERIOD_MICROS + device;
+                let at = Timestamp::from_micros(began + point * PERIOD_MICROS + device);
                 let row = RowMutation::new(format!("d-{device:02}"));
                 let row = (0..4).fold(row, |row, metric| {
                     row.put(FAMILY, format!("m{metric}"), at, number(metric).to_be_bytes())
@@ -116,12 +116,13 @@ async fn write(cluster: &TestCluster, began: i64, points: std::ops::Range<i64>) 
 }
 
 async fn delete(cluster: &TestCluster, began: i64) -> Result<()> {
-    let some = TimestampRange::from(began + 40 * PERIOD_MICROS..=began + 90 * PERIOD_MICROS);
+    let some = TimestampRange::from_micros(began + 40 * PERIOD_MICROS..=began + 90 * PERIOD_MICROS);
     for table in tables(cluster) {
         table
             .mutate_row(RowMutation::new("d-03").delete_column(FAMILY, "m1"))
             .await?;
-        let one = RowMutation::new("d-04").delete_cell(FAMILY, "m2", began + 50 * PERIOD_MICROS + 4);
+        let one =
+            RowMutation::new("d-04").delete_cell(FAMILY, "m2", Timestamp::from_micros(began + 50 * PERIOD_MICROS + 4));
         table.mutate_row(one).await?;
         table
             .mutate_row(RowMutation::new("d-11").delete_family(FAMILY, some))
@@ -152,10 +153,10 @@ async fn ensure_same(cluster: &TestCluster) -> Result<()> {
         scan::cells_matching(&cells, narrow()).await?,
     );
     ensure!(!few.is_empty() && few == same, "{few:?}\n{same:?}");
-    let now = Some(now_micros());
+    let now = Some(Timestamp::now().as_micros());
     let (here, there) = (
-        series.digest(Vec::new(), now).await?,
-        cells.digest(Vec::new(), now).await?,
+        series.digest(Vec::new(), now.map(Timestamp::from_micros)).await?,
+        cells.digest(Vec::new(), now.map(Timestamp::from_micros)).await?,
     );
     ensure!(here.content_hash == there.content_hash, "{here:?} {there:?}");
     Ok(())
@@ -163,7 +164,7 @@ async fn ensure_same(cluster: &TestCluster) -> Result<()> {
 
 async fn aggregates(cluster: &TestCluster, began: i64) -> Result<()> {
     let [series, cells] = tables(cluster);
-    let part = TimestampRange::from(began + 13 * PERIOD_MICROS..=began + 222 * PERIOD_MICROS);
+    let part = TimestampRange::from_micros(began + 13 * PERIOD_MICROS..=began + 222 * PERIOD_MICROS);
     for (at, select) in [
         ScanRequest::all(),
         ScanRequest::prefix("d-0"),

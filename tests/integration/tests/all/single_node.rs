@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use tidemark_client::{Client, ClientOptions, Family, RowMutation, ScanRequest, TableSpec, now_micros};
+use tidemark_client::{Client, ClientOptions, Family, RowMutation, ScanRequest, TableSpec, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::binary;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -28,7 +28,7 @@ async fn the_cli_and_the_client_see_each_others_writes() {
         ensure!(row.cells.len() == 2, "{row:?}");
         ensure!(row.value(FAMILY, "temperature").is_some_and(|v| v == "21.5"), "{row:?}");
 
-        let timestamp = now_micros();
+        let timestamp = Timestamp::now();
         cluster
             .table(0)
             .mutate_row(RowMutation::new("device-18").put(FAMILY, "temperature", timestamp, "-3"))
@@ -86,7 +86,10 @@ async fn dev_mode_serves_without_configuration() {
                 .admin()
                 .create_table(TableSpec::new(TABLE, [Family::new(FAMILY)]))
                 .await?;
-            client.table(TABLE).put("row", FAMILY, "q", now_micros(), "v").await?;
+            client
+                .table(TABLE)
+                .put("row", FAMILY, "q", Timestamp::now(), "v")
+                .await?;
             ensure!(client.table(TABLE).count(ScanRequest::all()).await?.cells == 1);
             ensure!(
                 http_get(&admin, "/metrics").await?.1.contains("tidemark_"),

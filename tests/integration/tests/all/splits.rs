@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{RowMutation, Table};
+use tidemark_client::{RowMutation, Table, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::expiring::fixed_timestamp;
@@ -92,7 +92,12 @@ async fn a_table_splits_by_load_up_to_the_limit_and_then_only_by_size() {
         };
         let busy = async {
             for row in (0..16).cycle() {
-                let mutation = RowMutation::new(format!("c{row:02}")).put(FAMILY, "q", fixed_timestamp(), "v");
+                let mutation = RowMutation::new(format!("c{row:02}")).put(
+                    FAMILY,
+                    "q",
+                    Timestamp::from_micros(fixed_timestamp()),
+                    "v",
+                );
                 table.mutate_row(mutation).await?;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -106,7 +111,12 @@ async fn a_table_splits_by_load_up_to_the_limit_and_then_only_by_size() {
         // About 20 MiB: one split, after which neither child may count its sibling's rows.
         for row in 0..200 {
             let value: Vec<u8> = (0..100 << 10).map(|_| rand::random()).collect();
-            let mutation = RowMutation::new(format!("k{row:03}")).put(FAMILY, "q", fixed_timestamp(), &value);
+            let mutation = RowMutation::new(format!("k{row:03}")).put(
+                FAMILY,
+                "q",
+                Timestamp::from_micros(fixed_timestamp()),
+                &value,
+            );
             table.mutate_row(mutation).await?;
         }
         // A graceful stop flushes.

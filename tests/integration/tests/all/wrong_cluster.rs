@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Family, Reason, TableSpec, now_micros};
+use tidemark_client::{Client, ClientOptions, Family, Reason, TableSpec, Timestamp};
 use tidemark_harness::NodeSpec;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
@@ -42,7 +42,7 @@ async fn ensure_rejected(client: &Client, owner: &Client) -> Result<()> {
     let table = client.table(TABLE);
     // The read goes first, because a write on the old connection would have an unknown outcome.
     let read = table.get("stray").await.err();
-    let written = table.put("stray", FAMILY, "q", now_micros(), "v").await.err();
+    let written = table.put("stray", FAMILY, "q", Timestamp::now(), "v").await.err();
     for error in [read, written] {
         let error = error.context("the wrong cluster served a request")?;
         ensure!(
@@ -71,7 +71,10 @@ async fn another_cluster_at_a_known_address_takes_no_writes() {
         Tidemark::new(&west)?.rejected(&put, 1, &expected).await?;
         let options = ClientOptions::builder().region("east", seeds);
         let named = Client::connect(options.probe_timeout(Duration::from_secs(60)).build()?).await?;
-        named.table(TABLE).put("row", FAMILY, "q", now_micros(), "v").await?;
+        named
+            .table(TABLE)
+            .put("row", FAMILY, "q", Timestamp::now(), "v")
+            .await?;
         ensure!(cluster.table(0).get("row").await?.is_some() && cluster.table(1).get("row").await?.is_none());
         let (get, expected) = (["get", "missing", "row"], ["where: region west"]);
         Tidemark::new(&west)?.rejected(&get, 1, &expected).await?;
@@ -81,7 +84,10 @@ async fn another_cluster_at_a_known_address_takes_no_writes() {
         running.table(TABLE).get("row").await?;
         let rebuilt = take_over(&mut cluster, "east").await?;
         ensure_rejected(&running, &rebuilt).await?;
-        cluster.table(0).put("later", FAMILY, "q", now_micros(), "v").await?;
+        cluster
+            .table(0)
+            .put("later", FAMILY, "q", Timestamp::now(), "v")
+            .await?;
 
         let north = take_over(&mut cluster, "north").await?;
         ensure_rejected(&cluster.clients[0], &north).await

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use std::path::Path;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Family, Peer, Permission, RowMutation, TableSpec, ValueType, now_micros};
+use tidemark_client::{Client, ClientOptions, Family, Peer, Permission, RowMutation, TableSpec, Timestamp, ValueType};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions};
 use tidemark_interop::browser::Browser;
@@ -50,16 +50,23 @@ async fn replicate(world: &World) -> Result<Client> {
 
 /// Writes a reading for every ten minutes of the last 30 days.
 async fn write_readings(east: &Client, row: &str) -> Result<()> {
-    let now = now_micros();
+    let now = Timestamp::now().as_micros();
     let put = |row: RowMutation, age: i64| {
         let temperature = 20.0 + (age as f64 / 23.0).sin();
-        row.put("m", "temperature", now - age * 600_000_000, temperature)
+        row.put(
+            "m",
+            "temperature",
+            Timestamp::from_micros(now - age * 600_000_000),
+            temperature,
+        )
     };
     let readings = (0..4_320).fold(RowMutation::new(row), put);
-    let (table, rows) = (east.table(TABLE), [readings.put("notes", HOSTILE, now, HOSTILE)]);
+    let (table, rows) = (
+        east.table(TABLE),
+        [readings.put("notes", HOSTILE, Timestamp::from_micros(now), HOSTILE)],
+    );
     retry("a write", || async { table.mutate_rows(&rows).await.into_result() })
         .await
-        .into_result()
 }
 
 async fn grant(east: &Client, permission: Permission, table: Option<&str>) -> Result<()> {

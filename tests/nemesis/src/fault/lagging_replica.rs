@@ -9,7 +9,7 @@ use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 
 /// Coverage mark of a follower that installed a snapshot.
 pub(crate) const SNAPSHOT_INSTALLED: &str = "snapshot installed";
@@ -41,7 +41,7 @@ pub(super) async fn fall_behind(ctx: &FaultContext<'_>, target: Target) -> Resul
     let mut puts = 0;
     while purge.is_none() && began.elapsed() < PURGE_TIMEOUT {
         // Failed puts are harmless: the loop continues until the log is purged.
-        let put = |row| table.put(format!("ballast-{row}"), FAMILY, "b", now_micros(), &ballast);
+        let put = |row| table.put(format!("ballast-{row}"), FAMILY, "b", Timestamp::now(), &ballast);
         futures::future::join_all((0..PUTS_AT_A_TIME).map(put)).await;
         puts += PUTS_AT_A_TIME;
         let now: Option<Vec<NodeStatus>> = others

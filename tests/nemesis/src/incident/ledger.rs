@@ -288,9 +288,10 @@ impl Content {
                 .extend(row.string(META, HOLDER).map(|holder| (key.clone(), holder.to_owned())));
             for cell in &row.cells {
                 if let tidemark_client::Value::Float64(value) = cell.typed() {
-                    content
-                        .readings
-                        .insert((key.clone(), cell.family.to_string(), cell.timestamp), value);
+                    content.readings.insert(
+                        (key.clone(), cell.family.to_string(), cell.timestamp.as_micros()),
+                        value,
+                    );
                 }
             }
         }

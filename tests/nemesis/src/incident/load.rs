@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_client::{
-    Client, ClientError, ClientOptions, Filter, RetryPolicy, RowMutation, SERVER_TIMESTAMP, Table, now_micros,
+    Client, ClientError, ClientOptions, Filter, RetryPolicy, RowMutation, SERVER_TIMESTAMP, Table, Timestamp,
 };
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::schema::{FAMILY, META};
@@ -181,7 +181,7 @@ impl Writer {
                 row,
                 family: family.unwrap_or_else(|| FAMILY.to_owned()),
                 // The last digits keep the timestamps of concurrent readings apart.
-                timestamp: (now_micros() + offset) / 10_000 * 10_000 + id as i64 % 10_000,
+                timestamp: (Timestamp::now().as_micros() + offset) / 10_000 * 10_000 + id as i64 % 10_000,
                 is_lasting,
                 began: Instant::now(),
                 acknowledged_in: None,
@@ -191,7 +191,13 @@ impl Writer {
             ledger.readings.push(reading.clone());
             (id, reading)
         };
-        let put = table.put(&reading.row, &reading.family, READING, reading.timestamp, id as f64);
+        let put = table.put(
+            &reading.row,
+            &reading.family,
+            READING,
+            Timestamp::from_micros(reading.timestamp),
+            id as f64,
+        );
         let region = put.await?.region;
         self.shared.ledger.lock().readings[id].acknowledged_in = REGIONS.iter().position(|name| *name == region);
         Ok(Some(Write::Put(id)))
@@ -219,8 +225,19 @@ impl Writer {
             });
             let mutation = RowMutation::new(&reading.row);
             match is_delete {
-                true => (id, mutation.delete_cell(FAMILY, READING, reading.timestamp)),
-                false => (id, mutation.put(FAMILY, READING, reading.timestamp, corrected(id))),
+                true => (
+                    id,
+                    mutation.delete_cell(FAMILY, READING, Timestamp::from_micros(reading.timestamp)),
+                ),
+                false => (
+                    id,
+                    mutation.put(
+                        FAMILY,
+                        READING,
+                        Timestamp::from_micros(reading.timestamp),
+                        corrected(id),
+                    ),
+                ),
             }
         };
         table.mutate_row(mutation).await?;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tidemark_client::{Row, ScanRequest, now_micros};
+use tidemark_client::{Row, ScanRequest, Timestamp};
 
 /// The commands that the operator tries for one error.
 const ADVICE_MAX: usize = 4;
@@ -293,7 +293,7 @@ impl Run<'_> {
             self.shell.require(region, &wait).await?;
         }
         // The regions are read at different times, so compare them as of a time when the short TTL has expired all.
-        let now = now_micros() + SHORT_TTL.as_micros() as i64;
+        let now = Timestamp::from_micros(Timestamp::now().as_micros() + SHORT_TTL.as_micros() as i64);
         let mut states = Vec::new();
         for region in self.regions() {
             self.read_lists(region).await?;
@@ -330,7 +330,7 @@ impl Run<'_> {
         let shown = broken[..broken.len().min(FINDINGS_SHOWN)].join("\n    ");
         ensure!(broken.is_empty(), "{} broken promises:\n    {shown}", broken.len());
         let is_long = families.iter().any(|family| family.contains(LONG_TTL));
-        ledger.retained_since = is_long.then(|| ledger.retained_since.unwrap_or_else(now_micros));
+        ledger.retained_since = is_long.then(|| ledger.retained_since.unwrap_or_else(|| Timestamp::now().as_micros()));
         let exists = |name: &String| families.iter().any(|family| family.starts_with(&format!("{name}:")));
         shared
             .extra_family

@@ -7,7 +7,7 @@ use super::{REGIONS, Run, SHORT_TTL, TABLE};
 use anyhow::{Result, ensure};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::ready::wait_for;
 
 /// Timeout for a node to become ready.
@@ -323,7 +323,7 @@ impl Run<'_> {
         let output = self.expect(region, &alter(LONG_TTL)).await?;
         if output.is_ok() && self.is_intact() {
             self.incident.ttl_raised_in = Some(region);
-            self.shared.ledger.lock().retained_since = Some(now_micros());
+            self.shared.ledger.lock().retained_since = Some(Timestamp::now().as_micros());
         }
         Ok(output)
     }

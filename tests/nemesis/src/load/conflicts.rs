@@ -6,7 +6,7 @@ use futures::TryStreamExt;
 use rand::Rng;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Mutation, Nanos, Seen, SeenRow};
-use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, TimestampRange};
+use tidemark_client::{Client, Row, RowMutation, RowRange, ScanRequest, Table, Timestamp, TimestampRange};
 
 /// Prefixes of the rows in use, spread over both tablets.
 const ROWS: [&str; 3] = ["both-0", "both-1", "shared-2"];
@@ -62,9 +62,9 @@ async fn read(shared: &Shared, caller: &Caller, table: &Table, row: &str) {
 fn overwrite(row: &str, id: u64, timestamp: i64) -> (Vec<Mutation>, RowMutation) {
     let value = value('x', id);
     let mutations = COLUMNS.iter().map(|q| put(q, timestamp, &value)).collect();
-    let mutation = COLUMNS
-        .iter()
-        .fold(RowMutation::new(row), |row, q| row.put(FAMILY, q, timestamp, &value));
+    let mutation = COLUMNS.iter().fold(RowMutation::new(row), |row, q| {
+        row.put(FAMILY, q, Timestamp::from_micros(timestamp), &value)
+    });
     (mutations, mutation)
 }
 

@@ -7,7 +7,7 @@ use crate::plan::REGIONS;
 use rand::Rng;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Mutation, Nanos};
-use tidemark_client::{Client, RowMutation, Writer, now_micros};
+use tidemark_client::{Client, RowMutation, Timestamp, Writer};
 use tidemark_harness::schema::META;
 
 /// A device moves to a new row after this long, which keeps rows small.
@@ -34,7 +34,7 @@ pub(super) async fn write(shared: Arc<Shared>, writer: Writer, region: usize, mu
         let id = shared.recorder().next_id();
         let timestamp = if pacer.rng.random_ratio(1, 3) {
             // Late readings go into blocks that are sealed already.
-            now_micros() - pacer.rng.random_range(0..TTL.as_micros() as i64 * 3 / 4)
+            Timestamp::now().as_micros() - pacer.rng.random_range(0..TTL.as_micros() as i64 * 3 / 4)
         } else {
             shared.lasting_timestamp(id)
         };
@@ -51,11 +51,11 @@ fn reading(row: &str, id: u64, timestamp: i64) -> (Action, RowMutation) {
     let (mut mutations, mut mutation) = (Vec::new(), RowMutation::new(row));
     for column in COLUMNS {
         mutations.push(Mutation::put(FAMILY, column, timestamp, (id as f64).to_be_bytes()));
-        mutation = mutation.put(FAMILY, column, timestamp, id as f64);
+        mutation = mutation.put(FAMILY, column, Timestamp::from_micros(timestamp), id as f64);
     }
     if id.is_multiple_of(5) {
         mutations.push(Mutation::put(META, "state", timestamp, value('r', id)));
-        mutation = mutation.put(META, "state", timestamp, value('r', id));
+        mutation = mutation.put(META, "state", Timestamp::from_micros(timestamp), value('r', id));
     }
     (Action::Write { mutations }, mutation)
 }

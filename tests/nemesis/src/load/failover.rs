@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{Action, Operation, Outcome, Record};
-use tidemark_client::{Client, ClientOptions, RetryPolicy};
+use tidemark_client::{Client, ClientOptions, RetryPolicy, Timestamp};
 
 /// Connects a client that prefers the region `home`.
 pub(super) async fn connect(home: usize, addresses: &[Vec<String>]) -> Result<Client> {
@@ -41,7 +41,9 @@ pub(super) async fn write(shared: Arc<Shared>, client: Client, home: usize, mut 
             mutations: vec![put("q", timestamp, &value)],
         };
         let mut operation = Operation::begun(id, pacer.client, REGIONS[home], TELEMETRY, &row, action, shared.now());
-        let response = table.put(&row, FAMILY, "q", timestamp, &value).await;
+        let response = table
+            .put(&row, FAMILY, "q", Timestamp::from_micros(timestamp), &value)
+            .await;
         operation.returned = Some(shared.now());
         match response {
             Ok(written) => {

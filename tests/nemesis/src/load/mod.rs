@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_checkers::Recorder;
 use tidemark_checkers::history::{Action, Cell, Mutation, Nanos, Operation, Outcome, Seen};
-use tidemark_client::{Client, ClientError, ClientOptions, ErrorKind, RetryPolicy, Row};
+use tidemark_client::{Client, ClientError, ClientOptions, ErrorKind, RetryPolicy, Row, Timestamp};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -102,7 +102,7 @@ impl Shared {
     pub fn new(recorder: Recorder) -> Shared {
         Shared {
             started: Instant::now(),
-            started_micros: tidemark_client::now_micros(),
+            started_micros: Timestamp::now().as_micros(),
             recorder,
             seen: Mutex::default(),
         }
@@ -286,7 +286,7 @@ pub(crate) fn cells(row: &Row) -> Vec<Cell> {
     let cell = |c: &tidemark_client::Cell| Cell {
         family: c.family.to_string(),
         qualifier: (&c.qualifier).into(),
-        timestamp: c.timestamp,
+        timestamp: c.timestamp.as_micros(),
         value: (&c.value).into(),
         commit_ts: None,
     };

@@ -9,7 +9,7 @@ use crate::plan::REGIONS;
 use rand::Rng;
 use std::sync::Arc;
 use tidemark_checkers::history::{Action, Column, Mutation, Nanos, Predicate, Seen};
-use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, TimestampRange};
+use tidemark_client::{Client, CompareOp, Filter, Row, RowMutation, Rule, Table, Timestamp, TimestampRange};
 
 /// The home region of the table, which enables its replication.
 pub(super) const HOME: usize = 0;
@@ -96,7 +96,7 @@ async fn write(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: u
     let action = Action::Write {
         mutations: vec![put(VALUE, TIMESTAMP, &value)],
     };
-    let request = table.put(row, FAMILY, VALUE, TIMESTAMP, &value);
+    let request = table.put(row, FAMILY, VALUE, Timestamp::from_micros(TIMESTAMP), &value);
     shared
         .record(caller, row.as_bytes(), id, action, request, |_| None)
         .await;
@@ -119,7 +119,7 @@ async fn swap(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: u6
         .qualifiers([VALUE])
         .latest(1)
         .value(CompareOp::Equal, &expected);
-    let on_match = RowMutation::new(row).put(FAMILY, VALUE, TIMESTAMP, &value);
+    let on_match = RowMutation::new(row).put(FAMILY, VALUE, Timestamp::from_micros(TIMESTAMP), &value);
     let request = table.check_and_mutate(row, Some(filter), on_match, RowMutation::new(row));
     let matched = |matched: &bool| Some(Seen::Matched(*matched));
     shared

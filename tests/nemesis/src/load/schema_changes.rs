@@ -9,7 +9,7 @@ use super::{Caller, Shared, TELEMETRY, seen_row, value};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidemark_checkers::history::{Action, Mutation};
-use tidemark_client::{Client, Family, TableChange};
+use tidemark_client::{Client, Family, TableChange, Timestamp};
 
 /// The families to add, in order. The regions alternate at going first. The history must declare all families in
 /// advance, so the list is fixed and the intervals grow.
@@ -86,7 +86,7 @@ async fn write(shared: &Shared, caller: &Caller, client: &Client, family: &str, 
     let mut is_written = false;
     let request = async {
         table
-            .put(&row, family, "q", 1, &value)
+            .put(&row, family, "q", Timestamp::from_micros(1), &value)
             .await
             .inspect(|_| is_written = true)
     };

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_client::{ClientError, Digest, FailoverOptions};
+use tidemark_client::{ClientError, Digest, FailoverOptions, Timestamp};
 
 const TABLES: [&str; 3] = [sync::TABLE, SHARED, failover::TABLE];
 /// Long enough for deletes to reach the peers and to fall below the purge horizon.
@@ -145,7 +145,10 @@ async fn content(operator: &sync::Operator, region: usize) -> Content {
     let read = async || -> Result<Content, ClientError> {
         let now = Some(crate::retention::days_ago(0));
         Ok(Content {
-            shared: client.table(SHARED).digest(Vec::new(), now).await?,
+            shared: client
+                .table(SHARED)
+                .digest(Vec::new(), now.map(Timestamp::from_micros))
+                .await?,
             failover: failover::row_keys(client).await?,
         })
     };

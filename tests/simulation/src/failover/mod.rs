@@ -14,7 +14,8 @@ use check::{Delete, Put, PutResult};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_client::{
-    Client, ClientError, ClientOptions, Family, RowMutation, Table, TableSpec, TimestampRange, Writer, WriterOptions,
+    Client, ClientError, ClientOptions, Family, RowMutation, Table, TableSpec, Timestamp, TimestampRange, Writer,
+    WriterOptions,
 };
 
 /// The client's table, which every region replicates.
@@ -41,7 +42,7 @@ pub fn preferred_region(seed: u64) -> usize {
 
 /// A put of one live cell.
 pub fn put(row: &str) -> RowMutation {
-    RowMutation::new(row).put(FAMILY, "q", time::wall_micros(), PRIVATE)
+    RowMutation::new(row).put(FAMILY, "q", Timestamp::from_micros(time::wall_micros()), PRIVATE)
 }
 
 /// The keys of all rows in the client's region.

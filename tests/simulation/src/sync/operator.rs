@@ -9,7 +9,7 @@ use crate::workload::{ADMIN_HOST, connect_patient, rows};
 use std::time::Duration;
 use tidemark_checkers::history::{FinalState, TableState};
 use tidemark_client::{
-    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, TableChange, Verification,
+    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, TableChange, Timestamp, Verification,
 };
 
 /// A backlog budget that a few writes exceed.
@@ -147,7 +147,9 @@ impl Operator {
         let mut finals = Vec::new();
         for (client, region) in self.clients.iter().zip(REGIONS) {
             let table = client.table(name);
-            let digest = table.digest(Vec::new(), Some(now_micros)).await?;
+            let digest = table
+                .digest(Vec::new(), Some(Timestamp::from_micros(now_micros)))
+                .await?;
             let hex = |hash| Some(format!("{:032x}", u128::from_be_bytes(hash)));
             finals.push(FinalState {
                 region: region.to_owned(),

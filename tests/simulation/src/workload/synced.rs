@@ -69,7 +69,9 @@ impl Worker {
             start: start.to_owned().into(),
             end: Some(end.to_owned().into()),
         };
-        let response = table.delete_range(range, TimestampRange::from(from..from + 2)).await;
+        let response = table
+            .delete_range(range, TimestampRange::from_micros(from..from + 2))
+            .await;
         // A range delete that fails may have reached some tablets.
         let outcome = if response.is_ok() {
             Outcome::Ok

@@ -6,7 +6,7 @@ use crate::retention::{BACKFILL, BACKFILL_DAYS, EXPIRING, VERSIONS, days_ago};
 use crate::time;
 use rand::Rng;
 use tidemark_checkers::history::{Action, Mutation, Timestamps};
-use tidemark_client::{RowMutation, Table};
+use tidemark_client::{RowMutation, Table, Timestamp};
 
 /// The only column of [`VERSIONS`] and [`EXPIRING`].
 const QUALIFIER: &str = "q";
@@ -80,7 +80,7 @@ impl Worker {
         let mutation = RowMutation::new(row);
         let (mutation, timestamps) = match timestamp {
             Some(at) => (
-                mutation.delete_cell(family, QUALIFIER, at),
+                mutation.delete_cell(family, QUALIFIER, Timestamp::from_micros(at)),
                 Timestamps { from: at, to: at },
             ),
             None => (mutation.delete_column(family, QUALIFIER), Timestamps::ALL),

@@ -30,7 +30,7 @@ use serde::Serialize;
 use shape::{Plan, Shape};
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_client::{Family, Layout, Table, ValueType, WriterOptions, now_micros};
+use tidemark_client::{Family, Layout, Table, Timestamp, ValueType, WriterOptions};
 use workers::{Progress, Read, Reader, Reporter};
 
 const WRITERS: usize = 8;
@@ -105,13 +105,16 @@ impl FleetRun {
         for address in &self.admin_addresses {
             monitor::scrape(address).await?;
         }
-        let plan = Plan::new(self, now_micros())?;
+        let plan = Plan::new(self, Timestamp::now().as_micros())?;
         let table = self.create_table(target, &plan).await?;
-        let progress = Arc::new(Progress::new(plan.timeline(self, now_micros()), self.batch));
+        let progress = Arc::new(Progress::new(
+            plan.timeline(self, Timestamp::now().as_micros()),
+            self.batch,
+        ));
         let length = Duration::from_micros(plan.length(self) as u64);
         let (block, day) = (plan.block as f64 / 1e6, plan.day() as f64 / 1e6);
         eprintln!("fleet: a block takes {block} s, a day {day} s and the run {length:.0?}");
-        let wait = u64::try_from(progress.timeline.start - now_micros()).unwrap_or(0);
+        let wait = u64::try_from(progress.timeline.start - Timestamp::now().as_micros()).unwrap_or(0);
         tokio::time::sleep(Duration::from_micros(wait)).await;
 
         let meter = Meter::start(&target.servers).context("--server-pids names a process that does not exist")?;

@@ -8,7 +8,7 @@ use crate::workload::lag;
 use anyhow::{Context, Result};
 use serde::Serialize;
 use std::time::Duration;
-use tidemark_client::{Client, now_micros};
+use tidemark_client::{Client, Timestamp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -75,7 +75,7 @@ pub(super) struct Monitor<'a> {
 impl Monitor<'_> {
     pub(super) async fn measure(&self) -> Moment {
         let timeline = &self.progress.timeline;
-        let seconds = (now_micros() - timeline.start) as f64 / 1e6;
+        let seconds = (Timestamp::now().as_micros() - timeline.start) as f64 / 1e6;
         let slots = self.progress.acknowledged();
         let written = slots as f64 / timeline.devices as f64 * timeline.interval as f64 / 1e6;
         let cost = self.meter.cost().ok();

@@ -157,7 +157,11 @@ impl Timeline {
         let points = cells.len() / METRICS;
         let mut rounds = Vec::with_capacity(points);
         for (n, first) in cells[..points].iter().enumerate() {
-            let round = first.timestamp.checked_sub(self.start)?.div_euclid(self.interval);
+            let round = first
+                .timestamp
+                .as_micros()
+                .checked_sub(self.start)?
+                .div_euclid(self.interval);
             let timestamp = self.timestamp(position, round);
             let expected = self.names.iter().zip(self.values(position, round));
             let is_exact = cells[n..]
@@ -166,7 +170,7 @@ impl Timeline {
                 .zip(expected)
                 .all(|(cell, (name, value))| {
                     let has_value = matches!(cell.typed(), Value::Float64(found) if found == value);
-                    has_value && cell.timestamp == timestamp && cell.qualifier == name.as_bytes()
+                    has_value && cell.timestamp.as_micros() == timestamp && cell.qualifier == name.as_bytes()
                 });
             let is_live = !self.is_expired(timestamp, read.clock.start - CLOCK_MARGIN);
             let is_older = rounds.last().is_none_or(|newer| round < *newer);
@@ -183,6 +187,7 @@ impl Timeline {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+    use tidemark_client::Timestamp;
 
     fn timeline() -> Timeline {
         Timeline {
@@ -196,7 +201,12 @@ mod tests {
     fn cells(timeline: &Timeline, rounds: &[i64]) -> Vec<Cell> {
         let cell = |metric: usize, round: i64| {
             let value = timeline.values(7, round)[metric];
-            Cell::new("m", timeline.names[metric].clone(), timeline.timestamp(7, round), value)
+            Cell::new(
+                "m",
+                timeline.names[metric].clone(),
+                Timestamp::from_micros(timeline.timestamp(7, round)),
+                value,
+            )
         };
         let column = |metric| rounds.iter().map(move |round| (metric, *round));
         (0..METRICS)

@@ -9,7 +9,7 @@ use crate::workload::ingest::{WritePath, mutation};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tidemark_client::{ClientError, Filter, Table, now_micros};
+use tidemark_client::{ClientError, Filter, Table, Timestamp, TimestampRange};
 
 /// The state that the workers of a run share. Batch `n` holds the slots from `n * batch` on.
 #[derive(Debug)]
@@ -149,14 +149,16 @@ impl Worker for Reader {
         let filter = Filter::new().families([FAMILY]);
         let filter = match &rounds {
             None => filter.latest(1),
-            Some(rounds) => filter.timestamps(timeline.beginning(rounds.start)..timeline.beginning(rounds.end)),
+            Some(rounds) => filter.timestamps(TimestampRange::from_micros(
+                timeline.beginning(rounds.start)..timeline.beginning(rounds.end),
+            )),
         };
-        let (key, sent) = (fleet::row(timeline.device(position)), now_micros());
+        let (key, sent) = (fleet::row(timeline.device(position)), Timestamp::now().as_micros());
         let row = self.table.get_filtered(key, filter).await?;
         let cells = row.map(|row| row.cells).unwrap_or_default();
         let time = ReadTime {
             acknowledged,
-            clock: sent..now_micros(),
+            clock: sent..Timestamp::now().as_micros(),
         };
         let is_correct = match rounds {
             None => timeline.is_latest(position, &cells, &time),

@@ -97,7 +97,7 @@ pub(super) fn record(write: LateWrite) -> Vec<Value> {
     let operation = match write.change {
         LateChange::Put { cell, visible } => {
             put = [
-                format_time(cell.timestamp).into(),
+                format_time(cell.timestamp.as_micros()).into(),
                 json_value(&cell.typed()),
                 visible.into(),
             ];
@@ -138,10 +138,14 @@ pub(super) fn record(write: LateWrite) -> Vec<Value> {
 }
 
 fn bounds(timestamps: TimestampRange) -> impl Iterator<Item = String> {
-    let start = timestamps.start.map(|start| format!("from {}", format_time(start)));
-    start
-        .into_iter()
-        .chain(timestamps.end.map(|end| format!("until {}", format_time(end))))
+    let start = timestamps
+        .start
+        .map(|start| format!("from {}", format_time(start.as_micros())));
+    start.into_iter().chain(
+        timestamps
+            .end
+            .map(|end| format!("until {}", format_time(end.as_micros()))),
+    )
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::syntax::selection::Selection;
 use futures::TryStreamExt;
 use std::collections::BTreeSet;
 use std::time::Instant;
-use tidemark_client::{AggregateRequest, Cell, Interval, ScanRequest, Table, TimestampRange};
+use tidemark_client::{AggregateRequest, Cell, Interval, ScanRequest, Table, Timestamp, TimestampRange};
 use tidemark_parquet::layout::{Families, RowType};
 use tidemark_parquet::{DAY_MICROS, ParquetError, Shape, Target};
 
@@ -110,14 +110,17 @@ async fn days(table: &Table, selection: &Selection, timestamps: TimestampRange) 
     let mut groups = table.aggregate(AggregateRequest::of(scan).interval(Interval::Micros(DAY_MICROS)));
     let mut starts = BTreeSet::new();
     while let Some(group) = groups.try_next().await? {
-        starts.insert(group.bucket);
+        starts.insert(group.bucket.as_micros());
     }
     let window = |start: i64| TimestampRange {
-        start: timestamps.start.max(Some(start)),
-        end: [timestamps.end, start.checked_add(DAY_MICROS)]
-            .into_iter()
-            .flatten()
-            .min(),
+        start: timestamps.start.max(Some(Timestamp::from_micros(start))),
+        end: [
+            timestamps.end,
+            start.checked_add(DAY_MICROS).map(Timestamp::from_micros),
+        ]
+        .into_iter()
+        .flatten()
+        .min(),
     };
     Ok(starts.into_iter().map(window).collect())
 }

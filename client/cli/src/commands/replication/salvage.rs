@@ -69,7 +69,7 @@ async fn export_list(export: Export, admin: &Admin, context: &Context) -> Result
                 escape(&salvaged.row).into(),
                 (*salvaged.cell.family).into(),
                 escape(&salvaged.cell.qualifier).into(),
-                format_time(salvaged.cell.timestamp).into(),
+                format_time(salvaged.cell.timestamp.as_micros()).into(),
                 json_value(&salvaged.cell.typed()),
                 salvaged.origin.into(),
                 format_time(salvaged.committed_micros).into(),

@@ -49,7 +49,7 @@ async fn every_committed_message_is_stored_or_a_dead_letter() -> Result<()> {
 
     let stored = rows(&client, "").await?;
     let cells = stored.iter().flat_map(|row| &row.cells);
-    let cells: Vec<_> = cells.map(|cell| (cell.timestamp, cell.typed())).collect();
+    let cells: Vec<_> = cells.map(|cell| (cell.timestamp.as_micros(), cell.typed())).collect();
     let expected = [
         (RECORD_MS * 1_000, Value::from(2.0)),
         (1_577_836_800_000_000, Value::from(4.0)),

@@ -71,7 +71,9 @@ async fn cells(client: &Client, table: &str) -> Result<Vec<String>> {
             let (key, value) = (&row.key, cell.typed());
             format!(
                 "{key:?} {}:{:?} {} {value:?}",
-                cell.family, cell.qualifier, cell.timestamp
+                cell.family,
+                cell.qualifier,
+                cell.timestamp.as_micros()
             )
         };
         cells.extend(row.cells.iter().map(text));

@@ -16,7 +16,7 @@ use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Instant;
-use tidemark_client::{Table, now_micros};
+use tidemark_client::{Table, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_integration::cluster::{FAMILY, TIMEOUT, run_test};
 
@@ -66,7 +66,7 @@ impl Bystander {
     }
 
     async fn work(&self) -> Result<()> {
-        let written = self.table.put("device", FAMILY, "q", now_micros(), "7").await;
+        let written = self.table.put("device", FAMILY, "q", Timestamp::now(), "7").await;
         written.context("a write to another table")?;
         let (code, body) = http_get(&self.victim.admin, "/healthz").await?;
         ensure!(code == 200, "/healthz: {body}");

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, run_test};
 use tidemark_integration::command::Tidemark;
@@ -85,7 +85,7 @@ async fn writes_resume_after_a_lack_of_file_descriptors() {
         };
         limit(Some(8))?;
         wait_for("a write to need a new log segment", TIMEOUT, || async {
-            let write = table.put("large", FAMILY, "q", now_micros(), vec![7; MIB]);
+            let write = table.put("large", FAMILY, "q", Timestamp::now(), vec![7; MIB]);
             Ok(timeout(Duration::from_secs(3), write).await.err())
         })
         .await?;

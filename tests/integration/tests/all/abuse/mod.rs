@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, RowMutation, now_micros};
+use tidemark_client::{Client, ClientOptions, RowMutation, Timestamp};
 use tidemark_harness::ready::{http_get, wait_for};
 use tidemark_harness::world::WorldOptions;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -52,7 +52,7 @@ async fn ensure_served(victim: &Victim, row: &str, value_bytes: usize) -> Result
         let table = Client::connect(options.build()?).await?.table(TABLE);
         let value = vec![7; value_bytes];
         table
-            .mutate_row(RowMutation::new(row).put(FAMILY, "q", fixed_timestamp(), &value))
+            .mutate_row(RowMutation::new(row).put(FAMILY, "q", Timestamp::from_micros(fixed_timestamp()), &value))
             .await?;
         Ok(table.get(row).await?.map(drop))
     })
@@ -120,7 +120,7 @@ async fn an_overloaded_node_stays_within_its_memory_setting() {
                     let mutation = RowMutation::new(format!("{writer}-{row}")).put(
                         FAMILY,
                         "q",
-                        fixed_timestamp(),
+                        Timestamp::from_micros(fixed_timestamp()),
                         vec![7; MIB / 4],
                     );
                     table.mutate_row(mutation).await?;
@@ -145,7 +145,8 @@ async fn memory_stays_bounded_under_attack() {
         for is_secure in [false, true] {
             let (cluster, victim) = start(1, is_secure, "").await?;
             for row in 0..10 {
-                let mutation = RowMutation::new(format!("large-{row}")).put(FAMILY, "q", now_micros(), vec![7; MIB]);
+                let mutation =
+                    RowMutation::new(format!("large-{row}")).put(FAMILY, "q", Timestamp::now(), vec![7; MIB]);
                 cluster.table(0).mutate_row(mutation).await?;
             }
             let attack = Attack {

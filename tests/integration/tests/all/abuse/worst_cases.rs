@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::limits::*;
 use tidemark_base::{FamilyId, RowRange, ValueType};
-use tidemark_client::{Client, ExportOptions, Family, Layout, RowMutation, TableInfo, TableSpec, now_micros};
+use tidemark_client::{Client, ExportOptions, Family, Layout, RowMutation, TableInfo, TableSpec, Timestamp};
 use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_proto::v1;
 
@@ -36,16 +36,22 @@ pub async fn prepare(client: &Client) -> Result<(TableInfo, u32)> {
     let (info, table, now) = (
         client.admin().create_table(spec).await?,
         client.table(COSTLY),
-        now_micros(),
+        Timestamp::now().as_micros(),
     );
     for column in 0..4 {
         table
-            .put(WIDE, "m", column.to_string(), now, vec![b'a'; VALUE_BYTES])
+            .put(
+                WIDE,
+                "m",
+                column.to_string(),
+                Timestamp::from_micros(now),
+                vec![b'a'; VALUE_BYTES],
+            )
             .await?;
     }
     for key in ["d", "e"] {
         let row = RowMutation::new(key.repeat(ROW_BYTES_MAX));
-        let add = |row: RowMutation, column: usize| row.put("n", column.to_string(), now, 1.5);
+        let add = |row: RowMutation, column: usize| row.put("n", column.to_string(), Timestamp::from_micros(now), 1.5);
         table.mutate_row((0..COLUMNS).fold(row, add)).await?;
     }
     let page = table
@@ -275,7 +281,7 @@ fn dictionaries(fields: usize, text_bytes: usize) -> Vec<Vec<u8>> {
         ("row".into(), Arc::new(StringArray::from(vec!["y-put"]))),
         (
             "timestamp".into(),
-            Arc::new(TimestampMicrosecondArray::from(vec![now_micros()]).with_timezone("UTC")),
+            Arc::new(TimestampMicrosecondArray::from(vec![Timestamp::now().as_micros()]).with_timezone("UTC")),
         ),
     ];
     columns.extend((0..fields).map(|at| (format!("s:{at}"), Arc::new(text.clone()) as ArrayRef)));

@@ -2,7 +2,7 @@
 
 use super::*;
 use tidemark_backup::{BackupError, Progress, RestoreOptions, Store};
-use tidemark_client::{Filter, TimestampRange};
+use tidemark_client::{Filter, Timestamp, TimestampRange};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_has_few_objects_and_resumes_without_losing_freshness() {
@@ -10,13 +10,15 @@ async fn a_backup_has_few_objects_and_resumes_without_losing_freshness() {
         let cluster = TestCluster::one(1, "").await?;
         create_table(&cluster).await?;
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
-        let start = now_micros() - HOUR;
+        let start = Timestamp::now().as_micros() - HOUR;
         write_samples(&table, start, 0..20).await?;
         for row in 0..40 {
             let value: Vec<u8> = (0..64 << 10)
                 .flat_map(|_| rand::random::<u128>().to_le_bytes())
                 .collect();
-            table.put(format!("e{row:02}"), "blobs", "", 1, value).await?;
+            table
+                .put(format!("e{row:02}"), "blobs", "", Timestamp::from_micros(1), value)
+                .await?;
         }
         let stopped = location.directory(&location.create(&cli, "full").await?);
         // The lease, the manifest, two indexes, one object for the first tablet and two for the second.
@@ -50,7 +52,7 @@ async fn a_restore_takes_a_key_range_and_a_time_range() {
         let cluster = TestCluster::one(1, "").await?;
         create_table(&cluster).await?;
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
-        let start = now_micros() - HOUR;
+        let start = Timestamp::now().as_micros() - HOUR;
         write_samples(&table, start, 0..20).await?;
         location.create(&cli, "full").await?;
         write_samples(&table, start, 20..40).await?;
@@ -61,7 +63,7 @@ async fn a_restore_takes_a_key_range_and_a_time_range() {
         let flags = ["--prefix", "d12", "--since", &since, "--until", &until];
         let restored = location.restore(&cli, "some", &flags).await?;
         ensure!(restored["rows"] == 10 && restored["cells"] == 100, "{restored}");
-        let wanted = ScanRequest::prefix("d12").filter(Filter::new().timestamps(times));
+        let wanted = ScanRequest::prefix("d12").filter(Filter::new().timestamps(TimestampRange::from_micros(times)));
         let wanted: Vec<_> = table.scan(wanted).try_collect().await?;
         let found: Vec<_> = cluster.clients[0]
             .table("some")
@@ -75,7 +77,9 @@ async fn a_restore_takes_a_key_range_and_a_time_range() {
         cli.ok(&["table", "alter", TABLE, "--add-family", "meta:max-versions=1"])
             .await?;
         for (row, timestamp) in [("kept", 10), ("evicted", 10), ("evicted", 30)] {
-            table.put(row, "meta", "firmware", timestamp, "1.4").await?;
+            table
+                .put(row, "meta", "firmware", Timestamp::from_micros(timestamp), "1.4")
+                .await?;
             cli.ok(&["backup", "create", TABLE, "--to", &location.url()]).await?;
         }
         let restored = location.restore(&cli, "early", &["--until", "@20us"]).await?;
@@ -94,7 +98,7 @@ async fn an_interrupted_restore_continues_with_the_same_command() {
         let cluster = TestCluster::one(1, "").await?;
         create_table(&cluster).await?;
         let (table, cli, location) = (cluster.table(0), cluster.cli(0)?, Location(tempfile::tempdir()?));
-        write_samples(&table, now_micros() - HOUR, 0..20).await?;
+        write_samples(&table, Timestamp::now().as_micros() - HOUR, 0..20).await?;
         location.create(&cli, "full").await?;
 
         let (client, store) = (&cluster.clients[0], Store::open(&location.url())?);

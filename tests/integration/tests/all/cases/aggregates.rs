@@ -4,7 +4,7 @@ use super::Fixture;
 use anyhow::{Result, ensure};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
-use tidemark_client::{AggregateRequest, Number, RowMutation, ScanRequest};
+use tidemark_client::{AggregateRequest, Number, RowMutation, ScanRequest, Timestamp};
 use tidemark_integration::cluster::run_test;
 
 impl Fixture {
@@ -127,8 +127,8 @@ async fn text_of_eight_characters_is_not_read_as_a_binary_number() {
         f.ok("table create t --family m:layout=series").await?;
         let table = f.cluster.clients[0].table("t");
         let row = RowMutation::new("r")
-            .put("m", "v", 1, "21.50000")
-            .put("m", "v", 2, "22.25000");
+            .put("m", "v", Timestamp::from_micros(1), "21.50000")
+            .put("m", "v", Timestamp::from_micros(2), "22.25000");
         table.mutate_row(row).await?;
         // The request names no number format.
         let groups: Vec<_> = table
@@ -153,7 +153,8 @@ async fn one_row_can_have_more_groups_than_fit_in_memory() {
         f.ok("table create t --family m:layout=series").await?;
         let table = f.cluster.clients[0].table("t");
         for first in (0..POINTS).step_by(10_000) {
-            let put = |row: RowMutation, n: i64| row.put("m", "v", n * 1_000_000, n.to_string());
+            let put =
+                |row: RowMutation, n: i64| row.put("m", "v", Timestamp::from_micros(n * 1_000_000), n.to_string());
             table
                 .mutate_row((first..first + 10_000).fold(RowMutation::new("r"), put))
                 .await?;
@@ -163,7 +164,7 @@ async fn one_row_can_have_more_groups_than_fit_in_memory() {
         while let Some(group) = groups.try_next().await? {
             let expected = (n * 1_000_000, 1, Some(Number::Integer(n.into())));
             ensure!(
-                (group.bucket, group.stats.count, group.stats.max) == expected,
+                (group.bucket.as_micros(), group.stats.count, group.stats.max) == expected,
                 "{group:?}"
             );
             n += 1;

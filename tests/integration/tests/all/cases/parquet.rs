@@ -2,7 +2,7 @@
 
 use super::Fixture;
 use anyhow::{Result, ensure};
-use tidemark_client::{RowMutation, Value};
+use tidemark_client::{RowMutation, Timestamp, Value};
 use tidemark_integration::cluster::run_test;
 
 /// 2024-03-01T00:00:00Z.
@@ -19,16 +19,16 @@ impl Fixture {
         for (at, float) in (MIDNIGHT - 3..).zip(floats) {
             let text = ["", "NA", " 1\\x00\n"][at as usize % 3];
             let row = RowMutation::new("a\\b")
-                .put("m", "f", at, float)
-                .put("m", "n", at, i64::MAX - at)
-                .put("m", "s", at, Value::String(text.to_owned()))
-                .put("raw", b"\xff:", at, b"\xfe\\");
+                .put("m", "f", Timestamp::from_micros(at), float)
+                .put("m", "n", Timestamp::from_micros(at), i64::MAX - at)
+                .put("m", "s", Timestamp::from_micros(at), Value::String(text.to_owned()))
+                .put("raw", b"\xff:", Timestamp::from_micros(at), b"\xfe\\");
             table.mutate_row(row).await?;
         }
         let row = RowMutation::new("é")
-            .put("m", "on", 0, true)
-            .put("m", "timestamp", MIDNIGHT, 1.0)
-            .put("raw", "", MIDNIGHT, "");
+            .put("m", "on", Timestamp::from_micros(0), true)
+            .put("m", "timestamp", Timestamp::from_micros(MIDNIGHT), 1.0)
+            .put("raw", "", Timestamp::from_micros(MIDNIGHT), "");
         table.mutate_row(row).await?;
         Ok(())
     }
@@ -77,7 +77,7 @@ async fn exports_import_to_the_same_cells() {
             .await?;
 
         // The export fails after it has finished the first days.
-        let row = RowMutation::new(b"\xff").put("m", "f", MIDNIGHT, 1.0);
+        let row = RowMutation::new(b"\xff").put("m", "f", Timestamp::from_micros(MIDNIGHT), 1.0);
         fixture.cluster.clients[0].table("t").mutate_row(row).await?;
         let failed = format!("{days}-failed");
         let export = ["export", "t", "--to", &failed, "--partition-by", "day"];

@@ -3,7 +3,7 @@
 use super::Fixture;
 use anyhow::{Result, ensure};
 use std::fmt::Write;
-use tidemark_client::{Filter, RowMutation};
+use tidemark_client::{Filter, RowMutation, Timestamp};
 use tidemark_integration::cluster::run_test;
 
 /// The last field of each record of a CSV listing.
@@ -85,9 +85,10 @@ async fn a_wide_export_of_long_rows_has_every_timestamp_once() {
         let value = "v".repeat(120_000);
         for (key, seconds) in rows {
             for second in 0..seconds {
-                let row = RowMutation::new(key).put("m", "x", second * 1_000_000, value.as_str());
+                let row =
+                    RowMutation::new(key).put("m", "x", Timestamp::from_micros(second * 1_000_000), value.as_str());
                 let row = match second % 2 {
-                    0 => row.put("m", "y", second * 1_000_000, value.as_str()),
+                    0 => row.put("m", "y", Timestamp::from_micros(second * 1_000_000), value.as_str()),
                     _ => row,
                 };
                 table.mutate_row(row).await?;

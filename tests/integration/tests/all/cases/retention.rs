@@ -4,7 +4,7 @@ use super::Fixture;
 use anyhow::{Result, ensure};
 use std::time::Duration;
 use tidemark_client::{
-    Client, ClientOptions, Reason, RetryPolicy, RowMutation, ScanRequest, Table, TimestampRange, now_micros,
+    Client, ClientOptions, Reason, RetryPolicy, RowMutation, ScanRequest, Table, Timestamp, TimestampRange,
 };
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
@@ -74,7 +74,7 @@ async fn readings_older_than_the_ttl_are_reported_and_can_be_imported_once_it_is
         ensure!(cells(&table, "pump").await? == 0);
 
         // With a row in the tablet, removing the TTL writes a tombstone for all that has expired.
-        table.put("valve", "m", "temp", now_micros(), "1").await?;
+        table.put("valve", "m", "temp", Timestamp::now(), "1").await?;
         fixture.ok("table alter old --set-family m:ttl=none").await?;
         let file = fixture.file("backfill.csv", OLD_READINGS)?;
         fixture
@@ -94,7 +94,14 @@ async fn an_expired_put_fails_alone() {
         fixture.ok("table create t --family m:ttl=1d").await?;
         let table = fixture.cluster.clients[0].table("t");
         let writer = table.writer(Default::default());
-        let put = |age: i64| RowMutation::new("pump").put("m", "q", now_micros() - age, "v");
+        let put = |age: i64| {
+            RowMutation::new("pump").put(
+                "m",
+                "q",
+                Timestamp::from_micros(Timestamp::now().as_micros() - age),
+                "v",
+            )
+        };
         let mut tickets = Vec::new();
         for age in [SECOND, 2 * DAY, 0] {
             tickets.push(writer.write(put(age)).await?);
@@ -116,11 +123,13 @@ async fn a_put_after_a_delete_is_visible_under_a_version_limit() {
             let create = format!("table create {layout} --family m:max-versions=1,layout={layout}");
             fixture.ok(&create).await?;
             let table = fixture.cluster.clients[0].table(layout);
-            table.put("pump", "m", "q", 10, "deleted").await?;
+            table
+                .put("pump", "m", "q", Timestamp::from_micros(10), "deleted")
+                .await?;
             table
                 .mutate_row(RowMutation::new("pump").delete_row(TimestampRange::ALL))
                 .await?;
-            table.put("pump", "m", "q", 5, "older").await?;
+            table.put("pump", "m", "q", Timestamp::from_micros(5), "older").await?;
             ensure!(cells(&table, "pump").await? == 1, "{layout}");
         }
         Ok(())
@@ -135,11 +144,13 @@ async fn regions_converge_when_a_version_limit_changes_during_a_backlog() {
         link(&cluster, "pause").await?;
         let west = cluster.table(WEST);
         for timestamp in 1..=3 {
-            west.put("pump", FAMILY, "q", timestamp, "v").await?;
+            west.put("pump", FAMILY, "q", Timestamp::from_micros(timestamp), "v")
+                .await?;
         }
         set_family(&cluster, EAST, "m:max-versions=5").await?;
         for timestamp in 4..=5 {
-            west.put("pump", FAMILY, "q", timestamp, "v").await?;
+            west.put("pump", FAMILY, "q", Timestamp::from_micros(timestamp), "v")
+                .await?;
         }
         link(&cluster, "resume").await?;
         cluster.wait_equal().await?;
@@ -158,8 +169,15 @@ async fn regions_converge_when_a_ttl_changes_during_a_backlog() {
     run_test(async {
         let cluster = replicated("m:ttl=30d").await?;
         let east = cluster.table(EAST);
-        east.put("old", FAMILY, "q", now_micros() - 20 * DAY, "v").await?;
-        east.put("new", FAMILY, "q", now_micros(), "v").await?;
+        east.put(
+            "old",
+            FAMILY,
+            "q",
+            Timestamp::from_micros(Timestamp::now().as_micros() - 20 * DAY),
+            "v",
+        )
+        .await?;
+        east.put("new", FAMILY, "q", Timestamp::now(), "v").await?;
         cluster.wait_equal().await?;
         link(&cluster, "pause").await?;
         set_family(&cluster, EAST, "m:ttl=10d").await?;
@@ -179,16 +197,22 @@ async fn backfill_is_retryable_until_the_peer_has_raised_its_ttl() {
     run_test(async {
         let cluster = replicated("m:ttl=1d").await?;
         // East must have received west's report of its TTL.
-        cluster.table(WEST).put("valve", FAMILY, "q", now_micros(), "v").await?;
+        cluster
+            .table(WEST)
+            .put("valve", FAMILY, "q", Timestamp::now(), "v")
+            .await?;
         cluster.wait_equal().await?;
         link(&cluster, "pause").await?;
         set_family(&cluster, EAST, "m:ttl=30d").await?;
-        let (east, old) = (cluster.table(EAST), now_micros() - 10 * DAY);
+        let (east, old) = (cluster.table(EAST), Timestamp::now().as_micros() - 10 * DAY);
         let retry = RetryPolicy::default().deadline(Duration::from_secs(2));
         let options = ClientOptions::builder().region("east", cluster.world.regions[EAST].addresses());
         let impatient = Client::connect(options.retry(retry).build()?).await?.table(TABLE);
         let pending = wait_for("backfill to be rejected", TIMEOUT, || async {
-            let error = impatient.put("pump", FAMILY, "q", old, "v").await.err();
+            let error = impatient
+                .put("pump", FAMILY, "q", Timestamp::from_micros(old), "v")
+                .await
+                .err();
             Ok(error.filter(|error| error.reason() == Reason::BackfillPending))
         })
         .await?;
@@ -201,7 +225,7 @@ async fn backfill_is_retryable_until_the_peer_has_raised_its_ttl() {
 
         link(&cluster, "resume").await?;
         run(&cluster, EAST, &format!("replication wait {TABLE}")).await?;
-        east.put("pump", FAMILY, "q", old, "v").await?;
+        east.put("pump", FAMILY, "q", Timestamp::from_micros(old), "v").await?;
         cluster.wait_equal().await?;
         ensure!(cells(&cluster.table(WEST), "pump").await? == 1);
         Ok(())

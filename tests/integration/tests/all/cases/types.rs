@@ -3,7 +3,9 @@
 use super::Fixture;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tidemark_client::{CompareOp, Family, Filter, Reason, RowMutation, ScanRequest, ValueType, WriterOptions};
+use tidemark_client::{
+    CompareOp, Family, Filter, Reason, RowMutation, ScanRequest, Timestamp, ValueType, WriterOptions,
+};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
@@ -42,19 +44,23 @@ async fn a_numeric_filter_compares_numbers() {
 
         // Eight bytes in an untyped column are not taken for a number, in a read or in a predicate.
         let table = fixture.cluster.clients[0].table("t0");
-        table.put("r", "m", "t", 1, 120f64.to_be_bytes()).await?;
+        table
+            .put("r", "m", "t", Timestamp::from_micros(1), 120f64.to_be_bytes())
+            .await?;
         fixture
             .cli
             .rejected(&words("scan t0 --value >100"), 1, &["TYPE_MISMATCH", "m:t"])
             .await?;
         let predicate = Some(Filter::new().value(CompareOp::Greater, 100));
-        let put = RowMutation::new("r").put("m", "hot", 1, "yes");
+        let put = RowMutation::new("r").put("m", "hot", Timestamp::from_micros(1), "yes");
         let checked = table.check_and_mutate("r", predicate, put, RowMutation::new("r")).await;
         ensure!(
             matches!(&checked, Err(error) if error.reason() == Reason::TypeMismatch),
             "{checked:?}"
         );
-        table.put("r", "m", "t", 2, "the tablet still works").await?;
+        table
+            .put("r", "m", "t", Timestamp::from_micros(2), "the tablet still works")
+            .await?;
         Ok(())
     })
     .await;
@@ -114,9 +120,15 @@ async fn the_client_follows_the_types_of_a_recreated_table() {
         fixture.ok(&format!("table create t --family {MIXED}")).await?;
         let table = fixture.cluster.clients[0].table("t");
         let writer = table.writer(WriterOptions::default());
-        let good = writer.write(RowMutation::new("r").put("m", "a", 1, 7)).await?;
-        let bad = writer.write(RowMutation::new("r").put("m", "b", 1, "21.50000")).await?;
-        let later = writer.write(RowMutation::new("r").put("m", "on", 1, true)).await?;
+        let good = writer
+            .write(RowMutation::new("r").put("m", "a", Timestamp::from_micros(1), 7))
+            .await?;
+        let bad = writer
+            .write(RowMutation::new("r").put("m", "b", Timestamp::from_micros(1), "21.50000"))
+            .await?;
+        let later = writer
+            .write(RowMutation::new("r").put("m", "on", Timestamp::from_micros(1), true))
+            .await?;
         ensure!(bad.await.is_err_and(|error| error.reason() == Reason::TypeMismatch));
         good.await?;
         later.await?;
@@ -152,8 +164,14 @@ async fn regions_share_types_and_never_misread_each_other() {
         west.ok(&["table", "alter", TABLE, "--add-family", "x:type=float64"])
             .await?;
         east.ok(&["replication", "resume", TABLE]).await?;
-        cluster.table(0).put("conflict", "x", "q", 1, 5).await?;
-        cluster.table(0).put("shared", "m", "t", 1, 21.5).await?;
+        cluster
+            .table(0)
+            .put("conflict", "x", "q", Timestamp::from_micros(1), 5)
+            .await?;
+        cluster
+            .table(0)
+            .put("shared", "m", "t", Timestamp::from_micros(1), 21.5)
+            .await?;
         wait_for("the conflict to be reported", TIMEOUT, || async {
             let link = cluster.link(1).await?;
             let arrived = cluster
@@ -191,8 +209,11 @@ async fn a_running_writer_outlasts_new_types_and_families() {
         fixture.ok("table create t --family m:type=float64,ttl=36500d").await?;
         let table = fixture.cluster.clients[0].table("t");
         let writer = table.writer(WriterOptions::default());
-        let door = |time| RowMutation::new("r").put("m", "door", time, true);
-        writer.write(RowMutation::new("r").put("m", "a", 1, 1.5)).await?.await?;
+        let door = |time| RowMutation::new("r").put("m", "door", Timestamp::from_micros(time), true);
+        writer
+            .write(RowMutation::new("r").put("m", "a", Timestamp::from_micros(1), 1.5))
+            .await?
+            .await?;
         let refused = writer.write(door(1)).await?.await;
         ensure!(refused.is_err_and(|error| error.to_string().contains("m:type.door=bool")));
 
@@ -202,10 +223,14 @@ async fn a_running_writer_outlasts_new_types_and_families() {
         let stray = ["put", "t", "other", "m:a=unavailable"];
         fixture.cli.rejected(&stray, 1, &["TYPE_MISMATCH"]).await?;
         writer
-            .write(RowMutation::new("r").put("m", "fw", 3, "1.10"))
+            .write(RowMutation::new("r").put("m", "fw", Timestamp::from_micros(3), "1.10"))
             .await?
             .await?;
-        let wrong = writer.write(RowMutation::new("r").put("m", "a", 4, "1.10").put("m", "door", 4, 1.5));
+        let wrong = writer.write(
+            RowMutation::new("r")
+                .put("m", "a", Timestamp::from_micros(4), "1.10")
+                .put("m", "door", Timestamp::from_micros(4), 1.5),
+        );
         ensure!(
             wrong
                 .await?
@@ -246,14 +271,26 @@ async fn regions_that_first_see_different_types_keep_both_readings() {
         for cli in &clis {
             cli.ok(&["replication", "pause", TABLE]).await?;
         }
-        cluster.table(0).put("r", "m", "x", 1, true).await?;
-        cluster.table(1).put("r", "m", "x", 2, 2.5).await?;
+        cluster
+            .table(0)
+            .put("r", "m", "x", Timestamp::from_micros(1), true)
+            .await?;
+        cluster
+            .table(1)
+            .put("r", "m", "x", Timestamp::from_micros(2), 2.5)
+            .await?;
         for cli in &clis {
             cli.ok(&["replication", "resume", TABLE]).await?;
         }
         cluster.wait_caught_up().await?;
-        cluster.table(0).put("r", "m", "x", 3, false).await?;
-        cluster.table(1).put("r", "m", "x", 4, 4.5).await?;
+        cluster
+            .table(0)
+            .put("r", "m", "x", Timestamp::from_micros(3), false)
+            .await?;
+        cluster
+            .table(1)
+            .put("r", "m", "x", Timestamp::from_micros(4), 4.5)
+            .await?;
         for cli in &clis {
             cli.ok(&["replication", "wait", TABLE]).await?;
         }

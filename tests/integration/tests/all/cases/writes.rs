@@ -4,7 +4,9 @@ use super::Fixture;
 use anyhow::{Result, ensure};
 use futures::TryStreamExt;
 use serde_json::Value as Json;
-use tidemark_client::{ClientError, Filter, Reason, Row, RowMutation, RowRange, ScanRequest};
+use tidemark_client::{
+    ClientError, Filter, Reason, Row, RowMutation, RowRange, ScanRequest, Timestamp, TimestampRange,
+};
 use tidemark_integration::cluster::{TABLE, run_test};
 
 /// The `field` of the first record that a command prints.
@@ -136,7 +138,7 @@ async fn an_empty_end_key_reads_to_the_end_and_inverted_ranges_are_errors() {
         f.ok("table create telemetry --family m --split-at m").await?;
         let table = f.cluster.table(0);
         for row in ["a", "r1"] {
-            table.put(row, "m", "q", 5, "v").await?;
+            table.put(row, "m", "q", Timestamp::from_micros(5), "v").await?;
         }
         let rows = |start: &'static str, end: &'static str| RowRange {
             start: start.into(),
@@ -157,7 +159,11 @@ async fn an_empty_end_key_reads_to_the_end_and_inverted_ranges_are_errors() {
         );
         assert_eq!(reason(table.delete_range(rows("z", "a"), ..).await), inverted);
         assert_eq!(
-            reason(table.mutate_row(RowMutation::new("a").delete_row(later..earlier)).await),
+            reason(
+                table
+                    .mutate_row(RowMutation::new("a").delete_row(TimestampRange::from_micros(later..earlier)))
+                    .await
+            ),
             inverted
         );
         assert_eq!(reason(table.digest(vec![rows("z", "a")], None).await), inverted);
@@ -168,7 +174,7 @@ async fn an_empty_end_key_reads_to_the_end_and_inverted_ranges_are_errors() {
             inverted
         );
         for filter in [
-            Filter::new().timestamps(later..earlier),
+            Filter::new().timestamps(TimestampRange::from_micros(later..earlier)),
             Filter::new().qualifier_range("z", Some(b"a")),
         ] {
             assert_eq!(reason(table.get_filtered("a", filter).await), inverted);
@@ -176,7 +182,7 @@ async fn an_empty_end_key_reads_to_the_end_and_inverted_ranges_are_errors() {
         for (timestamps, found) in [(5..6, true), (4..5, false), (earlier..earlier, false)] {
             assert_eq!(
                 table
-                    .get_filtered("a", Filter::new().timestamps(timestamps))
+                    .get_filtered("a", Filter::new().timestamps(TimestampRange::from_micros(timestamps)))
                     .await?
                     .is_some(),
                 found

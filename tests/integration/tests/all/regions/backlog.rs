@@ -4,7 +4,7 @@ use super::{EAST, WEST, put_rows};
 use anyhow::{Result, ensure};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
-use tidemark_client::{RowMutation, now_micros};
+use tidemark_client::{RowMutation, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{RegionSpec, WorldOptions};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -32,7 +32,7 @@ async fn overwrite(cluster: &TestCluster, mib: u64) -> Result<()> {
             hasher.finish().to_le_bytes()
         };
         let value: Vec<u8> = (0..MIB / 32).flat_map(word).collect();
-        let row = RowMutation::new("meter").put(FAMILY, "q", fixed_timestamp(), value);
+        let row = RowMutation::new("meter").put(FAMILY, "q", Timestamp::from_micros(fixed_timestamp()), value);
         cluster.table(EAST).mutate_row(row).await?;
     }
     Ok(())
@@ -110,7 +110,7 @@ async fn a_quiescent_link_reports_exact_values_and_notices_a_dead_peer() {
         cluster.replicate(&["g", "n", "t"]).await?;
         put_rows(&cluster.table(EAST), "meter-", 3).await?;
         // Longer than a group takes to quiesce, but much shorter than the interval of idle closed timestamps.
-        let idle_micros = now_micros() + 10_000_000;
+        let idle_micros = Timestamp::now().as_micros() + 10_000_000;
         for region in [EAST, WEST] {
             wait_for("the times of an idle link to advance", TIMEOUT, || async {
                 let link = cluster.link(region).await?;

@@ -4,7 +4,7 @@ use super::{EAST, WEST, both_regions};
 use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidemark_client::{Client, Filter, RowMutation, WriteTicket, Writer, WriterOptions};
+use tidemark_client::{Client, Filter, RowMutation, Timestamp, WriteTicket, Writer, WriterOptions};
 use tidemark_integration::cluster::{FAMILY, TABLE, TestCluster, run_test};
 use tidemark_integration::expiring::fixed_timestamp;
 
@@ -18,7 +18,12 @@ fn key(n: usize) -> String {
 async fn write_round(writer: &Writer, round: u32) -> Result<Vec<WriteTicket>> {
     let mut tickets = Vec::new();
     for n in 0..ROWS {
-        let put = RowMutation::new(key(n)).put(FAMILY, "q", fixed_timestamp(), round.to_string());
+        let put = RowMutation::new(key(n)).put(
+            FAMILY,
+            "q",
+            Timestamp::from_micros(fixed_timestamp()),
+            round.to_string(),
+        );
         tickets.push(writer.write(put).await?);
     }
     Ok(tickets)

@@ -4,9 +4,7 @@
 use super::{EAST, WEST, both_regions, expect_rows, put_rows, report_failover, row, wait_write_in};
 use anyhow::{Context, Result, ensure};
 use std::time::{Duration, Instant};
-use tidemark_client::{
-    Client, ClientOptions, LinkStatus, Reason, RetryPolicy, RowMutation, TimestampRange, now_micros,
-};
+use tidemark_client::{Client, ClientOptions, LinkStatus, Reason, RetryPolicy, RowMutation, Timestamp, TimestampRange};
 use tidemark_harness::fake_clock::{self, FakeClock};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions};
@@ -93,7 +91,7 @@ async fn a_restart_with_a_wrong_clock_and_no_peer_purges_nothing() {
         let east = cluster.table(EAST);
         for key in (0..5).map(|n| format!("alone-{n}")) {
             wait_for("east to acknowledge a write", TIMEOUT, || async {
-                let timestamp = now_micros() + MONTH_MS * 1_000;
+                let timestamp = Timestamp::from_micros(Timestamp::now().as_micros() + MONTH_MS * 1_000);
                 Ok(Some(east.put(key.as_str(), FAMILY, "q", timestamp, "v").await?))
             })
             .await?;
@@ -116,7 +114,7 @@ async fn a_correct_step_of_both_regions_needs_no_operator() {
         let Some((cluster, clocks)) = start("step", [-MONTH_MS, -MONTH_MS]).await? else {
             return Ok(());
         };
-        let month_ago = now_micros() - MONTH_MS * 1_000;
+        let month_ago = Timestamp::from_micros(Timestamp::now().as_micros() - MONTH_MS * 1_000);
         cluster.table(EAST).put("old", FAMILY, "q", month_ago, "v").await?;
         cluster.wait_caught_up().await?;
         expect_rows(&cluster.table(WEST), "old", 1).await?;
@@ -164,7 +162,7 @@ async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
         let Some((mut cluster, clocks)) = start("watermark", [8_000, 0]).await? else {
             return Ok(());
         };
-        let began = now_micros();
+        let began = Timestamp::now().as_micros();
         wait_for("west's watermark to advance", TIMEOUT, || async {
             let link = cluster.link(WEST).await?;
             Ok((link.rpo_exact && link.complete_micros > began).then_some(()))
@@ -186,7 +184,7 @@ async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
         })
         .await?;
         wait_write_in(&cluster.table(EAST), "east").await?;
-        let written = Some(now_micros());
+        let written = Some(Timestamp::now().as_micros());
         cluster.world.regions[EAST].kill_all()?;
         expect_rows(&cluster.table(WEST), "probe", 0).await?;
         expect_watermarks_before(&cluster, written).await?;
@@ -206,7 +204,8 @@ async fn expect_watermarks_before(cluster: &TestCluster, micros: Option<i64>) ->
         Ok(Some(cluster.link(WEST).await?).filter(|link| link.complete_micros > 0))
     })
     .await?;
-    let ahead_micros = link.applied_micros.max(link.complete_micros) - micros.unwrap_or_else(now_micros);
+    let ahead_micros =
+        link.applied_micros.max(link.complete_micros) - micros.unwrap_or_else(|| Timestamp::now().as_micros());
     ensure!(
         ahead_micros <= 0,
         "a watermark is {ahead_micros} microseconds too late: {link:?}"
@@ -250,7 +249,7 @@ async fn expect_recovery(cluster: &TestCluster) -> Result<()> {
     let (east, west) = (cluster.table(EAST), cluster.table(WEST));
     wait_write_in(&east, "east").await?;
     wait_write_in(&west, "west").await?;
-    let timestamp = now_micros();
+    let timestamp = Timestamp::now();
     for key in ["overwritten", "deleted"] {
         east.put(key, FAMILY, "q", timestamp, "older").await?;
     }
@@ -269,7 +268,7 @@ async fn expect_recovery(cluster: &TestCluster) -> Result<()> {
     expect_rows(&east, "meter-", 10).await?;
     for region in [EAST, WEST] {
         let link = cluster.link(region).await?;
-        let ahead_micros = link.complete_micros.max(link.acknowledged_micros) - now_micros();
+        let ahead_micros = link.complete_micros.max(link.acknowledged_micros) - Timestamp::now().as_micros();
         ensure!(ahead_micros < 10_000_000, "a watermark is in the future: {link:?}");
     }
     Ok(())

@@ -3,7 +3,7 @@
 
 use super::{EAST, WEST, expect_rows, expect_wait_fails, put_rows, wait_blocked};
 use anyhow::{Result, ensure};
-use tidemark_client::{RowRange, TimestampRange, now_micros};
+use tidemark_client::{RowRange, Timestamp, TimestampRange};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{NodeProcess, RegionHandle, World, WorldOptions};
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
@@ -180,7 +180,7 @@ async fn roll_back_west(cluster: &mut TestCluster, rows: u64) -> Result<()> {
     cluster.world.regions[WEST].node(1)?.back_up_to(&backup)?;
     cluster.world.start_all().await?;
     put_rows(&cluster.table(WEST), "lost-", rows).await?;
-    let later = now_micros() + 1_000_000;
+    let later = Timestamp::now().as_micros() + 1_000_000;
     wait_for("east to see west's progress", TIMEOUT, || async {
         Ok((cluster.link(EAST).await?.complete_micros > later).then_some(()))
     })

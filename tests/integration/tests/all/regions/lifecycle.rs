@@ -5,7 +5,7 @@ use super::{EAST, WEST, both_regions, expect_rows, put_rows, row, wait_blocked, 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, RowRange, Table, TimestampRange};
+use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, RowRange, Table, Timestamp, TimestampRange};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::{http_get, wait_for};
@@ -301,7 +301,7 @@ async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
         ensure!(cluster.link(EAST).await?.state == "PAUSED");
         run(&cluster, EAST, "replication disable T --yes").await?;
 
-        let unseen = RowMutation::new("deleted-unseen").put("n", "level", 7_000_000, 2.5);
+        let unseen = RowMutation::new("deleted-unseen").put("n", "level", Timestamp::from_micros(7_000_000), 2.5);
         cluster.table(WEST).mutate_row(unseen).await?;
         put_rows(&cluster.table(WEST), "only-west-", 5).await?;
         delete_and_purge(&cluster, "deleted-").await?;

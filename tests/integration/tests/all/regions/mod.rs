@@ -23,7 +23,7 @@ mod verify;
 
 use anyhow::{Result, ensure};
 use std::time::Duration;
-use tidemark_client::{ClientOptions, ClientOptionsBuilder, Filter, RowMutation, ScanRequest, Table, now_micros};
+use tidemark_client::{ClientOptions, ClientOptionsBuilder, Filter, RowMutation, ScanRequest, Table, Timestamp};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, is_soak};
@@ -93,7 +93,7 @@ async fn eventually(cli: &Tidemark, command: &[&str]) -> Result<String> {
 }
 
 fn row(key: &str) -> RowMutation {
-    RowMutation::new(key).put(FAMILY, "q", now_micros(), "v")
+    RowMutation::new(key).put(FAMILY, "q", Timestamp::now(), "v")
 }
 
 /// Writes rows with separate requests, so that each is a record of the feed.

@@ -2,7 +2,7 @@
 
 use super::{EAST, WEST, active_passive, both_regions, eventually, wait_owner};
 use anyhow::{Result, ensure};
-use tidemark_client::{Client, Reason, RowMutation, Table, now_micros};
+use tidemark_client::{Client, Reason, RowMutation, Table, Timestamp};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, run_test};
@@ -21,7 +21,7 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
     run_test(async {
         let mut cluster = active_passive(WorldOptions::two(1)).await?;
         let (east, west) = (cluster.cli(EAST)?, cluster.cli(WEST)?);
-        let timestamp = now_micros();
+        let timestamp = Timestamp::now();
         let put = |row: &str, value: &str| RowMutation::new(row).put(FAMILY, "q", timestamp, value);
         let failover = ["dr", "failover", TABLE, "--yes"];
         eventually(&west, &["dr", "status"]).await?;

@@ -3,7 +3,7 @@
 use super::{EAST, WEST, active_passive, both_regions, eventually, expect_rows, row};
 use anyhow::{Result, ensure};
 use std::time::Duration;
-use tidemark_client::{Client, Reason, RetryPolicy, WriterOptions};
+use tidemark_client::{Client, Reason, RetryPolicy, Timestamp, WriterOptions};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -50,7 +50,7 @@ async fn writes_are_pending(cluster: &TestCluster) -> Result<()> {
     let writer = table.writer(waiting(10 * TIMEOUT));
     for qualifier in ["a", "b"] {
         writer
-            .write(row("held").put(FAMILY, qualifier, fixed_timestamp(), "v"))
+            .write(row("held").put(FAMILY, qualifier, Timestamp::from_micros(fixed_timestamp()), "v"))
             .await?;
         wait_for(&format!("the write of {qualifier}"), TIMEOUT, || async {
             Ok(table

@@ -3,7 +3,7 @@
 use super::{EAST, WEST, expect_wait_fails};
 use anyhow::ensure;
 use std::time::Duration;
-use tidemark_client::now_micros;
+use tidemark_client::Timestamp;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
@@ -26,7 +26,7 @@ async fn a_schema_change_follows_and_is_reported_until_it_has_arrived() {
             output.code == 0 && output.stderr.contains("also goes to west"),
             "{output:?}"
         );
-        cluster.table(EAST).put("r", "n", "q", now_micros(), "v").await?;
+        cluster.table(EAST).put("r", "n", "q", Timestamp::now(), "v").await?;
         east.ok(&wait).await?;
         ensure!(cluster.table(WEST).get("r").await?.is_some());
 

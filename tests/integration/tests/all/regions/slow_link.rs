@@ -5,7 +5,7 @@ use anyhow::{Context, ensure};
 use rand::{RngCore, SeedableRng};
 use std::time::{Duration, Instant};
 use tidemark_base::limits::ROW_MUTATION_BYTES_MAX;
-use tidemark_client::{RowMutation, now_micros};
+use tidemark_client::{RowMutation, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TIMEOUT, TestCluster, is_soak, run_test};
 use tidemark_integration::proxy::Proxy;
@@ -38,10 +38,9 @@ async fn a_large_row_crosses_a_slow_link_once_beside_another_table() {
         let mut bytes = vec![0; size];
         rand_chacha::ChaCha8Rng::seed_from_u64(1).fill_bytes(&mut bytes);
         let (first, second) = bytes.split_at(size / 2);
-        let frame =
-            RowMutation::new("camera")
-                .put(FAMILY, "a", now_micros(), first)
-                .put(FAMILY, "b", now_micros(), second);
+        let frame = RowMutation::new("camera")
+            .put(FAMILY, "a", Timestamp::now(), first)
+            .put(FAMILY, "b", Timestamp::now(), second);
         let (began, before) = (Instant::now(), proxy.bytes());
         let sent = || proxy.bytes() - before;
         table(EAST, "frames").mutate_row(frame).await?;

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Family, Filter, Layout, RowMutation, Table, TableChange, ValueType, now_micros};
+use tidemark_client::{Client, Family, Filter, Layout, RowMutation, Table, TableChange, Timestamp, ValueType};
 use tokio::task::JoinHandle;
 
 /// It stays in the table, because dropping a family makes garbage collection rewrite all tablets.
@@ -66,7 +66,7 @@ impl Probes {
         let table = client.table(name);
         let pin = |region: &str| table.in_region(region).map(|pinned| (region.to_owned(), pinned));
         let rows = Arc::new(Rows {
-            keys: keys(&info.split_at, now_micros()),
+            keys: keys(&info.split_at, Timestamp::now().as_micros()),
             regions: [pin(regions[0])?, pin(regions[1])?],
             table,
         });

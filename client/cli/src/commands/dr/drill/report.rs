@@ -8,6 +8,7 @@ use crate::syntax::time::format_time;
 use serde::Serialize;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
+use tidemark_client::Timestamp;
 
 /// Serialized as the JSON report; docs/operations/disaster-recovery.md#run-a-drill lists the fields.
 #[derive(Debug, Serialize)]
@@ -52,7 +53,7 @@ impl Report {
             table: table.to_owned(),
             from: from.to_owned(),
             to: to.to_owned(),
-            started_at: format_time(tidemark_client::now_micros()),
+            started_at: format_time(Timestamp::now().as_micros()),
             duration_ms: 0,
             passed: false,
             returned: true,

@@ -4,7 +4,7 @@ use super::collisions::Fingerprint;
 use super::progress::{Loss, Outcome};
 use crate::commands::import::source::Source;
 use tidemark_base::limits::{ROW_MUTATION_BYTES_MAX, ROW_MUTATIONS_MAX};
-use tidemark_client::RowMutation;
+use tidemark_client::{RowMutation, Timestamp};
 use tidemark_mapping::record::Record;
 use tidemark_mapping::schema::Schema;
 
@@ -50,7 +50,12 @@ impl Encoded {
                 }
                 None => RowMutation::with_capacity(&record.row, record.readings().len(), record.size_hint()),
             };
-            let mutation = mutation.put(cell.family, cell.qualifier, record.time.micros, cell.value);
+            let mutation = mutation.put(
+                cell.family,
+                cell.qualifier,
+                Timestamp::from_micros(record.time.micros),
+                cell.value,
+            );
             current = Some((cell.family, mutation));
         }
         self.mutations.extend(current.map(|(_, mutation)| mutation));
