@@ -39,7 +39,7 @@ pub struct Redirect {
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
 }
-/// The rows in \[start, end). If `end` is before `start`, the request fails with RANGE_INVERTED.
+/// The rows in \[start, end). If `end` is before `start`, the request fails with REQUEST_INVALID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RowRange {
     /// Inclusive. Empty = from the first row.
@@ -104,7 +104,7 @@ pub struct RowMutation {
 /// Deletes the cells of all rows in a range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RangeDelete {
-    /// Must have a start or an end (RANGE_UNBOUNDED) and must not be empty (RANGE_EMPTY).
+    /// Must have a start or an end (REQUEST_INVALID) and must not be empty (REQUEST_INVALID).
     #[prost(message, optional, tag = "1")]
     pub range: ::core::option::Option<RowRange>,
     /// Absent = all timestamps.
@@ -195,7 +195,7 @@ pub struct DeleteFromRow {
     pub timestamps: ::core::option::Option<TimestampRange>,
 }
 /// The timestamps in \[start, end), in microseconds since the Unix epoch. If `end` is before `start`, the request fails
-/// with RANGE_INVERTED. If they are equal, a read returns nothing and a delete fails with RANGE_EMPTY.
+/// with REQUEST_INVALID. If they are equal, a read returns nothing and a delete fails with REQUEST_INVALID.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimestampRange {
     /// Inclusive. Absent = unbounded.
@@ -212,7 +212,7 @@ pub struct TimestampRange {
 /// `latest`, `value`, `cells_per_row`, `strip_values`.
 ///
 /// Regular expressions use the syntax of the Rust regex crate on raw bytes, must match the whole input and are at most 4
-/// KiB long. `.` matches any byte. Errors: FAMILY_NOT_FOUND, FILTER_INVALID, REGEX_INVALID.
+/// KiB long. `.` matches any byte. Errors: FAMILY_NOT_FOUND, FILTER_INVALID, FILTER_INVALID.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Filter {
     /// Whole families, at most 64. If both this and `columns` are empty, all families are selected.
@@ -276,7 +276,7 @@ pub struct Qualifiers {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub qualifiers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// The qualifiers in \[start, end). An absent or empty end is unbounded; one before `start` is RANGE_INVERTED.
+/// The qualifiers in \[start, end). An absent or empty end is unbounded; one before `start` is REQUEST_INVALID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QualifierRange {
     #[prost(bytes = "bytes", tag = "1")]
@@ -303,7 +303,7 @@ pub mod value_filter {
 /// Selects cells for which `value op operand` is true. The operand's type decides which columns can match:
 ///
 /// * A number is compared exactly with float64 and int64 columns; NaN matches only NOT_EQUAL. In an untyped column it is
-///   compared with decimal text, and any other value there fails the request with NOT_A_NUMBER.
+///   compared with decimal text, and any other value there fails the request with TYPE_MISMATCH.
 /// * Bytes or a string are compared bytewise with string and untyped columns.
 /// * A bool is compared with bool columns, and as the text "true" or "false" with string and untyped columns.
 ///
@@ -1198,7 +1198,7 @@ pub struct DiscardQuarantineRequest {
     /// At most 1,000 entry IDs. Empty = all entries from this peer that are currently quarantined.
     #[prost(string, repeated, tag = "3")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Must be true (else LOSS_NOT_ACCEPTED). The peer does not resend the rows, so the regions will differ permanently.
+    /// Must be true (else WOULD_LOSE_DATA). The peer does not resend the rows, so the regions will differ permanently.
     #[prost(bool, tag = "4")]
     pub accept_loss: bool,
 }
@@ -1908,7 +1908,7 @@ pub mod tables_client {
                 .insert(GrpcMethod::new("tidemark.v1.Tables", "CreateTable"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists all tables by name. Fails with CATALOG_UNAVAILABLE rather than return a stale list.
+        /// Lists all tables by name. Fails with NO_QUORUM rather than return a stale list.
         pub async fn list_tables(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTablesRequest>,
@@ -2440,7 +2440,7 @@ pub mod replication_client {
             self.inner.unary(req, path, codec).await
         }
         /// Compares a table with a peer under live writes, and optionally repairs it. One call works for a few seconds; repeat
-        /// it with the response's resume token. Fails with VERIFY_BLOCKED unless the link is streaming. Safe to retry.
+        /// it with the response's resume token. Fails with LINK_NOT_READY unless the link is streaming. Safe to retry.
         pub async fn verify_replication(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyReplicationRequest>,
@@ -2684,8 +2684,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("tidemark.v1.Cluster", "ListNodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Starts or cancels the drain or decommissioning of a node, and returns without waiting for it. Fails with NO_PLACE
-        /// or QUORUM_LOST if the node's replicas cannot move. Decommissioning a removed node succeeds.
+        /// Starts or cancels the drain or decommissioning of a node, and returns without waiting for it. Fails with LIMIT_REACHED
+        /// or NO_QUORUM if the node's replicas cannot move. Decommissioning a removed node succeeds.
         pub async fn set_node_state(
             &mut self,
             request: impl tonic::IntoRequest<super::SetNodeStateRequest>,
@@ -2990,7 +2990,7 @@ pub struct ExportMark {
     pub now_micros: i64,
 }
 /// The progress through a row that exceeds a page. Opaque to clients. After 10 minutes, using it may fail with
-/// HOLD_EXPIRED; start the row again.
+/// PIN_EXPIRED; start the row again.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportPosition {
     #[prost(uint32, tag = "1")]
@@ -3048,7 +3048,7 @@ pub struct WriteRequest {
     #[prost(uint64, tag = "4")]
     pub tablet: u64,
     /// The latest `Ownership.epoch` of the table that the client has seen in any region, or 0. A region that knows only
-    /// an earlier one may have been replaced, and rejects the write with EPOCH_AHEAD if it needs the owner.
+    /// an earlier one may have been replaced, and rejects the write with WRITES_FENCED if it needs the owner.
     #[prost(uint32, tag = "5")]
     pub epoch: u32,
     /// The latest commit timestamp that the write may get, in milliseconds on the clock of `tidemark-time`; 0 = none. A
@@ -3062,7 +3062,7 @@ pub struct WriteRequest {
     /// own smallest and greatest key, except rows that are never sent again. A tablet does not record the token if it
     /// rejects one of the rows, or if the request has a row-range delete for it.
     ///
-    /// If the rows differ from those that the tablet holds under the token, they fail with TOKEN_REUSED.
+    /// If the rows differ from those that the tablet holds under the token, they fail with REQUEST_ID_REUSED.
     #[prost(bytes = "bytes", tag = "7")]
     pub token: ::prost::bytes::Bytes,
     /// Allows `packed` to contain a range delete that is unbounded at both ends; see RangeDelete.all_rows.
@@ -3246,7 +3246,7 @@ pub struct ScanRequest {
     #[prost(uint64, tag = "8")]
     pub tablet: u64,
     /// Continue after the message that had this token, on any node. `table`, `ranges`, `filter`, `rows_limit` and
-    /// `reverse` must be unchanged (else RESUME_TOKEN_INVALID). A row that is resumed in its middle comes from two
+    /// `reverse` must be unchanged (else REQUEST_INVALID). A row that is resumed in its middle comes from two
     /// snapshots.
     #[prost(bytes = "bytes", tag = "9")]
     pub resume_token: ::prost::bytes::Bytes,
@@ -3293,7 +3293,7 @@ pub struct CheckAndMutateRequest {
     pub on_mismatch: ::prost::alloc::vec::Vec<Mutation>,
     /// Idempotency token: 16 random bytes. A retry with the same token returns the first result without applying anything.
     /// By default a tablet remembers its last 100,000 tokens for 10 minutes. If empty, the server generates a token, and a
-    /// retry by the client is not deduplicated. A different request with the same token fails with TOKEN_REUSED.
+    /// retry by the client is not deduplicated. A different request with the same token fails with REQUEST_ID_REUSED.
     #[prost(bytes = "bytes", tag = "6")]
     pub token: ::prost::bytes::Bytes,
     /// As in WriteRequest.
@@ -4237,7 +4237,7 @@ impl Permission {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ImportedGrants {
-    /// The call fails with GRANT_IN_USE if a principal would lose access.
+    /// The call fails with IN_USE if a principal would lose access.
     Unspecified = 0,
     /// They stay effective. Use this for a region that is lost or retired.
     Keep = 1,
@@ -4414,7 +4414,7 @@ pub mod access_client {
             self.inner.unary(req, path, codec).await
         }
         /// Revokes the grants with exactly this principal, scope and one of these permissions, including imported ones.
-        /// Repeating the call has no effect. Fails with GRANT_NOT_FOUND if there never was such a grant.
+        /// Repeating the call has no effect. Fails with OBJECT_NOT_FOUND if there never was such a grant.
         pub async fn revoke(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeRequest>,
@@ -4461,7 +4461,7 @@ pub mod access_client {
             self.inner.unary(req, path, codec).await
         }
         /// Creates an API token together with its grants. Only this response has the secret. If the response is lost, a retry
-        /// fails with TOKEN_EXISTS: revoke the token and create it again.
+        /// fails with IN_USE: revoke the token and create it again.
         pub async fn create_token(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTokenRequest>,
@@ -4933,7 +4933,7 @@ pub mod disaster_recovery_client {
             self.inner.unary(req, path, codec).await
         }
         /// Records that a drill is about to move the table, or ends its pending failback without moving it. Fails with
-        /// OWNERSHIP_CHANGED unless the responding region is the owner in the given epoch. Safe to retry.
+        /// OPERATION_OUTDATED unless the responding region is the owner in the given epoch. Safe to retry.
         pub async fn set_failback(
             &mut self,
             request: impl tonic::IntoRequest<super::SetFailbackRequest>,
@@ -5010,7 +5010,7 @@ pub mod disaster_recovery_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Permanently deletes that list. Fails with LATE_WRITES_CHANGED unless it is empty or has the expected size. Not
+        /// Permanently deletes that list. Fails with OPERATION_OUTDATED unless it is empty or has the expected size. Not
         /// atomic across tablets.
         pub async fn clear_late_writes(
             &mut self,

@@ -75,7 +75,7 @@ impl ExportOptions {
     }
 }
 
-/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `HOLD_EXPIRED`.
+/// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `PIN_EXPIRED`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExportPosition(v1::ExportPosition);
 

@@ -47,7 +47,7 @@ impl Table {
     /// writes automatically, use a [`Writer`](crate::Writer).
     ///
     /// Every mutation must be [idempotent](RowMutation::is_idempotent), because a retry resends all of a tablet's rows.
-    /// Otherwise all rows fail with `NOT_IDEMPOTENT`.
+    /// Otherwise all rows fail with `REQUEST_INVALID`.
     ///
     /// ```no_run
     /// # use tidemark_client::{Result, RowMutation, Table};
@@ -62,7 +62,7 @@ impl Table {
     pub async fn mutate_rows(&self, rows: &[RowMutation]) -> RowResults {
         let failures = if let Some(row) = rows.iter().find(|row| !row.is_idempotent()) {
             let message = format!("the mutation of row {:?} is not idempotent", row.row());
-            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::NotIdempotent, message)
+            let error = ClientError::new(ErrorKind::InvalidArgument, Reason::RequestInvalid, message)
                 .with_action("use only puts with explicit timestamps, or use mutate_row or a Writer");
             (0..rows.len()).map(|at| (at, error.clone())).collect()
         } else if let [row] = rows {

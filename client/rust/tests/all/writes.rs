@@ -101,10 +101,10 @@ async fn mutate_rows_reports_each_failed_row_and_writes_the_others() {
     let reasons: Vec<_> = results.iter().map(|result| result.err().map(|e| e.reason())).collect();
     assert_eq!(
         reasons,
-        [None, Some(Reason::ValueTooLarge), Some(Reason::FamilyNotFound), None]
+        [None, Some(Reason::RowTooLarge), Some(Reason::FamilyNotFound), None]
     );
     assert!(region.value("a", "q", 7).is_some() && region.value("c", "q", 7).is_some());
-    assert_eq!(results.into_result().unwrap_err().reason(), Reason::ValueTooLarge);
+    assert_eq!(results.into_result().unwrap_err().reason(), Reason::RowTooLarge);
 }
 
 #[tokio::test]

@@ -96,7 +96,7 @@ impl TabletState {
         chunk.visit_tombstones(|tombstone| self.note_delete(tombstone.commit_ts));
         let peers = self.schema.iter().flat_map(|schema| &schema.peers);
         let common_hlc = peers
-            .map(|peer| self.sync.peer(*peer).common_hlc)
+            .map(|peer| self.sync.peer(*peer).common.hlc())
             .min()
             .unwrap_or(u64::MAX);
         let (purged, mut last) = (self.purged_deletes.clone(), (Vec::new(), false));

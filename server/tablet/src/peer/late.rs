@@ -10,6 +10,7 @@
 use crate::apply::context::ApplyContext;
 use crate::apply::state::{TabletState, fault, for_each};
 use crate::command::codec::expect_end;
+use crate::sync::state::Received;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
 use tidemark_base::row_entry::RowEntry;
@@ -241,7 +242,8 @@ pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, chunk: &Chunk) -> Result<()
     }
     let sync = ctx.state.sync.clone();
     let is_late = |commit_ts: CommitTs| {
-        commit_ts.epoch < below && (1..commit_ts.hlc).contains(&sync.peer(commit_ts.region).received_hlc)
+        let received = sync.peer(commit_ts.region).received;
+        commit_ts.epoch < below && received != Received::NoLink && !received.may_include(commit_ts.hlc)
     };
     let (arrivals, list) = (&mut ctx.late, &mut ctx.state.late);
     chunk.visit_tombstones(|tombstone| {

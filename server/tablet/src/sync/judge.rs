@@ -23,7 +23,7 @@
 
 use crate::sync::deletes::{Deletes, Kind};
 use crate::sync::filter::CopyOrigin;
-use crate::sync::state::SyncState;
+use crate::sync::state::{Received, SyncState};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
@@ -138,9 +138,9 @@ impl Judge<'_> {
         } else {
             region
         };
-        let received_hlc = self.sync.peer(writer).received_hlc;
-        let may_have_had = region == self.schema.region || hlc <= received_hlc;
-        let is_first_link = received_hlc == 0 && self.schema.peers.contains(&writer);
+        let received = self.sync.peer(writer).received;
+        let may_have_had = region == self.schema.region || received.may_include(hlc);
+        let is_first_link = received == Received::NoLink && self.schema.peers.contains(&writer);
         // R21: a late write is below every delete since the failover, whichever region has started the round.
         let is_late = self
             .schema
@@ -171,7 +171,7 @@ impl Judge<'_> {
             true => &self.schema.peers[..],
             false => &[self.origin.region],
         };
-        let common = sources.iter().map(|peer| self.sync.peer(*peer).common_hlc);
+        let common = sources.iter().map(|peer| self.sync.peer(*peer).common.hlc());
         // While all links are intact, a sender whose purge horizon is behind ours has nothing below ours that we never
         // had. It reports 0 if it has lost its link with a third region, which this tablet cannot see.
         let is_intact = self.sync.was_in_step && (self.schema.peers.len() == 1 || self.origin.common_hlc > 0);

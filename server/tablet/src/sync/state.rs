@@ -1,11 +1,28 @@
 //! The replicated state of sync rounds, and its transitions when links and rounds come and go.
 //!
+//! A round can bring back a cell whose tombstone has been purged here. To tell it from a cell that never arrived, a
+//! tablet keeps a [`PeerHistory`] of each region. For example, a tablet in east keeps this of its only peer, west:
+//!
+//! ```text
+//! event                                                               common       received
+//! there has been no link                                              Nothing      NoLink
+//! the first round ends                                                InStep       NoLink
+//! the link ends; the purge horizon is 60, west's last write was 90    Through(60)  Through(90)
+//! east deletes a row, purges the tombstone, and is linked again       Through(60)  Through(90)
+//! the second round ends                                               InStep       Through(90)
+//! ```
+//! In the second round, west copies three cells that it has written to that row. East had the one with hlc 50, so it
+//! stays deleted. East may have had the one with hlc 80, so it stays deleted and is salvaged. East never had the one
+//! with hlc 95, so it is kept, unless east started the resync or the write is late (sync/judge.rs).
+//!
 //! ```text
 //! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
 //!                    | relinked u8 | intact u8 | was_in_step u8 | salvage | n varint, n x peer
 //!                    | round u8 (0, 1) | [round]
 //!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
-//!      peer       := region u16 | common_hlc u64 | received_hlc u64 | copied_hlc u64 | feed_start u64
+//!      peer       := region u16 | common u64 | received u64 | copied_hlc u64 | feed_start u64
+//!      common     := 0 nothing | hlc | u64::MAX in step
+//!      received   := 0 no link | 1 nothing | hlc
 //!      round      := id u64 | frozen_hlc u64 | had_rows u8 | n varint, n x (region u16 | progress)
 //!      progress   := cursor slice | bytes u64 | fraction_ppm u32 | done u8
 //! 'p'  the deletes that were at or below the purge horizon at a freeze (sync/deletes.rs)
@@ -32,8 +49,6 @@ pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
 pub(crate) const SALVAGE_HASHES_MAX: usize = 64;
 /// A cursor holds a row key and a qualifier, both escaped.
 const CURSOR_BYTES_MAX: usize = 256 << 10;
-/// `common_hlc` while the link is intact: the purge horizon is the bound.
-const IN_STEP: u64 = u64::MAX;
 
 /// How far a tablet has copied its entries to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,13 +102,77 @@ pub(crate) struct Sweep {
     pub(crate) horizon: CommitTs,
 }
 
+/// The entries that a tablet is known to have had in common with a peer, ordered from the fewest to the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Common {
+    #[default]
+    Nothing,
+    /// The tablet has had all of the peer's entries through this hlc, and has gained no others that old.
+    Through(u64),
+    /// The link is intact, so the purge horizon is the bound.
+    InStep,
+}
+
+impl Common {
+    pub(crate) fn through(hlc: u64) -> Common {
+        match hlc {
+            0 => Common::Nothing,
+            u64::MAX => Common::InStep,
+            hlc => Common::Through(hlc),
+        }
+    }
+
+    /// The inverse of [`Common::through`].
+    pub(crate) fn hlc(self) -> u64 {
+        match self {
+            Common::Nothing => 0,
+            Common::Through(hlc) => hlc,
+            Common::InStep => u64::MAX,
+        }
+    }
+}
+
+/// The writes of a region that may have arrived before the round, ordered from the fewest to the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Received {
+    /// None, and no link with the region has ended.
+    #[default]
+    NoLink,
+    /// None, although a link has ended.
+    Nothing,
+    /// None above this hlc.
+    Through(u64),
+}
+
+impl Received {
+    fn through(hlc: u64) -> Received {
+        match hlc {
+            0 => Received::NoLink,
+            1 => Received::Nothing,
+            hlc => Received::Through(hlc),
+        }
+    }
+
+    /// The inverse of [`Received::through`].
+    fn hlc(self) -> u64 {
+        match self {
+            Received::NoLink => 0,
+            Received::Nothing => 1,
+            Received::Through(hlc) => hlc,
+        }
+    }
+
+    /// Whether the region's write at `hlc` may have arrived.
+    pub(crate) fn may_include(self, hlc: u64) -> bool {
+        hlc <= self.hlc()
+    }
+}
+
 /// What a tablet remembers of a present or former peer, or of a region whose cells a peer has copied here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerHistory {
-    /// This tablet has had all of the peer's entries through this hlc, and has gained no others that old.
-    pub(crate) common_hlc: u64,
-    /// No write of the peer above this hlc had arrived before the round. At least 1 once a link with it has ended.
-    pub(crate) received_hlc: u64,
+    pub(crate) common: Common,
+    pub(crate) received: Received,
     /// The greatest hlc of its cells in the copies so far.
     pub(crate) copied_hlc: u64,
     /// The first feed record that is meant for the peer. The copy covers earlier ones.
@@ -156,11 +235,11 @@ impl SyncState {
         }
     }
 
-    /// Records that the peers may hold entries above `hlc` that this tablet will never get from their feeds.
-    pub(crate) fn diverge_above(&mut self, peers: &[RegionId], hlc: u64) {
+    /// Records that the peers may hold entries beyond `common` that this tablet will never get from their feeds.
+    pub(crate) fn diverge_above(&mut self, peers: &[RegionId], common: Common) {
         for peer in peers {
             let history = self.peers.entry(*peer).or_default();
-            history.common_hlc = history.common_hlc.min(hlc);
+            history.common = history.common.min(common);
         }
         (self.intact, self.was_in_step) = (false, false);
     }
@@ -186,10 +265,8 @@ impl SyncState {
         put_varint(&mut out, self.peers.len() as u64);
         for (region, peer) in &self.peers {
             out.extend_from_slice(&region.0.to_le_bytes());
-            words(
-                &mut out,
-                &[peer.common_hlc, peer.received_hlc, peer.copied_hlc, peer.feed_start],
-            );
+            words(&mut out, &[peer.common.hlc(), peer.received.hlc()]);
+            words(&mut out, &[peer.copied_hlc, peer.feed_start]);
         }
         out.push(u8::from(self.round.is_some()));
         if let Some(status) = &self.round {
@@ -225,7 +302,7 @@ impl SyncState {
         }
         for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
             let history = state.peers.entry(RegionId(r.u16()?)).or_default();
-            (history.common_hlc, history.received_hlc) = (r.u64()?, r.u64()?);
+            (history.common, history.received) = (Common::through(r.u64()?), Received::through(r.u64()?));
             (history.copied_hlc, history.feed_start) = (r.u64()?, r.u64()?);
         }
         if r.u8()? != 0 {
@@ -282,11 +359,16 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     let is_replaced = |peer: &&RegionId| new.link(**peer) != old.link(**peer);
     for peer in old.peers.iter().filter(is_replaced) {
         // A third region may hold writes that the removed peer lost in a rollback, at any time below our watermark.
-        sync.diverge_above(&old.peers, if old.peers.len() > 1 { 0 } else { horizon.hlc });
+        let common = if old.peers.len() > 1 {
+            Common::Nothing
+        } else {
+            Common::through(horizon.hlc)
+        };
+        sync.diverge_above(&old.peers, common);
         record_received(&mut sync, ctx.state, *peer);
         // An idle link may end before any record has arrived. The next one is not a first link all the same.
         let history = sync.peers.entry(*peer).or_default();
-        history.received_hlc = history.received_hlc.max(1);
+        history.received = history.received.max(Received::Nothing);
         sync.relinked = true;
     }
     let round = |schema: &TableSchema| schema.sync.map(|round| round.id);
@@ -294,7 +376,7 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
         freeze(&mut sync, ctx, old, new);
     } else if new.sync.is_none() && sync.round.take().is_some() && sync.intact {
         for peer in &new.peers {
-            sync.peers.entry(*peer).or_default().common_hlc = IN_STEP;
+            sync.peers.entry(*peer).or_default().common = Common::InStep;
         }
     }
     for peer in new.peers.iter().filter(is_replaced) {
@@ -313,30 +395,33 @@ fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
     let cursors = state.cursors.iter().filter(|(stream, _)| stream.region == peer);
     let received = cursors.map(|(_, cursor)| cursor.greatest_hlc()).fold(0, u64::max);
     let history = sync.peers.entry(peer).or_default();
-    history.received_hlc = history.received_hlc.max(received);
+    history.received = history.received.max(Received::through(received));
 }
 
 /// Prepares the tablet for entries of any age (R18).
 fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, schema: &TableSchema) {
     let horizon = std::mem::replace(&mut ctx.state.apply_state.purge_horizon, CommitTs::MIN);
     let was_in_step = match sync.round {
-        None => schema.peers.iter().all(|peer| sync.peer(*peer).common_hlc == IN_STEP),
+        None => schema
+            .peers
+            .iter()
+            .all(|peer| sync.peer(*peer).common == Common::InStep),
         Some(_) => sync.was_in_step && !schema.has_new_link(old),
     };
     // A round that replaces an unfinished one continues from the same history.
     if sync.round.is_none() {
         sync.relinked = !sync.peers.is_empty();
-        sync.diverge_above(&schema.peers, horizon.hlc);
+        sync.diverge_above(&schema.peers, Common::through(horizon.hlc));
         for peer in &old.peers {
             record_received(sync, ctx.state, *peer);
         }
         for history in sync.peers.values_mut() {
-            history.received_hlc = history.received_hlc.max(history.copied_hlc);
+            history.received = history.received.max(Received::through(history.copied_hlc));
         }
     }
     // The round may bring in old entries that absent regions lack.
     let absent = sync.peers.keys().filter(|peer| !schema.peers.contains(peer));
-    sync.diverge_above(&absent.copied().collect::<Vec<_>>(), 0);
+    sync.diverge_above(&absent.copied().collect::<Vec<_>>(), Common::Nothing);
     (sync.intact, sync.was_in_step) = (true, was_in_step);
     sync.round = schema.sync.map(|round| {
         Arc::new(SyncStatus {

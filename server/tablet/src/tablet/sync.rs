@@ -47,7 +47,7 @@ impl Tablet {
         Ok(CopyOrigin {
             round,
             region: self.schema().ok_or_else(error::schema_pending)?.region,
-            common_hlc: sync.peer(peer).common_hlc,
+            common_hlc: sync.peer(peer).common.hlc(),
             relinked: sync.relinked,
         })
     }
@@ -57,7 +57,7 @@ impl Tablet {
         self.read_index().await?;
         let (sync, purged) = self.shared().sync();
         sync.in_round(origin.round)?;
-        let common_hlc = origin.common_hlc.min(sync.peer(origin.region).common_hlc);
+        let common_hlc = origin.common_hlc.min(sync.peer(origin.region).common.hlc());
         Ok(CopyFilter::new(common_hlc, &purged))
     }
 

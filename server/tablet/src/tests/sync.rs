@@ -193,10 +193,10 @@ impl Pair {
         let origin = CopyOrigin {
             round,
             region: REGIONS[from],
-            common_hlc: sender.sync.peer(REGIONS[to]).common_hlc,
+            common_hlc: sender.sync.peer(REGIONS[to]).common.hlc(),
             relinked: sender.sync.relinked,
         };
-        let common_hlc = origin.common_hlc.min(target.sync.peer(origin.region).common_hlc);
+        let common_hlc = origin.common_hlc.min(target.sync.peer(origin.region).common.hlc());
         let filter = CopyFilter::new(common_hlc, &target.purged_deletes);
         let spec = ExportSpec {
             rows: RowRange::all(),
