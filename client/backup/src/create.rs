@@ -6,7 +6,7 @@ use crate::id::BackupId;
 use crate::index::{Count, Piece};
 use crate::inventory::{Backup, State, list_at, origin};
 use crate::lease::{LEASE, Lease, PartRows, RELEASE_TIMEOUT, RENEWAL};
-use crate::manifest::{MANIFEST, Manifest, Part, Source, Span, StoredFamily, seal};
+use crate::manifest::{MANIFEST, Manifest, Part, Source, Span, StoredFamily, encode_checked};
 use crate::page::{PageWriter, Replaced};
 use crate::part::{Interrupted, OBJECT_BYTES, PartWriter};
 use crate::store::Store;
@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use tidemark_base::blocks::for_each_block;
 use tidemark_base::cells::for_each_cell;
 use tidemark_base::{Reason, RowRange};
-use tidemark_client::{Admin, Client, ExportMark, ExportOptions, ExportPage, Family, Table, TableInfo};
+use tidemark_client::{Admin, BackupMark, BackupPage, BackupPageOptions, Client, Family, Table, TableInfo};
 
 /// The default for [`CreateOptions::chain_max`].
 pub const CHAIN_DEFAULT: usize = 32;
@@ -120,7 +120,7 @@ pub async fn create(
             return Err(error);
         }
     };
-    store.put(&job.id, MANIFEST, seal(&manifest)?).await?;
+    store.put(&job.id, MANIFEST, encode_checked(&manifest)?).await?;
     notes.extend(job.notes(&manifest));
     Ok(Created { manifest, notes, lag })
 }
@@ -188,7 +188,7 @@ struct Totals {
 /// What [`Job::copy_piece`] has read.
 struct Copied {
     piece: Piece,
-    mark: Option<ExportMark>,
+    mark: Option<BackupMark>,
     /// The rows of the tablet that gave the mark.
     tablet: RowRange,
 }
@@ -229,7 +229,7 @@ impl Job<'_> {
     }
 
     async fn write_lease(&self, released: bool) -> Result<()> {
-        let lease = seal(&Lease {
+        let lease = encode_checked(&Lease {
             released,
             ..self.lease.clone()
         })?;
@@ -339,8 +339,8 @@ impl Job<'_> {
         })
     }
 
-    /// The first of `rest` that continue from one mark, and how to export them.
-    fn start_of(&self, adopted: &[Span], rest: &RowRange) -> (RowRange, ExportOptions) {
+    /// The first of `rest` that continue from one mark, and how to read them.
+    fn start_of(&self, adopted: &[Span], rest: &RowRange) -> (RowRange, BackupPageOptions) {
         let of_previous = |rows: &RowRange, full| match self.previous {
             Some(previous) => (previous.mark(rows), full),
             None => ((rows.clone(), None), full),
@@ -350,7 +350,7 @@ impl Job<'_> {
             Some((rows, None)) => of_previous(&rows, true),
             None => of_previous(rest, self.base.is_none()),
         };
-        let options = ExportOptions::default().since(since).full(full);
+        let options = BackupPageOptions::default().since(since).full(full);
         (rows, options)
     }
 
@@ -359,7 +359,7 @@ impl Job<'_> {
         &self,
         writer: &mut PartWriter<'_>,
         rest: &RowRange,
-        previous: Option<ExportMark>,
+        previous: Option<BackupMark>,
     ) -> Result<Copied> {
         let (rest, first) = self.start_of(&writer.index.spans, rest);
         let first = first.previous(previous);
@@ -377,7 +377,7 @@ impl Job<'_> {
         };
         let (mut piece, mut options, mut attempts) = (empty.clone(), first.clone(), 1);
         loop {
-            let mut page = match self.table.export(&self.info, &rest, options.clone()).await {
+            let mut page = match self.table.read_backup_page(&self.info, &rest, options.clone()).await {
                 // The pages so far stay in their objects, where nothing refers to them.
                 Err(error) if error.reason() == Reason::PinExpired && attempts < ROW_ATTEMPTS => {
                     (piece, options, attempts) = (empty.clone(), first.clone(), attempts + 1);
@@ -409,7 +409,7 @@ impl Job<'_> {
         }
     }
 
-    fn check_page(&self, page: &ExportPage, rest: &RowRange) -> Result<()> {
+    fn check_page(&self, page: &BackupPage, rest: &RowRange) -> Result<()> {
         if page.range.start != rest.start || page.range.is_empty() || !rest.includes(&page.range) {
             let message = "the server returned other rows than were requested";
             return Err(BackupError::rejected(message, "report this as a bug"));
@@ -434,7 +434,7 @@ impl Job<'_> {
 }
 
 /// The stored form of a page and the number of its cells; `None` if the index says everything. Blocks.
-fn encode(page: ExportPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
+fn encode(page: BackupPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
     let failed = |cause: String| BackupError::rejected(format!("cannot encode a page: {cause}"), "run it again");
     let mut writer = PageWriter::default();
     if !page.cells.is_empty() {

@@ -3,7 +3,7 @@
 
 use crate::index::Index;
 use crate::lease::Lease;
-use crate::manifest::{Manifest, open, seal_json};
+use crate::manifest::{Manifest, frame_checked, open};
 use crate::page::Page;
 
 /// A target, a decoder name, and a function that returns whether the bytes were valid.
@@ -13,17 +13,17 @@ pub type Decoder = (&'static str, &'static str, fn(&[u8]) -> bool);
 pub const DECODERS: &[Decoder] = &[
     ("backup-metadata", "manifest", manifest),
     ("backup-metadata", "index", |json| {
-        open::<Index>(&seal_json(json)).is_ok()
+        open::<Index>(&frame_checked(json)).is_ok()
     }),
     ("backup-metadata", "lease", |json| {
-        open::<Lease>(&seal_json(json)).is_ok()
+        open::<Lease>(&frame_checked(json)).is_ok()
     }),
     ("backup-page", "page", page),
 ];
 
 fn manifest(json: &[u8]) -> bool {
     let _ = open::<Manifest>(json);
-    let Ok(manifest) = open::<Manifest>(&seal_json(json)) else {
+    let Ok(manifest) = open::<Manifest>(&frame_checked(json)) else {
         return false;
     };
     std::hint::black_box((manifest.table_cells(), manifest.id.to_string()));

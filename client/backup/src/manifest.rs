@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{ColumnTypes, RowRange, TimestampRange, ValueType};
-use tidemark_client::{Compression, ExportMark, Family, Layout};
+use tidemark_client::{BackupMark, Compression, Family, Layout};
 
 pub(crate) const MANIFEST: &str = "manifest";
 const FORMAT: u32 = 3;
@@ -87,9 +87,9 @@ impl Span {
     pub(crate) fn find<'a>(
         spans: impl IntoIterator<Item = &'a Span>,
         rows: &RowRange,
-    ) -> Option<(RowRange, Option<ExportMark>)> {
+    ) -> Option<(RowRange, Option<BackupMark>)> {
         let span = spans.into_iter().find(|span| span.rows.contains(&rows.start))?;
-        Some((rows.intersect(&span.rows), span.mark.map(ExportMark)))
+        Some((rows.intersect(&span.rows), span.mark.map(BackupMark)))
     }
 }
 
@@ -249,20 +249,20 @@ impl Manifest {
     }
 
     /// The first of `rows` that have one mark, and that mark, from which their next backup continues.
-    pub(crate) fn mark(&self, rows: &RowRange) -> (RowRange, Option<ExportMark>) {
+    pub(crate) fn mark(&self, rows: &RowRange) -> (RowRange, Option<BackupMark>) {
         let spans = self.parts.iter().flat_map(|part| &part.spans);
         Span::find(spans, rows).unwrap_or_else(|| (rows.clone(), None))
     }
 }
 
 /// Encodes a metadata file: a header line with the format and a checksum, then JSON.
-pub(crate) fn seal(value: &impl Serialize) -> Result<Vec<u8>> {
+pub(crate) fn encode_checked(value: &impl Serialize) -> Result<Vec<u8>> {
     let json = serde_json::to_vec(value);
     let json = json.map_err(|error| BackupError::rejected(error.to_string(), "report this as a bug"))?;
-    Ok(seal_json(&json))
+    Ok(frame_checked(&json))
 }
 
-pub(crate) fn seal_json(json: &[u8]) -> Vec<u8> {
+pub(crate) fn frame_checked(json: &[u8]) -> Vec<u8> {
     [
         format!("tidemark-backup {FORMAT} {}\n", checksum(json)).as_bytes(),
         json,
@@ -270,7 +270,7 @@ pub(crate) fn seal_json(json: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// The inverse of [`seal`]. The error completes a sentence about the file.
+/// The inverse of [`encode_checked`]. The error completes a sentence about the file.
 pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, String> {
     let split = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
     let (header, json) = split.unwrap_or_default();

@@ -9,13 +9,13 @@ use crate::id::BackupId;
 use crate::index::{Index, Piece};
 use crate::inventory::{Backup, State, origin};
 use crate::lease::{Lease, PartRows};
-use crate::manifest::{FileRef, Span, open, seal};
+use crate::manifest::{FileRef, Span, encode_checked, open};
 use crate::store::{Store, checksum};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
 use tidemark_base::RowRange;
-use tidemark_client::ExportMark;
+use tidemark_client::BackupMark;
 
 /// An object ends with the page in which it reaches this size.
 pub(crate) const OBJECT_BYTES: u64 = 32 << 20;
@@ -164,7 +164,7 @@ impl<'a> PartWriter<'a> {
     }
 
     /// Appends a piece whose pages have been pushed. If `continues`, its mark replaces that of the previous piece.
-    pub(crate) fn push_piece(&mut self, piece: Piece, mark: Option<ExportMark>, continues: bool) {
+    pub(crate) fn push_piece(&mut self, piece: Piece, mark: Option<BackupMark>, continues: bool) {
         let extended = self.spans.pop_if(|_| continues);
         let mut rows = extended.map_or_else(|| piece.rows.clone(), |span| span.rows);
         rows.end.clone_from(&piece.rows.end);
@@ -179,7 +179,10 @@ impl<'a> PartWriter<'a> {
             self.write_object().await?;
         }
         let index = self.current_index();
-        let file = self.store.put(self.id, &self.name("index"), seal(&index)?).await?;
+        let file = self
+            .store
+            .put(self.id, &self.name("index"), encode_checked(&index)?)
+            .await?;
         if index.layers.len() > 1 || index.objects.len() > 1 {
             self.store.delete(self.id, vec![self.name("progress")]).await?;
         }
@@ -194,7 +197,7 @@ impl<'a> PartWriter<'a> {
     }
 
     async fn write_progress(&self) -> Result<()> {
-        let progress = seal(&self.current_index())?;
+        let progress = encode_checked(&self.current_index())?;
         self.store
             .put(self.id, &self.name("progress"), progress)
             .await

@@ -19,7 +19,7 @@ use tidemark_base::limits::TABLETS_AT_CREATE_MAX;
 use tidemark_base::names::check_name;
 use tidemark_base::{Error, ErrorKind, FamilyId, RowRange};
 use tidemark_client::{
-    Admin, Client, ClientError, ExportOptions, Family, FamilyChange, Filter, LoadBatch, ScanRequest, Table,
+    Admin, BackupPageOptions, Client, ClientError, Family, FamilyChange, Filter, LoadBatch, ScanRequest, Table,
     TableChange, TableInfo, TableSpec, Timestamp, TimestampRange,
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -244,7 +244,7 @@ impl Job<'_> {
         // Any page has the IDs of the families, and the cluster's clock, which decides what has expired.
         let page = self
             .table
-            .export(info, &RowRange::row(&[0]), ExportOptions::default())
+            .read_backup_page(info, &RowRange::row(&[0]), BackupPageOptions::default())
             .await?;
         let families = self.manifest.families.iter().map(|stored| {
             let found = page.families.iter().find(|(_, family)| family.name == stored.name);

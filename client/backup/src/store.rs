@@ -2,7 +2,7 @@
 
 use crate::error::{BackupError, Result};
 use crate::id::{BackupId, random_suffix};
-use crate::manifest::{FileRef, open, seal};
+use crate::manifest::{FileRef, encode_checked, open};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use object_store::aws::AmazonS3Builder;
@@ -238,7 +238,9 @@ impl Store {
     pub(crate) async fn read(&self, id: &BackupId, file: &FileRef) -> Result<Bytes> {
         let read = self.read_checked(id, file).await;
         if matches!(&read, Err(BackupError::Damaged { problem, .. }) if problem == WRONG_CHECKSUM) {
-            let _ = self.put(id, &format!("{}{DAMAGE_NOTE}", file.name), seal(file)?).await;
+            let _ = self
+                .put(id, &format!("{}{DAMAGE_NOTE}", file.name), encode_checked(file)?)
+                .await;
         }
         read
     }

@@ -7,7 +7,7 @@ mod retention;
 use crate::create::previous_backup;
 use crate::index::{Count, Piece};
 use crate::lease::{LEASE, Lease, PartRows};
-use crate::manifest::{MANIFEST, Part, StoredFamily, open, seal};
+use crate::manifest::{MANIFEST, Part, StoredFamily, encode_checked, open};
 use crate::page::{Page, PageWriter, Replaced};
 use crate::part::PartWriter;
 use crate::prune::REMOVED_FIRST;
@@ -63,7 +63,10 @@ async fn write_lease(store: &Store, manifest: &Manifest, released: bool) {
         released,
         ..lease(manifest)
     };
-    store.put(&manifest.id, LEASE, seal(&lease).unwrap()).await.unwrap();
+    store
+        .put(&manifest.id, LEASE, encode_checked(&lease).unwrap())
+        .await
+        .unwrap();
 }
 
 fn manifest(started_ms: i64, chain: &[&Manifest]) -> Manifest {
@@ -157,7 +160,7 @@ async fn write_piece(writer: &mut PartWriter<'_>, replaced: &Replaced, (rows, fu
     for cells in pages.chain((cells.is_empty() && !replaced.is_empty()).then_some(&[][..])) {
         piece.pages.push(writer.push_page(page(cells, replaced)).await.unwrap());
     }
-    writer.push_piece(piece, Some(tidemark_client::ExportMark([mark; 3])), false);
+    writer.push_piece(piece, Some(tidemark_client::BackupMark([mark; 3])), false);
 }
 
 async fn finish_part(manifest: &mut Manifest, writer: PartWriter<'_>, rows: RowRange) {
@@ -184,7 +187,10 @@ async fn write(store: &Store, manifest: &mut Manifest, replaced: &Replaced, mut 
         write_piece(&mut writer, replaced, piece, 0).await;
     }
     finish_part(manifest, writer, RowRange::all()).await;
-    store.put(&id, MANIFEST, seal(&*manifest).unwrap()).await.unwrap();
+    store
+        .put(&id, MANIFEST, encode_checked(&*manifest).unwrap())
+        .await
+        .unwrap();
 }
 
 async fn small_backup(store: &Store, started_ms: i64, chain: &[&Manifest]) -> Manifest {
@@ -531,7 +537,7 @@ async fn a_manifest_that_lacks_a_part_is_damaged() {
     manifest.parts[0].rows.end = Some("m".into());
     let other = memory();
     other
-        .put(&manifest.id, MANIFEST, seal(&manifest).unwrap())
+        .put(&manifest.id, MANIFEST, encode_checked(&manifest).unwrap())
         .await
         .unwrap();
     let error = Manifest::load(&other, &manifest.id).await.unwrap_err();

@@ -128,10 +128,10 @@ pub use model::timestamp_range::TimestampRange;
 pub use options::{ClientOptions, ClientOptionsBuilder, RegionEndpoints, RetryPolicy};
 pub use secret::Secret;
 pub use table::aggregate::{AggregateGroup, AggregateRequest, Aggregation};
+#[cfg(feature = "backup")]
+pub use table::backup::{BackupMark, BackupPage, BackupPageOptions, BackupPosition, LoadBatch};
 pub use table::count::Count;
 pub use table::digest::Digest;
-#[cfg(feature = "backup")]
-pub use table::export::{ExportMark, ExportOptions, ExportPage, ExportPosition, LoadBatch};
 pub use table::mutate_rows::RowResults;
 pub use table::peer_wait::{Durable, Receipts};
 pub use table::scan::{Consistency, ScanRequest};

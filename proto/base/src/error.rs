@@ -30,7 +30,7 @@ pub enum ErrorKind {
     /// The node is not the leader and the request had no effect. Retry on the node named in the leader hint.
     NotLeader,
     /// The request may or may not have taken effect. A put with an explicit timestamp is safe to retry. Retry an
-    /// increment or a conditional write only with its original idempotency token.
+    /// increment or a conditional write only with its original request ID.
     UnknownOutcome,
     /// The deadline passed before a response arrived. Retry a read; treat a write as `UNKNOWN_OUTCOME`.
     DeadlineExceeded,

@@ -55,8 +55,8 @@ pub const REGEX_BYTES_MAX: usize = 4 << 10;
 pub const REGEX_COMPILED_BYTES_MAX: usize = 256 << 10;
 /// The filter of a read, in bytes. A copy is sent for each tablet.
 pub const READ_FILTER_BYTES_MAX: usize = 2 << 20;
-/// An idempotency token, in bytes.
-pub const TOKEN_BYTES: usize = 16;
+/// A request ID, in bytes.
+pub const REQUEST_ID_BYTES: usize = 16;
 /// Tablets of one table at creation (pre-split).
 pub const TABLETS_AT_CREATE_MAX: usize = 1_024;
 /// Default for how far a client's timestamp may be ahead of the leader's clock (R8): one day.

@@ -82,16 +82,16 @@ impl Dialer {
     /// Changes when the certificates do. Cached channels should then be replaced, since their connections present the
     /// old certificate until it expires. Requests in flight finish on the old connections.
     #[cfg(feature = "tls")]
-    pub fn generation(&self) -> u64 {
-        self.tls.as_ref().map_or(0, Tls::generation)
+    pub fn revision(&self) -> u64 {
+        self.tls.as_ref().map_or(0, Tls::revision)
     }
 
     /// Changes when the name in `address` no longer has one of its IP addresses. Channels to it should then be
     /// replaced, because they may lead to another node.
-    pub fn address_generation(&self, address: &str) -> u64 {
+    pub fn address_revision(&self, address: &str) -> u64 {
         match self.transport {
             Some(_) => 0,
-            None => crate::tcp::generation(address),
+            None => crate::tcp::revision(address),
         }
     }
 

@@ -4,7 +4,7 @@
 //! timeout, so it runs on a thread of its own, at most one per name, and its answer is kept for later attempts.
 //!
 //! A stale answer may lead to another node that has taken the address over, and that connection does not fail. Owners
-//! of connections therefore watch [`generation`].
+//! of connections therefore watch [`revision`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(200);
 /// How long one of a name's addresses is tried before the next is tried too.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
-/// How often [`generation`] looks a name up.
+/// How often [`revision`] looks a name up.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Capacity of the table of names. When it is full, those without a running lookup are dropped.
 const NAMES_MAX: usize = 4_096;
@@ -32,8 +32,8 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 }
 
 /// Changes when `host:port` loses an address. Does not block: it looks the name up in the background.
-pub fn generation(address: &str) -> u64 {
-    SYSTEM.generation(address)
+pub fn revision(address: &str) -> u64 {
+    SYSTEM.revision(address)
 }
 
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -53,7 +53,7 @@ struct Name {
     is_pending: bool,
     started_at: Option<Instant>,
     /// Counts the answers that lacked an address of the previous one.
-    generation: u64,
+    revision: u64,
     /// Counts the uses of the name.
     turn: usize,
 }
@@ -77,23 +77,23 @@ impl Resolver {
         Ok(stream)
     }
 
-    /// See [`generation`].
-    pub fn generation(&self, address: &str) -> u64 {
+    /// See [`revision`].
+    pub fn revision(&self, address: &str) -> u64 {
         if address.parse::<SocketAddr>().is_ok() {
             return 0;
         }
         let names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-        let (generation, is_due) = names.get(address).map_or((0, false), |name| {
+        let (revision, is_due) = names.get(address).map_or((0, false), |name| {
             let name = name.borrow();
             let is_old = name.started_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
-            (name.generation, is_old && !name.is_pending)
+            (name.revision, is_old && !name.is_pending)
         });
         drop(names);
         if is_due {
             // If no thread can be started, the next interval tries again.
             let _ = self.start_lookup(address);
         }
-        generation
+        revision
     }
 
     async fn connect_by_name(&self, address: &str) -> io::Result<TcpStream> {
@@ -147,7 +147,7 @@ impl Name {
         match answer {
             Ok(addresses) => {
                 // An added or reordered address leaves the connections valid.
-                self.generation += u64::from(self.addresses.iter().any(|old| !addresses.contains(old)));
+                self.revision += u64::from(self.addresses.iter().any(|old| !addresses.contains(old)));
                 (self.addresses, self.failure) = (addresses, None);
             }
             Err(error) => self.failure = Some(error.to_string()),

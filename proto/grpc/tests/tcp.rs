@@ -45,12 +45,12 @@ async fn a_name_is_followed_from_its_first_address_to_the_next() {
     assert_eq!(error.to_string(), "cannot resolve node.example:7311: unknown name");
     answers.send(Ok(vec![old])).unwrap();
     assert_eq!(reached(&resolver).await.unwrap(), old);
-    assert_eq!(resolver.generation(NAME), 0);
+    assert_eq!(resolver.revision(NAME), 0);
     answers.send(Ok(vec![new])).unwrap();
     // On a busy machine, the lookup may be too slow for the first attempts.
     let followed = async { while reached(&resolver).await.unwrap() != new {} };
     tokio::time::timeout(Duration::from_secs(60), followed).await.unwrap();
-    assert_eq!(resolver.generation(NAME), 1);
+    assert_eq!(resolver.revision(NAME), 1);
 }
 
 #[tokio::test]

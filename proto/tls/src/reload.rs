@@ -30,7 +30,7 @@ struct Shared {
     files: TlsFiles,
     is_node: bool,
     material: ArcSwap<Material>,
-    generation: AtomicU64,
+    revision: AtomicU64,
     /// When the files were last read. The lock also serializes reloads.
     read_at: Mutex<Instant>,
     is_revoked: OnceLock<RevocationCheck>,
@@ -58,7 +58,7 @@ impl Tls {
             files,
             is_node,
             material: ArcSwap::from_pointee(material),
-            generation: AtomicU64::new(0),
+            revision: AtomicU64::new(0),
             read_at: Mutex::new(Instant::now()),
             is_revoked: OnceLock::new(),
             logged_at: Mutex::default(),
@@ -89,18 +89,18 @@ impl Tls {
             new.check_node(UnixTime::now())?;
         }
         self.0.material.store(Arc::new(new));
-        self.0.generation.fetch_add(1, Ordering::Release);
+        self.0.revision.fetch_add(1, Ordering::Release);
         Ok(true)
     }
 
     /// Counts the reloads that changed something. A connection keeps the certificate of its handshake, so code that
     /// caches connections should open new ones when this changes. Cheap enough to call for every request.
-    pub fn generation(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         let is_due = |read_at: &Instant| read_at.elapsed() >= REFRESH_INTERVAL;
         if !self.0.is_node && self.0.read_at.try_lock().is_some_and(|read_at| is_due(&read_at)) {
             self.refresh();
         }
-        self.loaded_generation()
+        self.loaded_revision()
     }
 
     /// This side's current certificate.
@@ -167,8 +167,8 @@ impl Tls {
     }
 
     /// Read before [`Tls::material`], it is never newer than the material.
-    pub(crate) fn loaded_generation(&self) -> u64 {
-        self.0.generation.load(Ordering::Acquire)
+    pub(crate) fn loaded_revision(&self) -> u64 {
+        self.0.revision.load(Ordering::Acquire)
     }
 
     pub(crate) fn check_not_revoked(&self, server: &Certificate) -> Result<(), TlsError> {

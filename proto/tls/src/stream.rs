@@ -45,7 +45,7 @@ pub type ServerStream<S> = TlsStream<S>;
 
 /// The circumstances at the start of a handshake. Taken before the material, so that it is never newer.
 pub(crate) struct Start {
-    generation: u64,
+    revision: u64,
     time: i64,
     own_not_after: i64,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Start {
 impl Start {
     pub(crate) fn now(tls: &Tls) -> Start {
         Start {
-            generation: tls.loaded_generation(),
+            revision: tls.loaded_revision(),
             time: UnixTime::now().as_secs() as i64,
             own_not_after: tls.certificate().map_or(i64::MAX, |own| own.not_after),
         }
@@ -65,8 +65,8 @@ pub struct TlsStream<S> {
     inner: tokio_rustls::TlsStream<BufReader<S>>,
     tls: Tls,
     peer: Option<Arc<Certificate>>,
-    /// The generation of the material against which the other side was last verified.
-    generation: u64,
+    /// The revision of the material against which the other side was last verified.
+    revision: u64,
     own_not_after: i64,
     /// Set while the CA file lacks the other side's CA.
     closes_at: Option<Instant>,
@@ -86,7 +86,7 @@ impl<S> TlsStream<S> {
             inner,
             tls,
             peer: peer.map(Arc::new),
-            generation: start.generation,
+            revision: start.revision,
             own_not_after: start.own_not_after,
             closes_at: None,
         })
@@ -118,9 +118,9 @@ impl<S> TlsStream<S> {
                 return Err(aborted(TlsError::Untrusted("has expired".into())));
             }
         }
-        let generation = self.tls.loaded_generation();
-        if generation != self.generation {
-            self.generation = generation;
+        let revision = self.tls.loaded_revision();
+        if revision != self.revision {
+            self.revision = revision;
             let deadline = self.closes_at.unwrap_or_else(|| Instant::now() + REMOVED_CA_GRACE);
             self.closes_at = self.has_lost_its_ca().then_some(deadline);
         }

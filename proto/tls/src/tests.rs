@@ -284,9 +284,9 @@ fn a_bad_replacement_keeps_the_previous_certificate() {
     assert_fails(node.reload(), "truncated");
     fs::write(&cert, &good.cert_pem).unwrap();
     assert_fails(node.reload(), "the key does not belong to");
-    assert_eq!((node.certificate(), node.generation()), (first, 0));
+    assert_eq!((node.certificate(), node.revision()), (first, 0));
     side.install(&good);
-    assert_eq!((node.reload(), node.generation()), (Ok(true), 1));
+    assert_eq!((node.reload(), node.revision()), (Ok(true), 1));
     assert_eq!(node.certificate().as_deref(), Some(&good.certificate));
 }
 
@@ -323,7 +323,7 @@ async fn a_client_follows_a_swapped_symbolic_link_by_itself() {
     fs::remove_file(&link).unwrap();
     symlink(second.0.path(), &link).unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    assert_eq!(client.generation(), 1);
+    assert_eq!(client.revision(), 1);
     assert_eq!(client.certificate(), second.load().certificate());
 }
 

@@ -385,7 +385,7 @@ pub enum Command {
         /// The new addresses.
         addresses: Vec<String>,
     },
-    /// Confirms the registered address of every node; see [`crate::NodeRecord::home`].
+    /// Confirms the registered address of every node; see [`crate::NodeRecord::confirmed_address`].
     ConfirmMove,
     /// Makes a copy of a cluster independent: removes all links and peers, makes it the owner of its tables, and
     /// confirms the nodes' addresses.
@@ -447,14 +447,14 @@ pub enum Command {
         /// The transition.
         change: NodeChange,
     },
-    /// Changes a tablet's record. Rejected (`OPERATION_OUTDATED`) if it has another generation or a conflicting
+    /// Changes a tablet's record. Rejected (`OPERATION_OUTDATED`) if it has another revision or a conflicting
     /// operation.
     ChangeTablet {
         /// The tablet.
         #[serde(with = "serde_adapter")]
         tablet: TabletId,
-        /// The [`crate::TabletRecord::generation`] that the change was planned for.
-        generation: u64,
+        /// The [`crate::TabletRecord::revision`] that the change was planned for.
+        revision: u64,
         /// The transition.
         change: TabletChange,
     },

@@ -202,9 +202,9 @@ fn topology_command() -> impl Strategy<Value = Command> {
         4 => Just(TabletChange::Finish),
         1 => Just(TabletChange::Forget),
     ];
-    let change_tablet = |(tablet, generation, change)| Command::ChangeTablet {
+    let change_tablet = |(tablet, revision, change)| Command::ChangeTablet {
         tablet: TabletId(tablet),
-        generation,
+        revision,
         change,
     };
     prop_oneof![

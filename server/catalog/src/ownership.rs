@@ -32,7 +32,7 @@ pub struct Ownership {
     /// See [`Writer::late_below`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub late_below: u32,
-    /// The switchover away from this region that is draining.
+    /// The switchover away from this region whose target is catching up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub switchover: Option<Switchover>,
     /// This region's latest failover.
@@ -61,11 +61,11 @@ pub struct Switchover {
     pub to: String,
     /// The table revision with the fence. It identifies this attempt.
     pub revision: u64,
-    /// The link that is drained; see [`crate::LinkRecord::link`].
+    /// The link over which the target catches up; see [`crate::LinkRecord::link`].
     pub link: u64,
     /// When the fence was set, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// How long the drain may take, in milliseconds.
+    /// How long the catch-up may take, in milliseconds.
     pub timeout_ms: u64,
 }
 
@@ -75,7 +75,7 @@ pub struct Switchover {
 pub enum OwnershipChange {
     /// Merges what a peer has reported. No effect on a table without an owner.
     Merge(Ownership),
-    /// Fences the owner, which must be this region. No effect if a switchover to the same region is draining.
+    /// Fences the owner, which must be this region. No effect if a switchover to the same region is catching up.
     BeginSwitchover {
         /// The expected [`Ownership::epoch`].
         epoch: u32,

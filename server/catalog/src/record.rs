@@ -48,8 +48,8 @@ pub struct NodeRecord {
     /// `host:port` of its gRPC listener. Empty from the detaching of a copy until the node registers there.
     pub address: String,
     /// Its last confirmed address. A copy of the node's disks runs elsewhere, which keeps it off the links (INV-45).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub home: Option<String>,
+    #[serde(rename = "home", default, skip_serializing_if = "Option::is_none")]
+    pub confirmed_address: Option<String>,
     /// Its availability zone. Replicas of a tablet go to distinct zones if there are enough.
     pub zone: String,
     /// The release that it runs.
@@ -88,13 +88,13 @@ impl NodeRecord {
     }
 
     /// True if `address` is the node's confirmed address.
-    pub fn is_home(&self, address: &str) -> bool {
-        self.home.as_deref() == Some(address)
+    pub fn is_confirmed_at(&self, address: &str) -> bool {
+        self.confirmed_address.as_deref() == Some(address)
     }
 
     /// True if the node has registered an address that is not confirmed yet.
     pub fn is_moved(&self) -> bool {
-        !self.address.is_empty() && !self.is_home(&self.address)
+        !self.address.is_empty() && !self.is_confirmed_at(&self.address)
     }
 
     /// Rejects (`NODE_ID_IN_USE`) another incarnation of this node id.

@@ -80,7 +80,7 @@ pub enum Operation {
         #[serde(with = "serde_adapter")]
         node: NodeId,
     },
-    /// The tablet is replaced by two. It cannot be cancelled, because the tablet may already be sealed.
+    /// The tablet is replaced by two. It cannot be cancelled, because the tablet may already be retired.
     Split {
         /// The first row of `right`.
         #[serde(with = "serde_adapter")]
@@ -130,8 +130,8 @@ pub struct TabletRecord {
     pub range: RowRange,
     /// Its voters as of the last finished move; the first is the preferred leader.
     pub replicas: Vec<NodeId>,
-    /// Increases with each change of this record. A change that was planned for another generation is rejected.
-    pub generation: u64,
+    /// Increases with each change of this record. A change that was planned for another revision is rejected.
+    pub revision: u64,
     /// How a new replica starts.
     pub origin: Origin,
     /// The change in progress. A retired tablet keeps its split.
@@ -146,7 +146,7 @@ impl TabletRecord {
             table,
             range,
             replicas,
-            generation: 0,
+            revision: 0,
             origin: Origin::Founded,
             operation: None,
         }

@@ -159,13 +159,13 @@ impl Mover {
                         .map_err(|e| e.to_string())?;
                     info!(group = %id, ?change, "membership changed");
                 }
-                Plan::Finish(generation) => {
+                Plan::Finish(revision) => {
                     // A deposed leader may see the membership of an earlier target that equals this one.
                     group.confirm_members(members).await.map_err(|e| e.to_string())?;
                     let (tablet, change) = (TabletId(id.0), TabletChange::Finish);
                     let finish = Command::ChangeTablet {
                         tablet,
-                        generation,
+                        revision,
                         change,
                     };
                     self.catalog.execute(finish).await.map_err(|e| e.to_string())?;
@@ -190,7 +190,7 @@ enum Plan {
     Nothing,
     Wait,
     Change(MemberChange),
-    /// Records the end of the move that has this generation.
+    /// Records the end of the move that has this revision.
     Finish(u64),
 }
 
@@ -202,7 +202,7 @@ fn plan(view: &CatalogView, observed: &Observations, id: GroupId, members: &Memb
     let record = view.tablets.get(&TabletId(id.0));
     let target = match record {
         _ if id == GroupId::CATALOG => catalog_target(view, observed, members),
-        // The children of a split inherit the voters at the seal.
+        // The children of a split inherit the voters at the retirement.
         Some(record) if !matches!(record.operation, Some(Operation::Split { .. })) => tablet_target(record, observed),
         _ => return Plan::Nothing,
     };
@@ -211,7 +211,7 @@ fn plan(view: &CatalogView, observed: &Observations, id: GroupId, members: &Memb
         MemberStep::Change(change) => Plan::Change(change),
         MemberStep::Done => {
             let moving = record.filter(|record| is_moving(record));
-            moving.map_or(Plan::Nothing, |record| Plan::Finish(record.generation))
+            moving.map_or(Plan::Nothing, |record| Plan::Finish(record.revision))
         }
     }
 }
@@ -258,7 +258,7 @@ mod tests {
         let mut view = CatalogView::empty("east", RegionId(1));
         let record = TabletRecord {
             operation,
-            generation: 7,
+            revision: 7,
             ..TabletRecord::new(ID, TableId(1), RowRange::all(), nodes(&[1, 2, 3]))
         };
         view.tablets.insert(ID, record);

@@ -69,7 +69,7 @@ pub struct NodeHealth {
     pub unreachable: Vec<NodeId>,
     /// Its replicas that have stopped, cannot start or make no progress, with their errors.
     pub failed: BTreeMap<GroupId, String>,
-    /// Its replicas that know no leader, have not started, or are sealed.
+    /// Its replicas that know no leader, have not started, or are retired.
     pub leaderless: BTreeSet<GroupId>,
     /// The revision of its view of the catalog.
     pub catalog_revision: u64,

@@ -7,7 +7,7 @@
 //! key         physical key encoding                               docs/internals/formats/engine-keys.md
 //! range_entry range tombstones and limit entries
 //! read/       the scanner: stored entries in, visible cells out   R4, R10, R11, O15, INV-13
-//! chunk/      entries in transit: export and import               docs/internals/formats/chunk.md
+//! entry_batch/  entries in transit: reading and importing         docs/internals/formats/entry-batch.md
 //! gc/         GC policy, trigger and sweep                        R6, R12, O2, INV-14
 //! row_cache/  the latest cells of recently read rows              INV-12
 //! series/     the columnar layout for time series                 docs/internals/formats/series-block.md
@@ -30,7 +30,7 @@
 //! compaction). Only `rocks` uses RocksDB.
 
 pub mod api;
-pub mod chunk;
+pub mod entry_batch;
 mod gc;
 pub mod key;
 pub mod memory;
@@ -45,7 +45,7 @@ pub use api::{
     Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
     Maintenance, OnVerified, RangeDigest, RowReader, RowRequest, Verified, WriteBatch, WriteSize,
 };
-pub use chunk::{Chunk, ExportSpec, Exported};
+pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
 pub use memory::MemoryEngine;
 pub use read::blocks::{BlockCursor, BlockPosition, BlockRead, BlockSink, VisibleBlock};
 pub use read::fingerprint::{Fingerprint, FingerprintCursor};

@@ -68,7 +68,7 @@ fn ship_batch(data: Data, records: u64, rows: u64, seed: u64) -> Vec<u8> {
             Some(batch) => FeedEntry::Write {
                 first,
                 offsets: None,
-                token: None,
+                request_id: None,
                 batch,
             },
             None => FeedEntry::ClosedTimestamp { commit_ts: first },

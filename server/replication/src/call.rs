@@ -18,7 +18,7 @@ pub use tidemark_proto::region::{call_request::PeerCall, call_response::PeerRepl
 /// How long a call waits for a tablet to elect a leader, which takes about a second. Failing instead would cost a peer
 /// a WAN round trip and a backoff per attempt, and would block its later messages.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The catalog views with which a request is tried while it meets sealed tablets.
+/// The catalog views with which a request is tried while it meets retired tablets.
 const SPLIT_VIEWS_MAX: u32 = 10;
 /// Interval between attempts to reach the new leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -48,7 +48,7 @@ replies! {
     PeerReply::Filter => wire::FilterResponse,
     PeerReply::Progress => wire::CopySummary,
     PeerReply::Splits => wire::Splits,
-    PeerReply::Held => wire::Held,
+    PeerReply::Pinned => wire::Pinned,
     PeerReply::Waiting => wire::Waiting,
     PeerReply::Scanned => wire::Scanned,
     PeerReply::Heartbeat => wire::HeartbeatResponse,
@@ -61,10 +61,10 @@ replies! {
     TabletReply::Filter => wire::FilterResponse,
     TabletReply::Page => wire::TabletPage,
     TabletReply::Cleared => u64,
-    TabletReply::Held => wire::Held,
+    TabletReply::Pinned => wire::Pinned,
     TabletReply::Waiting => wire::Waiting,
     TabletReply::Scanned => wire::Scanned,
-    TabletReply::Drained => bool,
+    TabletReply::CaughtUp => bool,
     TabletReply::Wait => wire::WaitResponse,
     TabletReply::Totals => wire::TabletTotals,
 }
@@ -81,7 +81,7 @@ pub fn table_of(call: &PeerCall) -> Option<&str> {
         PeerCall::Verify(request) => Some(&request.table),
         PeerCall::SyncOwner(request)
         | PeerCall::CheckTarget(request)
-        | PeerCall::DrainOwner(request)
+        | PeerCall::AwaitCatchUp(request)
         | PeerCall::Switchover(request)
         | PeerCall::SetMode(request) => Some(&request.table),
         PeerCall::DrStatus(_) | PeerCall::SchemaChanged(()) | PeerCall::Heartbeat(_) => None,

@@ -125,8 +125,9 @@ impl PeerLink for GuardedLink {
         self.while_granted(&table, self.link.ship(ship, timeout)).await
     }
 
-    async fn ship_copy(&self, chunk: ShipCopy, timeout: Duration) -> Result<()> {
-        let table = chunk.scope.table.clone();
-        self.while_granted(&table, self.link.ship_copy(chunk, timeout)).await
+    async fn ship_copy(&self, entry_batch: ShipCopy, timeout: Duration) -> Result<()> {
+        let table = entry_batch.scope.table.clone();
+        self.while_granted(&table, self.link.ship_copy(entry_batch, timeout))
+            .await
     }
 }

@@ -13,7 +13,7 @@ use tidemark_base::{Error, ErrorKind, Reason, Result, TabletId};
 use tidemark_catalog::{Catalog, CatalogView};
 use tidemark_proto::replication::{ListPosition, TabletPage, TabletTotals};
 use tidemark_runtime::SharedClock;
-use tidemark_tablet::{Chunk, Tablet};
+use tidemark_tablet::{EntryBatch, Tablet};
 
 pub use tidemark_tablet::LateTotals;
 
@@ -74,8 +74,8 @@ pub(crate) async fn read(
     let call = TabletCall::LateWrites(position.clone());
     let page: TabletPage = call_tablet(tablets, clock, ids[index], call).await?;
     let mut visible = page.visible.into_iter();
-    for chunk in page.chunks {
-        let entries = Chunk::decode(chunk).and_then(|chunk| chunk.entries());
+    for entry_batch in page.entry_batches {
+        let entries = EntryBatch::decode(entry_batch).and_then(|entry_batch| entry_batch.entries());
         for entry in entries.map_err(|error| Error::internal(format!("malformed late writes: {error}")))? {
             let visible = visible.next().unwrap_or(false);
             out.entries.push(LateEntry { entry, visible });
@@ -167,7 +167,11 @@ pub(crate) async fn serve_totals(tablet: &Tablet) -> Result<TabletTotals> {
 pub(crate) async fn serve_page(tablet: &Tablet, position: ListPosition) -> Result<TabletPage> {
     let page = tablet.late_writes(position.from).await?;
     Ok(TabletPage {
-        chunks: page.chunks.iter().map(|chunk| chunk.bytes().clone()).collect(),
+        entry_batches: page
+            .entry_batches
+            .iter()
+            .map(|entry_batch| entry_batch.bytes().clone())
+            .collect(),
         visible: page.visible,
         next: page.next,
     })

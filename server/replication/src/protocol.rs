@@ -212,8 +212,8 @@ pub trait PeerLink: Send + Sync {
     ///
     /// Fails with `INTERRUPTED` if the peer makes no progress for `timeout`. A slow transfer does not time out.
     async fn ship(&self, ship: Ship, timeout: Duration) -> Result<Shipped>;
-    /// Like [`PeerLink::ship`], for a chunk of a copy. It shares the bandwidth fairly with the table's feed.
-    async fn ship_copy(&self, chunk: ShipCopy, timeout: Duration) -> Result<()>;
+    /// Like [`PeerLink::ship`], for an entry batch of a copy. It shares the bandwidth fairly with the table's feed.
+    async fn ship_copy(&self, entry_batch: ShipCopy, timeout: Duration) -> Result<()>;
 }
 
 /// Creates and caches a [`PeerLink`] per peer. A link tries the peer's addresses and keeps one that works.
@@ -228,9 +228,9 @@ pub trait TabletAccess: Send + Sync {
     /// Every replica on this node, leader or follower.
     fn local(&self) -> Vec<Tablet>;
     /// The replicas on this node that have not split. The children of the others have all their state (INV-59).
-    fn unsealed(&self) -> Vec<Tablet> {
+    fn not_retired(&self) -> Vec<Tablet> {
         let mut tablets = self.local();
-        tablets.retain(|tablet| !tablet.is_sealed());
+        tablets.retain(|tablet| !tablet.is_retired());
         tablets
     }
     /// Sends an encoded `RemoteBatch` to the tablet's leader and returns an encoded `RemoteOutcome`.

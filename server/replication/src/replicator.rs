@@ -16,7 +16,7 @@ use crate::copy::target::CopyTarget;
 use crate::dr::Owners;
 use crate::grants::Grants;
 use crate::link::admin::LinkAdmin;
-use crate::link::home::Location;
+use crate::link::location::Location;
 use crate::link::monitor::{Monitor, notes_for};
 use crate::link::round::driver::Driver;
 use crate::peer_wait::{PeerPending, PeerWaiter, Receipt};
@@ -287,13 +287,13 @@ impl Replicator {
 
     /// Fails with `MOVE_UNCONFIRMED` if this node may belong to a copy of the cluster. Such a node must neither call
     /// nor answer a peer (INV-45).
-    pub fn check_home(&self) -> Result<()> {
+    pub fn check_address(&self) -> Result<()> {
         self.inner.location.check(&self.inner.catalog.view())
     }
 
     /// Handles [`crate::PeerLink::identify`].
     pub async fn on_identify(&self, caller: RegionIdentity, query: FamilyQuery) -> Result<PeerIdentity> {
-        self.check_home()?;
+        self.check_address()?;
         if query.linearizable {
             // A stale view could hide a schema change.
             self.inner.catalog.read_barrier().await?;
@@ -314,14 +314,14 @@ impl Replicator {
 
     /// Handles [`crate::PeerLink::release_table`].
     pub async fn on_release_table(&self, request: ReleaseTable) -> Result<()> {
-        self.check_home()?;
+        self.check_address()?;
         self.inner.admin.on_release_table(request).await
     }
 
     /// Handles [`crate::PeerLink::call`]. Each call's handler checks that the caller is a registered peer.
     pub async fn on_call(&self, from: RegionIdentity, call: PeerCall) -> Result<PeerReply> {
         use PeerReply::{Done, Facts, Filter, Heartbeat, Member, Ownership, Progress, Switched};
-        self.check_home()?;
+        self.check_address()?;
         let (inner, from) = (&*self.inner, &from);
         let (admin, owners) = (&inner.admin, &inner.owners);
         match call {
@@ -336,7 +336,7 @@ impl Replicator {
             PeerCall::Verify(request) => inner.verifier.on_call(from, request).await,
             PeerCall::SyncOwner(request) => Box::pin(owners.on_sync_owner(from, &request)).await.map(Member),
             PeerCall::CheckTarget(request) => Box::pin(owners.on_check_target(from, &request)).await.map(Member),
-            PeerCall::DrainOwner(request) => Box::pin(owners.on_drain_owner(from, &request)).await.map(Done),
+            PeerCall::AwaitCatchUp(request) => Box::pin(owners.on_await_catch_up(from, &request)).await.map(Done),
             PeerCall::Switchover(request) => Box::pin(owners.on_switchover(from, &request)).await.map(Switched),
             PeerCall::SetMode(request) => Box::pin(owners.on_set_mode(from, &request)).await.map(Ownership),
             PeerCall::Heartbeat(request) => inner
@@ -359,13 +359,13 @@ impl Replicator {
     /// The first half of [`Replicator::on_ship`], for a message whose records have not arrived yet: validates the
     /// header and reserves memory.
     pub fn admit_ship(&self, header: &Ship) -> Result<Permit> {
-        self.check_home()?;
+        self.check_address()?;
         self.inner.receiver.admit(header)
     }
 
     /// The second half of [`Replicator::on_ship`]: applies the complete message.
     pub async fn on_admitted_ship(&self, ship: Ship, memory: Permit) -> Result<Shipped> {
-        self.check_home()?;
+        self.check_address()?;
         self.inner.receiver.on_ship(ship, memory).await
     }
 
@@ -379,7 +379,7 @@ impl Replicator {
     ///
     /// Errors: FAILED_PRECONDITION (NOT_REPLICATED; LINK_NOT_READY if the regions cannot reach a common cut).
     pub async fn verify(&self, request: &VerifyRequest) -> Result<VerifyPage> {
-        self.check_home()?;
+        self.check_address()?;
         self.inner.verifier.verify(request).await
     }
 }
@@ -427,7 +427,7 @@ impl Inner {
     fn incoming(&self) -> Vec<IncomingReport> {
         let view = self.catalog.view();
         let mut reports = Vec::new();
-        for tablet in self.tablets.unsealed() {
+        for tablet in self.tablets.not_retired() {
             let leadership = tablet.group().leadership();
             let Some(table) = view.table_by_id(tablet.descriptor().table) else {
                 continue;

@@ -21,8 +21,8 @@ pub const TABLE_RESERVE_BYTES: usize = SHIP_BATCH_MEMORY_BYTES_MAX + (4 << 20);
 /// Batches never shrink below this size.
 pub(crate) const SHIP_BYTES_MIN: usize = 4 << 10;
 
-/// The chunks of a copy never shrink below this size, unless their maximum is lower.
-pub(crate) const COPY_CHUNK_BYTES_MIN: usize = 16 << 10;
+/// The entry batches of a copy never shrink below this size, unless their maximum is lower.
+pub(crate) const COPY_ENTRY_BATCH_BYTES_MIN: usize = 16 << 10;
 
 /// Replication settings. The defaults suit a WAN latency of tens of milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,8 +44,9 @@ pub struct ReplicationSettings {
     /// Memory budget for the batches that this node is receiving and applying; at least 32 MiB. Beyond it and the
     /// table's [`TABLE_RESERVE_BYTES`], the origin gets BUSY.
     pub receive_memory_bytes_max: usize,
-    /// Uncompressed bytes per chunk of a copy; 1 KiB to 2 MiB. Chunks are smaller on a slow or throttled link.
-    pub copy_chunk_bytes_max: usize,
+    /// Uncompressed bytes per entry batch of a copy; 1 KiB to 2 MiB. Entry batches are smaller on a slow or throttled
+    /// link.
+    pub copy_entry_batch_bytes_max: usize,
     /// How often a copy persists its cursor in the tablet's log; up to 60,000 ms. A new leader resumes there.
     pub copy_record_interval_ms: u64,
     /// Initial retry delay, which doubles up to `retry_delay_max_ms` and is jittered; 1 to 10,000 ms.
@@ -80,7 +81,7 @@ impl Default for ReplicationSettings {
             ship_timeout_ms: 15_000,
             inflight_bytes_max: 64 << 20,
             receive_memory_bytes_max: 128 << 20,
-            copy_chunk_bytes_max: 1 << 20,
+            copy_entry_batch_bytes_max: 1 << 20,
             copy_record_interval_ms: 2_000,
             retry_delay_ms: 100,
             retry_delay_max_ms: 3_000,
@@ -104,7 +105,7 @@ impl ReplicationSettings {
         self.ship_timeout_ms = self.ship_timeout_ms.clamp(1_000, 120_000);
         self.inflight_bytes_max = self.inflight_bytes_max.max(32 << 20);
         self.receive_memory_bytes_max = self.receive_memory_bytes_max.max(32 << 20);
-        self.copy_chunk_bytes_max = self.copy_chunk_bytes_max.clamp(1 << 10, 2 << 20);
+        self.copy_entry_batch_bytes_max = self.copy_entry_batch_bytes_max.clamp(1 << 10, 2 << 20);
         self.copy_record_interval_ms = self.copy_record_interval_ms.min(60_000);
         self.retry_delay_ms = self.retry_delay_ms.clamp(1, 10_000);
         self.retry_delay_max_ms = self.retry_delay_max_ms.clamp(self.retry_delay_ms, 60_000);

@@ -2,7 +2,7 @@
 
 use crate::call::{TabletCall, TabletReply};
 use crate::copy::{salvage, target};
-use crate::dr::drain;
+use crate::dr::catch_up;
 use crate::link::round::member;
 use crate::{late, peer_wait, verify};
 use tidemark_base::Result;
@@ -10,7 +10,7 @@ use tidemark_tablet::Tablet;
 
 /// Runs `call` on the local replica. Fails with `NOT_LEADER` unless it leads.
 pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
-    use TabletReply::{Cleared, Done, Drained, Filter, Page, Totals, Wait};
+    use TabletReply::{CaughtUp, Cleared, Done, Filter, Page, Totals, Wait};
     match call {
         TabletCall::SyncStatus(linearizable) => member::serve_status(tablet, linearizable).await.map(TabletReply::Sync),
         TabletCall::CopyFilter(request) => target::serve_filter(tablet, request).await.map(Filter),
@@ -22,7 +22,7 @@ pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
         TabletCall::LateWrites(position) => late::serve_page(tablet, position).await.map(Page),
         TabletCall::ClearLateWrites(count) => tablet.clear_late_writes(count).await.map(Done),
         TabletCall::WaitForPeers(request) => peer_wait::serve(tablet, request).await.map(Wait),
-        TabletCall::Drain(request) => drain::serve(tablet, request).await.map(Drained),
+        TabletCall::CatchUp(request) => catch_up::serve(tablet, request).await.map(CaughtUp),
         TabletCall::Verify(task) => verify::tablet::serve(tablet, task).await,
         TabletCall::Repair(repair) => verify::tablet::repair(tablet, repair).await.map(Done),
     }

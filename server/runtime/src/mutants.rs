@@ -27,7 +27,7 @@ pub enum Mutant {
     OldLeaderConfirmed,
     /// A replica whose log was reset votes and campaigns as if it had never acknowledged anything (INV-55).
     FloorIgnored,
-    /// A follower that has applied the seal lets the children serve, although the leader has not (INV-58).
+    /// A follower that has applied the retirement lets the children serve, although the leader has not (INV-58).
     FollowerFinishesSplit,
     /// Of two commit timestamps that differ only in their region, the last to arrive wins.
     TieByArrival,
@@ -41,7 +41,7 @@ pub enum Mutant {
     HlcNotMerged,
     /// Entries received from a peer are written to the feed again (R14).
     OriginShippedBack,
-    /// A retried increment is applied again: its token is not looked up.
+    /// A retried increment is applied again: its request ID is not looked up.
     IncrementTwice,
     /// A failed fsync is retried and then trusted, although the kernel may have dropped the pages.
     FailedSyncTrusted,
@@ -89,11 +89,12 @@ pub enum Mutant {
     FenceNotCheckedAtApply,
     /// The GC safe point combines the local epoch with the peers' hlc (INV-77).
     SafePointIgnoresEpochs,
-    /// The token of a conditional write stays out of the feed, so a retry in the next owner applies it again (INV-78).
-    TokenNotShipped,
+    /// The request ID of a conditional write stays out of the feed, so a retry in the next owner applies it again
+    /// (INV-78).
+    RequestIdNotShipped,
     /// A write that arrives after its commit deadline is committed (INV-22).
     ExpiredWriteCommitted,
-    /// A retried batch is written again: its token is not looked up (INV-23).
+    /// A retried batch is written again: its request ID is not looked up (INV-23).
     RetriedBatchRewritten,
     /// A limit entry stays out of the feed, so each region replays with its own limits (R11).
     LimitNotShipped,

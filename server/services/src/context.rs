@@ -58,7 +58,7 @@ pub struct ServiceContext {
     pub clock: SharedClock,
     /// Whether the wall clock is trusted (R8).
     pub clock_verdict: Arc<ClockVerdict>,
-    /// Generates idempotency tokens and request IDs.
+    /// Generates request IDs.
     pub rng_source: RngSource,
     /// Admission control.
     pub admission: Arc<Admission>,

@@ -1,13 +1,13 @@
 //! The registry of this crate's decoders of untrusted bytes (log, disk, peers), which tests/decoders fuzzes. A new
 //! decoder needs a line here (checked by tests/tidy) and an example in `decoders_tests.rs` (checked by tests/decoders).
 
-use crate::apply::batch_tokens::WrittenInterval;
+use crate::apply::batch_request_ids::WrittenInterval;
 use crate::apply::idempotency::{self, StoredResponse};
 use crate::apply::state::{ApplyState, TabletState, ack_key};
 use crate::command::Command;
 use crate::command::operation::{
-    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, drain, hold, import,
-    load, record_copy, record_export, remote, seal, set_schema, write,
+    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, load, pin,
+    record_backup, record_copy, remote, replay, retire, set_schema, write,
 };
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemoteOutcome};
@@ -37,19 +37,19 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-command", "acknowledge feed", |b| {
         command(b, acknowledge_feed::KIND)
     }),
-    ("tablet-command", "drain", |b| command(b, drain::KIND)),
+    ("tablet-command", "replay", |b| command(b, replay::KIND)),
     ("tablet-command", "discard", |b| command(b, discard::KIND)),
     ("tablet-command", "import", |b| command(b, import::KIND)),
     ("tablet-command", "record copy", |b| command(b, record_copy::KIND)),
-    ("tablet-command", "record export", |b| command(b, record_export::KIND)),
+    ("tablet-command", "record backup", |b| command(b, record_backup::KIND)),
     ("tablet-command", "load", |b| command(b, load::KIND)),
-    ("tablet-command", "hold", |b| command(b, hold::KIND)),
+    ("tablet-command", "pin", |b| command(b, pin::KIND)),
     ("tablet-command", "clear salvage", |b| command(b, clear_salvage::KIND)),
     ("tablet-command", "clear late", |b| command(b, clear_late::KIND)),
     ("tablet-state", "late list", |b| LateList::decode(b).is_ok()),
     ("tablet-command", "compare", |b| command(b, compare::KIND)),
-    ("tablet-command", "seal", |b| command(b, seal::KIND)),
-    ("tablet-state", "seal", |b| seal::Seal::decode(b).is_ok()),
+    ("tablet-command", "retire", |b| command(b, retire::KIND)),
+    ("tablet-state", "retirement", |b| retire::Retirement::decode(b).is_ok()),
     ("remote-batch", "copy filter", |b| CopyFilter::decode(b).is_ok()),
     ("tablet-state", "sync state", |b| SyncState::decode(b).is_ok()),
     ("feed-entry", "entry", feed_entry),
@@ -61,9 +61,13 @@ pub const DECODERS: &[Decoder] = &[
     ("tablet-state", "retention report", |b| reports::decode(b).is_ok()),
     ("tablet-state", "quarantine entry", |b| Entry::decode(&owned(b)).is_ok()),
     ("tablet-state", "quarantine key", |b| quarantine::parse_key(b).is_ok()),
-    ("tablet-state", "token", |b| StoredResponse::decode(&owned(b)).is_ok()),
-    ("tablet-state", "batch token", |b| WrittenInterval::decode(b).is_ok()),
-    ("tablet-state", "token key", |b| idempotency::parse_key(b).is_ok()),
+    ("tablet-state", "request ID", |b| {
+        StoredResponse::decode(&owned(b)).is_ok()
+    }),
+    ("tablet-state", "batch request ID", |b| {
+        WrittenInterval::decode(b).is_ok()
+    }),
+    ("tablet-state", "request ID key", |b| idempotency::parse_key(b).is_ok()),
     ("tablet-response", "failures", |b| {
         apply_response(b, |body| response::decode_write(body).is_ok())
     }),
@@ -108,7 +112,7 @@ fn acknowledgement(bytes: &[u8]) -> bool {
     written.is_ok() && TabletState::load(&engine, RowRange::all()).is_ok()
 }
 
-/// Decodes an apply response, as stored with an idempotency token.
+/// Decodes an apply response, as stored with a request ID.
 fn apply_response(bytes: &[u8], is_body: fn(&Bytes) -> bool) -> bool {
     response::body(&owned(bytes)).is_ok_and(|body| is_body(&body))
 }

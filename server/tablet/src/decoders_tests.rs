@@ -1,10 +1,10 @@
 //! Checks that the corpus of tests/decoders holds a current example for each decoder, produced by its encoder.
 
 use super::*;
-use crate::Chunk;
-use crate::apply::batch_tokens::{KeyInterval, WrittenInterval};
+use crate::EntryBatch;
+use crate::apply::batch_request_ids::{KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
-use crate::apply::idempotency::TokenParams;
+use crate::apply::idempotency::RequestIdParams;
 use crate::apply::state::Ack;
 use crate::command::response::OwnedCell;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
@@ -70,7 +70,7 @@ fn remote() -> RemoteBatch {
         parts: vec![RemotePart {
             first: FIRST,
             offsets: vec![0, 3],
-            token: None,
+            request_id: None,
             batch: batch(),
             seq: 2,
         }],
@@ -86,15 +86,15 @@ fn remote() -> RemoteBatch {
 
 #[test]
 fn commands() {
-    let token_params = TokenParams {
-        token: [0xab; 16],
+    let request_id_params = RequestIdParams {
+        request_id: [0xab; 16],
         expiry_ms: 9,
-        tokens_max: 3,
+        request_ids_max: 3,
     };
     let decided = |matched, row| conditional::Decided {
         commit_ts: FIRST,
-        token: crate::ConditionalToken {
-            params: token_params,
+        request_id: crate::ConditionalRequestId {
+            params: request_id_params,
             request: 7,
             matched,
         },
@@ -123,15 +123,15 @@ fn commands() {
     let imported = import::Import {
         commit_ts: FIRST,
         source: import::Source::Copy { round: 3 },
-        entries: Chunk::default(),
-        salvage: Chunk::default(),
+        entries: EntryBatch::default(),
+        salvage: EntryBatch::default(),
     };
     let copied = record_copy::RecordCopy {
         round: 3,
         peer: RegionId(2),
         progress: Default::default(),
     };
-    let held = hold::Hold {
+    let pinned = pin::Pin {
         commit_ts: FIRST,
         until_hlc: 9,
     };
@@ -149,9 +149,9 @@ fn commands() {
         command("import", import::encode(&imported)),
         command("record-copy", record_copy::encode(&copied)),
         command(
-            "record-export",
-            record_export::encode(record_export::RecordExport {
-                export: 3,
+            "record-backup",
+            record_backup::encode(record_backup::RecordBackup {
+                backup: 3,
                 begins: true,
             }),
         ),
@@ -162,12 +162,12 @@ fn commands() {
                 cells: imported.entries.clone(),
             }),
         ),
-        command("hold", hold::encode(held)),
+        command("pin", pin::encode(pinned)),
         command("clear-salvage", clear_salvage::encode()),
         command("clear-late", clear_late::encode(3)),
-        command("seal", seal::encode(&split())),
+        command("retire", retire::encode(&split())),
         command("compare", compare::encode(&first_slice())),
-        command("drain", drain::encode(0x0102)),
+        command("replay", replay::encode(0x0102)),
         command("discard", discard::encode(RegionId(2), &[(STREAM, 258)])),
     ]);
 }
@@ -178,7 +178,7 @@ fn replication_messages() {
     let written = FeedEntry::Write {
         first: FIRST,
         offsets,
-        token: Some(crate::WriteToken::Batch([7; 16])),
+        request_id: Some(crate::WriteRequestId::Batch([7; 16])),
         batch: batch(),
     };
     let outcome = RemoteOutcome {
@@ -211,8 +211,8 @@ fn first_slice() -> compare::Compare {
     }
 }
 
-fn split() -> seal::Split {
-    seal::Split {
+fn split() -> retire::Split {
+    retire::Split {
         at: Bytes::from_static(b"device/7"),
         left: tidemark_base::TabletId(8),
         right: tidemark_base::TabletId(9),
@@ -221,7 +221,7 @@ fn split() -> seal::Split {
 
 #[test]
 fn state_records() {
-    let sealed = seal::Seal {
+    let retired = retire::Retirement {
         split: split(),
         applied: Default::default(),
     };
@@ -235,7 +235,7 @@ fn state_records() {
         rows_applied: 8,
         purge_horizon: FIRST,
         entries: Default::default(),
-        unexported: crate::apply::unexported::Unexported::NONE,
+        since_backup: crate::apply::since_backup::SinceBackup::NONE,
     };
     let ack = Ack {
         seq: 1,
@@ -270,7 +270,7 @@ fn state_records() {
         response: Bytes::from_static(b"ok"),
     };
     let written = WrittenInterval {
-        token: [7; 16],
+        request_id: [7; 16],
         expiry_ms: 4,
         keys: KeyInterval::of(batch().rows()).unwrap(),
         fingerprint: Fingerprint::of(batch().rows()),
@@ -280,16 +280,16 @@ fn state_records() {
         example("tablet-state", "retention-report", reports::encode(&retention().report)),
         state("apply-state", apply_state.encode()),
         state("acknowledgement", ack.encode()),
-        state("seal", sealed.encode()),
+        state("retirement", retired.encode()),
         state("sync-state", SyncState::default().encode()),
         state("late-list", LateList::default().encode()),
         state("cursor", cursor.encode()),
         state("quarantine", unreadable.encode()),
         state("quarantine-rows", rows.encode()),
         state("quarantine-key", quarantine::key(STREAM, 258)),
-        state("token", stored_response.encode()),
-        state("batch-token", written.encode()),
-        state("token-key", idempotency::key(&[7; 16])),
+        state("request-id", stored_response.encode()),
+        state("batch-request-id", written.encode()),
+        state("request-id-key", idempotency::key(&[7; 16])),
     ]);
 }
 

@@ -101,15 +101,15 @@ pub(crate) fn stopped(text: impl Into<String>) -> Error {
     Error::unavailable(Reason::ReplicaStopped, text, Duration::from_millis(200))
 }
 
-/// The tablet is sealed. The request had no effect, and belongs to the children.
-pub(crate) fn sealed() -> Error {
+/// The tablet is retired. The request had no effect, and belongs to the children.
+pub(crate) fn retired() -> Error {
     Error::unavailable(Reason::TabletSplit, "the tablet has split", Duration::from_millis(10))
 }
 
 /// The write may or may not take effect.
 pub(crate) fn unknown_outcome(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, text)
-        .action("a put with an explicit timestamp is safe to retry; retry an increment only with its token")
+        .action("a put with an explicit timestamp is safe to retry; retry an increment only with its request ID")
 }
 
 /// The proposal queue is full. The request had no effect.
@@ -149,9 +149,9 @@ pub(crate) fn family_not_found(family: FamilyId) -> Error {
     .action("create the family: tidemark table alter TABLE --add-family FAMILY")
 }
 
-/// The token belongs to a different request. This one had no effect.
-pub(crate) fn token_reused() -> Error {
-    let message = "the token was already used for a different request; this one was not applied";
+/// The request ID belongs to a different request. This one had no effect.
+pub(crate) fn request_id_reused() -> Error {
+    let message = "the request ID was already used for a different request; this one was not applied";
     Error::new(ErrorKind::FailedPrecondition, Reason::RequestIdReused, message)
-        .action("generate a new token for each request, and reuse it only for retries")
+        .action("generate a new request ID for each request, and reuse it only for retries")
 }

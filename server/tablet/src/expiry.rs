@@ -30,7 +30,7 @@ impl Tablet {
         let Some(due) = self.engine().ok().and_then(|engine| engine.next_expiry_micros()) else {
             return;
         };
-        if due.saturating_add(GRACE_MICROS) > self.expiry_micros() || self.is_sealed() {
+        if due.saturating_add(GRACE_MICROS) > self.expiry_micros() || self.is_retired() {
             return;
         }
         if log_micros(self.replication_state().hlc_max) < due {
@@ -44,7 +44,7 @@ impl Tablet {
     pub async fn drop_expired(&self) {
         let Ok(engine) = self.engine() else { return };
         let now_micros = self.expiry_micros();
-        if engine.next_expiry_micros().is_some_and(|due| due > now_micros) || self.is_sealed() {
+        if engine.next_expiry_micros().is_some_and(|due| due > now_micros) || self.is_retired() {
             return;
         }
         let drop_expired = move || {

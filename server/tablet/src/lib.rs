@@ -22,7 +22,7 @@
 //! | [`peer`] | cross-region state: feed, remote batches, cursors, quarantine, retention, the GC safe point (R12) |
 //! | `sync` | copies between regions: the freeze, the summary of purged deletes, salvage (R18) |
 //! | `read` | the read path and cancellable scans |
-//! | `maintenance` | periodic flushing, draining and garbage collection |
+//! | `maintenance` | periodic flushing, quarantine replay and garbage collection |
 //! | `expiry` | dropping expired partitions of series families |
 //! | `scrub` | verifying the files, and digests for comparing the replicas |
 //! | [`storage`] | engine factories and tablet directories |
@@ -36,15 +36,15 @@
 //!   guarantees it, and `ApplyContext::record_local_commit_ts` checks it.
 //! - INV-21: apply is deterministic. It reads no clock, no setting and nothing that garbage collection changes.
 //! - INV-22: no write commits after its commit deadline (`propose/deadline.rs`).
-//! - INV-23: a retry with a batch token skips the rows that the tablet has applied (`apply/batch_tokens.rs`).
+//! - INV-23: a retry with a request ID skips the rows that the tablet has applied (`apply/batch_request_ids.rs`).
 //! - INV-25: a change of retention is recorded in replicated row entries (`command/operation/set_schema.rs`).
 //! - INV-47: a put that has expired here or in a peer region is rejected (`propose/expiry.rs`).
 //! - INV-48: no entry at or below the horizon of an owed sweep is applied before that sweep (`sync/state.rs`).
 //! - INV-51: a copy revives no deleted cell, and removes no write without salvaging it (`sync/judge.rs`).
-//! - INV-58: a sealed tablet changes no more, and serves no read once its children do (`tablet/split.rs`).
+//! - INV-58: a retired tablet changes no more, and serves no read once its children do (`tablet/split.rs`).
 //! - INV-76: a client write is applied only where and in the epoch in which the schema allows it (`fence.rs`).
 //! - INV-77: the GC safe point enters an epoch only after all entries of earlier ones (`peer/status.rs`).
-//! - INV-78: a peer stores the token of a conditional write atomically with its row (`peer/write_token.rs`).
+//! - INV-78: a peer stores the request ID of a conditional write atomically with its row (`peer/write_request_id.rs`).
 //! - INV-81: every late write that the feed delivers is listed or counted exactly once (`peer/late.rs`).
 //! - INV-100: applying an entry takes bounded memory and work (`command/expansion.rs`).
 //! - INV-101: a conditional write is applied only to the state that it was evaluated on (`conditional`).
@@ -81,10 +81,10 @@ pub mod tablet;
 mod tests;
 mod write_sampler;
 
-pub use apply::idempotency::Token;
+pub use apply::idempotency::RequestId;
 pub use apply::log_clock::LogClock;
-pub use command::operation::record_export::ExportRecord;
-pub use command::operation::seal::Split;
+pub use command::operation::record_backup::BackupRecord;
+pub use command::operation::retire::Split;
 pub use command::response::OwnedCell;
 pub use conditional::read_modify_write::{RULES_MAX, RmwChange, RmwRule};
 pub use descriptor::TabletDescriptor;
@@ -98,23 +98,23 @@ pub use peer::progress::{PeerProgress, Unconfirmed};
 pub use peer::quarantine::{Discarded, QuarantineEntry, QuarantinePage};
 pub use peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
 pub use peer::status::{PeerQuarantine, ReplicationState};
-pub use peer::write_token::{ConditionalToken, WriteToken};
+pub use peer::write_request_id::{ConditionalRequestId, WriteRequestId};
 pub use read::{ReadEnd, spawn_scan};
 pub use scrub::{FileCursor, FilesVerified};
 pub use settings::TabletSettings;
 pub use storage::factory::{EngineFactory, MemoryFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::{CopyProgress, SyncStatus};
-pub use tablet::export::{ExportMark, ExportPage, ExportPosition, ExportRequest};
+pub use tablet::backup::{BackupMark, BackupPage, BackupPageRequest, BackupPosition};
 pub use tablet::{
     CheckAndMutate, LatePage, ReadModifyWrite, SalvagePage, Tablet, TabletOptions, WriteOptions, WriteOutcome,
 };
 // Lower-layer types that appear in the handle's signatures, for callers that do not depend on those crates.
 pub use tidemark_consensus::{Group, GroupStatus, Host, Role};
-pub use tidemark_engine::chunk::Chunk;
+pub use tidemark_engine::entry_batch::EntryBatch;
 pub use tidemark_engine::read::digest::cell_hashes;
 pub use tidemark_engine::read::pattern::Pattern;
 pub use tidemark_engine::{
-    Access, CancelCheck, CellCursor, Engine, EngineError, Exported, FeedRecord, Fingerprint, FingerprintCursor,
+    Access, CancelCheck, CellCursor, Engine, EngineError, EntryPage, FeedRecord, Fingerprint, FingerprintCursor,
     RangeDigest,
 };

@@ -1,8 +1,8 @@
-//! Periodic tablet maintenance: flushing, row cache eviction, quarantine draining, token expiry, feed compaction and
+//! Periodic tablet maintenance: flushing, row cache eviction, quarantine replay, request ID expiry, feed compaction and
 //! garbage collection. The node runs it about once a second. Only the last two may take longer than that.
 
 use crate::apply::log_clock::log_micros;
-use crate::command::operation::drain;
+use crate::command::operation::replay;
 use crate::propose::proposal::Proposal;
 use crate::shared::durable_apply_state;
 use crate::tablet::Tablet;
@@ -45,7 +45,7 @@ impl Tablet {
         if let Ok(engine) = self.engine() {
             engine.evict_row_cache();
         }
-        tokio::join!(self.drain(), self.prepare_expiry());
+        tokio::join!(self.replay_quarantine(), self.prepare_expiry());
     }
 
     fn flush_if_due(&self) {
@@ -71,22 +71,22 @@ impl Tablet {
         }
     }
 
-    /// On the leader, proposes the next step of quarantine draining or token expiry.
-    async fn drain(&self) {
+    /// On the leader, proposes the next step of quarantine replay or request ID expiry.
+    async fn replay_quarantine(&self) {
         let shared = self.shared();
         let state = shared.replication();
-        let needed = state.drain_pending || (state.tokens > 0 && self.token_expiry_due());
-        // Token expiry uses this node's clock, so skip it while the clock is untrusted.
+        let needed = state.replay_pending || (state.request_ids > 0 && self.request_id_expiry_due());
+        // Request ID expiry uses this node's clock, so skip it while the clock is untrusted.
         let trusted = shared.clock_distrust().is_none();
-        if !needed || !trusted || !self.is_leader() || self.is_sealed() {
+        if !needed || !trusted || !self.is_leader() || self.is_retired() {
             return;
         }
-        let command = drain::encode(shared.clock.now_ms());
+        let command = replay::encode(shared.clock.now_ms());
         if let Err(error) = self
             .propose_and_wait(SMALL_COMMAND_BYTES, |responder| Proposal::Encoded(command, responder))
             .await
         {
-            tracing::debug!(tablet = %shared.descriptor, %error, "drain proposal failed; retrying in the next round");
+            tracing::debug!(tablet = %shared.descriptor, %error, "replay proposal failed; retrying in the next round");
         }
     }
 
@@ -96,7 +96,7 @@ impl Tablet {
         let shared = self.shared();
         let now = shared.clock.monotonic();
         // The children of a split seal their own halves.
-        let is_due = |engine: &Arc<dyn Engine>| engine.needs_sealing(now) && !shared.is_sealed();
+        let is_due = |engine: &Arc<dyn Engine>| engine.needs_sealing(now) && !shared.is_retired();
         let Some(engine) = shared.engine().ok().filter(is_due) else {
             return;
         };
@@ -113,8 +113,8 @@ impl Tablet {
     /// Merges the small files that a restore or a copy leaves. Takes about as long as writing them did.
     pub async fn merge_small_files(&self) {
         let shared = self.shared();
-        // Rewriting a sealed tablet would only stop it from sharing files with its children.
-        let Some(engine) = shared.engine().ok().filter(|_| !shared.is_sealed()) else {
+        // Rewriting a retired tablet would only stop it from sharing files with its children.
+        let Some(engine) = shared.engine().ok().filter(|_| !shared.is_retired()) else {
             return;
         };
         let descriptor = &shared.descriptor;
@@ -162,8 +162,8 @@ impl Tablet {
     /// nothing urgent may wait for it.
     pub async fn collect_garbage_if_due(&self) {
         let shared = self.shared();
-        // Rewriting a sealed tablet would only stop it from sharing files with its children.
-        if shared.schema().is_none() || shared.is_sealed() {
+        // Rewriting a retired tablet would only stop it from sharing files with its children.
+        if shared.schema().is_none() || shared.is_retired() {
             return;
         }
         let interval = self.gc_interval_micros();
@@ -293,7 +293,7 @@ impl Tablet {
     }
 
     /// True once every sixty calls.
-    fn token_expiry_due(&self) -> bool {
+    fn request_id_expiry_due(&self) -> bool {
         self.shared().rounds.fetch_add(1, Ordering::Relaxed).is_multiple_of(60)
     }
 }

@@ -1,7 +1,7 @@
 //! Tablet settings, with units, defaults and valid ranges.
 //!
-//! The leader copies settings that affect apply (token lifetime, quarantine limit) into the commands that need them, so
-//! nodes with different settings still apply identically.
+//! The leader copies settings that affect apply (request ID lifetime, quarantine limit) into the commands that need
+//! them, so nodes with different settings still apply identically.
 
 use tidemark_base::{Error, Reason, Result, limits};
 
@@ -20,11 +20,11 @@ pub struct TabletSettings {
     /// Milliseconds after which maintenance flushes any unflushed data, however little. This bounds the log replay that
     /// a restarting node does for each tablet.
     pub flush_after_ms: u64,
-    /// Maximum number of idempotency tokens, 1..=1,000,000 (about 100 bytes of memory each). The oldest is evicted
+    /// Maximum number of request IDs, 1..=1,000,000 (about 100 bytes of memory each). The oldest is evicted
     /// first.
-    pub tokens_max: u32,
-    /// Lifetime of an idempotency token, in milliseconds of log time.
-    pub token_ttl_ms: u64,
+    pub request_ids_max: u32,
+    /// Lifetime of a request ID, in milliseconds of log time.
+    pub request_id_ttl_ms: u64,
     /// Milliseconds that a write waits for commit and apply before it fails with an unknown outcome.
     pub write_timeout_ms: u64,
     /// Milliseconds without a local write after which the leader of a replicated tablet proposes a closed timestamp.
@@ -48,8 +48,8 @@ impl Default for TabletSettings {
             queue_bytes_max: 32 << 20,
             flush_bytes: 64 << 20,
             flush_after_ms: 5 * 60 * 1_000,
-            tokens_max: 100_000,
-            token_ttl_ms: 600_000,
+            request_ids_max: 100_000,
+            request_id_ttl_ms: 600_000,
             write_timeout_ms: 10_000,
             closed_timestamp_interval_ms: 200,
             idle_closed_timestamp_interval_ms: 15 * 60 * 1_000,
@@ -72,8 +72,8 @@ impl TabletSettings {
         if self.queue_bytes_max < limits::BATCH_BYTES_MAX {
             return reject("queue_bytes_max must hold the largest batch (16 MiB and 64 KiB)");
         }
-        if !(1..=1_000_000).contains(&self.tokens_max) {
-            return reject("tokens_max must be 1..=1000000");
+        if !(1..=1_000_000).contains(&self.request_ids_max) {
+            return reject("request_ids_max must be 1..=1000000");
         }
         if self.write_timeout_ms == 0 || self.closed_timestamp_interval_ms == 0 || self.gc_interval_ms == 0 {
             return reject("write_timeout_ms, closed_timestamp_interval_ms and gc_interval_ms must be positive");
@@ -111,7 +111,7 @@ mod tests {
         bad.queue_bytes_max = limits::BATCH_BYTES_MAX - 1;
         assert!(bad.validate().is_err());
         let mut bad = good.clone();
-        bad.tokens_max = 0;
+        bad.request_ids_max = 0;
         assert!(bad.validate().is_err());
         let mut bad = good.clone();
         bad.proposal_bytes_max = 100;

@@ -36,7 +36,7 @@ pub(crate) struct Shared {
     replication: watch::Sender<Arc<ReplicationState>>,
     /// What this node's streams have reported about the peers.
     pub(crate) progress: watch::Sender<Progress>,
-    sealed: AtomicBool,
+    retired: AtomicBool,
     /// Published last, so the other fields are at least as recent.
     pub(crate) applied_index: AtomicU64,
     pub(crate) sampler: Mutex<WriteSampler>,
@@ -70,7 +70,7 @@ pub(crate) struct Shared {
     pub(crate) expedited_seq: AtomicU64,
     /// The factor for the interval between the closed timestamps of an active tablet.
     pub(crate) close_stretch: AtomicU64,
-    /// Counts maintenance rounds, to pace token expiry.
+    /// Counts maintenance rounds, to pace request ID expiry.
     pub(crate) rounds: AtomicU64,
     pub(crate) slices: crate::scrub::Slices,
     pub(crate) feed_disputes: crate::scrub::FeedDisputes,
@@ -150,7 +150,7 @@ impl Shared {
             reports: RwLock::default(),
             replication: watch::Sender::new(Arc::default()),
             progress: watch::Sender::new(Progress::default()),
-            sealed: AtomicBool::new(false),
+            retired: AtomicBool::new(false),
             applied_index: AtomicU64::new(0),
             sampler: Mutex::default(),
             flush_requested: Notify::new(),
@@ -220,14 +220,14 @@ impl Shared {
         }
     }
 
-    pub(crate) fn is_sealed(&self) -> bool {
-        self.sealed.load(Ordering::SeqCst)
+    pub(crate) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::SeqCst)
     }
 
-    /// Fails with `TABLET_SPLIT` once this replica has applied the seal.
-    pub(crate) fn check_not_sealed(&self) -> tidemark_base::Result<()> {
-        match self.is_sealed() {
-            true => Err(crate::error::sealed().object(self.descriptor.to_string())),
+    /// Fails with `TABLET_SPLIT` once this replica has applied the retirement.
+    pub(crate) fn check_not_retired(&self) -> tidemark_base::Result<()> {
+        match self.is_retired() {
+            true => Err(crate::error::retired().object(self.descriptor.to_string())),
             false => Ok(()),
         }
     }
@@ -247,7 +247,7 @@ impl Shared {
 
     /// Publishes the schema and replication state. The state machine calls it after each apply.
     pub(crate) fn publish(&self, state: &TabletState, engine: &dyn Engine) {
-        self.sealed.store(state.seal.is_some(), Ordering::SeqCst);
+        self.retired.store(state.retirement.is_some(), Ordering::SeqCst);
         self.reports.write().clone_from(&state.reports);
         self.schema.write().clone_from(&state.schema);
         *self.sync.write() = (state.sync.clone(), state.purged_deletes.clone());

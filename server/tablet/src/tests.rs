@@ -1,6 +1,6 @@
 //! Synchronous tests of apply: each feeds a list of log entries to a replica on the in-memory engine.
 
-mod batch_tokens;
+mod batch_request_ids;
 mod conditional;
 mod dropped;
 mod epochs;
@@ -14,7 +14,7 @@ mod operations;
 mod properties;
 mod remote;
 mod remote_support;
-mod shipped_tokens;
+mod shipped_request_ids;
 mod split;
 mod support;
 mod sync;

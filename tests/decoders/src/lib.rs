@@ -19,7 +19,7 @@ use tidemark_base::aggregate::{self, Decoding};
 use tidemark_base::resume::ResumeToken;
 use tidemark_base::{ColumnTypes, PackedBatch, TableSchema, ValueType, cells};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, Points, for_each_segment};
-use tidemark_engine::{Chunk, key, range_entry};
+use tidemark_engine::{EntryBatch, key, range_entry};
 use tidemark_mapping::{Envelope, Mapper, MessageFormat, Options};
 use tidemark_replication::{NodeReport, ShipCodec, batch, receive::partition};
 
@@ -41,7 +41,7 @@ const PUBLIC_DECODERS: &[Decoder] = &[
         range_entry::RangeTombstone::decode(b).is_ok()
     }),
     ("engine-key", "limit", |b| range_entry::decode_limit(b).is_ok()),
-    ("chunk", "chunk", chunk),
+    ("entry-batch", "entry batch", entry_batch),
     ("series-record", "point", point),
     ("series-record", "any", series_record),
     ("ship-batch", "batch", ship_batch),
@@ -167,17 +167,17 @@ fn cell_key(bytes: &[u8]) -> bool {
     key::parse_tail(&bytes[row_end..]).is_ok()
 }
 
-/// Clipping must keep a chunk valid.
-fn chunk(bytes: &[u8]) -> bool {
+/// Clipping must keep an entry batch valid.
+fn entry_batch(bytes: &[u8]) -> bool {
     let content = &bytes[..bytes.len().saturating_sub(4)];
-    if let Ok(chunk) = Chunk::decode(with_checksum(content)) {
-        let clipped = chunk.clip(&tidemark_base::RowRange::prefix(b"r"));
-        assert_eq!(Chunk::decode(clipped.bytes().clone()).as_ref(), Ok(&clipped));
-        if chunk.validate().is_ok() {
+    if let Ok(entry_batch) = EntryBatch::decode(with_checksum(content)) {
+        let clipped = entry_batch.clip(&tidemark_base::RowRange::prefix(b"r"));
+        assert_eq!(EntryBatch::decode(clipped.bytes().clone()).as_ref(), Ok(&clipped));
+        if entry_batch.validate().is_ok() {
             assert_eq!(clipped.validate(), Ok(()));
         }
     }
-    Chunk::decode(Bytes::copy_from_slice(bytes)).is_ok_and(|chunk| chunk.validate().is_ok())
+    EntryBatch::decode(Bytes::copy_from_slice(bytes)).is_ok_and(|entry_batch| entry_batch.validate().is_ok())
 }
 
 /// The record that one row mutation wrote.

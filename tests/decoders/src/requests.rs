@@ -123,7 +123,7 @@ fn digest(request: v1::DigestRequest) -> Result<()> {
 
 fn check_and_mutate(request: v1::CheckAndMutateRequest) -> Result<()> {
     convert::row_key(&request.row)?;
-    convert::token(&request.token)?;
+    convert::request_id(&request.request_id)?;
     convert::filter(request.predicate.as_ref(), &SCHEMA, TABLE)?;
     for mutations in [&request.on_match, &request.on_mismatch] {
         convert::mutations(&request.row, mutations, &SCHEMA, TABLE)?;
@@ -133,7 +133,7 @@ fn check_and_mutate(request: v1::CheckAndMutateRequest) -> Result<()> {
 
 fn read_modify_write(request: v1::ReadModifyWriteRequest) -> Result<()> {
     convert::row_key(&request.row)?;
-    convert::token(&request.token)?;
+    convert::request_id(&request.request_id)?;
     let mut rules = request.rules.iter();
     rules.try_for_each(|rule| convert::rmw_rule(rule, &SCHEMA, TABLE).map(drop))
 }

@@ -195,7 +195,7 @@ pub fn evidence(mutant: Mutant) -> Vec<Evidence> {
         | Mutant::DeleteShippedBack
         | Mutant::FencedWriterAccepted
         | Mutant::RetriedBatchRewritten => multi_region_tests(mutant),
-        Mutant::FenceNotCheckedAtApply | Mutant::SafePointIgnoresEpochs | Mutant::TokenNotShipped => {
+        Mutant::FenceNotCheckedAtApply | Mutant::SafePointIgnoresEpochs | Mutant::RequestIdNotShipped => {
             epoch_tests(mutant)
         }
         Mutant::LimitNotShipped | Mutant::BackfillNotGated | Mutant::HorizonIgnored => retention_tests(mutant),
@@ -355,13 +355,13 @@ fn storage_tests(mutant: Mutant) -> Vec<Evidence> {
             &["a name alone is no family"],
         )],
         Mutant::IncrementTwice => vec![
-            rules(TABLET, "tests::properties::a_token_counts_once", SHOWN),
+            rules(TABLET, "tests::properties::a_request_id_counts_once", SHOWN),
             file(
                 Layer::Groups,
                 TABLET,
                 "all",
                 "cluster::conditional_writes_are_decided_once",
-                &["each token counts once"],
+                &["each request ID counts once"],
             ),
             // The counter shows a value that no operation wrote. Other findings may precede this one in the report.
             seeds(25, &[ACKNOWLEDGED, "O6 decided: ", "linearizable: "]),
@@ -403,7 +403,7 @@ fn sync_tests(mutant: Mutant) -> Vec<Evidence> {
                 Layer::Groups,
                 REPLICATION,
                 "all",
-                "copy::a_row_and_a_value_larger_than_a_chunk_are_copied",
+                "copy::a_row_and_a_value_larger_than_an_entry_batch_are_copied",
                 &["a complete region lacks cells"],
             ),
             seeds(1, &[RESYNC, "O5"]),
@@ -517,7 +517,7 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
     let (name, expected): (_, &[&str]) = match mutant {
         Mutant::StalledAfterSchemaChange => (
             "tests::remote::unknown_families_wait_whole_and_hold_the_complete_watermark",
-            &["adding the family did not drain its rows"],
+            &["adding the family did not replay its rows"],
         ),
         Mutant::StuckBehindFilledHole => (
             "peer::cursor::tests::the_watermark_waits_for_the_hole",
@@ -540,7 +540,7 @@ fn multi_region_tests(mutant: Mutant) -> Vec<Evidence> {
             &["a writer of an older epoch was let in"],
         ),
         Mutant::RetriedBatchRewritten => (
-            "tests::batch_tokens::a_retry_does_not_undo_a_later_write",
+            "tests::batch_request_ids::a_retry_does_not_undo_a_later_write",
             &["the retry was applied again"],
         ),
         _ => return Vec::new(),
@@ -559,8 +559,8 @@ fn epoch_tests(mutant: Mutant) -> Vec<Evidence> {
             "tests::epochs::a_tombstone_outlives_the_old_primarys_backlog",
             &["the old primary's backlog revived a deleted cell"],
         ),
-        Mutant::TokenNotShipped => (
-            "tests::shipped_tokens::a_retry_in_the_next_owner_returns_the_stored_response",
+        Mutant::RequestIdNotShipped => (
+            "tests::shipped_request_ids::a_retry_in_the_next_owner_returns_the_stored_response",
             &["the retry was applied again"],
         ),
         _ => return Vec::new(),

@@ -135,7 +135,7 @@ impl Shape {
         shape
     }
 
-    /// The size of a copy's chunks. A copy takes several, so that it can resume between them.
+    /// The size of a copy's entry batches. A copy takes several, so that it can resume between them.
     pub fn chunk_bytes(&self) -> usize {
         if self.small_batches { 12 << 10 } else { 3 << 10 }
     }
@@ -429,7 +429,7 @@ impl Site {
             bounds.consensus.quiesce_after_ms = 40;
             bounds.tablet.idle_closed_timestamp_interval_ms = 5_000;
         }
-        bounds.replication.copy_chunk_bytes_max = self.shape.chunk_bytes();
+        bounds.replication.copy_entry_batch_bytes_max = self.shape.chunk_bytes();
         bounds.replication.copy_record_interval_ms = 100;
         if self.shape.small_batches {
             bounds.replication.ship_bytes_max = SMALL_BATCH_BYTES;

@@ -147,7 +147,7 @@ pub(crate) struct Worker {
     /// The replicated table, once there is a connection.
     pub(crate) shared: Option<Table>,
     own: Option<Table>,
-    /// The regional table with retries, for operations with an idempotency token; each must apply once (O11).
+    /// The regional table with retries, for operations with a request ID; each must apply once (O11).
     own_retrying: Option<Table>,
     /// The table of the seed's story, for the clients of that story.
     story_table: Option<Table>,

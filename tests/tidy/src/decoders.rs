@@ -51,7 +51,7 @@ pub const UNLISTED: &[(&str, &str)] = &[
         "Ledger::decode",
         "reads fixed-size numbers with checked lengths; all values are valid",
     ),
-    ("Exports::decode", "any multiple of 16 bytes is valid"),
+    ("Backups::decode", "any multiple of 16 bytes is valid"),
     ("record_key::parse_start", "any 8 bytes are valid"),
     (
         "record_key::parse_partition",

@@ -83,7 +83,7 @@ impl Model {
         }
     }
 
-    fn export(&self, rows: RowRange, since: Option<u64>) -> (Replaced, Contents) {
+    fn read_page(&self, rows: RowRange, since: Option<u64>) -> (Replaced, Contents) {
         let deleted = self
             .deleted
             .iter()
@@ -119,7 +119,7 @@ async fn back_up(store: &Store, table: &mut Model, rounds: Vec<Round>) -> Vec<Ma
                 let found = adopted.or_else(|| chain.first().map(|base| base.mark(&rest)));
                 let (rows, mark) = found.unwrap_or((rest.clone(), None));
                 let since = mark.map(|mark| mark.0[0]).filter(|_| (full_bits >> (2 * at)) & 3 != 3);
-                let (replaced, contents) = table.export(rows.clone(), since);
+                let (replaced, contents) = table.read_page(rows.clone(), since);
                 write_piece(&mut writer, &replaced, contents, run).await;
                 let Some(end) = rows.end else { break };
                 rest.start = end;

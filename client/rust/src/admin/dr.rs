@@ -10,10 +10,10 @@ use tidemark_base::schema::ReplicationMode;
 use tidemark_base::{ErrorKind, Reason};
 use tidemark_proto::v1;
 
-/// The servers' default for the drain timeout of a switchover.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest drain timeout that extends a request's deadline.
-const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+/// The servers' default for the catch-up timeout of a switchover.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest catch-up timeout that extends a request's deadline.
+const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
 /// The result of [`Admin::switchover`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl Admin {
     /// Moves a table's ownership to the region `to` without loss, and returns once that region takes writes. Any region
     /// of the table accepts the request, and it is safe to repeat.
     ///
-    /// Writes pause while `to` catches up, for at most `drain_timeout` (default: 10 s).
+    /// Writes pause while `to` catches up, for at most `catch_up_timeout` (default: 10 s).
     ///
     /// # Errors
     /// [`Reason::SwitchoverAborted`] if the old owner keeps the table, and [`Reason::SwitchoverPending`] if it has
@@ -128,17 +128,18 @@ impl Admin {
         &self,
         table: &str,
         to: &str,
-        drain_timeout: Option<Duration>,
+        catch_up_timeout: Option<Duration>,
     ) -> Result<SwitchoverOutcome> {
         let request = v1::SwitchoverRequest {
             table: table.to_owned(),
             to: to.to_owned(),
-            drain_timeout_ms: drain_timeout.map_or(0, |timeout| {
+            catch_up_timeout_ms: catch_up_timeout.map_or(0, |timeout| {
                 u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
             }),
         };
-        // The owner first waits for the lag to fall and then drains, so a shorter attempt could miss the rollback.
-        let waits = drain_timeout.unwrap_or(DRAIN_TIMEOUT).min(DRAIN_TIMEOUT_MAX) * 2;
+        // The owner first waits for the lag to fall and then for the target to catch up, so a shorter attempt could
+        // miss the rollback.
+        let waits = catch_up_timeout.unwrap_or(CATCH_UP_TIMEOUT).min(CATCH_UP_TIMEOUT_MAX) * 2;
         let call = Call {
             table: None,
             row: None,

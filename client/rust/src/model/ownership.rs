@@ -13,7 +13,7 @@ pub struct Ownership {
     pub owner: String,
     /// Increases with every change of owner or mode.
     pub epoch: u32,
-    /// The target of a switchover that is draining. Only the owner reports it.
+    /// The target of a switchover that is catching up. Only the owner reports it.
     pub switching_to: Option<String>,
     /// What a failover or a drill has left to undo.
     pub failback: Option<Failback>,

@@ -85,7 +85,7 @@ impl Shared {
         let access = match idempotency {
             Idempotency::ReadOnly => Access::Read,
             Idempotency::Idempotent => Access::RepeatableWrite,
-            Idempotency::Token | Idempotency::None => Access::SingleWrite(target.tablet_id()),
+            Idempotency::RequestId | Idempotency::None => Access::SingleWrite(target.tablet_id()),
         };
         let region = target.region;
         self.check_owner(route, &view.table, access)?;

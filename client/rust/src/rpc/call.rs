@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! until the deadline:
-//!   region  := see `placement`; a token write stops here if it may have been applied where its token stayed behind
+//!   region  := see `placement`; a conditional write stops here if another region may have applied it and kept its ID
 //!   routing := the table's cached view, refreshed if the last failure suggests that it is stale
 //!   node    := the tablet's leader, else a replica, else any node (which forwards and returns a redirect)
 //!   attempt := one RPC with its own timeout, abandoned on failover or when the leader changes
@@ -41,10 +41,10 @@ const FAILOVER_GRACE: Duration = Duration::from_millis(50);
 /// end as an unknown outcome.
 const LEADER_CHANGE_GRACE: Duration = Duration::from_secs(1);
 
-/// How long a write with an idempotency token is retried after the first attempt that may have been applied. Servers
-/// retain tokens for ten minutes, and would apply a later retry as a new write. The remaining five minutes allow for
-/// delayed requests and clock skew.
-pub(crate) const TOKEN_RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
+/// How long a write with a request ID is retried after the first attempt that may have been applied. Servers
+/// retain request IDs for ten minutes, and would apply a later retry as a new write. The remaining five minutes allow
+/// for delayed requests and clock skew.
+pub(crate) const REQUEST_ID_RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
 
 /// The routing, retry and timeout parameters of one request.
 #[derive(Clone, Debug)]
@@ -78,14 +78,14 @@ impl Shared {
         let mut route = self.route(&call, deadline).await;
         loop {
             let region = route.region;
-            let generation = stale.filter(|(of, _)| *of == region).map(|(_, generation)| generation);
+            let revision = stale.filter(|(of, _)| *of == region).map(|(_, revision)| revision);
             attempts += 1;
             let started = Instant::now();
-            let failure = match self.attempt_once(&call, route, generation, deadline, &attempt).await {
+            let failure = match self.attempt_once(&call, route, revision, deadline, &attempt).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let view = failure.view.map(|generation| (region, generation));
+            let view = failure.view.map(|revision| (region, revision));
             stale = view.filter(|_| suggests_stale_routing(&failure.failure));
             // An attempt that the deadline cut short says less about the cause than the one before it.
             let timed_out = failure.failure.error.reason() == Reason::RpcTimeout;
@@ -102,8 +102,8 @@ impl Shared {
             }
             if failure.failure.may_have_effect() {
                 maybe_applied_in = Some(route);
-                if call.idempotency == Idempotency::Token {
-                    deadline = deadline.min(started + TOKEN_RETRY_WINDOW);
+                if call.idempotency == Idempotency::RequestId {
+                    deadline = deadline.min(started + REQUEST_ID_RETRY_WINDOW);
                 }
             }
             let uncertain = maybe_applied_in.is_some() && call.idempotency != Idempotency::ReadOnly;
@@ -121,9 +121,9 @@ impl Shared {
                 return Err(if uncertain { error.into_unknown_outcome() } else { error });
             }
             self.back_off(pause, route).await;
-            route = match maybe_applied_in.filter(|_| call.idempotency == Idempotency::Token) {
+            route = match maybe_applied_in.filter(|_| call.idempotency == Idempotency::RequestId) {
                 Some(sent) => {
-                    let route = self.route_with_token(&call, sent, deadline).await;
+                    let route = self.route_with_request_id(&call, sent, deadline).await;
                     route.ok_or_else(|| error.into_unknown_outcome())?
                 }
                 None => self.route(&call, deadline).await,
@@ -142,10 +142,10 @@ impl Shared {
     }
 
     /// The route for the retry of a write that the attempt `sent` may have applied. `None` if a retry is unsafe.
-    async fn route_with_token(&self, call: &Call<'_>, sent: Route, deadline: Instant) -> Option<Route> {
+    async fn route_with_request_id(&self, call: &Call<'_>, sent: Route, deadline: Instant) -> Option<Route> {
         loop {
             let route = self.route(call, deadline).await;
-            if route.has_tokens_of(&sent) {
+            if route.has_request_ids_of(&sent) {
                 return Some(route);
             }
             // Only the epoch from a probe shows how the owner has changed.
@@ -189,7 +189,7 @@ impl Shared {
             .run_rpc(&target, route, call.idempotency, attempt(target.clone()))
             .await;
         outcome.map_err(|failure| {
-            let view = target.view.as_ref().map(|view| view.generation);
+            let view = target.view.as_ref().map(|view| view.revision);
             FailedAttempt { failure, view }
         })
     }
@@ -300,15 +300,15 @@ impl Shared {
             return std::future::pending().await;
         };
         let rows = &view.tablets[tablet].range;
-        let mut generation = view.generation;
+        let mut revision = view.revision;
         let mut pause = LEADER_CHECK_INTERVAL;
         tokio::time::sleep(LEADER_CHECK_AFTER).await;
         loop {
             // Send the routing request to another node, if there is one.
             target.node.record_unreachable();
-            let newer = self.routing(target.region, &view.table, Some(generation), self.deadline());
+            let newer = self.routing(target.region, &view.table, Some(revision), self.deadline());
             if let Ok(newer) = newer.await {
-                generation = newer.generation;
+                revision = newer.revision;
                 // After a split, several tablets have the rows.
                 let tablets = newer.tablets.iter().filter(|tablet| tablet.range.overlaps(rows));
                 let leaders: Vec<_> = tablets.filter_map(TabletView::leader).collect();
@@ -330,7 +330,7 @@ impl Shared {
     }
 }
 
-/// A failed attempt and the generation of the routing view that it used.
+/// A failed attempt and the revision of the routing view that it used.
 struct FailedAttempt {
     failure: Failure,
     view: Option<u64>,

@@ -6,14 +6,14 @@
 //! row c ──────┼─ wait for that ───────┘
 //! row d ──────┘
 //! ```
-//! Only first attempts are merged. A row keeps the token of its request and is retried alone, which the tablet
-//! recognises like a partial retry of any batch (INV-23). That needs distinct keys, and a row has the token only if it
-//! was in the request.
+//! Only first attempts are merged. A row keeps its request's ID and is retried alone, which the tablet
+//! recognises like a partial retry of any batch (INV-23). That needs distinct keys, and a row has the request ID only
+//! if it was in the request.
 
 use crate::error::Failure;
 use crate::rpc::outbox::write_alone;
 use crate::rpc::target::Target;
-use crate::table::new_token;
+use crate::table::new_request_id;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
@@ -26,17 +26,17 @@ use tokio::sync::OwnedMutexGuard;
 
 /// How long a request in flight holds back the next.
 const HOLD_MAX: Duration = Duration::from_millis(25);
-/// A tablet remembers this many separate retries of one token.
+/// A tablet remembers this many separate retries of one request ID.
 const ROWS_MAX: usize = 64;
 /// A larger row gets its own request, whose cost is small beside that of its cells.
 const ROW_EXPANDED_BYTES_MAX: usize = 16 << 10;
-/// A tablet forgets the token of a request with an invalid row. A device whose clock is wrong must not cause that.
+/// A tablet forgets the ID of a request with an invalid row. A device whose clock is wrong must not cause that.
 const TIMESTAMP_SPREAD_MAX_MICROS: u64 = 600_000_000;
 
 type Outcome = Result<v1::WriteResponse, Failure>;
 type Response = BoxFuture<'static, Outcome>;
 /// Whoever sets it first decides whether the row is in a merged request: that request, or the attempt as it ends.
-type Token = Arc<OnceLock<Bytes>>;
+type RequestId = Arc<OnceLock<Bytes>>;
 
 /// The single-row writes of one client to one tablet.
 #[derive(Default)]
@@ -87,11 +87,11 @@ struct Member {
     timestamps: TimestampRange,
     batch: PackedBatch,
     commit_deadline_ms: u64,
-    token: Token,
+    request_id: RequestId,
 }
 
 impl Member {
-    fn new(batch: &PackedBatch, commit_deadline_ms: u64, token: Token) -> Option<Member> {
+    fn new(batch: &PackedBatch, commit_deadline_ms: u64, request_id: RequestId) -> Option<Member> {
         let RowRef::Mutation { row, mutations } = batch.rows().next()? else {
             return None;
         };
@@ -104,7 +104,7 @@ impl Member {
             timestamps: timestamps.reduce(TimestampRange::hull)?,
             batch: batch.clone(),
             commit_deadline_ms,
-            token,
+            request_id,
         })
     }
 
@@ -118,9 +118,9 @@ impl Merged {
     /// Builds the request from the rows whose attempts still wait, and returns it with their positions in `rows`.
     fn close(self) -> tidemark_base::Result<(v1::WriteRequest, Vec<u32>)> {
         let (mut request, mut builder, mut positions) = (self.request, BatchBuilder::default(), Vec::new());
-        (request.token, request.commit_deadline_ms) = (Bytes::copy_from_slice(&new_token()), u64::MAX);
+        (request.request_id, request.commit_deadline_ms) = (Bytes::copy_from_slice(&new_request_id()), u64::MAX);
         for (position, member) in (0..).zip(self.rows) {
-            if member.token.set(request.token.clone()).is_ok()
+            if member.request_id.set(request.request_id.clone()).is_ok()
                 && let Some(RowRef::Mutation { row, mut mutations }) = member.batch.rows().next()
             {
                 builder.begin_row(row)?;
@@ -179,23 +179,23 @@ async fn send_in_turn(turn: Turn, target: Target, collected: Collected) -> Outco
 
 /// The attempts of one idempotent mutation.
 #[derive(Default)]
-pub(crate) struct SingleWrite(Token);
+pub(crate) struct SingleWrite(RequestId);
 
 /// Withdraws a row from a request that has not been sent, so that it cannot follow its caller's next write.
 struct Withdrawal<'a>(&'a SingleWrite);
 
 impl Drop for Withdrawal<'_> {
     fn drop(&mut self) {
-        self.0.token();
+        self.0.request_id();
     }
 }
 
 impl SingleWrite {
-    fn token(&self) -> &Bytes {
-        self.0.get_or_init(|| Bytes::copy_from_slice(&new_token()))
+    fn request_id(&self) -> &Bytes {
+        self.0.get_or_init(|| Bytes::copy_from_slice(&new_request_id()))
     }
 
-    /// Sends an attempt. `request` holds `batch`, which has one row, and no token.
+    /// Sends an attempt. `request` holds `batch`, which has one row, and no request ID.
     pub(crate) async fn send(&self, target: &Target, batch: &PackedBatch, mut request: v1::WriteRequest) -> Outcome {
         let may_merge = self.0.get().is_none()
             && request.wait_for_peer_ms.is_none()
@@ -218,7 +218,7 @@ impl SingleWrite {
                 Err(_) => {}
             }
         }
-        request.token = self.token().clone();
+        request.request_id = self.request_id().clone();
         write_alone(target, request).await
     }
 }

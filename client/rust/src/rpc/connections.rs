@@ -44,10 +44,10 @@ pub(crate) type NodeChannel = InterceptedService<Channel, Headers>;
 pub(crate) struct NodeChannels {
     channels: Vec<Channel>,
     next: AtomicUsize,
-    /// The generation of the client's certificates when the channels were created.
+    /// The revision of the client's certificates when the channels were created.
     certificates: u64,
-    /// See [`Dialer::address_generation`].
-    address_generation: u64,
+    /// See [`Dialer::address_revision`].
+    address_revision: u64,
     failed_at: Mutex<Option<Instant>>,
     refused_at: Mutex<Option<Instant>>,
     responded_at: Mutex<Option<Instant>>,
@@ -113,12 +113,12 @@ impl Connections {
     pub(crate) fn node(&self, address: &str) -> Result<(Arc<NodeChannels>, Headers), Failure> {
         let headers = self.expectation.headers(self.credentials.current());
         let certificates = headers.presented.certificates;
-        let address_generation = self.options.dialer.address_generation(address);
+        let address_revision = self.options.dialer.address_revision(address);
         let mut nodes = self.nodes.lock();
         // A connection keeps the certificate of its handshake, which will expire. Requests in flight finish on it.
         if let Some(node) = nodes.get(address)
             && node.certificates >= certificates
-            && node.address_generation == address_generation
+            && node.address_revision == address_revision
         {
             return Ok((node.clone(), headers));
         }
@@ -133,7 +133,7 @@ impl Connections {
             channels: channels.collect(),
             next: AtomicUsize::new(0),
             certificates,
-            address_generation,
+            address_revision,
             failed_at: Mutex::new(None),
             refused_at: Mutex::new(None),
             responded_at: Mutex::new(None),

@@ -50,7 +50,7 @@ impl Credentials {
             Some(TokenSource::File(path)) => (Some(read_bearer(path)?), Some(path.clone())),
         };
         #[cfg(feature = "tls")]
-        let certificates = tls.as_ref().map_or(0, Tls::generation);
+        let certificates = tls.as_ref().map_or(0, Tls::revision);
         #[cfg(not(feature = "tls"))]
         let certificates = 0;
         Ok(Credentials {
@@ -84,7 +84,7 @@ impl Credentials {
             tracing::debug!(%error, "cannot reload the token");
         }
         #[cfg(feature = "tls")]
-        let certificates = self.tls.as_ref().map_or(0, Tls::generation);
+        let certificates = self.tls.as_ref().map_or(0, Tls::revision);
         #[cfg(not(feature = "tls"))]
         let certificates = 0;
         let mut current = self.current.lock();

@@ -5,8 +5,8 @@
 //! attempt for tablet 8 ─┼─▶ one WriteStream to their leader ─────┼─▶ response for tablet 7
 //! attempt for tablet 9 ─┘                                        └─▶ ...
 //! ```
-//! Only the transport is shared. Each batch keeps its own token, commit deadline, timeout and retries, and its response
-//! arrives as soon as its tablet has committed it.
+//! Only the transport is shared. Each batch keeps its own request ID, commit deadline, timeout and retries, and its
+//! response arrives as soon as its tablet has committed it.
 
 use crate::error::{ClientError, Delivery, Failure};
 use crate::rpc::target::Target;

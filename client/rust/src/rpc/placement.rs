@@ -62,9 +62,9 @@ impl Route {
         }
     }
 
-    /// Whether this region recognizes the token of a conditional write that the `earlier` attempt may have applied. A
-    /// switchover hands over all tokens, and a forced failover may not.
-    pub(crate) fn has_tokens_of(&self, earlier: &Route) -> bool {
+    /// Whether this region recognizes the request ID of a conditional write that the `earlier` attempt may have
+    /// applied. A switchover hands over all request IDs, and a forced failover may not.
+    pub(crate) fn has_request_ids_of(&self, earlier: &Route) -> bool {
         let is_successor = matches!(self.via, Via::Owner { is_hint: false, .. }) && self.epoch > earlier.epoch;
         self.region == earlier.region || (is_successor && self.lossless_since <= earlier.epoch)
     }
@@ -164,7 +164,7 @@ impl Shared {
             match owner.filter(|owner| owner.mode.restricts(kind_of(idempotency))) {
                 _ if pinned.is_some() => {}
                 Some(owner) => restricted = self.owner_index(owner.name).map(|at| (at, owner.mode, owner.is_hint)),
-                None if idempotency == Idempotency::Token => {}
+                None if idempotency == Idempotency::RequestId => {}
                 None => shares.clone_from(&policy.shares),
             }
         }
@@ -337,7 +337,7 @@ impl Shared {
 /// Reads count as plain writes: both go to the primary of an active-passive table.
 fn kind_of(idempotency: Idempotency) -> WriteKind {
     match idempotency {
-        Idempotency::Token => WriteKind::Conditional,
+        Idempotency::RequestId => WriteKind::Conditional,
         Idempotency::ReadOnly | Idempotency::Idempotent | Idempotency::None => WriteKind::Plain,
     }
 }

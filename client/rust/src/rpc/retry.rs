@@ -18,8 +18,8 @@ pub(crate) enum Idempotency {
     ReadOnly,
     /// Applying the write again has no further effect: it contains only puts with explicit timestamps.
     Idempotent,
-    /// An idempotency token deduplicates the write, in one region and across a switchover, while it is retained.
-    Token,
+    /// A request ID deduplicates the write, in one region and across a switchover, while it is retained.
+    RequestId,
     /// Applying the write again may change the result.
     None,
 }
@@ -35,7 +35,7 @@ pub(crate) enum RetryDecision {
     UnknownOutcome,
 }
 
-/// The region and generation of the routing view with which a request was first rejected. It persists across attempts,
+/// The region and revision of the routing view with which a request was first rejected. It persists across attempts,
 /// so that a rejection that a stale view could explain is retried with a newer view exactly once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RejectedView(Option<(usize, u64)>);
@@ -43,16 +43,16 @@ pub(crate) struct RejectedView(Option<(usize, u64)>);
 impl RejectedView {
     /// Whether `view` is no newer than the first rejected one, so that a refresh may still help.
     fn may_be_stale(&mut self, view: (usize, u64)) -> bool {
-        let (region, generation) = *self.0.get_or_insert(view);
+        let (region, revision) = *self.0.get_or_insert(view);
         if region != view.0 {
-            // Generations are not comparable across regions, so each region gets its own retry.
+            // Revisions are not comparable across regions, so each region gets its own retry.
             self.0 = Some(view);
         }
-        region != view.0 || view.1 <= generation
+        region != view.0 || view.1 <= revision
     }
 }
 
-/// Decides what follows a failed attempt. `view` is the region and generation of the routing view that it used.
+/// Decides what follows a failed attempt. `view` is the region and revision of the routing view that it used.
 pub(crate) fn decide_retry(
     idempotency: Idempotency,
     failure: &Failure,
@@ -71,7 +71,7 @@ pub(crate) fn decide_retry(
     }
     match idempotency {
         Idempotency::None => RetryDecision::UnknownOutcome,
-        Idempotency::ReadOnly | Idempotency::Idempotent | Idempotency::Token => RetryDecision::Retry,
+        Idempotency::ReadOnly | Idempotency::Idempotent | Idempotency::RequestId => RetryDecision::Retry,
     }
 }
 
@@ -154,7 +154,7 @@ mod tests {
         let all = [
             Idempotency::ReadOnly,
             Idempotency::Idempotent,
-            Idempotency::Token,
+            Idempotency::RequestId,
             Idempotency::None,
         ];
         for idempotency in all {

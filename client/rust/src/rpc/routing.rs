@@ -45,7 +45,7 @@ pub(crate) struct RoutingView {
     /// The region's index.
     pub(crate) region: usize,
     /// Increases with each refresh, so that a caller can identify the view that it found stale.
-    pub(crate) generation: u64,
+    pub(crate) revision: u64,
     pub(crate) table: String,
     /// Sorted by start key.
     pub(crate) tablets: Vec<TabletView>,
@@ -58,7 +58,7 @@ pub(crate) struct RoutingView {
 }
 
 impl RoutingView {
-    pub(crate) fn new(region: usize, generation: u64, wire: v1::Routing) -> RoutingView {
+    pub(crate) fn new(region: usize, revision: u64, wire: v1::Routing) -> RoutingView {
         let nodes: HashMap<u64, Arc<str>> = wire.nodes.into_iter().map(|n| (n.id, n.address.into())).collect();
         let tablet = |t: v1::TabletRoute| {
             let range = t.range.unwrap_or_default();
@@ -82,7 +82,7 @@ impl RoutingView {
         };
         RoutingView {
             region,
-            generation,
+            revision,
             table: wire.table,
             tablets,
             families: wire.families.iter().map(family).collect(),

@@ -33,8 +33,8 @@ const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(super) struct TableSlot {
     view: ArcSwapOption<RoutingView>,
-    generations: AtomicU64,
-    /// A stale generation that the next caller must refresh; see [`Shared::defer_refresh`].
+    revisions: AtomicU64,
+    /// A stale revision that the next caller must refresh; see [`Shared::defer_refresh`].
     deferred_refresh: Mutex<Option<u64>>,
     /// Held during a refresh, so that concurrent callers share one. Contains the time and error of the last failed
     /// refresh.
@@ -42,9 +42,9 @@ pub(super) struct TableSlot {
 }
 
 impl TableSlot {
-    /// The cached view, if its generation is greater than `stale`.
+    /// The cached view, if its revision is greater than `stale`.
     fn newer_than(&self, stale: Option<u64>) -> Option<Arc<RoutingView>> {
-        let newer = |view: &Arc<RoutingView>| stale.is_none_or(|stale| view.generation > stale);
+        let newer = |view: &Arc<RoutingView>| stale.is_none_or(|stale| view.revision > stale);
         self.view.load_full().filter(newer)
     }
 }
@@ -277,23 +277,23 @@ impl Shared {
         self.in_use.lock().iter().cloned().collect()
     }
 
-    /// Makes the next call refresh `view` (region, generation), if a call ran out of time with a stale schema.
+    /// Makes the next call refresh `view` (region, revision), if a call ran out of time with a stale schema.
     ///
     /// Otherwise a client whose deadline allows only one attempt would keep the stale view forever. A wrong leader
     /// needs no refresh, because it is corrected in place. Only the next call refreshes, so that later calls do not all
     /// block while routing is unavailable.
     pub(crate) fn defer_refresh(&self, table: &str, view: Option<(usize, u64)>, failure: &Failure) {
-        if let Some((region, generation)) = view.filter(|_| suggests_stale_schema(failure)) {
-            self.mark_stale(region, table, generation);
+        if let Some((region, revision)) = view.filter(|_| suggests_stale_schema(failure)) {
+            self.mark_stale(region, table, revision);
         }
     }
 
-    /// Makes the next lookup refresh this generation of the table's routing.
-    pub(crate) fn mark_stale(&self, region: usize, table: &str, generation: u64) {
-        *self.slot(region, table).deferred_refresh.lock() = Some(generation);
+    /// Makes the next lookup refresh this revision of the table's routing.
+    pub(crate) fn mark_stale(&self, region: usize, table: &str, revision: u64) {
+        *self.slot(region, table).deferred_refresh.lock() = Some(revision);
     }
 
-    /// Returns the table's routing view, waiting until `deadline` at most. If the cached generation is no greater than
+    /// Returns the table's routing view, waiting until `deadline` at most. If the cached revision is no greater than
     /// `stale`, the view is refreshed first. A failed refresh falls back to the cached view.
     pub(crate) async fn routing(
         &self,
@@ -305,7 +305,7 @@ impl Shared {
         let slot = self.slot(region, table);
         let mut stale = stale.max(slot.deferred_refresh.lock().take());
         match slot.newer_than(stale) {
-            Some(view) if view.take_outdated() => stale = Some(view.generation),
+            Some(view) if view.take_outdated() => stale = Some(view.revision),
             Some(view) => return Ok(view),
             None => {}
         }
@@ -345,8 +345,8 @@ impl Shared {
         match self.fetch_routing(region, table).await {
             Ok(wire) => {
                 self.regions[region].learn_nodes(wire.nodes.iter().map(|node| node.address.as_str()));
-                let generation = slot.generations.fetch_add(1, Ordering::Relaxed) + 1;
-                let view = Arc::new(RoutingView::new(region, generation, wire));
+                let revision = slot.revisions.fetch_add(1, Ordering::Relaxed) + 1;
+                let view = Arc::new(RoutingView::new(region, revision, wire));
                 slot.view.store(Some(view.clone()));
                 Ok(view)
             }

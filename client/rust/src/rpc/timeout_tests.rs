@@ -4,7 +4,7 @@ use crate::error::Failure;
 use crate::failover::health::{Health, Report};
 use crate::failover::state::Event;
 use crate::options::{ClientOptions, RetryPolicy};
-use crate::rpc::call::{Call, TOKEN_RETRY_WINDOW};
+use crate::rpc::call::{Call, REQUEST_ID_RETRY_WINDOW};
 use crate::rpc::placement::{Route, Via};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
@@ -60,7 +60,7 @@ async fn concurrent_calls_all_end_by_their_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn token_retries_stop_before_the_token_expires() {
+async fn request_id_retries_stop_before_the_request_id_expires() {
     let retry = RetryPolicy {
         initial: Duration::from_secs(5),
         max: Duration::from_secs(5),
@@ -68,7 +68,7 @@ async fn token_retries_stop_before_the_token_expires() {
         ..RetryPolicy::default()
     };
     for (idempotency, until) in [
-        (Idempotency::Token, TOKEN_RETRY_WINDOW),
+        (Idempotency::RequestId, REQUEST_ID_RETRY_WINDOW),
         (Idempotency::Idempotent, retry.deadline),
     ] {
         let shared = silent_region(retry.clone());
@@ -90,13 +90,13 @@ async fn token_retries_stop_before_the_token_expires() {
 }
 
 /// Routing for a table with one tablet, led by `leader`.
-fn led_by(leader: &str, generation: u64) -> RoutingView {
+fn led_by(leader: &str, revision: u64) -> RoutingView {
     let wire = v1::Routing {
         table: "t".to_owned(),
         tablets: vec![v1::TabletRoute::default()],
         ..v1::Routing::default()
     };
-    let view = RoutingView::new(0, generation, wire);
+    let view = RoutingView::new(0, revision, wire);
     view.set_leader(0, leader);
     view
 }

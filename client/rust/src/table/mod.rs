@@ -1,11 +1,11 @@
 //! The [`Table`] handle: point reads, row mutations and conditional writes.
 
 pub(crate) mod aggregate;
+#[cfg(feature = "backup")]
+pub(crate) mod backup;
 mod canary;
 pub(crate) mod count;
 pub(crate) mod digest;
-#[cfg(feature = "backup")]
-pub(crate) mod export;
 mod grouping;
 pub(crate) mod mutate_rows;
 pub(crate) mod peer_wait;
@@ -361,7 +361,7 @@ impl Table {
             predicate: predicate.map(|filter| filter.to_wire()),
             on_match: on_match.to_wire(),
             on_mismatch: on_mismatch.to_wire(),
-            token: Bytes::copy_from_slice(&new_token()),
+            request_id: Bytes::copy_from_slice(&new_request_id()),
             epoch: 0,
             commit_deadline_ms: 0,
             wait_for_peer_ms: self.wait_for_peer_ms(),
@@ -384,7 +384,7 @@ impl Table {
             }
         };
         self.shared
-            .call(self.call(Some(&row), Idempotency::Token), attempt)
+            .call(self.call(Some(&row), Idempotency::RequestId), attempt)
             .await
     }
 
@@ -414,21 +414,21 @@ impl Table {
     ///
     /// # Retries
     ///
-    /// After a lost response, the client retries with the same idempotency token, so the write is applied once, also
+    /// After a lost response, the client retries with the same request ID, so the write is applied once, also
     /// across a switchover. It returns an unknown outcome if a forced failover comes in between, because the new owner
-    /// may lack the token, or five minutes after the first lost response.
+    /// may lack the request ID, or five minutes after the first lost response.
     ///
-    /// A tablet retains the tokens of its last 100,000 conditional writes, for at most ten minutes. If a token is
-    /// evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore 100,000
-    /// divided by the retry deadline: 3,300 per second at 30 s. Give hot counters their own tablets, or use a shorter
-    /// deadline.
+    /// A tablet retains the request IDs of its last 100,000 conditional writes, for at most ten minutes. If a request
+    /// ID is evicted before the retry arrives, the write is applied twice. The safe rate per tablet is therefore
+    /// 100,000 divided by the retry deadline: 3,300 per second at 30 s. Give hot counters their own tablets, or use a
+    /// shorter deadline.
     pub async fn read_modify_write(&self, row: impl AsRef<[u8]>, rules: Vec<Rule>) -> Result<Row> {
         let row = Bytes::copy_from_slice(row.as_ref());
         let request = v1::ReadModifyWriteRequest {
             table: self.name.to_string(),
             row: row.clone(),
             rules: rules.into_iter().map(wire_rule).collect(),
-            token: Bytes::copy_from_slice(&new_token()),
+            request_id: Bytes::copy_from_slice(&new_request_id()),
             epoch: 0,
             commit_deadline_ms: 0,
             wait_for_peer_ms: self.wait_for_peer_ms(),
@@ -452,7 +452,7 @@ impl Table {
         };
         let written = self
             .shared
-            .call(self.call(Some(&row), Idempotency::Token), attempt)
+            .call(self.call(Some(&row), Idempotency::RequestId), attempt)
             .await?;
         Ok(Row::from(written))
     }
@@ -523,16 +523,16 @@ pub(crate) fn encode_failure(table: &str, error: EncodeError) -> Failure {
 /// How a batch is sent.
 #[derive(Clone, Copy)]
 pub(crate) enum Sending<'a> {
-    /// In an RPC of its own, and without a token.
+    /// In an RPC of its own, and without a request ID.
     Once,
-    /// With a token, and perhaps in one request with other rows.
+    /// With a request ID, and perhaps in one request with other rows.
     Single(&'a SingleWrite),
     /// Perhaps in one RPC with other batches.
     ///
-    /// Requests with the same token must take their rows from one batch, and each must hold every outstanding row of
+    /// Requests with the same ID must take their rows from one batch, and each must hold every outstanding row of
     /// that batch between its smallest and greatest key. Otherwise a tablet would acknowledge rows that it never
     /// received.
-    Batch(&'a Outbox, Option<[u8; limits::TOKEN_BYTES]>),
+    Batch(&'a Outbox, Option<[u8; limits::REQUEST_ID_BYTES]>),
 }
 
 /// Sends a packed batch.
@@ -553,16 +553,18 @@ pub(crate) async fn write(
             commit_deadline_ms,
             // `delete_range` has checked its range; only `delete_all_rows` builds an unbounded one.
             all_rows: true,
-            // Tokens are random, so none is reused. A retry leaves out the writes that have completed.
+            // Request IDs are random, so none is reused. A retry leaves out the writes that have completed.
             partial_retries: true,
             ..v1::WriteRequest::default()
         };
         match sending {
             Sending::Once => outbox::write_alone(target, request).await,
             Sending::Single(single) => single.send(target, batch, request).await,
-            Sending::Batch(outbox, token) => {
-                let token = token.map(|token| Bytes::copy_from_slice(&token)).unwrap_or_default();
-                outbox.write(target, v1::WriteRequest { token, ..request }).await
+            Sending::Batch(outbox, request_id) => {
+                let request_id = request_id
+                    .map(|request_id| Bytes::copy_from_slice(&request_id))
+                    .unwrap_or_default();
+                outbox.write(target, v1::WriteRequest { request_id, ..request }).await
             }
         }
     };
@@ -595,9 +597,9 @@ fn wire_rule(rule: Rule) -> v1::ReadModifyWriteRule {
     }
 }
 
-/// Generates an idempotency token, which all attempts of one call share.
-pub(crate) fn new_token() -> [u8; limits::TOKEN_BYTES] {
-    let mut token = [0; limits::TOKEN_BYTES];
-    rand::rng().fill_bytes(&mut token);
-    token
+/// Generates a request ID, which all attempts of one call share.
+pub(crate) fn new_request_id() -> [u8; limits::REQUEST_ID_BYTES] {
+    let mut request_id = [0; limits::REQUEST_ID_BYTES];
+    rand::rng().fill_bytes(&mut request_id);
+    request_id
 }

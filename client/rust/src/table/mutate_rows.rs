@@ -8,7 +8,7 @@ use crate::rpc::call::Call;
 use crate::rpc::outbox::Outbox;
 use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
-use crate::table::{Sending, Table, first_failure, new_token, write};
+use crate::table::{Sending, Table, first_failure, new_request_id, write};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -121,7 +121,7 @@ impl Table {
         deadline: Instant,
         attempts: &Mutex<Attempts>,
     ) -> Result<()> {
-        let token = new_token();
+        let request_id = new_request_id();
         let attempt = |target: Target| async move {
             let encoded = self.encode(&target, group.iter().map(|at| &rows[*at]));
             let batch = encoded.inspect_err(|_| {
@@ -129,7 +129,7 @@ impl Table {
                 attempts.lock().invalid = group.iter().filter_map(check).collect();
             })?;
             attempts.lock().record_request();
-            let sending = Sending::Batch(outbox, Some(token));
+            let sending = Sending::Batch(outbox, Some(request_id));
             let response = write(&target, sending, self, target.tablet_id(), &batch).await?;
             attempts.lock().record_response(group, &response.failures);
             first_failure(response)

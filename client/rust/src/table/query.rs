@@ -96,7 +96,7 @@ impl<R: QueryRequest> Query<R> {
         Ok(None)
     }
 
-    /// Receives one message, from a new stream if none is open. `stale` is the region and generation of the routing
+    /// Receives one message, from a new stream if none is open. `stale` is the region and revision of the routing
     /// view that the last attempt used.
     async fn attempt(
         &mut self,
@@ -112,10 +112,10 @@ impl<R: QueryRequest> Query<R> {
                 let placement = shared.probed_placement(&self.table.name, self.region, Idempotency::ReadOnly, deadline);
                 let route = placement.await.table;
                 let region = route.region;
-                let generation = stale.filter(|(of, _)| *of == region).map(|(_, generation)| generation);
-                let view = shared.request_routing(route, &self.table.name, Idempotency::ReadOnly, generation, deadline);
+                let revision = stale.filter(|(of, _)| *of == region).map(|(_, revision)| revision);
+                let view = shared.request_routing(route, &self.table.name, Idempotency::ReadOnly, revision, deadline);
                 let view = view.await?;
-                *stale = Some((region, view.generation));
+                *stale = Some((region, view.revision));
                 // After a failure any node will do: it finds the leaders itself.
                 let row = self.first_row.take();
                 (

@@ -144,8 +144,8 @@ struct Scanner {
     partial_row: Option<Row>,
     /// The region that the scan is pinned to, if any.
     region: Option<usize>,
-    /// The region and generation of the current routing view. `stale` is the generation that last failed.
-    generation: Option<(usize, u64)>,
+    /// The region and revision of the current routing view. `stale` is the revision that last failed.
+    revision: Option<(usize, u64)>,
     stale: Option<u64>,
     rejected_view: RejectedView,
     /// Failures since the last progress.
@@ -166,7 +166,7 @@ impl Scanner {
             ready: VecDeque::new(),
             partial_row: None,
             region: table.region,
-            generation: None,
+            revision: None,
             stale: None,
             rejected_view: RejectedView::default(),
             failures: 0,
@@ -246,7 +246,7 @@ impl Scanner {
         let view = shared
             .request_routing(route, &self.table.name, Idempotency::ReadOnly, self.stale, deadline)
             .await?;
-        self.generation = Some((region, view.generation));
+        self.revision = Some((region, view.revision));
         let overlaps = |at: &usize| !view.ranges_in_tablet(*at, &self.ranges).is_empty();
         let tablets = 0..view.tablets.len();
         let tablet = if self.request.reverse {
@@ -361,23 +361,18 @@ impl Scanner {
         self.current = None;
         self.failures += 1;
         let error: ClientError = failure.error.clone().with_attempts(self.failures);
-        if decide_retry(
-            Idempotency::ReadOnly,
-            &failure,
-            &mut self.rejected_view,
-            self.generation,
-        ) != RetryDecision::Retry
+        if decide_retry(Idempotency::ReadOnly, &failure, &mut self.rejected_view, self.revision) != RetryDecision::Retry
         {
             return Err(error);
         }
         if suggests_stale_routing(&failure) {
-            self.stale = self.generation.map(|(_, generation)| generation);
+            self.stale = self.revision.map(|(_, revision)| revision);
         }
         let shared = &self.table.shared;
         let deadline = *self.deadline.get_or_insert_with(|| shared.deadline());
         let backoff = backoff_after(self.failures, &shared.options.retry, error.retry_after(), jitter());
         if Instant::now() + backoff >= deadline {
-            shared.defer_refresh(&self.table.name, self.generation, &failure);
+            shared.defer_refresh(&self.table.name, self.revision, &failure);
             return Err(error);
         }
         tokio::time::sleep(backoff).await;

@@ -8,10 +8,10 @@
 //! ```
 //! `rows` preserves the order of a row's writes across batches. Within a batch, the server preserves it.
 //!
-//! **Tokens.** Each new batch gets an idempotency token, which its writes keep through their retries in any region. A
-//! server remembers a token with the key interval of the request, and skips the rows in that interval when it sees the
-//! token again. So a request with a token must contain every incomplete write of that token between its smallest and
-//! greatest key, and no other writes. Retries are therefore divided only by tablet, and never merged.
+//! **Request IDs.** Each new batch gets a request ID, which its writes keep through their retries in any region. A
+//! server remembers a request ID with the key interval of the request, and skips the rows in that interval when it sees
+//! the request ID again. So a request with an ID must contain every incomplete write of that request ID between its
+//! smallest and greatest key, and no other writes. Retries are therefore divided only by tablet, and never merged.
 //!
 //! **Deadlines.** A write that waits for its first attempt is only queued behind others. Its deadline therefore starts
 //! again whenever its tablet completes a batch.
@@ -27,8 +27,8 @@ use crate::error::{ClientError, Failure, Result};
 use crate::options::RetryPolicy;
 use crate::rpc::retry::{Idempotency, RetryDecision, decide_retry, pause_after, suggests_stale_routing};
 use crate::rpc::routing::RoutingView;
-use crate::table::new_token;
-use crate::writer::pending::{Batch, BatchResult, Flush, PendingWrite, Token};
+use crate::table::new_request_id;
+use crate::writer::pending::{Batch, BatchResult, Flush, PendingWrite, RequestId};
 use crate::writer::unconfirmed::DurableWrite;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -39,11 +39,11 @@ use tokio::time::Instant;
 /// The minimum time between two scans for expired writes. During an outage, deadlines pass continuously.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Writes that share a token and are retried together. Their rows stay busy.
+/// Writes that share a request ID and are retried together. Their rows stay busy.
 #[derive(Debug)]
 struct Retry {
     at: Instant,
-    token: Token,
+    request_id: RequestId,
     rows: Vec<PendingWrite>,
 }
 
@@ -127,14 +127,12 @@ impl Batcher {
     }
 
     /// Whether a routing lookup is needed: `None` if not, `Some(None)` for any view of the region, and `Some(Some(g))`
-    /// for a view newer than generation `g`.
+    /// for a view newer than revision `g`.
     pub(crate) fn needs_view(&self) -> Option<Option<u64>> {
         match self.usable_view() {
             None if self.is_idle() => None,
             None => Some(None),
-            Some(view) => {
-                (self.stale || view.is_outdated() || self.rows.has_unrouted()).then_some(Some(view.generation))
-            }
+            Some(view) => (self.stale || view.is_outdated() || self.rows.has_unrouted()).then_some(Some(view.revision)),
         }
     }
 
@@ -234,8 +232,8 @@ impl Batcher {
         self.send_at = Some(now);
         let overtaken = overtaken(&result);
         // INV-23: even if the rows fared differently, which happens when the server divides a batch after a split. A
-        // tablet remembers the token only if it has applied all its rows.
-        let token = result.token;
+        // tablet remembers the request ID only if it has applied all its rows.
+        let request_id = result.request_id;
         let mut finished = Vec::with_capacity(result.rows.len());
         let mut rows = Vec::new();
         let mut backoff = Duration::ZERO;
@@ -244,7 +242,7 @@ impl Batcher {
                 Ok(region) => Ok(region),
                 Err(failure) => {
                     pending.attempts += 1;
-                    let view = (result.region, result.generation);
+                    let view = (result.region, result.revision);
                     let decision = self.decide_retry(&mut pending, &failure, view, overtaken.contains(&at));
                     let error = failure.error.with_attempts(pending.attempts);
                     if decision == RetryDecision::Retry {
@@ -271,7 +269,7 @@ impl Batcher {
         if !rows.is_empty() {
             let moved = result.region != self.region;
             let at = if moved { now } else { now + backoff };
-            self.retries.push(Retry { at, token, rows });
+            self.retries.push(Retry { at, request_id, rows });
         }
         self.finish(finished);
     }
@@ -281,7 +279,7 @@ impl Batcher {
         std::mem::take(&mut self.durable)
     }
 
-    /// Decides what follows a row's failure. `view` is the region and generation of the routing view that it used.
+    /// Decides what follows a row's failure. `view` is the region and revision of the routing view that it used.
     fn decide_retry(
         &mut self,
         pending: &mut PendingWrite,
@@ -355,18 +353,18 @@ impl Batcher {
             for (tablet, pending) in tablets.into_iter().zip(retry.rows) {
                 parts.entry(tablet).or_default().push(pending);
             }
-            let (at, token) = (retry.at, retry.token);
+            let (at, request_id) = (retry.at, retry.request_id);
             for (tablet, rows) in parts {
-                self.due_retries[tablet].push_back(Retry { at, token, rows });
+                self.due_retries[tablet].push_back(Retry { at, request_id, rows });
             }
         }
     }
 
     /// Takes a tablet's next batch. Returns `None` if all its writes have expired.
     fn take_batch(&mut self, view: &Arc<RoutingView>, tablet: usize, now: Instant) -> Option<Batch> {
-        let (token, mut rows) = match self.due_retries[tablet].pop_front() {
-            Some(retry) => (retry.token, retry.rows),
-            None => (new_token(), self.rows.take(tablet, &self.options)),
+        let (request_id, mut rows) = match self.due_retries[tablet].pop_front() {
+            Some(retry) => (retry.request_id, retry.rows),
+            None => (new_request_id(), self.rows.take(tablet, &self.options)),
         };
         // A deadline may have passed since the last scan.
         let expired: Vec<_> = rows.extract_if(.., |pending| pending.deadline <= now).collect();
@@ -391,7 +389,7 @@ impl Batcher {
         Some(Batch {
             view: view.clone(),
             tablet,
-            token,
+            request_id,
             rows,
         })
     }

@@ -24,7 +24,7 @@ struct Harness {
     tickets: Vec<oneshot::Receiver<Result<Arc<str>>>>,
 }
 
-pub(super) fn view(region: usize, generation: u64, starts: &[&str]) -> Arc<RoutingView> {
+pub(super) fn view(region: usize, revision: u64, starts: &[&str]) -> Arc<RoutingView> {
     let tablet = |at: usize| v1::TabletRoute {
         tablet: at as u64 + 2,
         range: Some(v1::RowRange {
@@ -42,7 +42,7 @@ pub(super) fn view(region: usize, generation: u64, starts: &[&str]) -> Arc<Routi
         }],
         ..v1::Routing::default()
     };
-    Arc::new(RoutingView::new(region, generation, wire))
+    Arc::new(RoutingView::new(region, revision, wire))
 }
 
 pub(super) fn failure(delivery: Delivery, kind: ErrorKind) -> Failure {
@@ -121,8 +121,8 @@ impl Harness {
         let result = BatchResult {
             region: batch.view.region,
             tablet_id: batch.view.tablets[batch.tablet].id,
-            generation: batch.view.generation,
-            token: batch.token,
+            revision: batch.view.revision,
+            request_id: batch.request_id,
             rows: batch.rows.into_iter().zip(outcomes.chars().map(outcome)).collect(),
         };
         let now = self.now();
@@ -355,33 +355,33 @@ fn writes_expire_without_a_view_and_are_never_sent_late() {
 }
 
 #[test]
-fn writes_keep_their_token_across_retries_regions_and_tablets() {
+fn writes_keep_their_request_id_across_retries_regions_and_tablets() {
     let mut harness = Harness::new();
     harness.write("a1 c1 b1");
     let batch = harness.poll_at(0).pop().unwrap();
-    let token = batch.token;
+    let request_id = batch.request_id;
     harness.complete_batch(batch, "???");
     let batch = harness.poll_at(50).pop().unwrap();
-    assert_eq!(encode("t", &batch).request_token, Some(token));
+    assert_eq!(encode("t", &batch).sent_request_id, Some(request_id));
     harness.complete_batch(batch, "~~~");
     harness.write("d1");
     harness.batcher.set_region(1, harness.now());
     harness.batcher.set_view(view(1, 1, &["", "c"]), harness.now());
     let batches = harness.poll_at(60);
     assert_eq!(rows(&batches), ["ab", "c", "d"], "a new write does not join a retry");
-    let kept: Vec<bool> = batches.iter().map(|batch| batch.token == token).collect();
+    let kept: Vec<bool> = batches.iter().map(|batch| batch.request_id == request_id).collect();
     assert_eq!(kept, [true, true, false]);
 }
 
 #[test]
-fn a_retry_keeps_its_token_if_the_children_of_a_split_fared_differently() {
+fn a_retry_keeps_its_request_id_if_the_children_of_a_split_fared_differently() {
     for outcomes in ["++?", "+~+", "?~?", "?!?", "+!+"] {
         let mut harness = Harness::new();
         harness.write("a1 b1 c1");
         let batch = harness.poll_at(0).pop().unwrap();
-        let token = batch.token;
+        let request_id = batch.request_id;
         harness.complete_batch(batch, outcomes);
-        assert_eq!(harness.poll_at(50)[0].token, token, "{outcomes}");
+        assert_eq!(harness.poll_at(50)[0].request_id, request_id, "{outcomes}");
     }
 }
 
@@ -392,7 +392,7 @@ fn a_redirect_to_an_unknown_tablet_refreshes_the_routing_and_keeps_the_order_of_
     let batch = harness.poll_at(5).pop().unwrap();
     assert_eq!(harness.batcher.needs_view(), None);
     batch.view.set_leader(999, "child:7311");
-    assert_eq!(harness.batcher.needs_view(), Some(Some(batch.view.generation)));
+    assert_eq!(harness.batcher.needs_view(), Some(Some(batch.view.revision)));
     harness.batcher.set_view(view(0, 9, &["", "b"]), harness.now());
     harness.write("a2 c2");
     assert!(harness.poll_at(10).is_empty(), "the rows are in flight to the parent");
@@ -402,12 +402,12 @@ fn a_redirect_to_an_unknown_tablet_refreshes_the_routing_and_keeps_the_order_of_
 }
 
 #[test]
-fn a_request_that_omits_a_row_has_no_token() {
+fn a_request_that_omits_a_row_has_no_request_id() {
     let mut harness = Harness::new();
     harness.write("a1 b1 c1");
     let mut batch = harness.poll_at(0).pop().unwrap();
     batch.rows[1].mutation = RowMutation::new("b").put("unknown", "q", Timestamp::from_micros(7), "1");
-    assert_eq!(encode("t", &batch).request_token, None);
+    assert_eq!(encode("t", &batch).sent_request_id, None);
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn a_stale_view_rejection_is_retried_once_with_a_newer_view() {
         let mut harness = Harness::new();
         harness.write("a1 b1");
         let mut batch = harness.poll_at(5).pop().unwrap();
-        for generation in [1, 2] {
+        for revision in [1, 2] {
             assert_eq!(harness.results(), "..");
             let outdated = Failure {
                 error: ClientError::new(ErrorKind::InvalidArgument, Reason::FamilyNotFound, "x"),
@@ -465,13 +465,13 @@ fn a_stale_view_rejection_is_retried_once_with_a_newer_view() {
             let result = BatchResult {
                 region: 0,
                 tablet_id: 2,
-                generation,
-                token: batch.token,
+                revision,
+                request_id: batch.request_id,
                 rows: batch.rows.into_iter().map(|row| (row, Err(outdated.clone()))).collect(),
             };
             let now = harness.now();
             harness.batcher.complete_batch(result, now, 0.0);
-            if generation == 2 {
+            if revision == 2 {
                 break;
             }
             assert_eq!(harness.batcher.needs_view(), Some(Some(1)));

@@ -9,8 +9,8 @@ use tidemark_base::limits;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-/// The idempotency token of a batch.
-pub(crate) type Token = [u8; limits::TOKEN_BYTES];
+/// The request ID of a batch.
+pub(crate) type RequestId = [u8; limits::REQUEST_ID_BYTES];
 
 /// A write that has not completed.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ pub(crate) struct Batch {
     pub(crate) view: Arc<RoutingView>,
     /// The tablet's index in the view.
     pub(crate) tablet: usize,
-    pub(crate) token: Token,
+    pub(crate) request_id: RequestId,
     pub(crate) rows: Vec<PendingWrite>,
 }
 
@@ -89,10 +89,10 @@ pub(crate) struct Batch {
 pub(crate) struct BatchResult {
     pub(crate) region: usize,
     pub(crate) tablet_id: u64,
-    /// The generation of the routing view that the batch used.
-    pub(crate) generation: u64,
-    /// The batch's token, even if the request did not carry it.
-    pub(crate) token: Token,
+    /// The revision of the routing view that the batch used.
+    pub(crate) revision: u64,
+    /// The batch's request ID, even if the request did not carry it.
+    pub(crate) request_id: RequestId,
     /// Each write with the name of the region that acknowledged it, or its failure.
     pub(crate) rows: Vec<(PendingWrite, std::result::Result<Arc<str>, Failure>)>,
 }

@@ -1,4 +1,4 @@
-//! Tests of the batcher's ordering and token guarantees under seeded random limits, faults and routing changes.
+//! Tests of the batcher's ordering and request ID guarantees under seeded random limits, faults and routing changes.
 
 use super::WriterOptions;
 use super::batcher::Batcher;
@@ -7,7 +7,7 @@ use crate::Timestamp;
 use crate::error::{Delivery, Result};
 use crate::model::mutation::RowMutation;
 use crate::options::RetryPolicy;
-use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
+use crate::writer::pending::{Batch, BatchResult, PendingWrite, RequestId};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -50,10 +50,10 @@ struct RandomLoad {
     rows: HashMap<Bytes, RowLog>,
     in_flight: Vec<Batch>,
     tickets: Vec<oneshot::Receiver<Result<Arc<str>>>>,
-    /// The token with which each write was last sent, by row and number.
-    tokens: HashMap<(Bytes, usize), Token>,
+    /// The request ID with which each write was last sent, by row and number.
+    request_ids: HashMap<(Bytes, usize), RequestId>,
     timeout: Duration,
-    generation: u64,
+    revision: u64,
     start: Instant,
     now_ms: u64,
 }
@@ -82,9 +82,9 @@ impl RandomLoad {
             rows: HashMap::new(),
             in_flight: Vec::new(),
             tickets: Vec::new(),
-            tokens: HashMap::new(),
+            request_ids: HashMap::new(),
             timeout,
-            generation: 0,
+            revision: 0,
             start,
             now_ms: 0,
         };
@@ -97,11 +97,11 @@ impl RandomLoad {
     }
 
     fn new_view(&mut self) {
-        self.generation += 1;
+        self.revision += 1;
         let cuts: [&[&str]; 4] = [&[""], &["", "c"], &["", "b", "d"], &["b", "d"]];
         let starts = cuts[self.rng.below(cuts.len())];
         let now = self.now();
-        self.batcher.set_view(view(0, self.generation, starts), now);
+        self.batcher.set_view(view(0, self.revision, starts), now);
     }
 
     fn push(&mut self) {
@@ -144,25 +144,30 @@ impl RandomLoad {
                 log.in_flight = true;
                 log.sent = log.sent.max(number + 1);
             }
-            self.check_token(&batch, seed);
+            self.check_request_id(&batch, seed);
             self.in_flight.push(batch);
         }
     }
 
-    /// Checks that the batch has every write that will be retried with its token between its smallest and greatest key.
-    fn check_token(&mut self, batch: &Batch, seed: u64) {
+    /// Checks that the batch has every write that will be retried with its request ID between its smallest and greatest
+    /// key.
+    fn check_request_id(&mut self, batch: &Batch, seed: u64) {
         let write = |pending: &PendingWrite| (pending.mutation.row().clone(), number(pending));
         let writes: Vec<_> = batch.rows.iter().map(write).collect();
         let keys = &writes.iter().min().unwrap().0..=&writes.iter().max().unwrap().0;
-        let mut known = self.tokens.iter().filter(|(_, token)| **token == batch.token);
+        let mut known = self
+            .request_ids
+            .iter()
+            .filter(|(_, request_id)| **request_id == batch.request_id);
         let omitted = known.any(|(write, _)| keys.contains(&&write.0) && !writes.contains(write));
         assert!(!omitted || self.timeout != NEVER, "seed {seed}: a write is omitted");
-        let before: Vec<_> = writes.iter().map(|write| self.tokens.get(write)).collect();
+        let before: Vec<_> = writes.iter().map(|write| self.request_ids.get(write)).collect();
         assert!(
-            before.iter().all(|token| *token == before[0]),
-            "seed {seed}: tokens are mixed"
+            before.iter().all(|request_id| *request_id == before[0]),
+            "seed {seed}: request IDs are mixed"
         );
-        self.tokens.extend(writes.into_iter().map(|write| (write, batch.token)));
+        self.request_ids
+            .extend(writes.into_iter().map(|write| (write, batch.request_id)));
     }
 
     /// Completes a random in-flight batch, with random outcomes unless `succeed` is set.
@@ -193,19 +198,20 @@ impl RandomLoad {
                 .err()
                 .is_none_or(|failure| failure.error.kind() == ErrorKind::InvalidArgument)
             {
-                self.tokens.remove(&(pending.mutation.row().clone(), number(&pending)));
+                self.request_ids
+                    .remove(&(pending.mutation.row().clone(), number(&pending)));
             }
             rows.push((pending, outcome));
         }
         // A failed write that a later one overtook is not retried.
         let rows_written = &self.rows;
-        self.tokens
+        self.request_ids
             .retain(|(row, number), _| *number >= rows_written[row].written);
         let result = BatchResult {
             region: 0,
             tablet_id: batch.view.tablets[batch.tablet].id,
-            generation: batch.view.generation,
-            token: batch.token,
+            revision: batch.view.revision,
+            request_id: batch.request_id,
             rows,
         };
         let now = self.now();
@@ -235,8 +241,8 @@ fn per_row_order_holds_under_random_limits_and_faults() {
             }
         }
         // Without further faults, every write must complete.
-        load.generation += 1;
-        let (now, whole) = (load.now(), view(0, load.generation, &["", "c"]));
+        load.revision += 1;
+        let (now, whole) = (load.now(), view(0, load.revision, &["", "c"]));
         load.batcher.set_view(whole, now);
         for _ in 0..10_000 {
             load.now_ms += 1_000;

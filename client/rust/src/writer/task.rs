@@ -12,7 +12,7 @@ use crate::rpc::retry::{Idempotency, jitter, suggests_stale_routing};
 use crate::rpc::routing::RoutingView;
 use crate::table::peer_wait::Receipts;
 use crate::table::{Sending, Table, encode_failure, write};
-use crate::writer::pending::{Batch, BatchResult, PendingWrite, Token};
+use crate::writer::pending::{Batch, BatchResult, PendingWrite, RequestId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -148,7 +148,7 @@ async fn lookup_routing(
         .request_routing(route, &table.name, Idempotency::Idempotent, stale, deadline)
         .await;
     let no_newer = match &found {
-        Ok(view) => stale.is_some_and(|stale| view.generation <= stale),
+        Ok(view) => stale.is_some_and(|stale| view.revision <= stale),
         Err(_) => true,
     };
     if no_newer {
@@ -165,8 +165,8 @@ pub(super) struct Encoded {
     sent: Vec<usize>,
     /// For each row of the batch, why it could not be encoded.
     outcomes: Vec<Option<Failure>>,
-    /// The token to send. `None` if a row is missing, because a server would skip that row's retry.
-    pub(super) request_token: Option<Token>,
+    /// The request ID to send. `None` if a row is missing, because a server would skip that row's retry.
+    pub(super) sent_request_id: Option<RequestId>,
 }
 
 pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
@@ -182,7 +182,7 @@ pub(super) fn encode(table: &str, batch: &Batch) -> Encoded {
     }
     Encoded {
         packed: builder.finish(),
-        request_token: (sent.len() == batch.rows.len()).then_some(batch.token),
+        sent_request_id: (sent.len() == batch.rows.len()).then_some(batch.request_id),
         sent,
         outcomes,
     }
@@ -226,8 +226,8 @@ async fn send_batch(table: &Table, outbox: &Outbox, placement: &Placement, batch
     let mut result = BatchResult {
         region: batch.view.region,
         tablet_id: batch.view.tablets[batch.tablet].id,
-        generation: batch.view.generation,
-        token: batch.token,
+        revision: batch.view.revision,
+        request_id: batch.request_id,
         rows: Vec::new(),
     };
     if !placement.is_weighted() {
@@ -240,7 +240,7 @@ async fn send_batch(table: &Table, outbox: &Outbox, placement: &Placement, batch
         let part = || Batch {
             view: batch.view.clone(),
             tablet: batch.tablet,
-            token: part_token(result.token, placement, route.region),
+            request_id: part_request_id(result.request_id, placement, route.region),
             rows: Vec::new(),
         };
         let (_, part) = parts.entry(route.region).or_insert_with(|| (route, part()));
@@ -254,12 +254,12 @@ async fn send_batch(table: &Table, outbox: &Outbox, placement: &Placement, batch
     result
 }
 
-/// The token of one region's part of a batch. It changes with the placement: a server skips all rows in the key
-/// interval of a token that it knows, which would include rows that have since moved to it.
-fn part_token(mut token: Token, placement: &Placement, region: usize) -> Token {
+/// The request ID of one region's part of a batch. It changes with the placement: a server skips all rows in the key
+/// interval of a request ID that it knows, which would include rows that have since moved to it.
+fn part_request_id(mut request_id: RequestId, placement: &Placement, region: usize) -> RequestId {
     let salt = mix(placement.fingerprint() ^ region as u64).to_le_bytes();
-    token.iter_mut().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
-    token
+    request_id.iter_mut().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
+    request_id
 }
 
 /// Sends a batch to the route's region. If it was formed for another region, it is divided by this one's tablets.
@@ -282,7 +282,7 @@ async fn send_to_region(table: &Table, outbox: &Outbox, route: Route, batch: Bat
     };
     let tablets = batch.rows.iter().map(|pending| view.tablet_of(pending.mutation.row()));
     let Some(tablets) = tablets.collect::<Option<Vec<usize>>>() else {
-        shared.mark_stale(route.region, &table.name, view.generation);
+        shared.mark_stale(route.region, &table.name, view.revision);
         return fail(batch.rows, no_tablet(&table.name));
     };
     let mut parts: BTreeMap<usize, Vec<PendingWrite>> = BTreeMap::new();
@@ -291,7 +291,7 @@ async fn send_to_region(table: &Table, outbox: &Outbox, route: Route, batch: Bat
     }
     let mut sends = Vec::new();
     for (tablet, rows) in parts {
-        let (view, token) = (view.clone(), batch.token);
+        let (view, request_id) = (view.clone(), batch.request_id);
         sends.push(send(
             table,
             outbox,
@@ -299,7 +299,7 @@ async fn send_to_region(table: &Table, outbox: &Outbox, route: Route, batch: Bat
             Batch {
                 view,
                 tablet,
-                token,
+                request_id,
                 rows,
             },
         ));
@@ -310,7 +310,7 @@ async fn send_to_region(table: &Table, outbox: &Outbox, route: Route, batch: Bat
         .iter()
         .any(|(_, outcome)| outcome.as_ref().is_err_and(suggests_stale_routing))
     {
-        shared.mark_stale(route.region, &table.name, view.generation);
+        shared.mark_stale(route.region, &table.name, view.revision);
     }
     outcomes
 }
@@ -321,7 +321,7 @@ async fn send(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Out
         packed,
         sent,
         mut outcomes,
-        request_token,
+        sent_request_id,
     } = encode(&table.name, &batch);
     let Batch { view, tablet, rows, .. } = batch;
     let (region, tablet_id) = (view.region, view.tablets[tablet].id);
@@ -336,7 +336,7 @@ async fn send(table: &Table, outbox: &Outbox, route: Route, batch: Batch) -> Out
                 target.epoch = route.epoch;
                 let rpc = write(
                     &target,
-                    Sending::Batch(outbox, request_token),
+                    Sending::Batch(outbox, sent_request_id),
                     table,
                     tablet_id,
                     &packed,

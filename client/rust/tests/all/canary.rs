@@ -99,9 +99,9 @@ async fn a_moved_row_waits_for_its_write_in_the_old_region() {
     assert_eq!(second.await.unwrap().region, "west");
 }
 
-/// A server would skip the rows that fall back to it, if they came with a token that it has applied.
+/// A server would skip the rows that fall back to it, if they came with a request ID that it has applied.
 #[tokio::test]
-async fn the_rows_of_a_lost_region_fall_back_with_a_new_token_and_return() {
+async fn the_rows_of_a_lost_region_fall_back_with_a_new_request_id_and_return() {
     let (east, mut west, table) = halves().await;
     west.state.lock().faults = vec![Fault::Reject("BUSY"); 10_000].into();
     let writer = table.writer(WriterOptions::default());
@@ -112,8 +112,8 @@ async fn the_rows_of_a_lost_region_fall_back_with_a_new_token_and_return() {
     west.kill_all();
     writer.flush().await.unwrap();
     assert_eq!(take_rows(&east).len(), ROWS);
-    let tokens = east.state.lock().batch_tokens.clone();
-    assert_eq!(tokens.iter().collect::<BTreeSet<_>>().len(), tokens.len());
+    let request_ids = east.state.lock().batch_request_ids.clone();
+    assert_eq!(request_ids.iter().collect::<BTreeSet<_>>().len(), request_ids.len());
 
     west.state.lock().faults.clear();
     west.restart_all();

@@ -108,7 +108,7 @@ async fn only_conditional_writes_go_to_the_home_region() {
     let table = table(&[&east, &west]).await;
     table.set_region_weights(&[("east", 1)]).unwrap();
     conditional(&table).await.unwrap();
-    assert_eq!(west.state.lock().tokens.len(), 1);
+    assert_eq!(west.state.lock().request_ids.len(), 1);
     assert_eq!(
         table
             .put("a", "m", "q", Timestamp::from_micros(7), "v")
@@ -175,23 +175,26 @@ async fn a_failover_releases_a_write_that_hangs_in_the_old_primary() {
 async fn a_lost_conditional_write_is_retried_after_a_switchover_but_not_after_a_failover() {
     for forced in [false, true] {
         let [east, west] = regions(ActiveActive, "east");
-        east.state.lock().token_faults = vec![Fault::Lost; 10_000].into();
+        east.state.lock().request_id_faults = vec![Fault::Lost; 10_000].into();
         let options = options(&[&east, &west]).probe_timeout(Duration::from_secs(10));
         let table = Client::connect(options.build().unwrap()).await.unwrap().table("t");
         let change = async {
-            eventually("a response is lost", || !east.state.lock().tokens.is_empty()).await;
+            eventually("a response is lost", || !east.state.lock().request_ids.is_empty()).await;
             if !forced {
                 east.set_owner(ActiveActive, "west", 2);
             }
             west.set_owner(ActiveActive, "west", 2 + u32::from(forced));
         };
         let (outcome, ()) = tokio::join!(conditional(&table), change);
-        let (token, retried) = (east.state.lock().tokens[0].clone(), west.state.lock().tokens.clone());
+        let (request_id, retried) = (
+            east.state.lock().request_ids[0].clone(),
+            west.state.lock().request_ids.clone(),
+        );
         if forced {
             assert!(outcome.unwrap_err().is_unknown_outcome() && retried.is_empty());
         } else {
             outcome.unwrap();
-            assert_eq!(retried, [token]);
+            assert_eq!(retried, [request_id]);
         }
     }
 }

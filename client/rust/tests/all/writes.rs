@@ -20,7 +20,7 @@ async fn client(region: &FakeRegion) -> Client {
 }
 
 #[tokio::test]
-async fn all_attempts_of_an_idempotent_write_share_one_token() {
+async fn all_attempts_of_an_idempotent_write_share_one_request_id() {
     let region = FakeRegion::start("east", 1, &[]);
     region.state.lock().faults = [Fault::Lost, Fault::None, Fault::Lost].into();
     let table = client(&region).await.table("t");
@@ -28,9 +28,12 @@ async fn all_attempts_of_an_idempotent_write_share_one_token() {
     table.mutate_row(put(7)).await.unwrap();
     table.mutate_rows(&[put(7)]).await.into_result().unwrap();
     table.mutate_row(put(SERVER_TIMESTAMP.as_micros())).await.unwrap();
-    let tokens = region.state.lock().batch_tokens.clone();
-    assert_eq!(tokens.iter().map(Vec::len).collect::<Vec<_>>(), [16, 16, 16, 16, 0]);
-    assert!(tokens[0] == tokens[1] && tokens[1] != tokens[2] && tokens[2] == tokens[3]);
+    let request_ids = region.state.lock().batch_request_ids.clone();
+    assert_eq!(
+        request_ids.iter().map(Vec::len).collect::<Vec<_>>(),
+        [16, 16, 16, 16, 0]
+    );
+    assert!(request_ids[0] == request_ids[1] && request_ids[1] != request_ids[2] && request_ids[2] == request_ids[3]);
 }
 
 #[tokio::test]
@@ -44,7 +47,7 @@ async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
     region.state.lock().poison = vec![b"d".to_vec()];
     let write_all = async |rows: [&str; 6], faults: &[Fault]| {
         region.state.lock().faults = faults.iter().copied().collect();
-        region.state.lock().batch_tokens.clear();
+        region.state.lock().batch_request_ids.clear();
         let results =
             futures::future::join_all(rows.map(|row| table.put(row, "m", "q", Timestamp::from_micros(7), "v"))).await;
         for (row, result) in rows.iter().zip(results) {
@@ -52,22 +55,22 @@ async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
             assert_eq!(region.value(row, "q", 7).is_some(), *row != "d", "{row}");
         }
         let mut uses = HashMap::<Vec<u8>, usize>::new();
-        for token in &region.state.lock().batch_tokens {
-            *uses.entry(token.clone()).or_default() += 1;
+        for request_id in &region.state.lock().batch_request_ids {
+            *uses.entry(request_id.clone()).or_default() += 1;
         }
         let mut uses: Vec<usize> = uses.into_values().collect();
         uses.sort_unstable();
         uses
     };
     assert_eq!(write_all(["a", "b", "c", "d", "e", "f"], &[]).await, [1, 1]);
-    // INV-23: the retries of the five merged rows have the token of their request.
+    // INV-23: the retries of the five merged rows have the ID of their request.
     let uses = write_all(["g", "h", "i", "j", "k", "l"], &[Fault::Lost; 3]).await;
     assert!(uses == [2, 7] || uses == [3, 6], "{uses:?}");
-    // With one token, a tablet would take the retry of a second write to a row for that of the first.
+    // With one request ID, a tablet would take the retry of a second write to a row for that of the first.
     assert_eq!(write_all(["m", "n", "n", "o", "n", "p"], &[]).await, [1; 4]);
 
     // A write that is cancelled while it waits is not sent, and a row with a distant timestamp is sent alone.
-    region.state.lock().batch_tokens.clear();
+    region.state.lock().batch_request_ids.clear();
     let mut writes = [("q", 7), ("cancelled", 7), ("d", 7), ("r", 7), ("distant", 1 << 40)].map(|(row, timestamp)| {
         Some(Box::pin(table.put(
             row,
@@ -87,7 +90,7 @@ async fn concurrent_single_rows_share_a_request_and_keep_their_results() {
         [true, false, true, true]
     );
     assert_eq!(region.value("cancelled", "q", 7), None);
-    assert_eq!(region.state.lock().batch_tokens.len(), 3);
+    assert_eq!(region.state.lock().batch_request_ids.len(), 3);
 }
 
 #[tokio::test]
@@ -436,13 +439,13 @@ async fn table_not_found_is_not_shared_between_callers() {
 }
 
 #[tokio::test]
-async fn a_token_is_kept_over_retries() {
+async fn a_request_id_is_kept_over_retries() {
     let region = FakeRegion::start("east", 1, &[]);
     let table = client(&region).await.table("t");
     region
         .state
         .lock()
-        .token_faults
+        .request_id_faults
         .extend([Fault::Lost, Fault::Reject("BUSY"), Fault::Lost]);
     let rule = || {
         vec![Rule::Increment {
@@ -453,10 +456,14 @@ async fn a_token_is_kept_over_retries() {
     };
     table.read_modify_write("a", rule()).await.unwrap();
     table.read_modify_write("a", rule()).await.unwrap();
-    let tokens = region.state.lock().tokens.clone();
-    assert_eq!(tokens.len(), 5);
-    assert!(tokens[..4].iter().all(|token| *token == tokens[0] && token.len() == 16));
-    assert_ne!(tokens[4], tokens[0], "another call, another token");
+    let request_ids = region.state.lock().request_ids.clone();
+    assert_eq!(request_ids.len(), 5);
+    assert!(
+        request_ids[..4]
+            .iter()
+            .all(|request_id| *request_id == request_ids[0] && request_id.len() == 16)
+    );
+    assert_ne!(request_ids[4], request_ids[0], "another call, another request ID");
 }
 
 #[tokio::test]
@@ -596,10 +603,10 @@ async fn the_batches_for_one_node_share_a_request_and_are_retried_separately() {
     table.mutate_rows(&one_row_per_tablet(7)).await.into_result().unwrap();
     let state = region.state.lock();
     assert_eq!(
-        (state.write_streams, state.batch_tokens.len(), state.log.len()),
+        (state.write_streams, state.batch_request_ids.len(), state.log.len()),
         (2, 7, 6)
     );
-    assert_eq!(state.batch_tokens[6], state.batch_tokens[0]);
+    assert_eq!(state.batch_request_ids[6], state.batch_request_ids[0]);
 }
 
 /// Writes one row to each tablet, and sends them together.

@@ -48,7 +48,7 @@ pub struct Writer {
     pub owner_name: String,
     /// The ownership epoch; see [`next_epoch`]. It increases with every change of owner or mode.
     pub epoch: u32,
-    /// The owner takes no restricted writes either: a switchover is draining, or its copy does not allow them.
+    /// The owner takes no restricted writes either: a switchover is catching up, or its copy does not allow them.
     pub fenced: bool,
     /// The epoch of this region's latest forced promotion to primary, or 0. A write that arrives from a peer with a
     /// lower epoch in its commit timestamp is a *late write* (R21).

@@ -84,7 +84,7 @@ struct TabletJson {
     #[serde(with = "serde_adapter")]
     replicas: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "is_default")]
-    generation: u64,
+    revision: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     origin: Origin,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -99,7 +99,7 @@ impl Serialize for TabletRecord {
             start: self.range.start.clone(),
             end: self.range.end.clone(),
             replicas: self.replicas.clone(),
-            generation: self.generation,
+            revision: self.revision,
             origin: self.origin,
             operation: self.operation.clone(),
         };
@@ -116,7 +116,7 @@ impl<'de> Deserialize<'de> for TabletRecord {
             table: json.table,
             range: RowRange { start, end },
             replicas: json.replicas,
-            generation: json.generation,
+            revision: json.revision,
             origin: json.origin,
             operation: json.operation,
         })

@@ -242,10 +242,10 @@ fn golden_of_nodes() -> Vec<(Command, &'static str)> {
         (
             Command::ChangeTablet {
                 tablet: tidemark_base::TabletId(7),
-                generation: 2,
+                revision: 2,
                 change: crate::TabletChange::Move(vec![NodeId(4)]),
             },
-            r#"{"change_tablet":{"tablet":7,"generation":2,"change":{"move":[4]}}}"#,
+            r#"{"change_tablet":{"tablet":7,"revision":2,"change":{"move":[4]}}}"#,
         ),
         (
             Command::ChangeAccess(crate::access::AccessChange::Grant {

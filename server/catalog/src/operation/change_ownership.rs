@@ -83,7 +83,7 @@ fn changed(
         // INV-80: the first of commit and abort ends the attempt, and the other has no effect.
         OwnershipChange::CommitSwitchover { revision } => match attempt(*revision) {
             None => Ok(ours.clone()),
-            // Tablets have nothing to drain over a link that has ended.
+            // Tablets have nothing to ship over a link that has ended.
             Some(running) => match usable_link(&running.to).filter(|link| link.link == running.link) {
                 Some(link) => ours.next(here.0, ours.mode, (link.peer, &running.to), false),
                 None => Ok(with_switchover(None)),

@@ -11,16 +11,16 @@ use std::time::Duration;
 use tidemark_base::limits::ROW_BYTES_MAX;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result, TabletId};
 
-/// Changes the record if it still has the `generation` that the change was planned for.
-pub(crate) fn apply(state: &mut CatalogState, id: TabletId, generation: u64, change: &TabletChange) -> Result<Outcome> {
+/// Changes the record if it still has the `revision` that the change was planned for.
+pub(crate) fn apply(state: &mut CatalogState, id: TabletId, revision: u64, change: &TabletChange) -> Result<Outcome> {
     let view = &mut state.view;
     let records = match change {
         TabletChange::Forget => &view.retired,
         _ => &view.tablets,
     };
-    let found = records.get(&id).filter(|record| record.generation == generation);
+    let found = records.get(&id).filter(|record| record.revision == revision);
     let mut record = found.ok_or_else(|| outdated(id))?.clone();
-    record.generation += 1;
+    record.revision += 1;
     match (change, record.operation.clone()) {
         (TabletChange::Forget, _) => {
             view.retired.remove(&id);

@@ -162,9 +162,9 @@ impl CatalogState {
             Command::ChangeNode { node, change } => super::change_node::apply(self, *node, *change),
             Command::ChangeTablet {
                 tablet,
-                generation,
+                revision,
                 change,
-            } => super::change_tablet::apply(self, *tablet, *generation, change),
+            } => super::change_tablet::apply(self, *tablet, *revision, change),
             Command::ChangeAccess(change) => change.apply(self, envelope.request),
             Command::Recover(recovery) => Ok(super::recover::apply(self, recovery)),
             Command::Barrier => Ok(Outcome::unchanged(CommandOutput::Done)),

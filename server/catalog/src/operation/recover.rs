@@ -42,7 +42,7 @@ pub enum TabletRecovery {
         #[serde(with = "serde_adapter")]
         node: NodeId,
     },
-    /// The tablet is sealed for a split that the catalog has lost.
+    /// The tablet has retired for a split that the catalog has lost.
     RestoreSplit {
         /// The tablet.
         #[serde(with = "serde_adapter")]
@@ -75,7 +75,7 @@ pub(crate) fn apply(state: &mut CatalogState, recovery: &Recovery) -> Outcome {
             TabletRecovery::Continue { tablet, node } => continue_on(view, *tablet, *node),
             TabletRecovery::RestoreSplit { tablet, split } => {
                 if let Some(record) = view.tablets.get_mut(tablet) {
-                    record.generation += 1;
+                    record.revision += 1;
                     record.operation = Some(split.clone());
                 }
             }
@@ -93,9 +93,9 @@ fn continue_on(view: &mut CatalogView, id: TabletId, node: NodeId) {
     let Some(record) = view.tablets.get_mut(&id) else {
         return;
     };
-    record.generation += 1;
+    record.revision += 1;
     (record.replicas, record.origin) = (vec![node], Origin::Moved);
-    // The tablet may be sealed already.
+    // The tablet may be retired already.
     record
         .operation
         .take_if(|operation| !matches!(operation, Operation::Split { .. }));

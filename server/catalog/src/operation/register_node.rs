@@ -14,7 +14,7 @@ pub(crate) fn record(id: NodeId, address: &str, zone: &str, version: &str, incar
     NodeRecord {
         id,
         address: address.to_owned(),
-        home: None,
+        confirmed_address: None,
         zone: zone.to_owned(),
         version: version.to_owned(),
         registered_ms: ms,
@@ -71,7 +71,7 @@ pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<
         return Err(Error::invalid(Reason::RequestInvalid, message));
     }
     state.view.check_not_removed(record.id)?;
-    record.home = home(&state.view, &record);
+    record.confirmed_address = confirmed_address(&state.view, &record);
     let nodes = &mut state.view.nodes;
     if let Some(old) = nodes.get(&record.id) {
         old.check_incarnation(&record.incarnation)?;
@@ -93,10 +93,10 @@ pub(crate) fn apply(state: &mut CatalogState, mut record: NodeRecord) -> Result<
 
 /// INV-45: a node cannot confirm its own move, and a new node in a copy must not confirm the others. Without peers
 /// there is nothing to protect.
-fn home(view: &CatalogView, record: &NodeRecord) -> Option<String> {
+fn confirmed_address(view: &CatalogView, record: &NodeRecord) -> Option<String> {
     match view.nodes.get(&record.id) {
         _ if view.peers.is_empty() => Some(record.address.clone()),
-        Some(old) => old.home.clone(),
+        Some(old) => old.confirmed_address.clone(),
         None if view.nodes.values().any(NodeRecord::is_moved) => None,
         None => Some(record.address.clone()),
     }

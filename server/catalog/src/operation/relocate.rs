@@ -6,11 +6,11 @@ use crate::command::{CommandOutput, RequestId};
 use crate::record::NodeRecord;
 use crate::state::{CatalogState, Outcome};
 
-/// Makes every registered address the node's home.
+/// Confirms the registered address of every node.
 pub(crate) fn confirm(state: &mut CatalogState) -> Outcome {
     let mut changed = false;
     for node in state.view.nodes.values_mut().filter(|node| node.is_moved()) {
-        node.home = Some(node.address.clone());
+        node.confirmed_address = Some(node.address.clone());
         changed = true;
     }
     let output = CommandOutput::Done;
@@ -23,7 +23,7 @@ pub(crate) fn detach(state: &mut CatalogState, cluster_id: &str, request: Reques
     // In a copy, a node that has not registered yet still has the address of the original's node.
     if view.nodes.values().any(NodeRecord::is_moved) {
         for node in view.nodes.values_mut().filter(|node| !node.is_moved()) {
-            (node.address, node.home) = (String::new(), None);
+            (node.address, node.confirmed_address) = (String::new(), None);
         }
     }
     for table in view.tables.values_mut().filter(|table| table.sync.is_some()) {

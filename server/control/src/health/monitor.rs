@@ -62,13 +62,13 @@ impl HealthMonitor {
         shutdown.run_until_cancelled(rounds).await;
     }
 
-    /// `started` holds the generation of each tablet with an operation, and when it was first seen.
+    /// `started` holds the revision of each tablet with an operation, and when it was first seen.
     fn round(&self, links: &[LinkHealth], started: &mut BTreeMap<TabletId, (u64, Duration)>, alerts: &mut Alerts) {
         let (observed, view, now) = (self.region.get(), self.catalog.view(), self.clock.monotonic());
         let running = view.tablets.values().filter(|tablet| tablet.operation.is_some());
         let running = running.map(|tablet| {
-            let same = started.get(&tablet.id).filter(|(seen, _)| *seen == tablet.generation);
-            (tablet.id, same.copied().unwrap_or((tablet.generation, now)))
+            let same = started.get(&tablet.id).filter(|(seen, _)| *seen == tablet.revision);
+            (tablet.id, same.copied().unwrap_or((tablet.revision, now)))
         });
         *started = running.collect();
         let ages = started.iter().map(|(id, (_, at))| (*id, now.saturating_sub(*at)));

@@ -175,7 +175,7 @@ impl<'a> Round<'a> {
         }
         self.commands.push(Command::ChangeTablet {
             tablet: tablet.id,
-            generation: tablet.generation,
+            revision: tablet.revision,
             change,
         });
     }

@@ -81,11 +81,11 @@ impl Region {
     }
 
     fn change(&mut self, tablet: &TabletRecord, change: TabletChange) {
-        let (tablet, generation) = (tablet.id, tablet.generation);
+        let (tablet, revision) = (tablet.id, tablet.revision);
         self.catalog
             .execute(Command::ChangeTablet {
                 tablet,
-                generation,
+                revision,
                 change,
             })
             .unwrap();

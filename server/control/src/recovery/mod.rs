@@ -55,8 +55,8 @@ pub struct ReplicaReport {
     pub configurations: Vec<BTreeSet<NodeId>>,
     /// A quorum has just confirmed it as the leader.
     pub leads: bool,
-    /// The [`Operation::Split`] that it is sealed for.
-    pub seal: Option<Operation>,
+    /// The [`Operation::Split`] that it has retired for.
+    pub retirement: Option<Operation>,
 }
 
 /// Tells a node to become the only voter of a group.
@@ -108,7 +108,7 @@ pub async fn inspect(host: &Host, tablets: &[Tablet], damaged: &[TabletId]) -> B
     for tablet in tablets {
         if let Some(report) = reports.get_mut(&tablet.group().id()) {
             let operation = |Split { at, left, right }| Operation::Split { at, left, right };
-            report.seal = tablet.sealed_split().map(operation);
+            report.retirement = tablet.retired_split().map(operation);
         }
     }
     reports

@@ -92,8 +92,8 @@ impl<'a> Survivors<'a> {
         }
     }
 
-    fn seal(&self) -> Option<&'a Operation> {
-        self.replicas().find_map(|(_, replica)| replica.seal.as_ref())
+    fn retirement(&self) -> Option<&'a Operation> {
+        self.replicas().find_map(|(_, replica)| replica.retirement.as_ref())
     }
 }
 
@@ -106,14 +106,14 @@ pub(super) fn plan(view: &CatalogView, reports: &Reports) -> Plan {
         _ if !catalog.has_leader() => plan.unsettled.push(GroupId::CATALOG),
         _ => {}
     }
-    // A parent whose survivor has missed the seal is the only copy of its descendants' rows.
+    // A parent whose survivor has missed the retirement is the only copy of its descendants' rows.
     let mut replaced: BTreeSet<TabletId> = BTreeSet::new();
     for parent in view.retired.values() {
         let survivors = of(parent.id.group());
         if let Some((node, _)) = survivors.best().filter(|(_, best)| !best.is_unusable)
             && let Some(descendants) = view.descendants(parent.id)
             && descendants.iter().all(|tablet| of(tablet.group()).best().is_none())
-            && survivors.seal().is_none()
+            && survivors.retirement().is_none()
             && !survivors.has_majority(&parent.replicas)
         {
             plan.forced.push(survivors.forced_on(node));
@@ -123,7 +123,7 @@ pub(super) fn plan(view: &CatalogView, reports: &Reports) -> Plan {
     for record in view.tablets.values().filter(|record| !replaced.contains(&record.id)) {
         let survivors = of(record.id.group());
         let is_splitting = matches!(record.operation, Some(Operation::Split { .. }));
-        let lost_split = survivors.seal().filter(|_| !is_splitting).cloned();
+        let lost_split = survivors.retirement().filter(|_| !is_splitting).cloned();
         let tablet = record.id;
         plan.splits
             .extend(lost_split.map(|split| TabletRecovery::RestoreSplit { tablet, split }));
@@ -150,13 +150,13 @@ fn forced_node(view: &CatalogView, record: &TabletRecord, survivors: &Survivors<
         Origin::Split(parent) => view.retired.get(&parent).is_some_and(|parent| {
             let group = parent.id.group();
             let source = Survivors { group, reports };
-            let can_seal = source.seal().is_some() || source.has_majority(&parent.replicas);
+            let can_retire = source.retirement().is_some() || source.has_majority(&parent.replicas);
             // A child that runs without a log has given up on its parent.
             let will_clone = |(node, replica): (NodeId, &ReplicaReport)| {
                 let has_started = survivors.replicas().any(|(at, child)| at == node && child.is_running);
                 replica.last.is_some() && record.is_on(node) && !has_started
             };
-            can_seal && source.replicas().any(will_clone)
+            can_retire && source.replicas().any(will_clone)
         }),
         Origin::Moved => false,
     };

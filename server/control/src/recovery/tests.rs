@@ -36,11 +36,11 @@ fn region(changes: &[TabletChange]) -> CatalogModel {
         model.execute(register).unwrap();
     }
     create(&mut model, "t");
-    for (generation, change) in (0..).zip(changes.iter().cloned()) {
+    for (revision, change) in (0..).zip(changes.iter().cloned()) {
         let tablet = T;
         let change = Command::ChangeTablet {
             tablet,
-            generation,
+            revision,
             change,
         };
         model.execute(change).unwrap();
@@ -144,14 +144,14 @@ fn a_tablet_without_a_survivor_restarts_empty_also_in_a_repeated_run() {
 }
 
 #[test]
-fn a_parent_that_missed_its_seal_replaces_its_lost_children() {
+fn a_parent_that_missed_its_retirement_replaces_its_lost_children() {
     let mut model = region(&[split(), TabletChange::Finish]);
     let behind = replica(at(2, 90), &[&[1, 2, 3]]);
-    let sealed = ReplicaReport {
-        seal: model.view().retired[&T].operation.clone(),
+    let retired = ReplicaReport {
+        retirement: model.view().retired[&T].operation.clone(),
         ..behind.clone()
     };
-    let cloning = plan(model.view(), &reports([(1, sealed)]));
+    let cloning = plan(model.view(), &reports([(1, retired)]));
     assert!(cloning.forced.is_empty() && cloning.unsettled.contains(&GroupId(3)));
     assert_eq!(forced(&model, &reports([(1, behind)])), [(2, 1, false)]);
     let (tablet, node) = (T, NodeId(1));
@@ -169,12 +169,12 @@ fn a_tablet_that_missed_two_splits_replaces_all_its_descendants() {
         at: at_key,
         tablets_max,
     };
-    for (generation, change) in [(0, again), (1, TabletChange::Finish)] {
+    for (revision, change) in [(0, again), (1, TabletChange::Finish)] {
         let tablet = TabletId(3);
         model
             .execute(Command::ChangeTablet {
                 tablet,
-                generation,
+                revision,
                 change,
             })
             .unwrap();
@@ -191,18 +191,18 @@ fn a_tablet_that_missed_two_splits_replaces_all_its_descendants() {
 fn a_stale_catalog_reuses_nothing_and_learns_of_a_lost_split() {
     let mut later = region(&[split()]);
     create(&mut later, "lost");
-    let seal: Option<Operation> = later.view().tablets[&T].operation.clone();
+    let retirement: Option<Operation> = later.view().tablets[&T].operation.clone();
     let mut model = region(&[]);
     recover(&mut model, true, Vec::new());
-    let sealed = ReplicaReport {
-        seal: seal.clone(),
+    let retired = ReplicaReport {
+        retirement: retirement.clone(),
         ..replica(at(2, 90), &[&[1]])
     };
-    let splits = plan(model.view(), &reports([(1, sealed)])).splits;
+    let splits = plan(model.view(), &reports([(1, retired)])).splits;
     recover(&mut model, false, splits);
     create(&mut model, "new");
     let (view, later) = (model.view(), later.view());
-    assert_eq!(view.tablets[&T].operation, seal);
+    assert_eq!(view.tablets[&T].operation, retirement);
     assert!(view.table("new").unwrap().id > later.table("lost").unwrap().id);
     assert!(view.tablets.keys().last() > later.tablets.keys().last());
     assert!(view.table("t").unwrap().revision > later.revision);

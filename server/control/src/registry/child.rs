@@ -21,11 +21,11 @@ enum Parent {
     Useless,
     /// A replica that is starting, perhaps from a clone of its own parent.
     Starting,
-    /// A replica that has not applied the seal yet.
+    /// A replica that has not applied the retirement yet.
     Behind {
         has_leader: bool,
     },
-    Sealed,
+    Retired,
 }
 
 /// How a child without any local state starts.
@@ -41,7 +41,7 @@ enum Source {
 /// never ends the wait. `has_moved` proves that the child has a majority, which its parent may have lost.
 fn source(parent: Parent, has_moved: bool) -> Source {
     match parent {
-        Parent::Sealed => Source::Clone,
+        Parent::Retired => Source::Clone,
         Parent::Useless => Source::Empty,
         Parent::Behind { has_leader: false } if has_moved => Source::Empty,
         Parent::Starting | Parent::Behind { .. } => Source::NotYet,
@@ -61,7 +61,7 @@ impl TabletRegistry {
         let replica = self.get(parent.id);
         let is_running = replica.as_ref().is_some_and(|replica| replica.error().is_none());
         let state = match &replica {
-            Some(replica) if replica.is_sealed() => Parent::Sealed,
+            Some(replica) if replica.is_retired() => Parent::Retired,
             _ if self.is_damaged(parent.id) && !is_running => Parent::Useless,
             // Not from the group's status, which is blank for a moment after a start.
             Some(_) if self.deps.host.log().state(parent.id.group()).last.is_none() => Parent::Useless,
@@ -119,7 +119,7 @@ mod tests {
     fn a_child_starts_empty_only_if_waiting_cannot_help() {
         let behind = |has_leader| Parent::Behind { has_leader };
         for has_moved in [false, true] {
-            assert_eq!(source(Parent::Sealed, has_moved), Source::Clone);
+            assert_eq!(source(Parent::Retired, has_moved), Source::Clone);
             assert_eq!(source(Parent::Useless, has_moved), Source::Empty);
             assert_eq!(source(Parent::Starting, has_moved), Source::NotYet);
             assert_eq!(source(behind(true), has_moved), Source::NotYet);

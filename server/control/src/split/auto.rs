@@ -118,7 +118,7 @@ impl Splitter {
         };
         let command = Command::ChangeTablet {
             tablet: record.id,
-            generation: record.generation,
+            revision: record.revision,
             change,
         };
         match self.catalog.execute(command).await {

@@ -1,8 +1,8 @@
 //! Carries out a reserved split on one replica.
 //!
 //! ```text
-//! every replica   flush, flush, flush ............ apply the seal ........ clone and start the children (registry)
-//! the leader                          seal ....... Finish in the catalog . campaign
+//! every replica   flush, flush, flush ............ retire ................ clone and start the children (registry)
+//! the leader                          retire ..... Finish in the catalog . campaign
 //!                                     |<------------------ writes pause ------------------------------->|
 //! ```
 //! The steps keep no state of their own, so a new leader or a restarted node simply runs them again.
@@ -50,10 +50,10 @@ impl Splitter {
         }
     }
 
-    /// The local replica of a tablet with a split, unless it is sealed and retired.
+    /// The local replica of a tablet with a split, unless it has retired and the catalog lists its children.
     fn unfinished(&self, id: TabletId) -> Option<Tablet> {
         let is_listed = self.catalog.view().tablets.contains_key(&id);
-        self.tablets.get(id).filter(|tablet| is_listed || !tablet.is_sealed())
+        self.tablets.get(id).filter(|tablet| is_listed || !tablet.is_retired())
     }
 
     async fn execute_split(&self, id: TabletId) -> TabletId {
@@ -72,13 +72,13 @@ impl Splitter {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let is_sealed = tablet.is_sealed();
+            let is_retired = tablet.is_retired();
             if self.unfinished(id).is_none() {
                 break;
             }
             tokio::select! {
                 biased;
-                () = tablet.wait_sealed(), if !is_sealed => {}
+                () = tablet.wait_retired(), if !is_retired => {}
                 Ok(()) = changes.changed() => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
@@ -95,14 +95,14 @@ impl Splitter {
         let Some(Operation::Split { at, left, right }) = record.operation.clone() else {
             return Ok(());
         };
-        // Without the catalog, the rows would be unavailable from the seal until it returns.
-        if !tablet.is_sealed() {
+        // Without the catalog, the rows would be unavailable from the retirement until it returns.
+        if !tablet.is_retired() {
             self.catalog.read_barrier().await?;
         }
-        tablet.seal(&Split { at, left, right }).await?;
+        tablet.retire(&Split { at, left, right }).await?;
         let finish = Command::ChangeTablet {
             tablet: id,
-            generation: record.generation,
+            revision: record.revision,
             change: TabletChange::Finish,
         };
         self.catalog.execute(finish).await?;

@@ -7,10 +7,10 @@
 //! ```text
 //!   apply:  write_batch() -> put_cell, put_tombstone, put_feed, put_state … -> commit     one atomic write
 //!   read:   read(spec, now) -> cursor of visible cells, computed as if garbage collection had already run (O15)
-//!   copy:   export(spec, cursor) -> Chunk -> import in a write batch of another tablet    set union
+//!   copy:   read_entries(spec, cursor) -> EntryBatch -> import in a write batch of another tablet  set union
 //!   later:  flush() makes commits durable;  checkpoint(dir);  collect_garbage(safe_point)
 //! ```
-//! State records (applied index, membership, schema, replication cursors, idempotency tokens, quarantine) become
+//! State records (applied index, membership, schema, replication cursors, request IDs, quarantine) become
 //! durable atomically with the row entries.
 
 mod feed;
@@ -21,7 +21,7 @@ pub use feed::{Feed, FeedRecord};
 pub use maintenance::{GcReport, GcSafePoint, Maintenance, OnVerified, Verified};
 pub use rows::{Access, RowReader};
 
-use crate::chunk::Chunk;
+use crate::entry_batch::EntryBatch;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
@@ -118,9 +118,9 @@ pub trait WriteBatch: Send {
     fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
     /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown. A limit is at least 1.
     fn put_limit(&mut self, limit: &VersionLimit);
-    /// Adds the entries of a chunk, except those of dropped families. Idempotent. The chunk must have passed
-    /// [`Chunk::validate`] on some node; a block that is found to be invalid fails the commit.
-    fn import(&mut self, chunk: &Chunk);
+    /// Adds the entries of an entry batch, except those of dropped families. Idempotent. The entry batch must have
+    /// passed [`EntryBatch::validate`] on some node; a block that is found to be invalid fails the commit.
+    fn import(&mut self, entry_batch: &EntryBatch);
     /// Appends a feed record. The caller assigns sequence numbers without gaps.
     fn put_feed(&mut self, seq: u64, bytes: &[u8]);
     /// Deletes the feed records below `below_seq`.

@@ -1,7 +1,7 @@
 //! [`RowReader`]: the ways to read a tablet's rows.
 
 use super::{CancelCheck, CellCursor, CellVisitor, EngineError, RangeDigest, RowRequest};
-use crate::chunk::{ExportSpec, Exported};
+use crate::entry_batch::{EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::digest::digest_cursor;
 use bytes::Bytes;
@@ -91,12 +91,12 @@ pub trait RowReader {
     ///
     /// Each call reads its own snapshot and does a bounded amount of work. Range entries come first, and a tombstone
     /// never follows a cell that it covers. A cursor is valid on every replica that holds the same entries.
-    fn export(
+    fn read_entries(
         &self,
-        spec: &ExportSpec<'_>,
+        spec: &EntrySpec<'_>,
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<Exported, EngineError>;
+    ) -> Result<EntryPage, EngineError>;
 
     /// The timestamp and commit timestamp of each of a column's stored cells within `times`, visible or not, ascending.
     fn stored_timestamps(

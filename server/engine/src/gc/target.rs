@@ -1,7 +1,7 @@
 //! The part of a large tablet that one sweep reads.
 
 use crate::range_entry::RangeEntries;
-use crate::series::group::TimeWindow;
+use crate::series::row_family::TimeWindow;
 use tidemark_base::{FamilyId, RowRange, TableSchema, TimestampRange};
 
 /// Some rows with all their cell records, all their cells under a version limit, and some other series cells.

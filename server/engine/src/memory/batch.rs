@@ -2,7 +2,7 @@
 
 use super::MemoryEngine;
 use crate::api::{EngineError, WriteBatch, WriteSize};
-use crate::chunk::Chunk;
+use crate::entry_batch::EntryBatch;
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
 use crate::range_entry::{RangeTombstone, limit_key};
@@ -92,14 +92,14 @@ impl WriteBatch for MemoryBatch<'_> {
         self.ops.push(Op::Limit(limit.clone()));
     }
 
-    fn import(&mut self, chunk: &Chunk) {
+    fn import(&mut self, entry_batch: &EntryBatch) {
         let schema = self.engine.inner.lock().schema.clone();
         let mut reader = BlockReader::default();
-        let imported = chunk.import(self, schema.as_deref(), |batch, record| {
+        let imported = entry_batch.import(self, schema.as_deref(), |batch, record| {
             record.cells(&mut reader, |cell| batch.put_cell(cell))
         });
         if let Err(e) = imported {
-            self.invalid.get_or_insert(format!("invalid chunk: {e}"));
+            self.invalid.get_or_insert(format!("invalid entry batch: {e}"));
         }
     }
 

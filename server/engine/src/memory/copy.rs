@@ -1,34 +1,34 @@
-//! The in-memory engine's part in a copy between tablets: exporting and settling.
+//! The in-memory engine's part in a copy between tablets: reading entries and settling.
 
 use super::{MapIterator, MemoryEngine};
 use crate::api::{CancelCheck, EngineError, GcSafePoint};
-use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
+use crate::entry_batch::read::{EntryPage, EntrySpec, Snapshot, read_entries};
 use crate::gc::policy::Pass;
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::walk::Source;
-use crate::series::cursor::NoGroups;
+use crate::series::cursor::NoRowFamilies;
 use std::ops::Bound;
 use tidemark_base::CommitTs;
 
 impl MemoryEngine {
-    /// Implements [`crate::RowReader::export`].
-    pub(super) fn export_chunk(
+    /// Implements [`crate::RowReader::read_entries`].
+    pub(super) fn read_entry_page(
         &self,
-        spec: &ExportSpec<'_>,
+        spec: &EntrySpec<'_>,
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<Exported, EngineError> {
+    ) -> Result<EntryPage, EngineError> {
         let (content, schema) = {
             let inner = self.inner.lock();
             (inner.now.clone(), inner.schema.clone())
         };
         let snapshot = Snapshot {
             cells: MapIterator::new(&content.entries),
-            groups: NoGroups,
+            row_families: NoRowFamilies,
             ranges: &content.ranges,
             schema: schema.as_deref(),
         };
-        export(snapshot, spec, cursor, should_continue, |from, to| {
+        read_entries(snapshot, spec, cursor, should_continue, |from, to| {
             let entries = content
                 .entries
                 .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
@@ -46,7 +46,7 @@ impl MemoryEngine {
         let cells = || MapIterator::new(&inner.now.entries);
         read.open(Source {
             cells: (cells(), Some(cells())),
-            groups: NoGroups,
+            row_families: NoRowFamilies,
             ranges: inner.now.ranges.clone(),
             schema: inner.schema.clone(),
             cut: read.cut,

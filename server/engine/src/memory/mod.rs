@@ -16,7 +16,7 @@ use crate::api::{
     Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
     Maintenance, RowReader, RowRequest, WriteBatch, is_durable_key,
 };
-use crate::chunk::{ExportSpec, Exported};
+use crate::entry_batch::{EntryPage, EntrySpec};
 use crate::gc::policy::{GcContext, GcPolicy, Pass};
 use crate::gc::stats::GcStats;
 use crate::gc::sweep::{Edit, sweep};
@@ -381,13 +381,13 @@ impl RowReader for MemoryEngine {
         self.open_blocks(read, should_continue)
     }
 
-    fn export(
+    fn read_entries(
         &self,
-        spec: &ExportSpec<'_>,
+        spec: &EntrySpec<'_>,
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<Exported, EngineError> {
-        self.export_chunk(spec, cursor, should_continue)
+    ) -> Result<EntryPage, EngineError> {
+        self.read_entry_page(spec, cursor, should_continue)
     }
 
     fn stored_timestamps(

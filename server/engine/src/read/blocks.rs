@@ -12,10 +12,10 @@ use crate::read::plan::Plan;
 use crate::read::scanner::conflict_message;
 use crate::read::walk::{Inside, Needs, Next, Source, TimeBlock, Visitor, Walk};
 use crate::series::aggregate::BlockError;
-use crate::series::cursor::GroupCursor;
-use crate::series::group::TimeWindow;
+use crate::series::cursor::RowFamilyCursor;
 use crate::series::limits::CELLS_MAX;
 use crate::series::merge_operator::for_each_value;
+use crate::series::row_family::TimeWindow;
 use crate::series::transfer::{BlockCutter, DecodedColumn, Summary};
 use crate::series::{is_block, segments_as_blocks};
 use bytes::Bytes;
@@ -86,7 +86,7 @@ impl VisibleBlock<'_> {
         Ok(cells)
     }
 
-    /// The block without commit timestamps, for [`crate::Chunk::from_backup`].
+    /// The block without commit timestamps, for [`crate::EntryBatch::from_backup`].
     pub fn without_commit_ts(&mut self) -> Result<Vec<u8>, Malformed> {
         let stamped = (self.cutter).restamp(self.data, self.summary, (TimestampRange::ALL, CommitTs::MIN))?;
         stamped.ok_or(Malformed("series block is empty"))
@@ -118,7 +118,7 @@ pub trait BlockCursor: Send {
 
 impl BlockRead {
     /// Opens the read on a snapshot that has its cut and its time.
-    pub(crate) fn open<'a, C: EntryIterator + 'a, G: GroupCursor + 'a>(
+    pub(crate) fn open<'a, C: EntryIterator + 'a, G: RowFamilyCursor + 'a>(
         &self,
         source: Source<'a, C, G>,
     ) -> Result<Box<dyn BlockCursor + 'a>, EngineError> {
@@ -133,9 +133,9 @@ impl BlockRead {
     }
 }
 
-impl<C: EntryIterator, G: GroupCursor> BlockCursor for Walk<'_, C, G> {
+impl<C: EntryIterator, G: RowFamilyCursor> BlockCursor for Walk<'_, C, G> {
     fn complete_from(&mut self, least_hlc: u64) -> Result<i64, EngineError> {
-        self.source.groups.unskipped_from(least_hlc)
+        self.source.row_families.unskipped_from(least_hlc)
     }
 
     fn read(mut self: Box<Self>, sink: &mut dyn BlockSink) -> Result<Option<BlockPosition>, EngineError> {

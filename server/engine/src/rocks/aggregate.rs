@@ -5,14 +5,14 @@
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
 use super::read::{ReadMode, ReadView, needed_times, windows};
-use super::series::RocksGroups;
+use super::series::RocksRowFamilies;
 use crate::api::{CancelCheck, CellCursor, EngineError};
 use crate::key;
 use crate::read::digest::aggregate_cursor;
 use crate::read::plan::Plan;
 use crate::read::walk::{Needs, Next, Source, TimeBlock, Visitor, Walk, is_one_row, is_series};
 use crate::series::aggregate::{BlockAggregator, BlockError, Target};
-use crate::series::group::TimeWindow;
+use crate::series::row_family::TimeWindow;
 use std::borrow::Cow;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::read::ReadSpec;
@@ -69,7 +69,7 @@ impl RocksEngine {
         &'a self,
         scope: &WalkScope<'_>,
         should_continue: CancelCheck<'a>,
-    ) -> Source<'a, CellIterator<'a>, RocksGroups<'a>> {
+    ) -> Source<'a, CellIterator<'a>, RocksRowFamilies<'a>> {
         let lower = scope.rows.first().map(|range| key::row_prefix(&range.start));
         let upper = scope.rows.last().and_then(|range| range.end.as_deref());
         let upper = upper.map(key::row_prefix);
@@ -84,7 +84,7 @@ impl RocksEngine {
         let cells = || self.cell_iterator(&view);
         Source {
             cells: (cells(), scope.reads_cells.then(cells)),
-            groups: self.groups(&view, needed),
+            row_families: self.row_families(&view, needed),
             ranges: snapshot_guard.clone(),
             schema,
             cut: scope.cut,

@@ -4,7 +4,7 @@ use super::db::{LIMIT_PREFIX, NEWEST_TOMBSTONE_KEY, RANGE_PREFIX, RocksEngine, S
 use super::feed::FeedChange;
 use super::shared::SERIES_CF_INDEX;
 use crate::api::{EngineError, Feed, WriteBatch, WriteSize, is_durable_key};
-use crate::chunk::{Chunk, Record};
+use crate::entry_batch::{EntryBatch, Record};
 use crate::key::{self, check_family, scoped_family};
 use crate::mutants;
 use crate::range_entry::{RangeEntries, RangeTombstone, limit_key};
@@ -36,7 +36,7 @@ pub(super) struct RocksBatch<'a> {
     block_micros: i64,
     /// The points and blocks for the head.
     writes: Writes,
-    /// The blocks of chunks, which can be stored as they are.
+    /// The blocks of entry batches, which can be stored as they are.
     imported: Writes,
     /// The prefixed keys of written state records that `durable_state` supports.
     state_keys: Vec<Vec<u8>>,
@@ -110,7 +110,8 @@ impl<'a> RocksBatch<'a> {
         });
     }
 
-    /// Adds the cells of a chunk's record. A block that lies within one of the family's time blocks stays encoded.
+    /// Adds the cells of an entry batch's record. A block that lies within one of the family's time blocks stays
+    /// encoded.
     fn import_cells(
         &mut self,
         record: Record<'_>,
@@ -269,14 +270,14 @@ impl WriteBatch for RocksBatch<'_> {
         self.ranges.insert_limit(limit.clone());
     }
 
-    fn import(&mut self, chunk: &Chunk) {
+    fn import(&mut self, entry_batch: &EntryBatch) {
         let schema = self.engine.schema.load_full();
         let (mut reader, mut packer) = (BlockReader::default(), BlockPacker::default());
-        let imported = chunk.import(self, schema.as_deref(), |batch, record| {
+        let imported = entry_batch.import(self, schema.as_deref(), |batch, record| {
             batch.import_cells(record, &mut reader, &mut packer)
         });
         if let Err(e) = imported {
-            self.invalid.get_or_insert(format!("invalid chunk: {e}"));
+            self.invalid.get_or_insert(format!("invalid entry batch: {e}"));
         }
     }
 

@@ -3,12 +3,12 @@
 //! ```text
 //! state keyspace (column family `default`)
 //!   0x00 | "format"            -> u32 little endian, 7
-//!   0x00 | "generations"       -> the oldest and the open generation of the series head, each u64 big endian
+//!   0x00 | "generations"       -> the oldest and the open cycle of the series head, each u64 big endian
 //!   0x00 | "collected"         -> what the GCs of a large tablet have done; see `gc::plan`
 //!   0x00 | "deleted"           -> the greatest commit timestamp of any tombstone ever written
 //!   0x00 | "rows"              -> the row range, as in `range_entry`; present after a split
 //!   0x00 | "settled"           -> empty; present from a settle until the next full compaction
-//!   0x00 | "times" | parity    -> the timestamps in the even or odd generation of the head; see `series::time_spans`
+//!   0x00 | "times" | parity    -> the timestamps in the even or odd cycle of the head; see `series::time_spans`
 //!   0x00 | "trimmed"           -> u64 big endian: the feed records below it have been trimmed
 //!   0x01 | key                 -> a state record
 //!   0x02 | range tombstone     -> empty; `range_entry` describes the encoding
@@ -48,7 +48,7 @@ pub(super) const NEWEST_TOMBSTONE_KEY: &[u8] = b"\0deleted";
 pub(super) const ROWS_KEY: &[u8] = b"\0rows";
 pub(super) const SETTLED_KEY: &[u8] = b"\0settled";
 pub(super) const FEED_FLOOR_KEY: &[u8] = b"\0trimmed";
-pub(super) const GENERATIONS_KEY: &[u8] = b"\0generations";
+pub(super) const CYCLES_KEY: &[u8] = b"\0generations";
 pub(super) const HEAD_TIMES_KEYS: [&[u8]; 2] = [b"\0times0", b"\0times1"];
 pub(super) const FORMAT_KEY: &[u8] = b"\0format";
 pub(super) const GC_LEDGER_KEY: &[u8] = b"\0collected";

@@ -22,7 +22,7 @@ use crate::api::{
     Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
     Maintenance, OnVerified, RowReader, RowRequest, WriteBatch, is_durable_key,
 };
-use crate::chunk::{ExportSpec, Exported};
+use crate::entry_batch::{EntryPage, EntrySpec};
 use crate::read::blocks::{BlockCursor, BlockRead};
 use crate::read::inspect;
 use crate::read::iterator::EntryIterator;
@@ -61,7 +61,7 @@ impl RocksEngine {
                 bytes,
                 state,
                 self.schema.load_full(),
-                (*self.series.generations().start(), self.journal_start()),
+                (*self.series.cycles().start(), self.journal_start()),
             )
         };
         let mut options = FlushOptions::default();
@@ -282,13 +282,13 @@ impl RowReader for RocksEngine {
         read.open(self.walk_source(&scope, should_continue))
     }
 
-    fn export(
+    fn read_entries(
         &self,
-        spec: &ExportSpec<'_>,
+        spec: &EntrySpec<'_>,
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<Exported, EngineError> {
-        self.export_chunk(spec, cursor, should_continue)
+    ) -> Result<EntryPage, EngineError> {
+        self.read_entry_page(spec, cursor, should_continue)
     }
 
     fn stored_timestamps(

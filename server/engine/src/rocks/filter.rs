@@ -48,7 +48,7 @@ pub(super) struct FilterState {
     pub(super) cells_dropped: AtomicU64,
     /// Number of filters created, one per compaction.
     pub(super) compactions: AtomicU64,
-    /// The merge operator has met an oversized head record in the generation before this one.
+    /// The merge operator has met an oversized head record in the cycle before this one.
     pub(super) oversized_below: AtomicU64,
 }
 

@@ -8,8 +8,8 @@ use crate::gc::target::Target;
 use crate::read::plan::Plan;
 use crate::read::walk::{Needs, Next, TimeBlock, Visitor, Walk, is_series};
 use crate::series::aggregate::BlockError;
-use crate::series::group::TimeWindow;
 use crate::series::overwrites::OverwriteDetector;
+use crate::series::row_family::TimeWindow;
 use bytes::Bytes;
 use std::borrow::Cow;
 use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TimestampRange};
@@ -44,7 +44,7 @@ impl RocksEngine {
             self.check_running().is_ok()
         };
         let mut source = self.walk_source(&scope, &should_continue);
-        source.groups.wants_only_repeats = true;
+        source.row_families.wants_only_repeats = true;
         let mut search = Search::default();
         let stopped = Walk::new(source, (Cow::Borrowed(&spec), plan), None)?.run(&mut search)?;
         Ok(search.found.map(|mut target| {

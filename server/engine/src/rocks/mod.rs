@@ -8,7 +8,7 @@
 //! open       opening a tablet and loading its in-memory state
 //! engine     the Engine implementation, flushes and durable state
 //! batch      atomic writes
-//! read       iterator snapshots, scanners and exports
+//! read       iterator snapshots, scanners and entry reads
 //! iterator   merges the entry column families in key order
 //! watched    shows the watchdog which reads wait for the disk
 //! aggregate  opens walks, and aggregates directly on series columns

@@ -2,18 +2,18 @@
 
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
-use super::series::{RocksGroups, TabletIterator};
+use super::series::{RocksRowFamilies, TabletIterator};
 use crate::api::{CancelCheck, EngineError};
-use crate::chunk::export::{ExportSpec, Exported, Snapshot, export};
+use crate::entry_batch::read::{EntryPage, EntrySpec, Snapshot, read_entries};
 use crate::gc::target::Target;
 use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator};
 use crate::read::scanner::Scanner;
-use crate::series::group::{BufferLimits, TimeWindow};
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
-use crate::series::record_key::group_prefix;
+use crate::series::record_key::row_family_prefix;
+use crate::series::row_family::{BufferLimits, TimeWindow};
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use rocksdb::{ReadOptions, ReadTier};
@@ -49,7 +49,7 @@ impl ReadMode {
     }
 }
 
-/// How a read accesses storage, and the entry keys that it stays within. The bounds are row or group prefixes.
+/// How a read accesses storage, and the entry keys that it stays within. The bounds are row or row-family prefixes.
 #[derive(Clone, Copy)]
 pub(super) struct ReadView<'a> {
     pub(super) mode: ReadMode,
@@ -194,11 +194,11 @@ impl RocksEngine {
         family: FamilyId,
         timestamps: TimestampRange,
     ) -> TabletIterator<'_> {
-        let group = group_prefix(&key::row_prefix(row), family);
-        let end = prefix_end(&group);
+        let row_family = row_family_prefix(&key::row_prefix(row), family);
+        let end = prefix_end(&row_family);
         let view = ReadView {
             mode: ReadMode::Normal,
-            lower: Some(&group),
+            lower: Some(&row_family),
             upper: end.as_deref(),
         };
         let window = self.block_micros_of(family).map(|length| TimeWindow {
@@ -209,26 +209,26 @@ impl RocksEngine {
         self.entry_iterator(view, Vec::from_iter(window), BufferLimits::DEFAULT, &self.ranges.read())
     }
 
-    /// Implements [`crate::RowReader::export`].
-    pub(super) fn export_chunk(
+    /// Implements [`crate::RowReader::read_entries`].
+    pub(super) fn read_entry_page(
         &self,
-        spec: &ExportSpec<'_>,
+        spec: &EntrySpec<'_>,
         cursor: &[u8],
         should_continue: CancelCheck<'_>,
-    ) -> Result<Exported, EngineError> {
+    ) -> Result<EntryPage, EngineError> {
         let schema = self.schema.load_full();
         let upper = spec.rows.end.as_deref().map(key::row_prefix);
-        let (cells, groups, ranges) = self.cell_and_series_iterators(ReadView {
+        let (cells, row_families, ranges) = self.cell_and_series_iterators(ReadView {
             upper: upper.as_deref(),
             ..ReadView::all(ReadMode::Bulk)
         });
         let snapshot = Snapshot {
             cells,
-            groups,
+            row_families,
             ranges: &ranges,
             schema: schema.as_deref(),
         };
-        export(snapshot, spec, cursor, should_continue, |from, to| {
+        read_entries(snapshot, spec, cursor, should_continue, |from, to| {
             self.bytes_between(from, to)
         })
     }
@@ -237,11 +237,11 @@ impl RocksEngine {
     pub(super) fn cell_and_series_iterators(
         &self,
         view: ReadView<'_>,
-    ) -> (CellIterator<'_>, RocksGroups<'_>, Arc<RangeEntries>) {
+    ) -> (CellIterator<'_>, RocksRowFamilies<'_>, Arc<RangeEntries>) {
         let ranges = self.ranges.read();
         (
             self.cell_iterator(&view),
-            self.groups(&view, TimestampRange::ALL),
+            self.row_families(&view, TimestampRange::ALL),
             ranges.clone(),
         )
     }
@@ -258,8 +258,8 @@ impl RocksEngine {
         if !self.uses_series() {
             return TabletIterator::Cells(cells);
         }
-        let groups = self.groups(&view, needed_times(&windows));
-        let series = SeriesIterator::within(groups, limits, windows);
+        let row_families = self.row_families(&view, needed_times(&windows));
+        let series = SeriesIterator::within(row_families, limits, windows);
         TabletIterator::Both(Box::new(MergingIterator::new(cells, series)))
     }
 

@@ -1,10 +1,10 @@
 //! Tests that an aggregate does not depend on how its cells are stored (INV-71).
 
 use super::aggregate::{BlockAggregator, BlockError, Target};
-use super::cursor::{MapGroups, Tier};
-use super::group::BufferLimits;
+use super::cursor::{MapRowFamilies, Tier};
 use super::iterator::SeriesIterator;
 use super::record_key::push_record_key;
+use super::row_family::BufferLimits;
 use super::*;
 use crate::api::CellCursor;
 use crate::read::plan::Plan;
@@ -221,16 +221,16 @@ fn a_scan_skips_the_time_blocks_that_their_summaries_rule_out() {
         ..ReadFilter::default()
     };
     let Query { schema, filter, .. } = Query::new(ValueType::Float64, filter, 1);
-    let (mut groups, mut key) = (MapGroups::default(), Vec::new());
+    let (mut row_families, mut key) = (MapRowFamilies::default(), Vec::new());
     for start in (0..5).map(|n| n * LENGTH) {
         let mut readings = regular(1);
         readings.iter_mut().for_each(|reading| reading.timestamp += start);
         readings[9].number = if start == 0 { 2_000 } else { 500 };
         push_record_key(&mut key, b"r", schema.families[0].id, start);
-        groups.insert(Tier::Sealed, &key, block(&readings, ValueType::Float64));
+        row_families.insert(Tier::Sealed, &key, block(&readings, ValueType::Float64));
         if start == LENGTH {
             (readings[0].timestamp, readings[0].number) = (start + 1, 2_000);
-            groups.insert(Tier::Head, &key, readings[0].encode(ValueType::Float64));
+            row_families.insert(Tier::Head, &key, readings[0].encode(ValueType::Float64));
         }
     }
     // The matching timestamps, each with the number of cells that the scanner has examined by then.
@@ -242,7 +242,7 @@ fn a_scan_skips_the_time_blocks_that_their_summaries_rule_out() {
             },
             ..ReadSpec::default()
         };
-        let iter = SeriesIterator::new(groups.clone(), BufferLimits::DEFAULT);
+        let iter = SeriesIterator::new(row_families.clone(), BufferLimits::DEFAULT);
         let mut scanner = Scanner::new(iter, &spec, Some(&schema), Default::default(), 0).unwrap();
         let mut found = Vec::new();
         while scanner.advance().unwrap() {

@@ -1,7 +1,8 @@
-//! [`GroupCursor`]: how reads, aggregates, exports and sweeps find series data.
+//! [`RowFamilyCursor`]: how reads, aggregates, copies and sweeps find series data.
 //!
-//! A *group* is the data of one row and family. A time block of a group is stored as *parts*: head values, which may be
-//! joined, and sealed blocks. Its content is the union of the parts, which may overlap or repeat each other.
+//! A *row family* is the data of one family in one row. A time block of a row family is stored as *parts*: head values,
+//! which may be joined, and sealed blocks. Its content is the union of the parts, which may overlap or repeat each
+//! other.
 
 use super::directory::DirectoryEntry;
 use crate::api::EngineError;
@@ -16,17 +17,19 @@ pub(crate) enum Tier {
     All,
 }
 
-/// Visits the groups of one snapshot in key order. After an error its position is unspecified.
-pub(crate) trait GroupCursor: Send {
-    /// Moves to the first group whose prefix is at or after `key`.
+/// Visits the row families of one snapshot in key order. After an error its position is unspecified.
+pub(crate) trait RowFamilyCursor: Send {
+    /// Moves to the first row family whose prefix is at or after `key`.
     fn seek(&mut self, key: &[u8]) -> Result<(), EngineError>;
-    /// Moves to the last group whose prefix is before `key`, which is a row or group prefix. `None` means the last one.
+    /// Moves to the last row family whose prefix is before `key`, which is a row or row-family prefix. `None` means the
+    /// last one.
     fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError>;
-    /// Moves to the next group.
-    fn next_group(&mut self) -> Result<(), EngineError>;
-    /// The prefix `esc(row) | family` of the current group; `None` at the end. A group may turn out to be empty.
-    fn group(&self) -> Option<&[u8]>;
-    /// The directory entry of the current group; empty if nothing of it is sealed.
+    /// Moves to the next row family.
+    fn next_row_family(&mut self) -> Result<(), EngineError>;
+    /// The prefix `esc(row) | family` of the current row family; `None` at the end. A row family may turn out to be
+    /// empty.
+    fn row_family(&self) -> Option<&[u8]>;
+    /// The directory entry of the current row family; empty if nothing of it is sealed.
     fn directory(&mut self) -> Result<&DirectoryEntry, EngineError>;
     /// Calls `each` with every part of the newest time block whose start is in `starts`, and returns that start.
     /// Calls may come in any order, but descending starts need the fewest seeks.
@@ -36,11 +39,11 @@ pub(crate) trait GroupCursor: Send {
         tier: Tier,
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<i64>, EngineError>;
-    /// Allows [`GroupCursor::time_block`] to pass over time blocks whose commit timestamps are all below this HLC.
+    /// Allows [`RowFamilyCursor::time_block`] to pass over time blocks whose commit timestamps are all below this HLC.
     fn skip_below(&mut self, _hlc: u64) -> Result<(), EngineError> {
         Ok(())
     }
-    /// A timestamp from which [`GroupCursor::skip_below`] with this HLC passes over nothing.
+    /// A timestamp from which [`RowFamilyCursor::skip_below`] with this HLC passes over nothing.
     fn unskipped_from(&mut self, _hlc: u64) -> Result<i64, EngineError> {
         Ok(i64::MIN)
     }
@@ -49,7 +52,7 @@ pub(crate) trait GroupCursor: Send {
 }
 
 /// Lends a cursor to an iterator.
-impl<G: GroupCursor> GroupCursor for &mut G {
+impl<G: RowFamilyCursor> RowFamilyCursor for &mut G {
     fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
         G::seek(self, key)
     }
@@ -58,12 +61,12 @@ impl<G: GroupCursor> GroupCursor for &mut G {
         G::seek_before(self, key)
     }
 
-    fn next_group(&mut self) -> Result<(), EngineError> {
-        G::next_group(self)
+    fn next_row_family(&mut self) -> Result<(), EngineError> {
+        G::next_row_family(self)
     }
 
-    fn group(&self) -> Option<&[u8]> {
-        G::group(self)
+    fn row_family(&self) -> Option<&[u8]> {
+        G::row_family(self)
     }
 
     fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
@@ -85,9 +88,9 @@ impl<G: GroupCursor> GroupCursor for &mut G {
 }
 
 /// The cursor of an engine without series data.
-pub(crate) struct NoGroups;
+pub(crate) struct NoRowFamilies;
 
-impl GroupCursor for NoGroups {
+impl RowFamilyCursor for NoRowFamilies {
     fn seek(&mut self, _key: &[u8]) -> Result<(), EngineError> {
         Ok(())
     }
@@ -96,11 +99,11 @@ impl GroupCursor for NoGroups {
         Ok(())
     }
 
-    fn next_group(&mut self) -> Result<(), EngineError> {
+    fn next_row_family(&mut self) -> Result<(), EngineError> {
         Ok(())
     }
 
-    fn group(&self) -> Option<&[u8]> {
+    fn row_family(&self) -> Option<&[u8]> {
         None
     }
 
@@ -124,48 +127,51 @@ impl GroupCursor for NoGroups {
 }
 
 #[cfg(test)]
-pub(crate) use map::MapGroups;
+pub(crate) use map::MapRowFamilies;
 
 #[cfg(test)]
 mod map {
     use super::*;
-    use crate::series::record_key::{RecordKey, group_len};
+    use crate::series::record_key::{RecordKey, row_family_len};
     use std::collections::BTreeMap;
     use std::ops::Bound;
 
     #[derive(Clone, Default)]
-    struct Group {
+    struct RowFamily {
         parts: Vec<(i64, Tier, Vec<u8>)>,
         directory: DirectoryEntry,
     }
 
     /// A cursor over parts in memory.
     #[derive(Clone, Default)]
-    pub(crate) struct MapGroups {
-        groups: BTreeMap<Vec<u8>, Group>,
+    pub(crate) struct MapRowFamilies {
+        row_families: BTreeMap<Vec<u8>, RowFamily>,
         at: Option<Vec<u8>>,
     }
 
-    impl MapGroups {
+    impl MapRowFamilies {
         /// Adds a part to the time block with `record_key`. A malformed value is not listed in the directory.
         pub(crate) fn insert(&mut self, tier: Tier, record_key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) {
             let (key, value) = (record_key.as_ref(), value.into());
             let start = RecordKey::parse(key).unwrap().start;
-            let group = self.groups.entry(key[..group_len(key).unwrap()].to_vec()).or_default();
+            let row_family = self
+                .row_families
+                .entry(key[..row_family_len(key).unwrap()].to_vec())
+                .or_default();
             if tier == Tier::Sealed {
-                let _ = group.directory.add_part(start, 1, &value);
-                group.directory.normalize();
+                let _ = row_family.directory.add_part(start, 1, &value);
+                row_family.directory.normalize();
             }
-            group.parts.push((start, tier, value));
+            row_family.parts.push((start, tier, value));
         }
 
         fn first_from(&self, from: Bound<&[u8]>) -> Option<Vec<u8>> {
-            let mut rest = self.groups.range::<[u8], _>((from, Bound::Unbounded));
+            let mut rest = self.row_families.range::<[u8], _>((from, Bound::Unbounded));
             rest.next().map(|(prefix, _)| prefix.clone())
         }
     }
 
-    impl GroupCursor for MapGroups {
+    impl RowFamilyCursor for MapRowFamilies {
         fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
             self.at = self.first_from(Bound::Included(key));
             Ok(())
@@ -173,21 +179,21 @@ mod map {
 
         fn seek_before(&mut self, key: Option<&[u8]>) -> Result<(), EngineError> {
             let is_before = |prefix: &&Vec<u8>| key.is_none_or(|key| prefix[..] < *key);
-            self.at = self.groups.keys().rfind(is_before).cloned();
+            self.at = self.row_families.keys().rfind(is_before).cloned();
             Ok(())
         }
 
-        fn next_group(&mut self) -> Result<(), EngineError> {
+        fn next_row_family(&mut self) -> Result<(), EngineError> {
             self.at = self.at.as_deref().and_then(|at| self.first_from(Bound::Excluded(at)));
             Ok(())
         }
 
-        fn group(&self) -> Option<&[u8]> {
+        fn row_family(&self) -> Option<&[u8]> {
             self.at.as_deref()
         }
 
         fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
-            Ok(&self.groups[self.at.as_ref().unwrap()].directory)
+            Ok(&self.row_families[self.at.as_ref().unwrap()].directory)
         }
 
         fn time_block(
@@ -196,7 +202,7 @@ mod map {
             tier: Tier,
             each: &mut dyn FnMut(&[u8]),
         ) -> Result<Option<i64>, EngineError> {
-            let parts = self.groups[self.at.as_ref().unwrap()].parts.iter();
+            let parts = self.row_families[self.at.as_ref().unwrap()].parts.iter();
             let parts = parts.filter(|part| starts.contains(&part.0) && [part.1, Tier::All].contains(&tier));
             let newest = parts.clone().map(|part| part.0).max();
             parts

@@ -1,4 +1,4 @@
-//! The directory entry of a group: which partitions hold its sealed blocks, and where each column was last seen.
+//! The directory entry of a row family: which partitions hold its sealed blocks, and where each column was last seen.
 //!
 //! ```text
 //! entry  := partition length varint | newest start i64 | n varint, n x run | n varint, n x count
@@ -20,7 +20,7 @@ use super::point::Points;
 use std::ops::Range;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 
-/// The most columns that an entry lists. Reads of a wider group find its columns in the blocks.
+/// The most columns that an entry lists. Reads of a wider row family find its columns in the blocks.
 const COLUMNS_MAX: usize = 1_024;
 
 /// A decoded directory entry. Call [`DirectoryEntry::normalize`] between adding to it and reading it.
@@ -64,8 +64,8 @@ impl DirectoryEntry {
         (self.next_column, self.is_too_wide) = (0, false);
     }
 
-    /// The qualifiers in order, each with the start of the newest sealed block that may hold it. `None` if the group
-    /// has too many columns.
+    /// The qualifiers in order, each with the start of the newest sealed block that may hold it. `None` if the row
+    /// family has too many columns.
     pub(crate) fn columns(&self) -> Option<impl Iterator<Item = (&[u8], i64)>> {
         let columns = self.columns.iter();
         (!self.is_too_wide).then(|| columns.map(|(name, newest)| (&self.names[name.clone()], *newest)))
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_group_lists_no_columns() {
+    fn a_wide_row_family_lists_no_columns() {
         let full = encoded(0, (0..COLUMNS_MAX).map(|n| n.to_string()));
         assert!(union(&[full.clone(), full.clone()]).columns().is_some());
         let other = encoded(0, ["x".to_owned()]);

@@ -9,7 +9,7 @@
 
 use super::block::Merger;
 use super::columns::digest;
-use super::record_key::{group_len, push_entry, record_prefix};
+use super::record_key::{push_entry, record_prefix, row_family_len};
 use hashbrown::HashSet;
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;
@@ -57,11 +57,17 @@ impl Edits {
         let Some(deleted) = self.records.get(prefix) else {
             return Ok(Rewrite::Unchanged);
         };
-        let group = &key[..group_len(key)?];
+        let row_family = &key[..row_family_len(key)?];
         let mut column_set = merger.union([value])?;
         let mut entry = Vec::new();
         let changed = column_set.retain(|qualifier, point, inline, arena| {
-            push_entry(&mut entry, group, qualifier, point, inline.with_bytes(arena, digest));
+            push_entry(
+                &mut entry,
+                row_family,
+                qualifier,
+                point,
+                inline.with_bytes(arena, digest),
+            );
             !deleted.contains(&entry)
         });
         Ok(match changed {

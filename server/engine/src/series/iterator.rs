@@ -2,16 +2,16 @@
 //! layouts.
 //!
 //! ```text
-//! a group: the time blocks of one row and family       entries
+//! the time blocks of a row family                      entries
 //! start 9   a b                                         a  !t9 !c, !t8 !c, …     each column's cells, newest
 //! start 8   a b                                         b  !t9 !c, !t8 !c, …     time block first
 //! ```
-//! The iterator loads a time block only when it steps or seeks into it; see [`GroupReader`].
+//! The iterator loads a time block only when it steps or seeks into it; see [`RowFamilyReader`].
 
 use super::columns::digest;
-use super::cursor::GroupCursor;
-use super::group::{BufferLimits, Failure, GroupReader, TimeWindow};
+use super::cursor::RowFamilyCursor;
 use super::record_key::{FAMILY_BYTES, KIND_COLUMN, push_column, push_coordinate};
+use super::row_family::{BufferLimits, Failure, RowFamilyReader, TimeWindow};
 use crate::api::EngineError;
 use crate::key::{self, VALUE_LIVE};
 use crate::read::iterator::{EntryIterator, Placement};
@@ -19,10 +19,10 @@ use crate::read::selection::{Rows, Selection};
 use crate::read::values::Comparison;
 use tidemark_base::CommitTs;
 
-/// An [`EntryIterator`] over the cells in the groups that `G` yields.
+/// An [`EntryIterator`] over the cells in the row families that `G` yields.
 pub(crate) struct SeriesIterator<G> {
-    group: GroupReader<G>,
-    /// Its column and time block are open in `group`.
+    row_family: RowFamilyReader<G>,
+    /// Its column and time block are open in `row_family`.
     at: Option<Position>,
     key: Vec<u8>,
     /// The length of the column's prefix in `key`.
@@ -40,17 +40,17 @@ struct Position {
     cell: usize,
 }
 
-impl<G: GroupCursor> SeriesIterator<G> {
+impl<G: RowFamilyCursor> SeriesIterator<G> {
     /// Iterates over all time blocks.
     #[cfg(test)]
-    pub(crate) fn new(groups: G, limits: BufferLimits) -> SeriesIterator<G> {
-        SeriesIterator::within(groups, limits, Vec::new())
+    pub(crate) fn new(row_families: G, limits: BufferLimits) -> SeriesIterator<G> {
+        SeriesIterator::within(row_families, limits, Vec::new())
     }
 
     /// Iterates over the time blocks within `windows`.
-    pub(crate) fn within(groups: G, limits: BufferLimits, windows: Vec<TimeWindow>) -> SeriesIterator<G> {
+    pub(crate) fn within(row_families: G, limits: BufferLimits, windows: Vec<TimeWindow>) -> SeriesIterator<G> {
         SeriesIterator {
-            group: GroupReader::new(groups, limits, windows),
+            row_family: RowFamilyReader::new(row_families, limits, windows),
             at: None,
             key: Vec::new(),
             column_len: 0,
@@ -60,15 +60,17 @@ impl<G: GroupCursor> SeriesIterator<G> {
     }
 
     /// The cursor, which the caller must not move.
-    pub(crate) fn groups_mut(&mut self) -> &mut G {
-        &mut self.group.cursor
+    pub(crate) fn row_families_mut(&mut self) -> &mut G {
+        &mut self.row_family.cursor
     }
 
-    /// Enters the cursor's group, or the nearest one in a selected row. Returns false at the end.
-    fn enter_group(&mut self, forward: bool) -> Result<bool, Failure> {
-        let GroupReader { cursor, selection, .. } = &mut self.group;
+    /// Enters the cursor's row family, or the nearest one in a selected row. Returns false at the end.
+    fn enter_row_family(&mut self, forward: bool) -> Result<bool, Failure> {
+        let RowFamilyReader { cursor, selection, .. } = &mut self.row_family;
         loop {
-            let Some(prefix) = cursor.group() else { return Ok(false) };
+            let Some(prefix) = cursor.row_family() else {
+                return Ok(false);
+            };
             match selection.as_ref().map_or(Rows::Inside, |s| s.locate(prefix, forward)) {
                 Rows::Inside => break,
                 Rows::Gap(start) if forward => cursor.seek(start)?,
@@ -76,17 +78,17 @@ impl<G: GroupCursor> SeriesIterator<G> {
                 Rows::Past => return Ok(false),
             }
         }
-        self.group.enter().map(|()| true)
+        self.row_family.enter().map(|()| true)
     }
 
-    /// Moves to the group's first entry from `column` on, ignoring that column's time blocks that start after
+    /// Moves to the row family's first entry from `column` on, ignoring that column's time blocks that start after
     /// `through`. Returns false if there is none.
-    fn move_in_group(&mut self, column: usize, mut through: i64) -> Result<bool, Failure> {
+    fn move_in_row_family(&mut self, column: usize, mut through: i64) -> Result<bool, Failure> {
         self.at = None;
-        for column in column..self.group.columns().len() {
-            if let Some(start) = self.group.open(column, through)? {
-                let qualifier = &self.group.columns()[column].qualifier;
-                push_column(&mut self.key, &self.group.prefix, qualifier);
+        for column in column..self.row_family.columns().len() {
+            if let Some(start) = self.row_family.open(column, through)? {
+                let qualifier = &self.row_family.columns()[column].qualifier;
+                push_column(&mut self.key, &self.row_family.prefix, qualifier);
                 self.column_len = self.key.len();
                 self.materialize(Position { column, start, cell: 0 });
                 return Ok(true);
@@ -96,11 +98,11 @@ impl<G: GroupCursor> SeriesIterator<G> {
         Ok(false)
     }
 
-    /// Like [`SeriesIterator::move_in_group`], but continues into later groups.
+    /// Like [`SeriesIterator::move_in_row_family`], but continues into later row families.
     fn move_to(&mut self, mut column: usize, mut through: i64) -> Result<(), Failure> {
-        while !self.move_in_group(column, through)? {
-            self.group.cursor.next_group()?;
-            if !self.enter_group(true)? {
+        while !self.move_in_row_family(column, through)? {
+            self.row_family.cursor.next_row_family()?;
+            if !self.enter_row_family(true)? {
                 break;
             }
             (column, through) = (0, i64::MAX);
@@ -110,7 +112,7 @@ impl<G: GroupCursor> SeriesIterator<G> {
 
     /// Moves to a cell of the open column, or to the entry after its last.
     fn move_to_cell(&mut self, at: Position) -> Result<(), Failure> {
-        if at.cell < self.group.cells() {
+        if at.cell < self.row_family.cells() {
             self.materialize(at);
             return Ok(());
         }
@@ -124,7 +126,7 @@ impl<G: GroupCursor> SeriesIterator<G> {
     fn materialize(&mut self, at: Position) {
         self.value.clear();
         self.value.push(VALUE_LIVE);
-        let point = self.group.cell(at.cell, &mut self.value);
+        let point = self.row_family.cell(at.cell, &mut self.value);
         self.key.truncate(self.column_len);
         push_coordinate(&mut self.key, point, digest(&self.value[1..]));
         self.at = Some(at);
@@ -132,24 +134,25 @@ impl<G: GroupCursor> SeriesIterator<G> {
 
     fn seek_or_fail(&mut self, target: &[u8]) -> Result<(), Failure> {
         self.at = None;
-        // Seek to the target's group, or to the target itself if it names no family.
-        let group = key::escaped_len(target)
+        // Seek to the target's row family, or to the target itself if it names no family.
+        let row_family = key::escaped_len(target)
             .ok()
             .and_then(|row| target.get(..row + FAMILY_BYTES));
-        let is_here = group.is_some_and(|group| group == self.group.prefix) && group == self.group.cursor.group();
+        let is_here = row_family.is_some_and(|row_family| row_family == self.row_family.prefix)
+            && row_family == self.row_family.cursor.row_family();
         if !is_here {
-            self.group.cursor.seek(group.unwrap_or(target))?;
+            self.row_family.cursor.seek(row_family.unwrap_or(target))?;
         }
-        match self.enter_group(true)? {
+        match self.enter_row_family(true)? {
             false => Ok(()),
-            true if self.group.prefix[..] >= *target => self.move_to(0, i64::MAX),
-            true => self.seek_in_group(target),
+            true if self.row_family.prefix[..] >= *target => self.move_to(0, i64::MAX),
+            true => self.seek_in_row_family(target),
         }
     }
 
-    /// Moves to the first entry at or after `target`, which starts with the group's prefix.
-    fn seek_in_group(&mut self, target: &[u8]) -> Result<(), Failure> {
-        let (columns, prefix) = (self.group.columns(), &self.group.prefix);
+    /// Moves to the first entry at or after `target`, which starts with the row family's prefix.
+    fn seek_in_row_family(&mut self, target: &[u8]) -> Result<(), Failure> {
+        let (columns, prefix) = (self.row_family.columns(), &self.row_family.prefix);
         // A column's cell keys start with the column prefix and the cell kind byte.
         let cells_prefix = |out: &mut Vec<u8>, qualifier: &[u8]| {
             push_column(out, prefix, qualifier);
@@ -175,7 +178,7 @@ impl<G: GroupCursor> SeriesIterator<G> {
 
     /// Binary-searches the open column for the first entry at or after `target`, or moves to the next time block.
     fn skip_towards(&mut self, at: Position, target: &[u8]) -> Result<(), Failure> {
-        let (mut low, mut high) = (at.cell + 1, self.group.cells());
+        let (mut low, mut high) = (at.cell + 1, self.row_family.cells());
         while low < high {
             let cell = low + (high - low) / 2;
             self.materialize(Position { cell, ..at });
@@ -188,13 +191,13 @@ impl<G: GroupCursor> SeriesIterator<G> {
         self.move_to_cell(Position { cell: low, ..at })
     }
 
-    /// Moves to the first entry of the last group before `key` that has any. Its last entry would be in the oldest time
-    /// block.
+    /// Moves to the first entry of the last row family before `key` that has any. Its last entry would be in the oldest
+    /// time block.
     fn seek_back(&mut self, key: Option<&[u8]>) -> Result<(), Failure> {
         self.at = None;
-        self.group.cursor.seek_before(key)?;
-        while self.enter_group(false)? && !self.move_in_group(0, i64::MAX)? {
-            self.group.cursor.seek_before(Some(&self.group.prefix))?;
+        self.row_family.cursor.seek_before(key)?;
+        while self.enter_row_family(false)? && !self.move_in_row_family(0, i64::MAX)? {
+            self.row_family.cursor.seek_before(Some(&self.row_family.prefix))?;
         }
         Ok(())
     }
@@ -208,14 +211,14 @@ impl<G: GroupCursor> SeriesIterator<G> {
         self.at = None;
         self.failed = Some(match failure {
             Failure::Engine(error) => error,
-            Failure::Malformed(e) => self.corruption(format!("{e}: series records at {:02x?}", self.group.prefix)),
+            Failure::Malformed(e) => self.corruption(format!("{e}: series records at {:02x?}", self.row_family.prefix)),
         });
     }
 }
 
-impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
+impl<G: RowFamilyCursor> EntryIterator for SeriesIterator<G> {
     fn restrict(&mut self, selection: &dyn Fn() -> Selection) {
-        self.group.selection = Some(selection());
+        self.row_family.selection = Some(selection());
     }
 
     fn seek(&mut self, key: &[u8]) {
@@ -235,14 +238,14 @@ impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
     }
 
     fn run(&mut self) -> usize {
-        let at = self.at.filter(|_| self.group.is_run());
-        at.map_or(0, |at| self.group.cells() - at.cell)
+        let at = self.at.filter(|_| self.row_family.is_run());
+        at.map_or(0, |at| self.row_family.cells() - at.cell)
     }
 
     #[inline]
     fn run_cell(&self, n: usize, value: &mut Vec<u8>) -> Option<(i64, CommitTs)> {
-        let at = self.at.filter(|at| at.cell + n < self.group.cells())?;
-        let point = self.group.cell(at.cell + n, value);
+        let at = self.at.filter(|at| at.cell + n < self.row_family.cells())?;
+        let point = self.row_family.cell(at.cell + n, value);
         Some((point.timestamp, point.commit_ts))
     }
 
@@ -254,11 +257,11 @@ impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
     }
 
     fn finish_run(&mut self, n: usize, comparison: Comparison) {
-        let Some(at) = self.at.filter(|at| at.cell + n == self.group.cells()) else {
+        let Some(at) = self.at.filter(|at| at.cell + n == self.row_family.cells()) else {
             return self.skip_run(n);
         };
         self.attempt(
-            |iter| match iter.group.skip_unmatched(at.column, at.start, comparison)? {
+            |iter| match iter.row_family.skip_unmatched(at.column, at.start, comparison)? {
                 Some(through) => iter.move_to(at.column, through),
                 None => iter.move_to(at.column + 1, i64::MAX),
             },
@@ -267,7 +270,7 @@ impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
 
     fn versions_max(&mut self) -> u64 {
         // The read fails anyway when it reaches what is malformed.
-        self.group.versions_max().unwrap_or(u64::MAX)
+        self.row_family.versions_max().unwrap_or(u64::MAX)
     }
 
     fn skip_column(&mut self) {
@@ -285,7 +288,7 @@ impl<G: GroupCursor> EntryIterator for SeriesIterator<G> {
     }
 
     fn corruption(&self, message: String) -> EngineError {
-        self.group.cursor.corruption(message)
+        self.row_family.cursor.corruption(message)
     }
 
     fn placement(&self) -> Placement {

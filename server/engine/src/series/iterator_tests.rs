@@ -8,11 +8,11 @@ use crate::key::EntryKind;
 use crate::range_entry::RangeEntries;
 use crate::read::scanner::Scanner;
 use crate::series::builder::RecordBuilder;
-use crate::series::cursor::{MapGroups, Tier};
+use crate::series::cursor::{MapRowFamilies, Tier};
 use crate::series::gc::{Edits, Rewrite};
 use crate::series::merge_operator::merge_values;
 use crate::series::merging_iterator::MergingIterator;
-use crate::series::record_key::{group_len, push_record_key, time_block};
+use crate::series::record_key::{push_record_key, row_family_len, time_block};
 use crate::series::{Merger, PointBuilder};
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -153,16 +153,16 @@ fn both(writes: &[Write]) -> (Map, Map) {
 }
 
 /// Spreads records over the head and the sealed blocks. Some are in both, as during a seal.
-fn groups(records: &Map) -> MapGroups {
-    let mut groups = MapGroups::default();
+fn row_families(records: &Map) -> MapRowFamilies {
+    let mut row_families = MapRowFamilies::default();
     for (key, value) in records {
-        let key = &key[..group_len(key).unwrap() + 1 + size_of::<i64>()];
+        let key = &key[..row_family_len(key).unwrap() + 1 + size_of::<i64>()];
         let tiers = [Tier::Head, Tier::Sealed];
         for tier in [&tiers[..1], &tiers[1..], &tiers[..]][usize::from(digest(value)) % 3] {
-            groups.insert(*tier, key, value.clone());
+            row_families.insert(*tier, key, value.clone());
         }
     }
-    groups
+    row_families
 }
 
 /// Limits that buffer everything, only encoded records, very little, or nothing.
@@ -380,7 +380,7 @@ proptest! {
     ) {
         let (cells, records) = both(&writes);
         let mut plain = MapIterator::new(&cells);
-        let mut series = SeriesIterator::new(groups(&records), limits);
+        let mut series = SeriesIterator::new(row_families(&records), limits);
         plain.seek(&[]);
         series.seek(&[]);
         prop_assert_eq!(walk(&mut series), walk(&mut plain));
@@ -434,7 +434,7 @@ proptest! {
             timestamps: TimestampRange { to: if n == 1 { i64::MAX } else { wanted.to }, ..wanted },
             length: LENGTH,
         });
-        let series = SeriesIterator::within(groups(&records), limits, windows.collect());
+        let series = SeriesIterator::within(row_families(&records), limits, windows.collect());
         let merged = MergingIterator::new(MapIterator::new(&cells), series);
         let schema = schema();
         prop_assert_eq!(read(merged, &spec, &schema).ok(), read(MapIterator::new(&all), &spec, &schema).ok());
@@ -475,7 +475,7 @@ fn context(schema: &TableSchema, now_micros: i64, purge_horizon: CommitTs) -> Gc
 fn sweep_series(tombstones: &mut Map, records: &mut Map, limits: BufferLimits, context: GcContext) {
     let iter = MergingIterator::new(
         MapIterator::new(tombstones),
-        SeriesIterator::new(groups(records), limits),
+        SeriesIterator::new(row_families(records), limits),
     );
     let mut policy = GcPolicy::new(context);
     let (mut edits, mut others) = (Edits::default(), Vec::new());
@@ -535,7 +535,7 @@ proptest! {
             }
         }
         builder.emit(LENGTH, |write| merge(&mut records, write));
-        let mut series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
+        let mut series = SeriesIterator::new(row_families(&records), BufferLimits::DEFAULT);
         let mut plain = MapIterator::new(&cells);
         plain.seek(&[]);
         series.seek(&[]);
@@ -571,7 +571,7 @@ proptest! {
             Ok(())
         }).unwrap();
         edits.into_iter().for_each(|edit| apply_edit(&mut all, edit));
-        let series = SeriesIterator::new(groups(&records), limits);
+        let series = SeriesIterator::new(row_families(&records), limits);
         let mut merged = MergingIterator::new(MapIterator::new(&tombstones), series);
         let mut plain = MapIterator::new(&all);
         merged.seek(&[]);
@@ -594,7 +594,7 @@ fn a_column_of_a_time_block_is_a_run() {
     };
     let runs = |writes: &[Write], cells: &Map| {
         let records = both(writes).1;
-        let series = SeriesIterator::new(groups(&records), BufferLimits::DEFAULT);
+        let series = SeriesIterator::new(row_families(&records), BufferLimits::DEFAULT);
         let mut iter = MergingIterator::new(MapIterator::new(cells), series);
         iter.seek(&[]);
         let mut lengths = Vec::new();
@@ -633,11 +633,11 @@ fn corruption_is_reported() {
     let mut damaged = intact.clone();
     damaged[1] ^= 1;
     for tier in [Tier::Head, Tier::Sealed] {
-        let mut groups = MapGroups::default();
+        let mut row_families = MapRowFamilies::default();
         // The intact part makes the directory list the column.
-        groups.insert(Tier::Sealed, key, intact.clone());
-        groups.insert(tier, key, damaged.clone());
-        let mut series = SeriesIterator::new(groups, BufferLimits::DEFAULT);
+        row_families.insert(Tier::Sealed, key, intact.clone());
+        row_families.insert(tier, key, damaged.clone());
+        let mut series = SeriesIterator::new(row_families, BufferLimits::DEFAULT);
         series.seek(&[]);
         assert!(series.entry().is_none());
         assert!(matches!(series.status(), Err(EngineError::Corruption(_))));

@@ -1,6 +1,6 @@
 //! A two-way merging iterator that combines cell records and series records in key order.
 
-use super::record_key::group_len;
+use super::record_key::row_family_len;
 use crate::api::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, Placement};
@@ -211,8 +211,9 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B>
     }
 
     fn versions_max(&mut self) -> u64 {
-        let group = self.b.entry().and_then(|(key, _)| key.get(..group_len(key).ok()?));
-        let is_alone = group.is_some_and(|group| !self.a.entry().is_some_and(|(key, _)| key.starts_with(group)));
+        let row_family = self.b.entry().and_then(|(key, _)| key.get(..row_family_len(key).ok()?));
+        let is_alone =
+            row_family.is_some_and(|row_family| !self.a.entry().is_some_and(|(key, _)| key.starts_with(row_family)));
         match self.at == At::B && is_alone && !self.needs_reseek {
             true => self.b.versions_max(),
             false => u64::MAX,

@@ -30,12 +30,12 @@
 //! read      cursor            how readers find the parts of a time block
 //!           directory         the partitions and columns of a row's sealed blocks
 //!           iterator          presents records as ordinary cell entries
-//!           group             loads the time blocks of one row and family on demand
+//!           row_family        loads the time blocks of one row and family on demand
 //!           parts             a buffer for stored values
 //!           column_list       the qualifiers of one row and family
 //!           merging_iterator  combines cell records and series records
 //!           aggregate         aggregates a time block by column; decoded holds the numbers
-//! copy      transfer          selects, slices, checks and packs the blocks of a chunk
+//! copy      transfer          selects, slices, checks and packs the blocks of an entry batch
 //! ```
 //! A set of entries has exactly one encoding: [`Merger::merge`] is associative, commutative and idempotent, byte for
 //! byte. A time block may therefore be stored in any number of overlapping parts (ADR 43).
@@ -67,7 +67,6 @@ mod decoded;
 pub(crate) mod directory;
 mod encoding;
 pub(crate) mod gc;
-pub(crate) mod group;
 pub(crate) mod head;
 mod inline_value;
 pub(crate) mod iterator;
@@ -80,6 +79,7 @@ pub(crate) mod parts;
 mod point;
 pub(crate) mod record_key;
 mod regular;
+pub(crate) mod row_family;
 pub(crate) mod seal_policy;
 mod segment;
 mod summary;

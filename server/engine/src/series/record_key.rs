@@ -1,10 +1,10 @@
 //! Keys of series records, and their relation to the keys of the cells that they contain.
 //!
 //! ```text
-//! group       esc(row) | family be32                        also the key of a directory entry
-//! record      group | 0x02 | !start (8)                     names a time block, for example in an export cursor
-//! head        generation be64 | record
-//! block       family be32 | partition (8) | esc(row) | !start (8) | generation be64 | part be32
+//! row family  esc(row) | family be32                        also the key of a directory entry
+//! record      row family | 0x02 | !start (8)                names a time block, for example in the cursor of a copy
+//! head        cycle be64 | record
+//! block       family be32 | partition (8) | esc(row) | !start (8) | cycle be64 | part be32
 //! ```
 //! `start` is the first timestamp of the time block, encoded so that the newest sorts first. `partition` is the first
 //! timestamp of a run of [`BLOCKS_PER_PARTITION`] time blocks, and sorts oldest first.
@@ -25,7 +25,7 @@ const BLOCKS_PER_PARTITION: i64 = 4;
 /// The part of a record key that follows the row.
 pub(crate) const RECORD_TAIL_BYTES: usize = FAMILY_BYTES + 1 + TIMESTAMP_BYTES;
 pub(crate) const PARTITION_PREFIX_BYTES: usize = FAMILY_BYTES + TIMESTAMP_BYTES;
-/// The generation and part number at the end of a block key.
+/// The cycle and part number at the end of a block key.
 pub(crate) const BLOCK_SUFFIX_BYTES: usize = 12;
 const MALFORMED: Malformed = Malformed("malformed series key");
 
@@ -40,9 +40,9 @@ pub(crate) struct RecordKey {
 impl RecordKey {
     /// Parses a record key.
     pub(crate) fn parse(key: &[u8]) -> Result<RecordKey, Malformed> {
-        let (group, tail) = key.split_at(group_len(key)?);
+        let (row_family, tail) = key.split_at(row_family_len(key)?);
         Ok(RecordKey {
-            family: group_family(group),
+            family: family_of(row_family),
             start: record_start(tail)?,
         })
     }
@@ -71,7 +71,7 @@ pub(crate) fn time_block(timestamp: i64, length: i64) -> i64 {
 }
 
 /// The length of the `esc(row) | family` prefix of a key.
-pub(crate) fn group_len(key: &[u8]) -> Result<usize, Malformed> {
+pub(crate) fn row_family_len(key: &[u8]) -> Result<usize, Malformed> {
     let end = key::escaped_len(key)? + FAMILY_BYTES;
     if key.len() < end {
         return Err(Malformed("truncated series key"));
@@ -81,10 +81,10 @@ pub(crate) fn group_len(key: &[u8]) -> Result<usize, Malformed> {
 
 /// The key prefix of the records that may contain the entry with `cell_key`.
 pub(super) fn record_prefix(cell_key: &[u8], length: i64) -> Result<Vec<u8>, Malformed> {
-    let group = group_len(cell_key)?;
-    match key::parse_tail(&cell_key[group - FAMILY_BYTES..])?.kind {
+    let row_family = row_family_len(cell_key)?;
+    match key::parse_tail(&cell_key[row_family - FAMILY_BYTES..])?.kind {
         EntryKind::Cell { timestamp, .. } => {
-            let mut prefix = cell_key[..group].to_vec();
+            let mut prefix = cell_key[..row_family].to_vec();
             push_start(&mut prefix, time_block(timestamp, length));
             Ok(prefix)
         }
@@ -93,11 +93,11 @@ pub(super) fn record_prefix(cell_key: &[u8], length: i64) -> Result<Vec<u8>, Mal
 }
 
 /// The common key prefix of a row's records in one family.
-pub(crate) fn group_prefix(row_prefix: &[u8], family: FamilyId) -> Vec<u8> {
+pub(crate) fn row_family_prefix(row_prefix: &[u8], family: FamilyId) -> Vec<u8> {
     [row_prefix, &family.0.to_be_bytes()].concat()
 }
 
-/// Parses the time block start from the part of a record key that follows the group prefix.
+/// Parses the time block start from the part of a record key that follows the row family's prefix.
 pub(crate) fn record_start(tail: &[u8]) -> Result<i64, Malformed> {
     match tail.split_first() {
         Some((&KIND_SERIES, start)) => parse_start(start),
@@ -110,20 +110,20 @@ fn parse_start(bytes: &[u8]) -> Result<i64, Malformed> {
     Ok((!u64::from_be_bytes(bytes) ^ 1 << 63) as i64)
 }
 
-/// The family of a group prefix.
-pub(crate) fn group_family(group: &[u8]) -> FamilyId {
-    FamilyId(u32::from_be_bytes(group.last_chunk().copied().unwrap_or_default()))
+/// The family of a row family's prefix.
+pub(crate) fn family_of(row_family: &[u8]) -> FamilyId {
+    FamilyId(u32::from_be_bytes(row_family.last_chunk().copied().unwrap_or_default()))
 }
 
-/// The key of a record, or of a bound for records, in a generation of the head.
-pub(crate) fn head_key(generation: u64, record: &[u8]) -> Vec<u8> {
-    [&generation.to_be_bytes(), record].concat()
+/// The key of a record, or of a bound for records, in a cycle of the head.
+pub(crate) fn head_key(cycle: u64, record: &[u8]) -> Vec<u8> {
+    [&cycle.to_be_bytes(), record].concat()
 }
 
-/// Splits a head key into its generation and record key.
+/// Splits a head key into its cycle and record key.
 pub(crate) fn split_head_key(key: &[u8]) -> Result<(u64, &[u8]), Malformed> {
-    let (generation, record) = key.split_first_chunk().ok_or(MALFORMED)?;
-    Ok((u64::from_be_bytes(*generation), record))
+    let (cycle, record) = key.split_first_chunk().ok_or(MALFORMED)?;
+    Ok((u64::from_be_bytes(*cycle), record))
 }
 
 /// The length of the partitions of a family whose time blocks have `block_micros`.
@@ -151,11 +151,11 @@ pub(crate) fn parse_partition(key: &[u8]) -> Result<(FamilyId, i64), Malformed> 
     Ok((FamilyId(u32::from_be_bytes(*family)), (partition ^ 1 << 63) as i64))
 }
 
-/// Replaces `out` with the common prefix of the block keys of a group's time block.
-pub(crate) fn push_block_prefix(out: &mut Vec<u8>, group: &[u8], partition: i64, start: i64) {
+/// Replaces `out` with the common prefix of the block keys of a row family's time block.
+pub(crate) fn push_block_prefix(out: &mut Vec<u8>, row_family: &[u8], partition: i64, start: i64) {
     out.clear();
-    out.extend_from_slice(&partition_prefix(group_family(group), partition));
-    out.extend_from_slice(&group[..group.len().saturating_sub(FAMILY_BYTES)]);
+    out.extend_from_slice(&partition_prefix(family_of(row_family), partition));
+    out.extend_from_slice(&row_family[..row_family.len().saturating_sub(FAMILY_BYTES)]);
     out.extend_from_slice(&(!ordered(start)).to_be_bytes());
 }
 
@@ -173,7 +173,7 @@ pub(crate) fn parse_block_key(key: &[u8]) -> Result<RecordKey, Malformed> {
     })
 }
 
-/// Turns a group prefix into the record key of the time block at `start`.
+/// Turns a row family's prefix into the record key of the time block at `start`.
 pub(crate) fn push_start(out: &mut Vec<u8>, start: i64) {
     out.push(KIND_SERIES);
     out.extend_from_slice(&(!ordered(start)).to_be_bytes());
@@ -185,15 +185,15 @@ fn ordered(timestamp: i64) -> u64 {
 }
 
 /// Replaces `out` with a cell's entry key.
-pub(super) fn push_entry(out: &mut Vec<u8>, group: &[u8], qualifier: &[u8], point: Point, digest: u16) {
-    push_column(out, group, qualifier);
+pub(super) fn push_entry(out: &mut Vec<u8>, row_family: &[u8], qualifier: &[u8], point: Point, digest: u16) {
+    push_column(out, row_family, qualifier);
     push_coordinate(out, point, digest);
 }
 
 /// Replaces `out` with a column's key prefix.
-pub(super) fn push_column(out: &mut Vec<u8>, group: &[u8], qualifier: &[u8]) {
+pub(super) fn push_column(out: &mut Vec<u8>, row_family: &[u8], qualifier: &[u8]) {
     out.clear();
-    out.extend_from_slice(group);
+    out.extend_from_slice(row_family);
     out.push(KIND_COLUMN);
     key::push_escaped(out, qualifier);
 }

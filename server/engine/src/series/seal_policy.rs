@@ -1,4 +1,4 @@
-//! Decides when the open generation of the head is sealed.
+//! Decides when the open cycle of the head is sealed.
 //!
 //! Sealing a time block that is still being written would split it into parts, which compress worse and read slower.
 //! The decision follows the data instead of the clock, so that it also suits a backfill or a lagging consumer: a
@@ -28,13 +28,13 @@ const DEEP_BYTES_MIN: u64 = 64 << 10;
 /// A head is overdue by what it holds beyond this many time blocks.
 const TIMELY_BLOCKS_MAX: u64 = 2;
 
-/// A generation is sealed at this size, even in the middle of a time block.
-const GENERATION_BYTES_MAX: u64 = 16 << 30;
+/// A cycle is sealed at this size, even in the middle of a time block.
+const CYCLE_BYTES_MAX: u64 = 16 << 30;
 
-/// A generation is sealed after two time blocks, within these bounds, so that expiry reaches a quiet tablet.
+/// A cycle is sealed after two time blocks, within these bounds, so that expiry reaches a quiet tablet.
 const AGE_MIN: Duration = Duration::from_secs(1);
 const AGE_MAX: Duration = Duration::from_secs(48 * 3_600);
-/// The upper bound for a generation that has only inherited records, and no writes of its own.
+/// The upper bound for a cycle that has only inherited records, and no writes of its own.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Writes have paused after this long without one.
@@ -71,7 +71,7 @@ impl FamilyLoad {
     }
 }
 
-/// How a generation's bytes divide among its time blocks.
+/// How a cycle's bytes divide among its time blocks.
 #[derive(Default)]
 struct Volume {
     finished: u64,
@@ -91,13 +91,13 @@ impl Volume {
 /// What a seal leaves in the head.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SealPlan {
-    /// The time blocks whose records move to the next generation instead of being sealed.
+    /// The time blocks whose records move to the next cycle instead of being sealed.
     pub(crate) carried: BTreeMap<FamilyId, RangeInclusive<i64>>,
-    /// The generation has a backlog, so the seal must not yield to other work.
+    /// The cycle has a backlog, so the seal must not yield to other work.
     pub(crate) is_overdue: bool,
 }
 
-/// The writes that the open generation has received.
+/// The writes that the open cycle has received.
 #[derive(Default)]
 pub(crate) struct HeadLoad {
     families: BTreeMap<FamilyId, FamilyLoad>,
@@ -105,7 +105,7 @@ pub(crate) struct HeadLoad {
     bytes: u64,
     /// When [`HeadLoad::due`] first saw it non-empty.
     since: Option<Duration>,
-    /// The age limit of the previous generation; unknown after a restart.
+    /// The age limit of the previous cycle; unknown after a restart.
     previous_age_max: Option<Duration>,
     /// The value of `bytes` that [`HeadLoad::due`] last saw, and when it first saw that.
     unchanged: (u64, Duration),
@@ -158,7 +158,7 @@ impl HeadLoad {
         self.bytes += bytes;
     }
 
-    /// Starts over for the next generation, and returns the bytes of this one.
+    /// Starts over for the next cycle, and returns the bytes of this one.
     pub(crate) fn close(&mut self) -> u64 {
         let closed = std::mem::take(self);
         self.previous_age_max = Some(closed.age_max());
@@ -188,7 +188,7 @@ impl HeadLoad {
             true => (volume.finished + volume.unfinished).saturating_sub(TIMELY_BLOCKS_MAX * volume.full_block),
             false => 0,
         };
-        overdue.max(self.bytes.saturating_sub(GENERATION_BYTES_MAX))
+        overdue.max(self.bytes.saturating_sub(CYCLE_BYTES_MAX))
     }
 
     fn volume(&self) -> Volume {
@@ -217,7 +217,7 @@ impl HeadLoad {
             carried: BTreeMap::new(),
             is_overdue: self.backlog_bytes() >= FINISHED_BYTES_MIN,
         };
-        if self.bytes >= GENERATION_BYTES_MAX || is_slow_to_read {
+        if self.bytes >= CYCLE_BYTES_MAX || is_slow_to_read {
             return Some(plan);
         }
         for (family, load) in &self.families {
@@ -355,9 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_generation_is_sealed_whole() {
+    fn a_full_cycle_is_sealed_whole() {
         let mut load = HeadLoad::default();
-        load.record(FAMILY, HOUR, 0, GENERATION_BYTES_MAX);
+        load.record(FAMILY, HOUR, 0, CYCLE_BYTES_MAX);
         assert_eq!(carried(&mut load, 0), Some(None));
     }
 }

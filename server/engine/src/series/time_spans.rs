@@ -1,4 +1,4 @@
-//! [`TimeSpans`]: a small superset of the timestamps that a generation of the head holds.
+//! [`TimeSpans`]: a small superset of the timestamps that a cycle of the head holds.
 
 use tidemark_base::TimestampRange;
 use tidemark_base::codec::{Malformed, Reader};

@@ -1,4 +1,5 @@
-//! Series blocks in chunks: selects and slices them for an export, and checks, decodes and builds them for an import.
+//! Series blocks in entry batches: selects and slices them for sending, and checks, decodes and builds them for an
+//! import.
 
 use super::block::{Merger, for_each_segment, is_block, segments_as_blocks, with_commit_ts};
 use super::columns::{ColumnSet, Point};
@@ -15,7 +16,7 @@ use tidemark_base::{CellRef, CommitTs, TimestampRange};
 /// The place of a cell in its time block: its point, then its qualifier. The order is the same on every replica.
 pub(crate) type Position = (Point, Vec<u8>);
 
-/// The cells that an export must send.
+/// The cells that a read of entries must send.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selection {
     pub(crate) times: TimestampRange,
@@ -193,7 +194,7 @@ impl BlockReader {
     }
 }
 
-/// The first selected cells of a time block from some position on, as many as fit into a chunk.
+/// The first selected cells of a time block from some position on, as many as fit into an entry batch.
 pub(crate) struct Slice {
     selection: Selection,
     from: Option<Position>,
@@ -257,7 +258,7 @@ impl Slice {
     }
 }
 
-/// Turns stored series records into the blocks of an export.
+/// Turns stored series records into the blocks of an entry batch.
 #[derive(Default)]
 pub(crate) struct BlockCutter {
     pub(crate) reader: BlockReader,

@@ -9,7 +9,7 @@ use tidemark_base::codec::Malformed;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange};
 use tidemark_engine::series::Merger;
-use tidemark_engine::{BlockRead, BlockSink, Chunk, Engine, Fingerprint, FingerprintCursor, VisibleBlock};
+use tidemark_engine::{BlockRead, BlockSink, Engine, EntryBatch, Fingerprint, FingerprintCursor, VisibleBlock};
 use tidemark_oracle::VisibleCell;
 
 /// A row, a family, a qualifier, a timestamp and a value.
@@ -259,16 +259,17 @@ fn layers_of_a_backup_can_be_loaded_in_any_order_and_are_checked() {
     let [.., target] = World::all();
     for layer in [1, 0, 1, 0] {
         let (cells, blocks, expected) = &layers[layer];
-        let (chunk, count) = Chunk::from_backup((cells, blocks), layer as u16, &all, &schema).unwrap();
+        let (entry_batch, count) = EntryBatch::from_backup((cells, blocks), layer as u16, &all, &schema).unwrap();
         assert_eq!(count, expected.len() as u64);
-        crate::copy::import(target.engine(), &[chunk]);
+        crate::copy::import(target.engine(), &[entry_batch]);
         assert_eq!(
             back_up(target.engine(), CommitTs::MAX, &mut Backup::default()).0,
             layers[1].2
         );
     }
     let (cells, blocks, _) = &layers[0];
-    let load = |blocks: &[u8], schema: &TableSchema| Chunk::from_backup((cells, blocks), 0, &all, schema).map(drop);
+    let load =
+        |blocks: &[u8], schema: &TableSchema| EntryBatch::from_backup((cells, blocks), 0, &all, schema).map(drop);
     let (mut damaged, mut typed) = (blocks.to_vec(), schema.clone());
     damaged[blocks.len() - 6] ^= 1;
     typed
@@ -278,6 +279,6 @@ fn layers_of_a_backup_can_be_loaded_in_any_order_and_are_checked() {
     assert!(
         load(&damaged, &schema).is_err() && load(blocks, &typed).is_err() && load(blocks, &world::schema()).is_err()
     );
-    let elsewhere = Chunk::from_backup((cells, blocks), 0, &RowRange::row(b"b"), &schema);
-    assert_eq!(elsewhere, Ok((Chunk::default(), 0)));
+    let elsewhere = EntryBatch::from_backup((cells, blocks), 0, &RowRange::row(b"b"), &schema);
+    assert_eq!(elsewhere, Ok((EntryBatch::default(), 0)));
 }

@@ -1,4 +1,5 @@
-//! Export and import: a copy is set union between any two layouts, in bounded chunks, from any replica.
+//! Reading and importing entries: a copy is set union between any two layouts, in bounded entry batches, from any
+//! replica.
 
 use crate::world::{self, LATEST_NOW, NOW, World, any_entry, any_limit, cell, commit_ts, read_engine, write_engine};
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
 use tidemark_base::{ReadSpec, RowRange, TimestampRange};
-use tidemark_engine::{Chunk, Engine, EngineError, ExportSpec, GcSafePoint, RowRequest};
+use tidemark_engine::{Engine, EngineError, EntryBatch, EntrySpec, GcSafePoint, RowRequest};
 use tidemark_oracle::Oracle;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -34,8 +35,8 @@ fn layout(kind: usize) -> World {
     world
 }
 
-pub fn everything(bytes_max: usize) -> ExportSpec<'static> {
-    ExportSpec {
+pub fn everything(bytes_max: usize) -> EntrySpec<'static> {
+    EntrySpec {
         rows: RowRange::all(),
         times: TimestampRange::ALL,
         after_hlc: 0,
@@ -46,26 +47,26 @@ pub fn everything(bytes_max: usize) -> ExportSpec<'static> {
     }
 }
 
-/// Runs a whole export, with each step on the next replica, and checks the chunks as a receiver does.
-pub fn export(replicas: &[&World], spec: &ExportSpec<'_>) -> Vec<Chunk> {
-    let (mut chunks, mut cursor) = (Vec::new(), Some(Bytes::new()));
+/// Runs a whole read, with each step on the next replica, and checks the entry batches as a receiver does.
+pub fn read_all(replicas: &[&World], spec: &EntrySpec<'_>) -> Vec<EntryBatch> {
+    let (mut entry_batches, mut cursor) = (Vec::new(), Some(Bytes::new()));
     while let Some(from) = cursor {
-        let replica = replicas[chunks.len() % replicas.len()];
-        let step = replica.engine().export(spec, &from, &|| true).unwrap();
+        let replica = replicas[entry_batches.len() % replicas.len()];
+        let step = replica.engine().read_entries(spec, &from, &|| true).unwrap();
         assert_ne!(step.next, Some(from), "every step makes progress");
         assert!((0.0..=1.0).contains(&step.fraction) && (step.next.is_some() || step.fraction == 1.0));
-        let chunk = Chunk::decode(step.chunk.bytes().clone()).unwrap();
-        chunk.validate().unwrap();
-        chunks.push(chunk);
+        let entry_batch = EntryBatch::decode(step.entry_batch.bytes().clone()).unwrap();
+        entry_batch.validate().unwrap();
+        entry_batches.push(entry_batch);
         cursor = step.next;
     }
-    chunks
+    entry_batches
 }
 
-pub fn import(engine: &dyn Engine, chunks: &[Chunk]) {
-    for chunk in chunks {
+pub fn import(engine: &dyn Engine, entry_batches: &[EntryBatch]) {
+    for entry_batch in entry_batches {
         let mut batch = engine.write_batch();
-        batch.import(chunk);
+        batch.import(entry_batch);
         batch.commit().unwrap();
     }
 }
@@ -74,11 +75,14 @@ pub fn stored(world: &World) -> BTreeSet<RowEntry> {
     world.engine().entries().unwrap().into_iter().collect()
 }
 
-fn sent(chunks: &[Chunk]) -> Vec<RowEntry> {
-    chunks.iter().flat_map(|chunk| chunk.entries().unwrap()).collect()
+fn sent(entry_batches: &[EntryBatch]) -> Vec<RowEntry> {
+    entry_batches
+        .iter()
+        .flat_map(|entry_batch| entry_batch.entries().unwrap())
+        .collect()
 }
 
-/// Generates entries of all kinds. Tombstones over no rows are left out, as an export does.
+/// Generates entries of all kinds. Tombstones over no rows are left out, as a read of entries does.
 pub fn any_entries() -> impl Strategy<Value = Vec<RowEntry>> {
     let entry = prop_oneof![15 => any_entry(), 1 => any_limit(0..2)];
     proptest::collection::vec(entry, 0..80).prop_map(|mut entries| {
@@ -115,12 +119,12 @@ fn latest(engine: &dyn Engine, row: &[u8]) -> Vec<tidemark_oracle::VisibleCell> 
     cells
 }
 
-fn assert_tombstones_come_first(chunks: &[Chunk]) {
-    for (at, chunk) in chunks.iter().enumerate() {
-        for later in &chunks[at + 1..] {
+fn assert_tombstones_come_first(entry_batches: &[EntryBatch]) {
+    for (at, entry_batch) in entry_batches.iter().enumerate() {
+        for later in &entry_batches[at + 1..] {
             later.visit_tombstones(|tombstone| {
                 let each = |cell: tidemark_base::CellRef<'_>| assert!(!tombstone.shadows(&cell), "{cell:?}");
-                chunk.visit_cells(|_| true, each).unwrap();
+                entry_batch.visit_cells(|_| true, each).unwrap();
             });
         }
     }
@@ -145,16 +149,16 @@ proptest! {
             // Fills the row cache, which the import must then maintain.
             let rows = [&b""[..], b"a", b"a\0", b"b"];
             rows.iter().for_each(|row| drop(latest(to.engine(), row)));
-            let chunks = export(&[from], &everything(bytes_max));
-            assert_tombstones_come_first(&chunks);
-            import(to.engine(), &chunks);
+            let entry_batches = read_all(&[from], &everything(bytes_max));
+            assert_tombstones_come_first(&entry_batches);
+            import(to.engine(), &entry_batches);
             prop_assert_eq!(&stored(to), &union);
             for row in rows {
                 let mut spec = ReadSpec::row(row);
                 spec.filter.latest = Some(1);
                 prop_assert_eq!(latest(to.engine(), row), oracle.read(&spec, &world::schema(), NOW));
             }
-            import(to.engine(), &chunks);
+            import(to.engine(), &entry_batches);
             to.compact();
             let visible = read_engine(to.engine(), &ReadSpec::default(), NOW).unwrap();
             prop_assert_eq!(visible, oracle.read(&ReadSpec::default(), &world::schema(), NOW));
@@ -162,7 +166,7 @@ proptest! {
     }
 
     #[test]
-    fn an_export_sends_what_its_spec_selects(
+    fn a_read_returns_what_its_spec_selects(
         entries in any_entries(),
         kind in 0usize..5,
         (from, span, after, through) in (NOW - 6..NOW, 0i64..8, 0u64..40, 10u64..60),
@@ -171,7 +175,7 @@ proptest! {
         let (one, other) = (layout(kind), layout(kind));
         fill(&one, &entries);
         write_engine(other.engine(), entries.iter().rev()).unwrap();
-        let spec = ExportSpec {
+        let spec = EntrySpec {
             rows: RowRange { start: "a".into(), end: Some("b".into()) },
             times: TimestampRange { from, to: from + span },
             after_hlc: commit_ts(after).hlc,
@@ -180,8 +184,8 @@ proptest! {
             bytes_target: bytes_max / 2,
             bytes_max,
         };
-        let sent: BTreeSet<RowEntry> = sent(&export(&[&one, &other], &spec)).into_iter().collect();
-        let clipped = Chunk::from_entries(&entries).clip(&spec.rows).entries().unwrap();
+        let sent: BTreeSet<RowEntry> = sent(&read_all(&[&one, &other], &spec)).into_iter().collect();
+        let clipped = EntryBatch::from_entries(&entries).clip(&spec.rows).entries().unwrap();
         prop_assert!(sent.iter().all(|entry| clipped.contains(entry)));
         for entry in clipped {
             let (is_allowed, is_required) = match &entry {
@@ -216,7 +220,7 @@ fn reading(row: &str, column: u64, timestamp: i64, n: u64, words: u64) -> RowEnt
 
 /// One replica holds the time block as unpacked points, and the other as split records that overlap in time.
 #[test]
-fn a_time_block_larger_than_a_chunk_resumes_on_another_replica() {
+fn a_time_block_larger_than_an_entry_batch_resumes_on_another_replica() {
     const BYTES_MAX: usize = 400_000;
     let point = |t: i64| (0..3).map(move |column| reading("r", column, t, t as u64, 25));
     let mut entries: Vec<RowEntry> = (0..6_000).flat_map(point).collect();
@@ -230,17 +234,21 @@ fn a_time_block_larger_than_a_chunk_resumes_on_another_replica() {
     }
     entries.sort();
     for replicas in [[&unpacked, &split], [&split, &split]] {
-        let chunks = export(&replicas, &everything(BYTES_MAX));
-        assert!(chunks.iter().all(|chunk| chunk.bytes().len() <= BYTES_MAX * 11 / 10));
-        assert!(chunks.len() <= 15, "{} chunks", chunks.len());
-        let mut sent = sent(&chunks);
+        let entry_batches = read_all(&replicas, &everything(BYTES_MAX));
+        assert!(
+            entry_batches
+                .iter()
+                .all(|entry_batch| entry_batch.bytes().len() <= BYTES_MAX * 11 / 10)
+        );
+        assert!(entry_batches.len() <= 15, "{} entry batches", entry_batches.len());
+        let mut sent = sent(&entry_batches);
         sent.sort();
         assert!(sent == entries, "each entry is sent exactly once");
     }
 }
 
 #[test]
-fn a_row_or_a_point_larger_than_a_chunk_is_divided() {
+fn a_row_or_a_point_larger_than_an_entry_batch_is_divided() {
     const BYTES_MAX: usize = 8_000;
     let mut entries: Vec<RowEntry> = (0..1_000).map(|column| reading("wide", column, 7, 1, 4)).collect();
     entries.extend((0..1_000).map(|t| reading("long", 0, t * 1_000_000_000, 1, 4)));
@@ -248,27 +256,30 @@ fn a_row_or_a_point_larger_than_a_chunk_is_divided() {
     for (from, to) in [(0, 4), (1, 4), (4, 1), (4, 0)] {
         let (from, to) = (layout(from), layout(to));
         fill(&from, &entries);
-        let chunks = export(&[&from], &everything(BYTES_MAX));
-        for chunk in &chunks {
-            assert!(chunk.bytes().len() <= BYTES_MAX * 5 / 4 || chunk.entries().unwrap().len() == 1);
+        let entry_batches = read_all(&[&from], &everything(BYTES_MAX));
+        for entry_batch in &entry_batches {
+            assert!(entry_batch.bytes().len() <= BYTES_MAX * 5 / 4 || entry_batch.entries().unwrap().len() == 1);
         }
-        import(to.engine(), &chunks);
+        import(to.engine(), &entry_batches);
         assert!(stored(&to) == entries.iter().cloned().collect());
     }
 }
 
 #[test]
-fn a_chunk_ends_between_rows_if_it_can() {
+fn an_entry_batch_ends_between_rows_if_it_can() {
     let row = |n: u64| (0..20).map(move |t| reading(&format!("r{n}"), n % 3, t * HOUR, 1, 4));
     let entries: Vec<RowEntry> = (0..30).flat_map(row).collect();
     for world in World::all() {
         write_engine(world.engine(), &entries).unwrap();
-        let spec = ExportSpec {
+        let spec = EntrySpec {
             bytes_target: 100,
             ..everything(1 << 20)
         };
-        let sizes = |chunk: &Chunk| chunk.entries().unwrap().len();
-        assert_eq!(export(&[&world], &spec).iter().map(sizes).collect::<Vec<_>>(), [20; 30]);
+        let sizes = |entry_batch: &EntryBatch| entry_batch.entries().unwrap().len();
+        assert_eq!(
+            read_all(&[&world], &spec).iter().map(sizes).collect::<Vec<_>>(),
+            [20; 30]
+        );
     }
 }
 
@@ -277,18 +288,18 @@ fn a_step_that_selects_nothing_is_bounded_and_can_be_cancelled() {
     for world in World::all() {
         let entries: Vec<RowEntry> = (0..500).map(|n| reading(&format!("r{n}"), 0, 1, 1, 8)).collect();
         write_engine(world.engine(), &entries).unwrap();
-        let spec = ExportSpec {
+        let spec = EntrySpec {
             after_hlc: commit_ts(1).hlc,
             ..everything(200)
         };
-        let chunks = export(&[&world], &spec);
-        assert!(chunks.len() > 4 && chunks.iter().all(Chunk::is_empty));
+        let entry_batches = read_all(&[&world], &spec);
+        assert!(entry_batches.len() > 4 && entry_batches.iter().all(EntryBatch::is_empty));
         assert_eq!(
-            world.engine().export(&spec, &[], &|| false),
+            world.engine().read_entries(&spec, &[], &|| false),
             Err(EngineError::Cancelled)
         );
         assert!(matches!(
-            world.engine().export(&spec, &[9], &|| true),
+            world.engine().read_entries(&spec, &[9], &|| true),
             Err(EngineError::Invalid(_))
         ));
     }
@@ -299,7 +310,7 @@ fn a_delete_that_overtakes_its_copied_cell_still_removes_it() {
     for (from, to) in World::all().into_iter().zip(World::all()) {
         let kept = cell("r", 0, "q", 2, 1, "kept");
         write_engine(from.engine(), [&cell("r", 0, "q", 1, 1, "deleted"), &kept]).unwrap();
-        let chunks = export(&[&from], &everything(1 << 20));
+        let entry_batches = read_all(&[&from], &everything(1 << 20));
         let collect = |n| {
             let safe_point = GcSafePoint {
                 purge_horizon: commit_ts(n),
@@ -316,7 +327,7 @@ fn a_delete_that_overtakes_its_copied_cell_still_removes_it() {
         )
         .unwrap();
         collect(5);
-        import(to.engine(), &chunks);
+        import(to.engine(), &entry_batches);
         to.engine().set_purge_horizon(commit_ts(5));
         collect(5);
         assert_eq!(stored(&to), BTreeSet::from([kept]));
@@ -340,11 +351,11 @@ fn dropped_families_are_neither_sent_nor_stored() {
     for (from, to) in World::all().into_iter().zip(World::all()) {
         write_engine(from.engine(), &entries).unwrap();
         to.engine().set_schema(Arc::new(schema.clone()));
-        import(to.engine(), &export(&[&from], &everything(1 << 20)));
+        import(to.engine(), &read_all(&[&from], &everything(1 << 20)));
         assert_eq!(stored(&to), BTreeSet::from([other.clone()]));
         from.engine().set_schema(Arc::new(schema.clone()));
         assert_eq!(
-            sent(&export(&[&from], &everything(1 << 20))),
+            sent(&read_all(&[&from], &everything(1 << 20))),
             std::slice::from_ref(&other)
         );
     }
@@ -352,7 +363,7 @@ fn dropped_families_are_neither_sent_nor_stored() {
 
 /// Compression on the wire can only reduce the ratio. `--nocapture` shows the speeds.
 #[test]
-fn chunks_are_about_as_small_as_the_files() {
+fn entry_batches_are_about_as_small_as_the_files() {
     let point = |(device, t): (i64, i64)| {
         (0..5).map(move |column| {
             reading(
@@ -378,21 +389,24 @@ fn chunks_are_about_as_small_as_the_files() {
         let written = started.elapsed();
         from.compact();
         let started = std::time::Instant::now();
-        let chunks = export(&[&from], &everything(256 << 10));
-        let exported = started.elapsed();
-        import(to.engine(), &chunks);
+        let entry_batches = read_all(&[&from], &everything(256 << 10));
+        let read_time = started.elapsed();
+        import(to.engine(), &entry_batches);
         to.engine().flush().unwrap();
-        let imported = started.elapsed() - exported;
+        let imported = started.elapsed() - read_time;
         let (wire, disk) = (
-            chunks.iter().map(|chunk| chunk.bytes().len() as u64).sum::<u64>(),
+            entry_batches
+                .iter()
+                .map(|entry_batch| entry_batch.bytes().len() as u64)
+                .sum::<u64>(),
             from.engine().disk_bytes(),
         );
-        println!("layout {kind}: {wire} of {disk} bytes; write {written:?}, export {exported:?}, import {imported:?}");
+        println!("layout {kind}: {wire} of {disk} bytes; write {written:?}, read {read_time:?}, import {imported:?}");
         assert!(wire <= disk * 3 / 2, "{wire} bytes for {disk} on disk");
         assert_eq!(world::digest(to.engine()), world::digest(from.engine()));
         let first = from
             .engine()
-            .export(&everything(wire as usize / 2), &[], &|| true)
+            .read_entries(&everything(wire as usize / 2), &[], &|| true)
             .unwrap();
         assert!((0.3..0.7).contains(&first.fraction), "{}", first.fraction);
     }

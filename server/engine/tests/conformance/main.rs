@@ -10,7 +10,7 @@
 //! replay       version limits: histories that simpler rules get wrong; the cost of many tombstones
 //! trims        frequent and large feed trims
 //! ties         commit timestamps that differ only in their region
-//! copy         export and import between all layouts
+//! copy         reading and importing between all layouts
 //! settle       settling, lowering the purge horizon, the GC of large tablets, reads as of a commit timestamp
 //! blocks       reads of blocks, fingerprints and loading a backup
 //! narrow       removing the other rows after a split

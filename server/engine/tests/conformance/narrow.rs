@@ -4,7 +4,7 @@ use crate::world::{NOW, World, any_entry, any_limit, cell, limit, read_engine, t
 use proptest::prelude::*;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, ReadSpec, RowRange, TimestampRange};
-use tidemark_engine::{Engine, ExportSpec, RangeDigest};
+use tidemark_engine::{Engine, EntrySpec, RangeDigest};
 
 fn rows(start: &'static str, end: Option<&'static str>) -> RowRange {
     RowRange {
@@ -76,7 +76,7 @@ proptest! {
 }
 
 #[test]
-fn the_row_cache_exports_and_range_entries_forget_the_other_rows() {
+fn the_row_cache_copies_and_range_entries_forget_the_other_rows() {
     for world in World::all() {
         let engine = world.engine();
         let range = OwnedScope::RowRange {
@@ -107,7 +107,7 @@ fn the_row_cache_exports_and_range_entries_forget_the_other_rows() {
         assert_eq!((cached_cells(), engine.range_tombstones()), (0, 0));
         assert_eq!(engine.limits()[0].rows, rows("m", None));
         assert_eq!(engine.middle_row().unwrap(), None, "one row is left");
-        let everything = ExportSpec {
+        let everything = EntrySpec {
             rows: RowRange::all(),
             times: TimestampRange::ALL,
             after_hlc: 0,
@@ -116,7 +116,7 @@ fn the_row_cache_exports_and_range_entries_forget_the_other_rows() {
             bytes_target: 1 << 20,
             bytes_max: 1 << 20,
         };
-        let chunk = engine.export(&everything, &[], &|| true).unwrap().chunk;
-        assert!(!chunk.is_empty() && chunk.clip(&rows("", Some("m"))).is_empty());
+        let entry_batch = engine.read_entries(&everything, &[], &|| true).unwrap().entry_batch;
+        assert!(!entry_batch.is_empty() && entry_batch.clip(&rows("", Some("m"))).is_empty());
     }
 }

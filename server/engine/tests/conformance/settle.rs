@@ -1,13 +1,13 @@
 //! Settling (INV-48), a purge horizon that moves back, and reads as of a commit timestamp.
 
-use crate::copy::{any_entries, everything, export, import, stored};
+use crate::copy::{any_entries, everything, import, read_all, stored};
 use crate::world::{self, LATEST_NOW, NOW, World, cell, commit_ts, commit_ts_of, read_engine, walk, write_engine};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{CommitTs, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::read::digest::cell_hashes;
-use tidemark_engine::{Access, Chunk, GcSafePoint};
+use tidemark_engine::{Access, EntryBatch, GcSafePoint};
 use tidemark_oracle::Oracle;
 
 fn oracle_of<'a>(entries: impl IntoIterator<Item = &'a RowEntry>) -> Oracle {
@@ -63,7 +63,7 @@ proptest! {
         let expected = oracle_of(settled.iter().chain(&old)).read(&ReadSpec::default(), &world::schema(), NOW);
         for replica in &replicas {
             prop_assert_eq!(&stored(replica), &settled);
-            import(replica.engine(), &[Chunk::from_entries(&old)]);
+            import(replica.engine(), &[EntryBatch::from_entries(&old)]);
             for step in [|_: &World, _| {}, compact, collect, compact] {
                 step(replica, horizon);
                 prop_assert_eq!(&read_engine(replica.engine(), &ReadSpec::default(), NOW).unwrap(), &expected);
@@ -158,8 +158,8 @@ fn settling_is_durable_happens_once_and_expires_nothing() {
         assert_eq!(stored(&world).len(), 3);
         world.crash();
         assert!(!world.engine().is_settled(7));
-        let chunks = export(&[&world], &everything(1 << 20));
-        assert_eq!(chunks[0].entries().unwrap(), std::slice::from_ref(&expired));
+        let entry_batches = read_all(&[&world], &everything(1 << 20));
+        assert_eq!(entry_batches[0].entries().unwrap(), std::slice::from_ref(&expired));
     }
 }
 

@@ -230,8 +230,8 @@ impl NodeStatus {
         let (view, observed, catalog) = (self.catalog.view(), self.region.get(), self.catalog.group());
         let hosted = view.tablets_on(self.settings.node).map(|tablet| tablet.id.group());
         let mut leaderless: BTreeSet<GroupId> = hosted.chain([GroupId::CATALOG]).collect();
-        // A sealed tablet serves nothing, so it counts as leaderless until the catalog lists its children.
-        let serving = running.iter().filter(|tablet| !tablet.is_sealed());
+        // A retired tablet serves nothing, so it counts as leaderless until the catalog lists its children.
+        let serving = running.iter().filter(|tablet| !tablet.is_retired());
         for group in serving.map(Tablet::group).chain([catalog]) {
             if group.leader().is_some() {
                 leaderless.remove(&group.id());

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! disk              every 200 ms   never blocks: write admission depends on its latest measurement
-//! tablets           every second   waits for proposals: due flushes, quarantine, idempotency tokens
+//! tablets           every second   waits for proposals: due flushes, quarantine, request IDs
 //! seals             every second   encodes finished series blocks, one tablet per four cores
 //! small files       every 30 s     merges those of restores and copies, one tablet per four cores
 //! feeds             every 3 s      compacts one trimmed feed at a time

@@ -133,7 +133,7 @@ impl BacklogGuard {
         let view = self.catalog.view();
         let default_budget = disk.map(|disk| disk.default_budget(self.settings.backlog_budget_percent));
         let mut backlogs = BTreeMap::new();
-        for tablet in self.tablets.unsealed() {
+        for tablet in self.tablets.not_retired() {
             let Some(table) = view.table_by_id(tablet.descriptor().table) else {
                 continue;
             };

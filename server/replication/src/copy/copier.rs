@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, watch};
 
 /// Scans that the copies of one node run at a time. Each occupies a core.
 const SCANS_MAX: usize = 2;
-/// Memory for the chunks of all copies to one peer. Per peer, so that a slow one cannot starve the others.
+/// Memory for the entry batches of all copies to one peer. Per peer, so that a slow one cannot starve the others.
 const MEMORY_BYTES_PER_PEER: usize = 64 << 20;
 /// How often a node with a throttled copy counts the nodes that share the rate.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(2);
@@ -151,7 +151,7 @@ impl Copier {
         if view.tables.values().all(|table| table.unfinished_round().is_none()) {
             return owed;
         }
-        for tablet in self.deps.tablets.unsealed() {
+        for tablet in self.deps.tablets.not_retired() {
             let Some(table) = view.table_by_id(tablet.descriptor().table) else {
                 continue;
             };
@@ -181,8 +181,11 @@ impl Copier {
     }
 
     fn reconcile(&self, view: &CatalogView) {
-        let at_home = self.deps.location.check(view).is_ok();
-        let wanted = self.owed(view).into_iter().filter(|owed| at_home && owed.may_run());
+        let is_confirmed = self.deps.location.check(view).is_ok();
+        let wanted = self
+            .owed(view)
+            .into_iter()
+            .filter(|owed| is_confirmed && owed.may_run());
         let wanted: BTreeMap<_, _> = wanted.map(|owed| (owed.key(), owed)).collect();
         let mut running = self.running.lock();
         running.copies.retain(|key, copy| {

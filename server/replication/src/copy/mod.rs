@@ -3,20 +3,20 @@
 //! ```text
 //!  source tablet's leader                          any node of the peer          target tablets' leaders
 //!  CopyFilter ───────────────────────────────────> merge ──────────────────────> copy_filter
-//!  export ─> compress ─> throttle ─> ShipCopy ═══> validate, clip ─────────────> import
+//!  read ───> compress ─> throttle ─> ShipCopy ═══> validate, clip ─────────────> import
 //!     ^                                 │
 //!     └── record_copy (cursor) <────────┘
 //!  FinishCopy ───────────────────────────────────> ────────────────────────────> finish_import
 //!  record_copy (done)
 //! ```
-//! The only durable state of a copy is the cursor in the source tablet's log. It never passes a chunk that the peer has
-//! not committed, and importing is idempotent, so any leader can resume from it. The target keeps no state.
+//! The only durable state of a copy is the cursor in the source tablet's log. It never passes an entry batch that the
+//! peer has not committed, and importing is idempotent, so any leader can resume from it. The target keeps no state.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `copier` | runs one task per tablet and peer, and reports their progress |
 //! | `task` | one copy |
-//! | `pacing` | the rate limit, chunk sizes, retry delays and the estimate of the time left |
+//! | `pacing` | the rate limit, entry batch sizes, retry delays and the estimate of the time left |
 //! | `target` | the receiving side |
 //! | `salvage` | reads and clears a table's salvage list |
 
@@ -33,7 +33,7 @@ use tidemark_base::{Error, Reason, Result, RowRange, TabletId};
 pub use salvage::SalvagedCells;
 pub use tidemark_proto::replication::CopyScope;
 
-/// Smaller chunks are processed on the async thread.
+/// Smaller entry batches are processed on the async thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// The rows of a copy's source tablet.
@@ -44,7 +44,7 @@ pub fn source_rows(scope: &CopyScope) -> RowRange {
     }
 }
 
-/// A message that carries one chunk of a copy.
+/// A message that carries one entry batch of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShipCopy {
     /// The source region.
@@ -53,10 +53,10 @@ pub struct ShipCopy {
     pub tablet: TabletId,
     /// The copy.
     pub scope: CopyScope,
-    /// How `chunk` is compressed.
+    /// How `entry_batch` is compressed.
     pub codec: ShipCodec,
-    /// The compressed chunk.
-    pub chunk: Bytes,
+    /// The compressed entry batch.
+    pub entry_batch: Bytes,
     /// Its uncompressed size, so that the receiver can enforce its limit before allocating.
     pub chunk_bytes: u64,
 }
@@ -67,9 +67,12 @@ async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send
         return Ok(job());
     }
     let done = tidemark_runtime::spawn_blocking(job).await;
-    done.map_err(|error| Error::internal(format!("processing a chunk failed: {error}")))
+    done.map_err(|error| Error::internal(format!("processing an entry batch failed: {error}")))
 }
 
-fn corrupt_chunk(why: impl std::fmt::Display) -> Error {
-    Error::invalid(Reason::MessageMalformed, format!("a copied chunk is corrupt: {why}"))
+fn corrupt_entry_batch(why: impl std::fmt::Display) -> Error {
+    Error::invalid(
+        Reason::MessageMalformed,
+        format!("a copied entry batch is corrupt: {why}"),
+    )
 }

@@ -1,7 +1,7 @@
-//! How fast a copy goes: the rate limit, chunk sizes, retry delays and the estimate of the time left. Pure; all times
-//! are monotonic.
+//! How fast a copy goes: the rate limit, entry batch sizes, retry delays and the estimate of the time left. Pure; all
+//! times are monotonic.
 
-use crate::settings::{COPY_CHUNK_BYTES_MIN, ReplicationSettings};
+use crate::settings::{COPY_ENTRY_BATCH_BYTES_MIN, ReplicationSettings};
 use crate::status::cause::{Backoff, Cause};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,15 +9,16 @@ use tidemark_base::{Error, ErrorKind, Reason};
 
 /// An idle copy saves up at most this much of its rate.
 const BURST: Duration = Duration::from_millis(250);
-/// Chunks are sized to be acknowledged within this time, so that a slow link shows progress and a failure loses little.
-const CHUNK_TIME_TARGET: Duration = Duration::from_secs(2);
+/// Entry batches are sized to be acknowledged within this time, so that a slow link shows progress and a failure loses
+/// little.
+const ENTRY_BATCH_TIME_TARGET: Duration = Duration::from_secs(2);
 /// The time left is estimated from the progress in this period.
 const SPEED_WINDOW: Duration = Duration::from_secs(60);
 /// Bounds of the delay while a copy waits for something that clears by itself.
 const WAIT_DELAY_MIN: Duration = Duration::from_millis(10);
 const WAIT_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// A token bucket that may go into debt, so that a chunk of any size can pass.
+/// A token bucket that may go into debt, so that an entry batch of any size can pass.
 #[derive(Debug, Default)]
 pub(super) struct TokenBucket {
     /// Bytes per second; `None` = unlimited.
@@ -55,32 +56,32 @@ impl TokenBucket {
     }
 }
 
-/// The size of a link's next chunk, which follows the time that the previous ones took.
+/// The size of a link's next entry batch, which follows the time that the previous ones took.
 #[derive(Debug)]
-pub(super) struct ChunkSize {
+pub(super) struct EntryBatchSize {
     bytes: usize,
     max: usize,
 }
 
-impl ChunkSize {
-    pub(super) fn new(max: usize) -> ChunkSize {
-        ChunkSize {
-            bytes: (max / 4).max(COPY_CHUNK_BYTES_MIN),
+impl EntryBatchSize {
+    pub(super) fn new(max: usize) -> EntryBatchSize {
+        EntryBatchSize {
+            bytes: (max / 4).max(COPY_ENTRY_BATCH_BYTES_MIN),
             max,
         }
     }
 
-    /// Under a rate limit, a chunk is at most half a second's worth.
+    /// Under a rate limit, an entry batch is at most half a second's worth.
     pub(super) fn next(&self, rate: Option<u64>) -> usize {
         let allowed = rate.map_or(usize::MAX, |rate| usize::try_from(rate / 2).unwrap_or(usize::MAX));
-        self.bytes.min(allowed).max(COPY_CHUNK_BYTES_MIN).min(self.max)
+        self.bytes.min(allowed).max(COPY_ENTRY_BATCH_BYTES_MIN).min(self.max)
     }
 
-    /// A chunk was acknowledged, or failed, after `took`.
+    /// An entry batch was acknowledged, or failed, after `took`.
     pub(super) fn on_response(&mut self, took: Duration, acknowledged: bool) {
-        if took > CHUNK_TIME_TARGET {
-            self.bytes = (self.bytes / 2).max(COPY_CHUNK_BYTES_MIN);
-        } else if acknowledged && took < CHUNK_TIME_TARGET / 2 {
+        if took > ENTRY_BATCH_TIME_TARGET {
+            self.bytes = (self.bytes / 2).max(COPY_ENTRY_BATCH_BYTES_MIN);
+        } else if acknowledged && took < ENTRY_BATCH_TIME_TARGET / 2 {
             self.bytes = (self.bytes * 2).min(self.max);
         }
     }
@@ -183,21 +184,21 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn the_bucket_holds_the_rate_with_chunks_of_any_size() {
-        for chunk in [100, 1_000, 50_000] {
+    fn the_bucket_holds_the_rate_with_entry_batches_of_any_size() {
+        for entry_batch in [100, 1_000, 50_000] {
             let (mut bucket, mut now, mut sent) = (TokenBucket::default(), 100 * SECOND, 0);
             bucket.set_rate(Some(1_000), now);
             // Idle time is not saved up.
             now += 900 * SECOND;
             while now < 1_100 * SECOND {
-                match bucket.take(chunk, now) {
-                    Ok(()) => sent += chunk,
+                match bucket.take(entry_batch, now) {
+                    Ok(()) => sent += entry_batch,
                     Err(delay) => now += delay.max(Duration::from_millis(1)),
                 }
             }
             assert!(
-                (100_000..=100_250 + chunk).contains(&sent),
-                "{sent} in chunks of {chunk}"
+                (100_000..=100_250 + entry_batch).contains(&sent),
+                "{sent} in entry batches of {entry_batch}"
             );
         }
     }
@@ -215,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn chunks_follow_the_speed_of_the_link() {
-        let mut size = ChunkSize::new(1 << 20);
+    fn entry_batches_follow_the_speed_of_the_link() {
+        let mut size = EntryBatchSize::new(1 << 20);
         size.on_response(Duration::ZERO, false);
         assert_eq!(size.next(None), 256 << 10);
         (0..9).for_each(|_| size.on_response(Duration::ZERO, true));
         assert_eq!((size.next(None), size.next(Some(100_000))), (1 << 20, 50_000));
         (0..20).for_each(|_| size.on_response(10 * SECOND, true));
-        assert_eq!(size.next(None), COPY_CHUNK_BYTES_MIN);
+        assert_eq!(size.next(None), COPY_ENTRY_BATCH_BYTES_MIN);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! Each tablet stores its own part. The list belongs to the table, so it outlives links.
 
-use super::{compute, corrupt_chunk};
+use super::{compute, corrupt_entry_batch};
 use crate::call::{TabletCall, across_splits, call_tablet};
 use crate::protocol::TabletAccess;
 use crate::status::report::SalvageReport;
@@ -15,7 +15,7 @@ use tidemark_base::{Error, Reason, Result, TabletId};
 use tidemark_catalog::{Catalog, CatalogView};
 use tidemark_proto::replication::{ListPosition, TabletPage};
 use tidemark_runtime::SharedClock;
-use tidemark_tablet::{Chunk, Tablet};
+use tidemark_tablet::{EntryBatch, Tablet};
 
 /// A page ends with the cell that reaches this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -59,9 +59,9 @@ pub(crate) async fn read(
     })?;
     let call = TabletCall::Salvage(position.clone());
     let page: TabletPage = call_tablet(tablets, clock, ids[index], call).await?;
-    let (chunks, skip) = (page.chunks, position.skip);
-    let bytes = chunks.iter().map(Bytes::len).sum();
-    let (cells, has_more) = compute(bytes, move || cells_after(chunks, skip)).await??;
+    let (entry_batches, skip) = (page.entry_batches, position.skip);
+    let bytes = entry_batches.iter().map(Bytes::len).sum();
+    let (cells, has_more) = compute(bytes, move || cells_after(entry_batches, skip)).await??;
     let next = match (has_more, page.next) {
         (true, _) => Some(ListPosition {
             skip: skip + cells.len() as u64,
@@ -78,11 +78,11 @@ pub(crate) async fn read(
 }
 
 /// One page of the cells after the first `skip`, and whether more follow.
-fn cells_after(chunks: Vec<Bytes>, mut skip: u64) -> Result<(Vec<RowEntry>, bool)> {
+fn cells_after(entry_batches: Vec<Bytes>, mut skip: u64) -> Result<(Vec<RowEntry>, bool)> {
     let (mut cells, mut bytes, mut has_more) = (Vec::new(), 0, false);
-    for chunk in chunks {
-        let chunk = Chunk::decode(chunk).map_err(corrupt_chunk)?;
-        let visited = chunk.visit_cells(
+    for entry_batch in entry_batches {
+        let entry_batch = EntryBatch::decode(entry_batch).map_err(corrupt_entry_batch)?;
+        let visited = entry_batch.visit_cells(
             |_| true,
             |cell| {
                 if skip > 0 {
@@ -102,7 +102,7 @@ fn cells_after(chunks: Vec<Bytes>, mut skip: u64) -> Result<(Vec<RowEntry>, bool
                 }
             },
         );
-        visited.map_err(corrupt_chunk)?;
+        visited.map_err(corrupt_entry_batch)?;
     }
     Ok((cells, has_more))
 }
@@ -141,14 +141,18 @@ pub(crate) fn reports(tablets: &dyn TabletAccess) -> Vec<SalvageReport> {
             late,
         })
     };
-    tablets.unsealed().into_iter().filter_map(of).collect()
+    tablets.not_retired().into_iter().filter_map(of).collect()
 }
 
 /// Serves [`TabletCall::Salvage`].
 pub(crate) async fn serve_page(tablet: &Tablet, position: ListPosition) -> Result<TabletPage> {
     let page = tablet.salvage(position.from).await?;
     Ok(TabletPage {
-        chunks: page.chunks.iter().map(|chunk| chunk.bytes().clone()).collect(),
+        entry_batches: page
+            .entry_batches
+            .iter()
+            .map(|entry_batch| entry_batch.bytes().clone())
+            .collect(),
         visible: Vec::new(),
         next: page.next,
     })
@@ -160,7 +164,7 @@ mod tests {
     use tidemark_base::{CommitTs, FamilyId, RegionId};
 
     #[test]
-    fn chunks_that_exceed_a_page_yield_every_cell_once() {
+    fn entry_batches_that_exceed_a_page_yield_every_cell_once() {
         let cell = |timestamp| RowEntry::Cell {
             row: vec![b'r'; 4_000].into(),
             family: FamilyId::derive("m", 0),
@@ -174,11 +178,11 @@ mod tests {
             value: Bytes::new(),
         };
         let all: Vec<RowEntry> = (0..600).map(cell).collect();
-        let encode = |cells| Chunk::from_entries(cells).bytes().clone();
-        let chunks: Vec<Bytes> = all.chunks(200).map(encode).collect();
+        let encode = |cells| EntryBatch::from_entries(cells).bytes().clone();
+        let entry_batches: Vec<Bytes> = all.chunks(200).map(encode).collect();
         let (mut read, mut pages, mut has_more) = (Vec::new(), 0, true);
         while has_more {
-            let page = cells_after(chunks.clone(), read.len() as u64).unwrap();
+            let page = cells_after(entry_batches.clone(), read.len() as u64).unwrap();
             (pages, has_more) = (pages + 1, page.1);
             read.extend(page.0);
         }

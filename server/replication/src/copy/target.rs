@@ -7,9 +7,9 @@
 //!          -> commit timestamps within the clock offset?                else PEER_CLOCK_AHEAD (R8)
 //!          -> clip -> each tablet's leader                              BUSY during a write stall
 //! ```
-//! The chunk is validated once, here, because an invalid block would fail the commit on every replica.
+//! The entry batch is validated once, here, because an invalid block would fail the commit on every replica.
 
-use super::{CopyScope, ShipCopy, compute, corrupt_chunk, source_rows};
+use super::{CopyScope, ShipCopy, compute, corrupt_entry_batch, source_rows};
 use crate::batch::decompress;
 use crate::call::{FromReply, TabletCall, TabletReply, across_splits, call_tablet};
 use crate::link::rollback::check_not_rolled_back;
@@ -26,14 +26,14 @@ use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableI
 use tidemark_catalog::{Catalog, CatalogView, LinkState, SyncPhase};
 use tidemark_proto::replication::{FilterResponse, TabletCopyRequest};
 use tidemark_runtime::{ByteBudget, Permit, SharedClock, hlc_ms};
-use tidemark_tablet::{Chunk, CopyFilter, CopyOrigin, Tablet};
+use tidemark_tablet::{CopyFilter, CopyOrigin, EntryBatch, Tablet};
 use tokio::sync::Semaphore;
 
-/// Memory for the chunks that a node is receiving. It is separate from the feed's, which a copy must not starve.
+/// Memory for the entry batches that a node is receiving. It is separate from the feed's, which a copy must not starve.
 const MEMORY_BYTES: usize = 64 << 20;
-/// Minimum charge of a chunk, which therefore also limits their number.
-const CHUNK_COST_BYTES_MIN: usize = 256 << 10;
-/// Chunks that a node validates at a time. Each occupies a core.
+/// Minimum charge of an entry batch, which therefore also limits their number.
+const ENTRY_BATCH_COST_BYTES_MIN: usize = 256 << 10;
+/// Entry batches that a node validates at a time. Each occupies a core.
 const VALIDATIONS_MAX: usize = 2;
 /// Tablets that one message addresses at a time.
 const TABLET_CALLS_MAX: usize = 16;
@@ -45,13 +45,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 type Target = (TabletId, RowRange);
 
-fn tablet_request(from: &RegionIdentity, scope: &CopyScope, chunk: Bytes) -> TabletCopyRequest {
+fn tablet_request(from: &RegionIdentity, scope: &CopyScope, entry_batch: Bytes) -> TabletCopyRequest {
     TabletCopyRequest {
         round: scope.round,
         region: from.region.0.into(),
         common_hlc: scope.common_hlc,
         relinked: scope.relinked,
-        chunk,
+        entry_batch,
     }
 }
 
@@ -103,7 +103,7 @@ impl CopyTarget {
             let ask =
                 |(tablet, _): &Target| self.call::<FilterResponse>(*tablet, TabletCall::CopyFilter(request.clone()));
             for response in try_join_all(group.iter().map(ask)).await? {
-                let filter = CopyFilter::decode(&response.filter).map_err(corrupt_chunk)?;
+                let filter = CopyFilter::decode(&response.filter).map_err(corrupt_entry_batch)?;
                 match &mut merged {
                     Some(merged) => merged.merge(filter),
                     None => merged = Some(filter),
@@ -128,17 +128,19 @@ impl CopyTarget {
         Ok(())
     }
 
-    /// Validates a message's header and reserves its memory. Does not look at the chunk.
+    /// Validates a message's header and reserves its memory. Does not look at the entry batch.
     pub(crate) fn admit(&self, header: &ShipCopy) -> Result<Permit> {
         targets(&self.catalog.view(), &header.from, &header.scope)?;
-        // The chunk, and its parts in the requests to the tablets.
+        // The entry batch, and its parts in the requests to the tablets.
         let cost = usize::try_from(header.chunk_bytes.saturating_mul(2)).unwrap_or(usize::MAX);
-        let permit = self.memory.try_acquire(cost.clamp(CHUNK_COST_BYTES_MIN, MEMORY_BYTES));
+        let permit = self
+            .memory
+            .try_acquire(cost.clamp(ENTRY_BATCH_COST_BYTES_MIN, MEMORY_BYTES));
         permit.ok_or_else(|| busy("this node's memory budget for incoming copies is exhausted"))
     }
 
-    /// Imports an admitted chunk. Returns when every affected tablet has committed its part.
-    pub(crate) async fn on_chunk(&self, message: ShipCopy, _memory: Permit) -> Result<()> {
+    /// Imports an admitted entry batch. Returns when every affected tablet has committed its part.
+    pub(crate) async fn on_entry_batch(&self, message: ShipCopy, _memory: Permit) -> Result<()> {
         across_splits(&self.catalog, |view| self.import(view, &message)).await
     }
 
@@ -146,14 +148,14 @@ impl CopyTarget {
         let ShipCopy { from, scope, .. } = message;
         // The catalog may have changed during the transfer.
         let tablets = targets(&view, from, scope)?;
-        let (codec, packed, declared) = (message.codec, message.chunk.clone(), message.chunk_bytes);
+        let (codec, packed, declared) = (message.codec, message.entry_batch.clone(), message.chunk_bytes);
         let unpack = move || {
-            let bytes = decompress(codec, &packed, declared).map_err(|error| corrupt_chunk(error.message()))?;
-            let chunk = Chunk::decode(bytes).map_err(corrupt_chunk)?;
-            chunk.validate().map_err(corrupt_chunk)?;
+            let bytes = decompress(codec, &packed, declared).map_err(|error| corrupt_entry_batch(error.message()))?;
+            let entry_batch = EntryBatch::decode(bytes).map_err(corrupt_entry_batch)?;
+            entry_batch.validate().map_err(corrupt_entry_batch)?;
             let mut parts = Vec::new();
-            partition(&chunk, &tablets, &mut parts);
-            Ok::<_, Error>((chunk.greatest_hlc(), parts))
+            partition(&entry_batch, &tablets, &mut parts);
+            Ok::<_, Error>((entry_batch.greatest_hlc(), parts))
         };
         let validation = self.validations.acquire().await;
         let (greatest_hlc, parts) = compute(declared as usize, unpack).await??;
@@ -167,7 +169,7 @@ impl CopyTarget {
             }
             try_join_all(imports).await?;
         }
-        let bytes = message.chunk.len() as u64;
+        let bytes = message.entry_batch.len() as u64;
         self.metrics.record_copy_received(&scope.table, &from.name, bytes);
         Ok(())
     }
@@ -224,18 +226,19 @@ fn targets(view: &CatalogView, from: &RegionIdentity, scope: &CopyScope) -> Resu
     let rows = source_rows(scope);
     let tablets = view.overlapping(table.id, &rows);
     if rows.is_empty() || tablets.is_empty() {
-        return Err(corrupt_chunk("its row range is empty"));
+        return Err(corrupt_entry_batch("its row range is empty"));
     }
     let shared = tablets.iter().map(|tablet| (tablet.id, tablet.range.intersect(&rows)));
     Ok(shared.collect())
 }
 
-/// Appends each tablet's part, unless it is empty. It bisects, because a chunk usually falls into one of many tablets.
-fn partition(chunk: &Chunk, tablets: &[Target], parts: &mut Vec<(TabletId, Chunk)>) {
+/// Appends each tablet's part, unless it is empty. It bisects, because an entry batch usually falls into one of many
+/// tablets.
+fn partition(entry_batch: &EntryBatch, tablets: &[Target], parts: &mut Vec<(TabletId, EntryBatch)>) {
     let (Some((tablet, first)), Some((_, last))) = (tablets.first(), tablets.last()) else {
         return;
     };
-    let part = chunk.clip(&RowRange {
+    let part = entry_batch.clip(&RowRange {
         start: first.start.clone(),
         end: last.end.clone(),
     });
@@ -265,8 +268,8 @@ pub(crate) async fn serve_import(tablet: &Tablet, request: TabletCopyRequest) ->
         return Err(busy("a tablet is waiting for compactions"));
     }
     let (origin, started_micros) = (origin_of(&request), tablet.now_micros());
-    let chunk = Chunk::decode(request.chunk).map_err(corrupt_chunk)?;
-    tablet.import(origin, chunk).await?;
+    let entry_batch = EntryBatch::decode(request.entry_batch).map_err(corrupt_entry_batch)?;
+    tablet.import(origin, entry_batch).await?;
     let now_micros = tablet.now_micros();
     let written_ms = hlc_ms(tablet.replication_state().last_commit_ts.hlc);
     if written_ms + SERVING_MS > (now_micros / 1_000) as u64 {
@@ -304,8 +307,8 @@ mod tests {
         };
         let tablets: Vec<Target> = (0..5).map(target).collect();
         let mut parts = Vec::new();
-        let chunk = Chunk::from_entries(&["a", "b", "c", "h", "k", "l"].map(cell));
-        partition(&chunk, &tablets, &mut parts);
+        let entry_batch = EntryBatch::from_entries(&["a", "b", "c", "h", "k", "l"].map(cell));
+        partition(&entry_batch, &tablets, &mut parts);
         let parts: Vec<_> = parts.iter().map(|(id, part)| (id.0, part.entries().unwrap())).collect();
         let expected = [
             (0, vec![cell("b"), cell("c")]),

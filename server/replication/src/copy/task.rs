@@ -1,11 +1,11 @@
 //! The copy of one tablet to one peer.
 //!
-//! One chunk is in flight at a time, so the peer applies them in order, and a tombstone never arrives after a cell that
-//! it covers. The next chunk is exported meanwhile. A failed attempt releases its slot and its memory, and the next one
-//! starts after the last acknowledged chunk.
+//! One entry batch is in flight at a time, so the peer applies them in order, and a tombstone never arrives after a
+//! cell that it covers. The next entry batch is read meanwhile. A failed attempt releases its slot and its memory, and
+//! the next one starts after the last acknowledged entry batch.
 
-use super::pacing::{ChunkSize, Setback, Speedometer, TokenBucket};
-use super::{CopyScope, ShipCopy, compute, corrupt_chunk};
+use super::pacing::{EntryBatchSize, Setback, Speedometer, TokenBucket};
+use super::{CopyScope, ShipCopy, compute, corrupt_entry_batch};
 use crate::batch::compress;
 use crate::call::{PeerCall, call_peer};
 use crate::protocol::{PeerLink, RegionIdentity};
@@ -26,11 +26,11 @@ const TABLETS_PER_LINK: usize = 3;
 /// Tablets that were empty at the freeze have their own slots: they need round trips rather than bandwidth, and must
 /// finish before they fill up with the peer's rows.
 const EMPTY_TABLETS_PER_LINK: usize = 32;
-/// A chunk may exceed its size by one value of 8 MiB and its key.
-const CHUNK_EXCESS_BYTES: usize = 9 << 20;
+/// An entry batch may exceed its size by one value of 8 MiB and its key.
+const ENTRY_BATCH_EXCESS_BYTES: usize = 9 << 20;
 /// Less is copied too quickly for its progress to matter.
 const FLUSH_BYTES_MIN: u64 = 64 << 10;
-/// How often a chunk is resent to a busy peer before its memory is released.
+/// How often an entry batch is resent to a busy peer before its memory is released.
 const BUSY_RESENDS_MAX: u32 = 5;
 /// How often a throttled copy checks whether the rate has changed.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ pub(super) struct LinkShare {
     /// Makes throttled copies take turns.
     turn: tokio::sync::Mutex<()>,
     pub(super) bucket: Mutex<TokenBucket>,
-    chunk_size: Mutex<ChunkSize>,
+    entry_batch_size: Mutex<EntryBatchSize>,
     pub(super) speed: Mutex<Speedometer>,
 }
 
@@ -53,7 +53,7 @@ impl LinkShare {
             empty_slots: Semaphore::new(EMPTY_TABLETS_PER_LINK),
             turn: tokio::sync::Mutex::default(),
             bucket: Mutex::default(),
-            chunk_size: Mutex::new(ChunkSize::new(settings.copy_chunk_bytes_max)),
+            entry_batch_size: Mutex::new(EntryBatchSize::new(settings.copy_entry_batch_bytes_max)),
             speed: Mutex::new(Speedometer::new(now)),
         }
     }
@@ -61,11 +61,11 @@ impl LinkShare {
 
 /// A copy's state in memory, which is ahead of what the tablet has recorded.
 pub(super) struct CopyState {
-    /// Through the last acknowledged chunk.
+    /// Through the last acknowledged entry batch.
     pub(super) progress: CopyProgress,
     /// What has ended the last attempt, if nothing has moved since.
     pub(super) setback: Option<Setback>,
-    /// The peer has acknowledged the last chunk.
+    /// The peer has acknowledged the last entry batch.
     sent_all: bool,
     advanced_at: Duration,
     failures: u32,
@@ -85,7 +85,7 @@ impl CopyState {
     }
 }
 
-/// An exported chunk that is ready to be sent.
+/// An entry batch that is ready to be sent.
 struct Piece {
     /// `None` if the scan found nothing that the peer needs.
     message: Option<ShipCopy>,
@@ -171,9 +171,9 @@ impl CopyTask {
             self.tablet.flush().await.map_err(Setback::Here)?;
         }
         let cursor = self.state.lock().progress.cursor.clone();
-        let mut ready = self.export(scope, &filter, Some(cursor)).await?;
+        let mut ready = self.read_piece(scope, &filter, Some(cursor)).await?;
         while let Some(piece) = ready {
-            let next = self.export(scope, &filter, piece.next.clone());
+            let next = self.read_piece(scope, &filter, piece.next.clone());
             ((), ready) = futures::future::try_join(self.deliver(piece), next).await?;
         }
         Ok(())
@@ -182,11 +182,11 @@ impl CopyTask {
     async fn fetch_filter(&self, scope: &CopyScope) -> Result<CopyFilter, Error> {
         let call = PeerCall::CopyFilter(scope.clone());
         let response: FilterResponse = call_peer(&*self.link, self.from.clone(), call).await?;
-        CopyFilter::decode(&response.filter).map_err(corrupt_chunk)
+        CopyFilter::decode(&response.filter).map_err(corrupt_entry_batch)
     }
 
-    /// Exports and compresses the chunk at `cursor`. Returns `None` after the end.
-    async fn export(
+    /// Reads and compresses the entry batch at `cursor`. Returns `None` after the end.
+    async fn read_piece(
         &self,
         scope: &CopyScope,
         filter: &Arc<CopyFilter>,
@@ -194,44 +194,47 @@ impl CopyTask {
     ) -> Result<Option<Piece>, Setback> {
         let Some(cursor) = cursor else { return Ok(None) };
         let rate = self.share.bucket.lock().rate();
-        let bytes_max = self.share.chunk_size.lock().next(rate);
-        let memory = self.memory.acquire(bytes_max + CHUNK_EXCESS_BYTES).await;
+        let bytes_max = self.share.entry_batch_size.lock().next(rate);
+        let memory = self.memory.acquire(bytes_max + ENTRY_BATCH_EXCESS_BYTES).await;
         let mut memory = memory.map_err(|error| Setback::Here(Error::internal(error.to_string())))?;
         let _scan = self.scans.acquire().await;
-        let exported = self.tablet.export(scope.round, filter.clone(), cursor, bytes_max).await;
-        let exported = exported.map_err(Setback::Here)?;
+        let page = self
+            .tablet
+            .read_entries(scope.round, filter.clone(), cursor, bytes_max)
+            .await;
+        let page = page.map_err(Setback::Here)?;
         let mut message = None;
-        if !exported.chunk.is_empty() {
-            let bytes = exported.chunk.bytes().clone();
+        if !page.entry_batch.is_empty() {
+            let bytes = page.entry_batch.bytes().clone();
             let chunk_bytes = bytes.len();
             let compressed = compute(chunk_bytes, move || compress(bytes.to_vec())).await;
-            let (codec, chunk) = compressed.map_err(Setback::Here)?;
+            let (codec, entry_batch) = compressed.map_err(Setback::Here)?;
             message = Some(ShipCopy {
                 from: self.from.clone(),
                 tablet: self.tablet.descriptor().tablet,
                 scope: scope.clone(),
                 codec,
-                chunk,
+                entry_batch,
                 chunk_bytes: chunk_bytes as u64,
             });
         }
         // The compressor's buffer has the uncompressed size.
         memory.shrink_to(message.as_ref().map_or(0, |message| message.chunk_bytes as usize));
-        let fraction_ppm = match exported.next {
-            Some(_) => (f64::from(exported.fraction) * f64::from(WHOLE_PPM)) as u32,
+        let fraction_ppm = match page.next {
+            Some(_) => (f64::from(page.fraction) * f64::from(WHOLE_PPM)) as u32,
             None => WHOLE_PPM,
         };
         Ok(Some(Piece {
             message,
-            next: exported.next,
+            next: page.next,
             fraction_ppm: fraction_ppm.min(WHOLE_PPM),
             memory,
         }))
     }
 
-    /// Sends a chunk, and moves the cursor past it.
+    /// Sends an entry batch, and moves the cursor past it.
     async fn deliver(&self, piece: Piece) -> Result<(), Setback> {
-        let bytes = piece.message.as_ref().map_or(0, |message| message.chunk.len());
+        let bytes = piece.message.as_ref().map_or(0, |message| message.entry_batch.len());
         if let Some(message) = piece.message {
             self.send(message).await.map_err(Setback::Peer)?;
         }
@@ -260,12 +263,12 @@ impl CopyTask {
     async fn send(&self, message: ShipCopy) -> Result<(), Error> {
         let mut resends = 0;
         loop {
-            self.throttle(message.chunk.len()).await;
-            self.sent_bytes.add(message.chunk.len() as u64);
+            self.throttle(message.entry_batch.len()).await;
+            self.sent_bytes.add(message.entry_batch.len() as u64);
             let sent_at = self.clock.monotonic();
             let response = self.link.ship_copy(message.clone(), self.settings.ship_timeout()).await;
             let took = self.clock.monotonic().saturating_sub(sent_at);
-            self.share.chunk_size.lock().on_response(took, response.is_ok());
+            self.share.entry_batch_size.lock().on_response(took, response.is_ok());
             match response {
                 Err(error) if error.kind() == ErrorKind::Busy && resends < BUSY_RESENDS_MAX => {
                     self.state.lock().setback = Some(Setback::Peer(error));

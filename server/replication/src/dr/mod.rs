@@ -4,19 +4,19 @@
 //! |---|---|
 //! | `learn` | takes ownership from the responses of peers |
 //! | `peer` | the calls between regions |
-//! | `switchover`, `drain` | the planned change of owner, and its recovery after a crash |
+//! | `switchover`, `catch_up` | the planned change of owner, and its recovery after a crash |
 //! | `mode` | the change of mode |
-//! | `hold` | keeps a restarted or thawed owner from writing before it has asked its peers |
+//! | `owner_check` | keeps a restarted or thawed owner from writing before it has asked its peers |
 //! | `settle` | finds out when no former owner can contradict a promoted region any more |
 //! | `status` | whether a failover is safe |
 //!
 //! The catalog decides every change with a conditional command, so any number of nodes may drive the same one. A
 //! failover is a single such command; see [`crate::Replicator::failover`].
 
-pub(crate) mod drain;
-mod hold;
+pub(crate) mod catch_up;
 pub(crate) mod learn;
 mod mode;
+mod owner_check;
 pub(crate) mod peer;
 mod settle;
 pub(crate) mod status;
@@ -25,9 +25,9 @@ mod switchover;
 pub use switchover::SwitchoverOutcome;
 
 use crate::link::admin::LinkAdmin;
-use crate::link::home::Location;
+use crate::link::location::Location;
 use crate::link::monitor::Monitor;
-use hold::Hold;
+use owner_check::OwnerCheck;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(crate) struct Owners {
     admin: Arc<LinkAdmin>,
     monitor: Arc<Monitor>,
     location: Location,
-    hold: Hold,
+    owner_check: OwnerCheck,
     /// When this node started, in milliseconds since the Unix epoch.
     pub(crate) started_ms: u64,
 }
@@ -62,7 +62,7 @@ impl Owners {
         stop: CancellationToken,
     ) -> Arc<Owners> {
         let owners = Arc::new(Owners {
-            hold: Hold::new(&admin.clock),
+            owner_check: OwnerCheck::new(&admin.clock),
             started_ms: admin.clock.now_ms(),
             admin,
             monitor,
@@ -72,7 +72,7 @@ impl Owners {
         tasks.spawn("table-owners", async move {
             let work = futures::future::join4(
                 running.tick(),
-                running.release_holds(),
+                running.run_owner_checks(),
                 running.resume_switchovers(),
                 running.settle_failovers(),
             );

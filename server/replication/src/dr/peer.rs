@@ -27,16 +27,16 @@ pub(super) fn owner_request(table: &str, epoch: u32) -> OwnerRequest {
     }
 }
 
-pub(super) fn drain_request(table: &str, epoch: u32, to: &str, timeout: Duration) -> OwnerRequest {
+pub(super) fn catch_up_request(table: &str, epoch: u32, to: &str, timeout: Duration) -> OwnerRequest {
     OwnerRequest {
         to: to.to_owned(),
-        drain_timeout_ms: timeout.as_millis() as u64,
+        catch_up_timeout_ms: timeout.as_millis() as u64,
         ..owner_request(table, epoch)
     }
 }
 
-fn drain_timeout(request: &OwnerRequest) -> Duration {
-    super::switchover::clamp(Duration::from_millis(request.drain_timeout_ms))
+fn catch_up_timeout(request: &OwnerRequest) -> Duration {
+    super::switchover::clamp(Duration::from_millis(request.catch_up_timeout_ms))
 }
 
 impl Owners {
@@ -105,10 +105,11 @@ impl Owners {
         state.into_wire()
     }
 
-    /// Handles [`PeerCall::DrainOwner`].
-    pub(crate) async fn on_drain_owner(&self, from: &RegionIdentity, request: &OwnerRequest) -> Result<()> {
+    /// Handles [`PeerCall::AwaitCatchUp`].
+    pub(crate) async fn on_await_catch_up(&self, from: &RegionIdentity, request: &OwnerRequest) -> Result<()> {
         self.admit(from, request).await?;
-        self.catch_up(&request.table, &request.to, drain_timeout(request)).await
+        self.catch_up(&request.table, &request.to, catch_up_timeout(request))
+            .await
     }
 
     /// Handles [`PeerCall::Switchover`].
@@ -118,7 +119,7 @@ impl Owners {
         request: &OwnerRequest,
     ) -> Result<wire::SwitchoverOutcome> {
         self.admit(from, request).await?;
-        let timeout = drain_timeout(request);
+        let timeout = catch_up_timeout(request);
         let outcome = self.switch_here(&request.table, &request.to, timeout).await?;
         Ok(wire::SwitchoverOutcome {
             from: outcome.from,

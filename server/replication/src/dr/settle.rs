@@ -2,7 +2,7 @@
 //! that in which the owner's conditional writes may rest on old disks (INV-99).
 
 use super::Owners;
-use super::peer::drain_request;
+use super::peer::catch_up_request;
 use crate::call::PeerCall;
 use futures::future::{join, join_all, try_join_all};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tidemark_catalog::{LinkChange, Ownership, OwnershipChange, TableRecord};
 /// Delay between two attempts, which go on for as long as a peer is away.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long one attempt waits for a peer's backlog.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn is_contested(table: &TableRecord) -> bool {
     table.ownership.as_ref().and_then(Ownership::contested).is_some()
@@ -42,7 +42,7 @@ impl Owners {
                     join_all(unchecked.map(|table| self.check_writes(table))),
                 );
                 // A failed attempt means that a peer is still away or behind, which the status reports.
-                let _ = tokio::time::timeout(DRAIN_TIMEOUT * 2, attempts).await;
+                let _ = tokio::time::timeout(CATCH_UP_TIMEOUT * 2, attempts).await;
             }
             tokio::time::sleep(SETTLE_INTERVAL).await;
         }
@@ -54,7 +54,10 @@ impl Owners {
         let Some((peer, link)) = links.find(|(peer, _)| self.monitor.is_in_contact(peer)) else {
             return Ok(());
         };
-        if self.drain(table.id, link.peer, table.revision, DRAIN_TIMEOUT).await? {
+        if self
+            .await_shipped(table.id, link.peer, table.revision, CATCH_UP_TIMEOUT)
+            .await?
+        {
             self.admin
                 .set_link(&table.name, peer, LinkChange::SetUncheckedWrites(false))
                 .await?;
@@ -68,12 +71,12 @@ impl Owners {
             return Ok(());
         }
         let epoch = table.ownership.as_ref().map_or(0, |ours| ours.epoch);
-        let request = drain_request(&table.name, epoch, here, DRAIN_TIMEOUT);
-        let mut drains = Vec::new();
+        let request = catch_up_request(&table.name, epoch, here, CATCH_UP_TIMEOUT);
+        let mut calls = Vec::new();
         for peer in table.links.keys() {
-            drains.push(self.call::<()>(peer, PeerCall::DrainOwner, &request));
+            calls.push(self.call::<()>(peer, PeerCall::AwaitCatchUp, &request));
         }
-        try_join_all(drains).await?;
+        try_join_all(calls).await?;
         self.change(table.id, OwnershipChange::Settle { epoch }).await
     }
 }

@@ -4,14 +4,14 @@
 //! owner                                              target
 //! check, and wait for the lag ── CheckTarget ──────> complete, its tablets commit, and it reaches the owner
 //! BeginSwitchover: fenced
-//! drain ──────────────────────── Ship, CheckTarget ─>
+//! catch up ───────────────────── Ship, CheckTarget ─>
 //! CommitSwitchover: the decision
 //! confirm ────────────────────── SyncOwner ────────> fetches the new epoch, gives it to its tablets
 //! ```
 //!
-//! Writes pause for the drain (one or two round trips) and the confirmation (two).
+//! Writes pause for the catch-up (one or two round trips) and the confirmation (two).
 
-use super::peer::{check_epoch, drain_request};
+use super::peer::{catch_up_request, check_epoch};
 use super::{Owners, conflict, owned};
 use crate::call::PeerCall;
 use crate::link::round::{MemberState, from_json, resync_action};
@@ -23,11 +23,11 @@ use tidemark_base::{CopyUse, Error, ErrorKind, Reason, RegionId, Result, TableId
 use tidemark_catalog::{LinkRecord, LinkState, Ownership, OwnershipChange, Switchover, TableRecord};
 use tidemark_proto::replication as wire;
 
-const DRAIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// How long the target may take to respond, before the fence and after the decision.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(8);
-/// The catalog's leader joins a switchover that has been draining for this long, in case its driver has died.
+/// The catalog's leader joins a switchover that has been catching up for this long, in case its driver has died.
 const RESUME_DELAY: Duration = Duration::from_millis(500);
 
 /// The result of a switchover.
@@ -41,11 +41,11 @@ pub struct SwitchoverOutcome {
     pub paused: Duration,
 }
 
-/// The drain timeout to use for a requested one.
+/// The catch-up timeout to use for a requested one.
 pub(super) fn clamp(timeout: Duration) -> Duration {
     match timeout.is_zero() {
-        true => DRAIN_TIMEOUT_DEFAULT,
-        false => timeout.min(DRAIN_TIMEOUT_MAX),
+        true => CATCH_UP_TIMEOUT_DEFAULT,
+        false => timeout.min(CATCH_UP_TIMEOUT_MAX),
     }
 }
 
@@ -72,7 +72,7 @@ impl Owners {
                     )),
             );
         }
-        let request = drain_request(table, ours.epoch, to, timeout);
+        let request = catch_up_request(table, ours.epoch, to, timeout);
         let outcome = self.forward(owner, PeerCall::Switchover, &request, (timeout + TARGET_TIMEOUT) * 2);
         let outcome: wire::SwitchoverOutcome = outcome.await?;
         Ok(SwitchoverOutcome {
@@ -142,7 +142,7 @@ impl Owners {
             self.check_target(table, to, epoch, TARGET_TIMEOUT).await?;
             try_join(
                 self.catch_up(name, to, timeout),
-                self.drain_former_owners(table, ours, to, timeout),
+                self.await_former_owners(table, ours, to, timeout),
             )
             .await
         };
@@ -166,28 +166,31 @@ impl Owners {
         let record = view.table_or_error(table)?;
         let link = link_with(record, to)?;
         check_link(table, &view.region_name, to, link)?;
-        match self.drain(record.id, link.peer, record.revision, timeout).await? {
+        match self
+            .await_shipped(record.id, link.peer, record.revision, timeout)
+            .await?
+        {
             true => Ok(()),
             false => Err(lagging(table, to, timeout)),
         }
     }
 
     /// Writes are never forwarded (R14), so the target must get those of earlier owners from them.
-    async fn drain_former_owners(
+    async fn await_former_owners(
         &self,
         table: &TableRecord,
         ours: &Ownership,
         to: &str,
         timeout: Duration,
     ) -> Result<()> {
-        let (name, request) = (&table.name, &drain_request(&table.name, ours.epoch, to, timeout));
+        let (name, request) = (&table.name, &catch_up_request(&table.name, ours.epoch, to, timeout));
         let mut calls = Vec::new();
         for (peer, _) in table.live_links() {
             if peer == to || !ours.former_owners.contains(peer) {
                 continue;
             }
             calls.push(async move {
-                let call = move || self.call::<()>(peer, PeerCall::DrainOwner, request);
+                let call = move || self.call::<()>(peer, PeerCall::AwaitCatchUp, request);
                 self.retry(timeout + TARGET_TIMEOUT, call).await.map_err(|error| {
                     let message = format!("{to} may lack writes of the former owner {peer}: {}", error.message());
                     Error::new(error.kind(), error.reason(), message).action(format!(
@@ -211,7 +214,8 @@ impl Owners {
         check_copy(&state, table, &self.admin.catalog.view().region_name)
     }
 
-    /// Drains, and commits or aborts. Fails with `SWITCHOVER_ABORTED` only after the abort has been applied.
+    /// Waits for the target to catch up, and commits or aborts. Fails with `SWITCHOVER_ABORTED` only after the abort
+    /// has been applied.
     async fn decide(&self, id: TableId, running: &Switchover) -> Result<()> {
         let view = self.admin.catalog.view();
         let Some((table, ours)) = view
@@ -223,14 +227,17 @@ impl Owners {
         let (to, revision) = (&running.to[..], running.revision);
         let elapsed_ms = self.admin.clock.now_ms().saturating_sub(running.started_ms);
         let left = Duration::from_millis(running.timeout_ms.saturating_sub(elapsed_ms));
-        let drain = async {
-            match self.drain(id, link_with(table, to)?.peer, revision, left).await? {
+        let caught_up = async {
+            match self
+                .await_shipped(id, link_with(table, to)?.peer, revision, left)
+                .await?
+            {
                 true => Ok(()),
                 false => Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms))),
             }
         };
-        // An idle table drains without a message, and must not be given to a region that has just died.
-        let ready = try_join(drain, self.check_target(table, to, ours.epoch, left));
+        // An idle table is caught up without a message, and must not be given to a region that has just died.
+        let ready = try_join(caught_up, self.check_target(table, to, ours.epoch, left));
         let ready = tokio::select! {
             biased;
             () = self.until_ended(id, revision) => return Ok(()),
@@ -362,7 +369,7 @@ fn check_copy(target: &MemberState, ours: &TableRecord, here: &str) -> Result<()
 fn lagging(table: &str, to: &str, timeout: Duration) -> Error {
     let message = format!("{to} did not catch up within {timeout:?}");
     Error::new(ErrorKind::FailedPrecondition, Reason::SwitchoverAborted, message).action(format!(
-        "find the cause of the lag (tidemark replication status {table}), or raise --drain-timeout"
+        "find the cause of the lag (tidemark replication status {table}), or raise --catch-up-timeout"
     ))
 }
 

@@ -5,7 +5,7 @@
 pub(crate) mod admin;
 pub(crate) mod drift;
 pub(crate) mod follow;
-pub(crate) mod home;
+pub(crate) mod location;
 pub(crate) mod mesh;
 pub(crate) mod monitor;
 pub(crate) mod retention;

@@ -7,7 +7,7 @@ use crate::dr::learn::{self, Reported};
 use crate::grants::Grants;
 use crate::link::drift::{Drift, PeerFamilies};
 use crate::link::follow::{self, Nudges};
-use crate::link::home::Location;
+use crate::link::location::Location;
 use crate::link::{drift, mesh, rollback};
 use crate::protocol::{FamilyQuery, LinkNote, PeerConnector, RegionIdentity};
 use crate::receive::receiver::check_peer;

@@ -35,8 +35,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl LinkAdmin {
-    /// See [`crate::Replicator::alter_table`]. `at_home` says whether this node may call the peers.
-    pub(crate) async fn alter_table(&self, command: Command, at_home: Result<()>) -> Result<CommandOutput> {
+    /// See [`crate::Replicator::alter_table`]. `address_check` says whether this node may call the peers.
+    pub(crate) async fn alter_table(&self, command: Command, address_check: Result<()>) -> Result<CommandOutput> {
         let Command::AlterTable { name, set, drop, .. } = &command else {
             return Err(Error::internal("the command does not alter a table"));
         };
@@ -49,7 +49,7 @@ impl LinkAdmin {
         let Some(table) = view.table(name).filter(needs_peers) else {
             return self.catalog.execute(command).await;
         };
-        at_home?;
+        address_check?;
         let check = RetentionRequest {
             table: table.name.clone(),
             epoch: epoch_of(table),

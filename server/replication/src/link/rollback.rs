@@ -19,10 +19,10 @@ pub(crate) async fn detect(tablet: &Tablet, last_seq: u64, response: &Result<Shi
     match response {
         Err(error) if error.reason() == Reason::OriginRolledBack => Some(RolledBack::Here),
         Err(error) if error.reason() == Reason::TargetRolledBack => Some(RolledBack::Peer),
-        // INV-59: the peer knows a child of this tablet. That is possible only if the tablet is sealed.
+        // INV-59: the peer knows a child of this tablet. That is possible only if the tablet is retired.
         Err(error) if error.reason() == Reason::Superseded => {
             tablet.confirmed_feed_end(READ_INDEX_TIMEOUT).await?;
-            (!tablet.is_sealed()).then_some(RolledBack::Here)
+            (!tablet.is_retired()).then_some(RolledBack::Here)
         }
         Ok(shipped) if shipped.applied_seq > last_seq => {
             let end = tablet.confirmed_feed_end(READ_INDEX_TIMEOUT).await?;

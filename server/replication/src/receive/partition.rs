@@ -24,7 +24,8 @@ use crate::batch::BatchRecord;
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
 use tidemark_tablet::{
-    Chunk, FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, UnreadableRecord, WriteToken,
+    EntryBatch, FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, UnreadableRecord,
+    WriteRequestId,
 };
 
 /// A decoded feed record.
@@ -38,8 +39,8 @@ pub enum Decoded {
         first: CommitTs,
         /// Offset of each row's commit timestamp from `first`.
         offsets: Vec<u32>,
-        /// The token of the batch or conditional write. It goes to every tablet that gets a row.
-        token: Option<WriteToken>,
+        /// The request ID of the batch or conditional write. It goes to every tablet that gets a row.
+        request_id: Option<WriteRequestId>,
         /// The rows.
         batch: PackedBatch,
         /// The encoded record, which is quarantined if its rows cannot be routed.
@@ -66,7 +67,7 @@ pub enum Decoded {
         /// When the origin wrote the record.
         commit_ts: CommitTs,
         /// The entries.
-        chunk: Chunk,
+        entry_batch: EntryBatch,
     },
     /// A record to quarantine for an operator.
     Unreadable(UnreadableRecord),
@@ -166,7 +167,7 @@ fn decode_record(record: BatchRecord) -> Decoded {
         Ok(FeedEntry::Write {
             first,
             offsets,
-            token,
+            request_id,
             batch,
         }) => {
             let offsets = offsets.unwrap_or_else(|| (0..batch.rows_len() as u32).collect());
@@ -180,15 +181,19 @@ fn decode_record(record: BatchRecord) -> Decoded {
                 seq,
                 first,
                 offsets,
-                token,
+                request_id,
                 batch,
                 body,
             }
         }
         Ok(FeedEntry::ClosedTimestamp { commit_ts }) => Decoded::Close { seq, commit_ts },
         Ok(FeedEntry::Retention(change)) => Decoded::Retention { seq, change },
-        Ok(FeedEntry::Entries { commit_ts, chunk }) => match chunk.validate() {
-            Ok(()) => Decoded::Entries { seq, commit_ts, chunk },
+        Ok(FeedEntry::Entries { commit_ts, entry_batch }) => match entry_batch.validate() {
+            Ok(()) => Decoded::Entries {
+                seq,
+                commit_ts,
+                entry_batch,
+            },
             Err(error) => unreadable_record(seq, error.to_string(), body),
         },
         Err(error) => unreadable_record(seq, error.to_string(), body),
@@ -262,9 +267,9 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 }
                 None
             }
-            Decoded::Entries { seq, chunk, .. } => {
+            Decoded::Entries { seq, entry_batch, .. } => {
                 for ((_, batch), (_, rows)) in batches.iter_mut().zip(tablets) {
-                    batch.entries.push((seq, chunk.clip(rows)));
+                    batch.entries.push((seq, entry_batch.clip(rows)));
                 }
                 None
             }
@@ -273,10 +278,10 @@ pub fn partition_batch(shipped: ShipBatch, tablets: &[(TabletId, RowRange)]) -> 
                 seq,
                 first,
                 offsets,
-                token,
+                request_id,
                 batch,
                 body,
-            } => match partition_write(seq, first, &offsets, token, &batch, &shipped.range, tablets) {
+            } => match partition_write(seq, first, &offsets, request_id, &batch, &shipped.range, tablets) {
                 Ok(parts) => {
                     for (at, part) in parts {
                         batches[at].1.parts.push(part);
@@ -318,7 +323,7 @@ fn partition_write(
     seq: u64,
     first: CommitTs,
     offsets: &[u32],
-    token: Option<WriteToken>,
+    request_id: Option<WriteRequestId>,
     batch: &PackedBatch,
     range: &RowRange,
     tablets: &[(TabletId, RowRange)],
@@ -334,7 +339,7 @@ fn partition_write(
         let part = RemotePart {
             first,
             offsets: offsets.to_vec(),
-            token,
+            request_id,
             batch: batch.clone(),
             seq,
         };
@@ -364,7 +369,7 @@ fn partition_write(
                 RemotePart {
                     first,
                     offsets: kept,
-                    token,
+                    request_id,
                     batch: share,
                     seq,
                 },

@@ -75,7 +75,7 @@ fn write(seq: u64, first: u64, offsets: &[u32], rows: &[Row]) -> Decoded {
         seq,
         first: commit_ts(first),
         offsets: offsets.to_vec(),
-        token: None,
+        request_id: None,
         batch: batch(rows),
         body: Bytes::from_static(b"body"),
     }
@@ -215,7 +215,7 @@ fn a_part_too_large_to_re_encode_is_still_applied() {
         seq: 1,
         first: commit_ts(100),
         offsets: vec![0, 1, 2, 3],
-        token: None,
+        request_id: None,
         batch: builder.finish().unwrap(),
         body: Bytes::new(),
     };
@@ -264,15 +264,15 @@ fn an_undecodable_record_counts_as_a_write_and_closes_no_timestamp() {
 
 /// INV-77, INV-78
 #[test]
-fn every_tablet_gets_the_epoch_and_only_the_rows_tablet_gets_the_token() {
-    let token = Some(WriteToken::Batch([7; 16]));
+fn every_tablet_gets_the_epoch_and_only_the_rows_tablet_gets_the_request_id() {
+    let request_id = Some(WriteRequestId::Batch([7; 16]));
     let entry = FeedEntry::Write {
         first: CommitTs {
             epoch: 3,
             ..commit_ts(5)
         },
         offsets: None,
-        token,
+        request_id,
         batch: batch(&[put("d")]),
     };
     let record = BatchRecord {
@@ -284,10 +284,10 @@ fn every_tablet_gets_the_epoch_and_only_the_rows_tablet_gets_the_token() {
     shipped.decoded = decode_records(vec![record]);
     let batches = partition_batch(shipped, &tablets());
     assert!(batches.iter().all(|(_, batch)| batch.closed_epoch == 3));
-    let tokens = batches
+    let request_ids = batches
         .iter()
-        .map(|(_, batch)| batch.parts.first().and_then(|part| part.token));
-    assert_eq!(tokens.collect::<Vec<_>>(), [None, token, None]);
+        .map(|(_, batch)| batch.parts.first().and_then(|part| part.request_id));
+    assert_eq!(request_ids.collect::<Vec<_>>(), [None, request_id, None]);
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -373,7 +373,7 @@ fn records_that_expand_are_shipped_alone() {
             seq: 1,
             first: commit_ts(1),
             offsets: vec![0],
-            token: None,
+            request_id: None,
             batch: builder.finish().unwrap(),
             body: Bytes::new(),
         };

@@ -29,16 +29,16 @@ impl Replicator {
         self.on_admitted_copy(message, memory).await
     }
 
-    /// The first half of [`Replicator::on_ship_copy`], for a message whose chunk has not arrived yet.
+    /// The first half of [`Replicator::on_ship_copy`], for a message whose entry batch has not arrived yet.
     pub fn admit_copy(&self, header: &ShipCopy) -> Result<Permit> {
-        self.check_home()?;
+        self.check_address()?;
         self.inner.copy_target.admit(header)
     }
 
-    /// The second half of [`Replicator::on_ship_copy`]: imports the chunk.
+    /// The second half of [`Replicator::on_ship_copy`]: imports the entry batch.
     pub async fn on_admitted_copy(&self, message: ShipCopy, memory: Permit) -> Result<()> {
-        self.check_home()?;
-        self.inner.copy_target.on_chunk(message, memory).await
+        self.check_address()?;
+        self.inner.copy_target.on_entry_batch(message, memory).await
     }
 
     /// Returns one page of the table's salvage list. The empty token starts the list.
@@ -114,7 +114,7 @@ impl Replicator {
 
     async fn ask_progress(&self, view: &CatalogView, link: &LinkReport) -> Option<CopySummary> {
         // The peer of a blocked link would probably only delay the status.
-        if link.state == StreamState::Blocked || self.check_home().is_err() {
+        if link.state == StreamState::Blocked || self.check_address().is_err() {
             return None;
         }
         let peer = self.inner.admin.peers.link(view.peers.get(&link.peer)?);

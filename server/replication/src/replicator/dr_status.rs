@@ -189,7 +189,7 @@ impl Replicator {
         if !records.iter().any(|table| table.links.contains_key(&peer.name)) {
             return Ok(BTreeMap::new());
         }
-        self.check_home()?;
+        self.check_address()?;
         let shared = records.iter().filter(|table| self.is_shared(table, &peer.name));
         let call = PeerCall::DrStatus(FactsRequest {
             tables: shared.map(|table| table.name.clone()).collect(),

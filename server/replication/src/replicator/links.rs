@@ -15,7 +15,7 @@ impl Replicator {
 
     /// Like [`Replicator::enable`]. The options are set before the copies start.
     pub async fn enable_with(&self, table: &str, peer: &str, options: LinkOptions) -> Result<Enabled> {
-        self.check_home()?;
+        self.check_address()?;
         let enabled = self.inner.admin.enable(table, peer, options).await?;
         self.inner.monitor.refresh(table).await;
         if let Some(mode) = options.mode {
@@ -41,7 +41,7 @@ impl Replicator {
         request: Option<u64>,
         options: LinkOptions,
     ) -> Result<ResyncPlan> {
-        self.check_home()?;
+        self.check_address()?;
         let plan = self.inner.admin.resync(table, peer, dry_run, request, options).await?;
         self.inner.monitor.refresh(table).await;
         Ok(plan)
@@ -50,13 +50,13 @@ impl Replicator {
     /// Executes a [`Command::AlterTable`]. A drop, a TTL or a version limit needs every linked region, and is in force
     /// in all of them on success (INV-97). After `UNKNOWN_OUTCOME`, only some have it.
     pub async fn alter_table(&self, command: Command) -> Result<CommandOutput> {
-        Box::pin(self.inner.admin.alter_table(command, self.check_home())).await
+        Box::pin(self.inner.admin.alter_table(command, self.check_address())).await
     }
 
     /// Disables replication in both regions, or only here if `local_only`. Unshipped writes stay in their region.
     pub async fn disable(&self, table: &str, peer: &str, local_only: bool) -> Result<()> {
         if !local_only {
-            self.check_home()?;
+            self.check_address()?;
         }
         self.inner.admin.disable(table, peer, local_only).await
     }

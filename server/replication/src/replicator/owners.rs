@@ -30,7 +30,7 @@ impl Replicator {
     ///
     /// Errors: FAILOVER_UNSAFE (unless `force`; also in a dry run), OPERATION_OUTDATED, NOT_REPLICATED.
     pub async fn failover(&self, table: &str, dry_run: bool, force: bool) -> Result<FailoverOutcome> {
-        self.check_home()?;
+        self.check_address()?;
         let (owners, catalog) = (&self.inner.owners, &self.inner.catalog);
         let assessed_epoch = owned(&catalog.view(), table)?.1.epoch;
         let both = futures::future::try_join(owners.refresh(table), self.assess_failover(table));
@@ -92,18 +92,19 @@ impl Replicator {
     /// Makes region `to` the table's owner without loss, and returns once it takes writes (R22). Works in any region
     /// of the table. A retry joins the running switchover, and a dropped call does not leave the table fenced.
     ///
-    /// `drain_timeout` bounds the wait for the lag, and then the pause of writes; zero selects 10 s, and the limit is
-    /// 10 minutes. Errors: SWITCHOVER_ABORTED, SWITCHOVER_PENDING, OPERATION_OUTDATED, NOT_REPLICATED, NOT_REPLICATED.
-    pub async fn switchover(&self, table: &str, to: &str, drain_timeout: Duration) -> Result<SwitchoverOutcome> {
-        self.check_home()?;
-        self.inner.owners.switchover(table, to, drain_timeout).await
+    /// `catch_up_timeout` bounds the wait for the lag, and then the pause of writes; zero selects 10 s, and the limit
+    /// is 10 minutes. Errors: SWITCHOVER_ABORTED, SWITCHOVER_PENDING, OPERATION_OUTDATED, NOT_REPLICATED,
+    /// NOT_REPLICATED.
+    pub async fn switchover(&self, table: &str, to: &str, catch_up_timeout: Duration) -> Result<SwitchoverOutcome> {
+        self.check_address()?;
+        self.inner.owners.switchover(table, to, catch_up_timeout).await
     }
 
     /// Records that a drill is about to move the table, or else ends its pending failback (ADR 64).
     ///
     /// Errors: OPERATION_OUTDATED (unless this region owns the table in `epoch`), NOT_REPLICATED.
     pub async fn set_failback(&self, table: &str, epoch: u32, drill: bool) -> Result<()> {
-        self.check_home()?;
+        self.check_address()?;
         let id = owned(&self.inner.catalog.view(), table)?.0.id;
         let change = OwnershipChange::SetFailback { epoch, drill };
         self.inner.owners.change(id, change).await
@@ -113,7 +114,7 @@ impl Replicator {
     ///
     /// Errors: PEER_UNREACHABLE (nothing has changed), SWITCHOVER_PENDING, OPERATION_OUTDATED, NOT_REPLICATED.
     pub async fn set_mode(&self, table: &str, mode: ReplicationMode) -> Result<Ownership> {
-        self.check_home()?;
+        self.check_address()?;
         self.inner.owners.set_mode(table, mode).await
     }
 

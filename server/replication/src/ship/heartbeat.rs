@@ -103,7 +103,7 @@ impl Heartbeats {
             let Some(tablet) = stream.idle_tablet(leaders) else {
                 continue;
             };
-            // Only a response tells a stream that the peer has its records, or that the quarantine has drained.
+            // Only a response tells a stream that the peer has its records, or that the quarantine has been replayed.
             // A record is also how a stream finds out that its grant has been revoked.
             if !stream.is_confirmed() || !self.grants.allow(&stream.peer, &stream.table) {
                 tablet.request_closed_timestamp();

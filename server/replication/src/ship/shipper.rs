@@ -7,7 +7,7 @@
 //! ```
 //! A paused, held or rolled-back link keeps its streams. They ship nothing but still measure lag.
 
-use crate::link::home::Location;
+use crate::link::location::Location;
 use crate::memory::{BatchMemory, TableMemory};
 use crate::protocol::{PeerConnector, RegionIdentity, TabletAccess};
 use crate::settings::ReplicationSettings;
@@ -109,7 +109,7 @@ impl Shipper {
             let now = self.deps.clock.monotonic();
             if now >= due || self.is_outdated(&terms) {
                 let term = |tablet: &Tablet| Some((tablet.descriptor().tablet, self.linked_term(tablet)?));
-                terms = self.deps.tablets.unsealed().iter().filter_map(term).collect();
+                terms = self.deps.tablets.not_retired().iter().filter_map(term).collect();
                 due = now + FULL_PASS_HEARTBEATS * self.deps.settings.heartbeat_interval();
                 self.reconcile();
             }
@@ -134,9 +134,9 @@ impl Shipper {
             let view = stream.view.lock().clone();
             view.with_feed(&stream.feed.borrow())
         };
-        // INV-43: a sealed tablet knows nothing of its children's writes.
-        let unsealed = running.values().filter(|stream| !stream.tablet.is_sealed());
-        unsealed.map(current).collect()
+        // INV-43: a retired tablet knows nothing of its children's writes.
+        let not_retired = running.values().filter(|stream| !stream.tablet.is_retired());
+        not_retired.map(current).collect()
     }
 
     /// The status of each link without a stream, for the tablets led here. While a link is PREPARING its feed is
@@ -176,7 +176,7 @@ impl Shipper {
     fn is_outdated(&self, terms: &BTreeMap<TabletId, u64>) -> bool {
         let differs = |tablet: &Tablet| self.linked_term(tablet) != terms.get(&tablet.descriptor().tablet).copied();
         let has_ended = |stream: &RunningStream| stream.ended.load(Ordering::Relaxed);
-        let tablets = self.deps.tablets.unsealed();
+        let tablets = self.deps.tablets.not_retired();
         let mut awake = tablets
             .iter()
             .filter(|tablet| !tablet.group().is_dormant(Duration::from_secs(1)));
@@ -271,7 +271,7 @@ impl Shipper {
             let leadership = tablet.group().leadership();
             leadership.ready.then_some((tablet, table, leadership.term))
         };
-        self.deps.tablets.unsealed().into_iter().filter_map(led).collect()
+        self.deps.tablets.not_retired().into_iter().filter_map(led).collect()
     }
 
     /// The status of a link before its stream has run.

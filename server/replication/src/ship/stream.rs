@@ -114,7 +114,7 @@ pub async fn run(deps: StreamDeps) {
             // The shipper restarts the stream from the persisted position.
             return;
         }
-        if deps.tablet.is_sealed() {
+        if deps.tablet.is_retired() {
             return;
         }
         let wait = start_steps(&deps, &mut core, &mut running);
@@ -385,7 +385,7 @@ fn leads_in(tablet: &Tablet, term: u64) -> bool {
 
 fn send(deps: &StreamDeps, core: &StreamCore, running: &Running, mut ship: Ship) {
     let leadership = deps.tablet.group().leadership();
-    let unconfirmed = match leadership.is_leader() && !deps.tablet.is_sealed() {
+    let unconfirmed = match leadership.is_leader() && !deps.tablet.is_retired() {
         true => leadership.unconfirmed,
         false => Duration::MAX,
     };

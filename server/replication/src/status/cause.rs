@@ -2,7 +2,7 @@
 //!
 //! When you add a cause, also document it in docs/runbooks/link-blocked.md.
 
-use crate::link::home::MOVE_ACTION;
+use crate::link::location::MOVE_ACTION;
 use tidemark_base::{Error, ErrorKind, Reason};
 use tidemark_catalog::{LinkRecord, RolledBack, TableRecord};
 

@@ -85,7 +85,7 @@ impl Leaders {
     /// A sample from leases and earlier confirmations alone.
     pub(crate) fn sample(&self) -> LeaderSample {
         let (at_ms, at, view) = (self.clock.now_ms(), self.clock.monotonic(), self.catalog.view());
-        let tablets = self.tablets.unsealed();
+        let tablets = self.tablets.not_retired();
         let confirmed = self.confirmed.lock();
         let leader = |tablet: Tablet| {
             let (id, table) = (tablet.descriptor().tablet.0, tablet.descriptor().table);

@@ -212,7 +212,7 @@ impl ReplicationMetrics {
         Counter::clone(&self.series(table, peer).copy_sent_bytes)
     }
 
-    /// Counts an imported chunk.
+    /// Counts an imported entry batch.
     pub fn record_copy_received(&self, table: &str, peer: &str, bytes: u64) {
         self.series(table, peer).copy_received_bytes.add(bytes);
     }

@@ -4,7 +4,7 @@
 //! continue it. A call divides the rows into *units*, each within one tablet of either region, and then repeats:
 //!
 //! ```text
-//! hold      every region's tablets hold their purge horizons and return their HLCs; the cut is above them all
+//! pin       every region's tablets pin their purge horizons and return their HLCs; the cut is above them all
 //! await     both regions have every write at or below the cut
 //! compare   both read a slice of a unit as of the cut; unequal digests are narrowed down to cells
 //! repair    the source region's cells are written at the cut, so that every later write wins

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result, RowRange};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
 use tidemark_proto::replication::task::Step;
-use tidemark_proto::replication::{Family, Held, RegionRequest, Rows, Splits, Task, Waiting};
+use tidemark_proto::replication::{Family, Pinned, RegionRequest, Rows, Splits, Task, Waiting};
 use tidemark_runtime::SharedClock;
 
 /// Tablets that are called at a time.
@@ -63,12 +63,12 @@ impl Verifier {
         let first = task.rows.first().map(range_of).unwrap_or_default();
         match task.step {
             Some(Step::Splits(limit)) => Ok(PeerReply::Splits(splits(view, table, &first, limit))),
-            Some(Step::Hold(())) => {
+            Some(Step::Pin(())) => {
                 task.revision = table.revision;
-                let held: Vec<Held> = self.call_overlapping(view, table, &task).await?;
-                Ok(PeerReply::Held(Held {
-                    hlc: held.iter().map(|held| held.hlc).max().unwrap_or(0),
-                    epoch: held.iter().map(|held| held.epoch).max().unwrap_or(0),
+                let pinned: Vec<Pinned> = self.call_overlapping(view, table, &task).await?;
+                Ok(PeerReply::Pinned(Pinned {
+                    hlc: pinned.iter().map(|pinned| pinned.hlc).max().unwrap_or(0),
+                    epoch: pinned.iter().map(|pinned| pinned.epoch).max().unwrap_or(0),
                     revision: table.revision,
                     families: families(table),
                 }))

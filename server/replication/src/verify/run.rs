@@ -18,13 +18,13 @@ use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange};
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::replication::task::Step;
 use tidemark_proto::replication::{
-    Cut, Family, Held, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Task, Waiting,
+    Cut, Family, Pinned, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Task, Waiting,
 };
 use tidemark_runtime::{hlc_from_ms, hlc_ms};
-use tidemark_tablet::Chunk;
+use tidemark_tablet::EntryBatch;
 
-/// How long tablets hold their purge horizons for a cut. It exceeds a call plus the clock offset between regions.
-const HOLD_MS: u64 = 60_000;
+/// How long tablets pin their purge horizons for a cut. It exceeds a call plus the clock offset between regions.
+const PIN_MS: u64 = 60_000;
 /// A call chooses no further cut after this long, so that the caller sees progress.
 const CALL_TIME: Duration = Duration::from_secs(2);
 /// No further scan begins after a cut has been used for this long.
@@ -124,7 +124,7 @@ struct Run<'a> {
     verifier: &'a Verifier,
     view: &'a CatalogView,
     table: &'a TableRecord,
-    /// This region, the peer, and the table's other regions. Those receive repairs too, so they must hold as well.
+    /// This region, the peer, and the table's other regions. Those receive repairs too, so they must pin as well.
     members: Vec<Member>,
     source: Option<Side>,
     findings: &'a Mutex<Findings>,
@@ -183,7 +183,7 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let rows: Vec<Rows> = progress.units.iter().map(|unit| unit.rows.clone()).collect();
-        let reached = self.hold(&rows).await?;
+        let reached = self.pin(&rows).await?;
         self.await_cut(&rows, &reached, deadline).await?;
 
         let until = self.verifier.clock.monotonic() + CUT_TIME;
@@ -227,37 +227,37 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Holds the purge horizons of all regions, and chooses a cut above them.
-    async fn hold(&self, rows: &[Rows]) -> Result<Reached> {
+    /// Pins the purge horizons of all regions, and chooses a cut above them.
+    async fn pin(&self, rows: &[Rows]) -> Result<Reached> {
         let mut cut = Cut {
             epoch: 0,
             hlc: 0,
-            held_until_hlc: hlc_from_ms(self.verifier.clock.now_ms() + HOLD_MS),
+            pinned_until_hlc: hlc_from_ms(self.verifier.clock.now_ms() + PIN_MS),
         };
         let task = Task {
             rows: rows.to_vec(),
             cut,
             revision: 0,
-            step: Some(Step::Hold(())),
+            step: Some(Step::Pin(())),
         };
         let calls: Vec<_> = (0..self.members.len()).map(|at| self.call(at, task.clone())).collect();
-        let held: Vec<Held> = try_join_all(calls).await?;
-        if let Some(family) = differing_family(&held[HERE].families, &held[PEER].families) {
+        let pinned: Vec<Pinned> = try_join_all(calls).await?;
+        if let Some(family) = differing_family(&pinned[HERE].families, &pinned[PEER].families) {
             // Schema changes reach the peer by themselves, so this is retried.
             let why = format!("the regions differ in family {family} or its TTL");
             return Err(Error::unavailable(Reason::LinkNotReady, why, RETRY_DELAY));
         }
-        cut.epoch = held[HERE].epoch;
-        if let Some(at) = held.iter().position(|held| held.epoch != cut.epoch) {
+        cut.epoch = pinned[HERE].epoch;
+        if let Some(at) = pinned.iter().position(|pinned| pinned.epoch != cut.epoch) {
             // A region in an earlier epoch can still write below any cut, and a cut there would miss the later epoch.
             let (here, other) = (&self.members[HERE].name, &self.members[at].name);
             let why = format!("regions {here} and {other} do not both know the table's latest change of owner");
             return Err(Error::unavailable(Reason::LinkNotReady, why, RETRY_DELAY));
         }
-        let greatest = held.iter().map(|held| held.hlc).max().unwrap_or(0);
+        let greatest = pinned.iter().map(|pinned| pinned.hlc).max().unwrap_or(0);
         let source = self.source.map(|side| self.member(side).region);
         cut.hlc = self.verifier.choose_cut(greatest, source);
-        let revisions = held.iter().map(|held| held.revision).collect();
+        let revisions = pinned.iter().map(|pinned| pinned.revision).collect();
         Ok(Reached { cut, revisions })
     }
 
@@ -342,10 +342,16 @@ impl<'a> Run<'a> {
         for mismatch in &compared.mismatches {
             entries.extend(mismatch.repair(source, repair_ts(cut)));
         }
-        let chunk = Chunk::from_entries(&entries).bytes().clone();
+        let entry_batch = EntryBatch::from_entries(&entries).bytes().clone();
         let tablet = self.view.route(self.table.id, &unit.rows.start).ok_or_else(no_tablet)?;
         let (tablets, clock) = (&*self.verifier.tablets, &self.verifier.clock);
-        call_tablet(tablets, clock, tablet.id, TabletCall::Repair(Repair { cut, chunk })).await
+        call_tablet(
+            tablets,
+            clock,
+            tablet.id,
+            TabletCall::Repair(Repair { cut, entry_batch }),
+        )
+        .await
     }
 
     /// Runs a task in the member with index `at`.

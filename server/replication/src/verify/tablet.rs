@@ -10,10 +10,10 @@ use std::time::Duration;
 use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
 use tidemark_proto::replication::task::Step;
-use tidemark_proto::replication::{Cell, Cut, Held, Piece, Position, Repair, Rows, Scan, Scanned, Task, Waiting};
+use tidemark_proto::replication::{Cell, Cut, Piece, Pinned, Position, Repair, Rows, Scan, Scanned, Task, Waiting};
 use tidemark_runtime::hlc_ms;
 use tidemark_tablet::{
-    Access, CancelCheck, Chunk, Engine, EngineError, FingerprintCursor, ReplicationState, StreamState, Tablet,
+    Access, CancelCheck, Engine, EngineError, EntryBatch, FingerprintCursor, ReplicationState, StreamState, Tablet,
     cell_hashes, engine_error, spawn_scan,
 };
 
@@ -28,19 +28,19 @@ const ROW_END: &str = "\u{10ffff}";
 
 /// Serves [`crate::TabletCall::Verify`].
 pub(crate) async fn serve(tablet: &Tablet, task: Task) -> Result<TabletReply> {
-    // Checked before the hold, so that the cut is above the entries that the schema's last change wrote.
+    // Checked before the pin, so that the cut is above the entries that the schema's last change wrote.
     let schema = schema_at(tablet, task.revision)?;
-    if task.step != Some(Step::Hold(())) && schema.epoch != task.cut.epoch {
+    if task.step != Some(Step::Pin(())) && schema.epoch != task.cut.epoch {
         return Err(stale_cut(
             tablet,
             "the tablet commits in another epoch than the table's other tablets",
         ));
     }
     match &task.step {
-        Some(Step::Hold(())) => Ok(TabletReply::Held(Held {
-            hlc: tablet.hold_purge_horizon(task.cut.held_until_hlc).await?,
+        Some(Step::Pin(())) => Ok(TabletReply::Pinned(Pinned {
+            hlc: tablet.pin_purge_horizon(task.cut.pinned_until_hlc).await?,
             epoch: schema.epoch,
-            ..Held::default()
+            ..Pinned::default()
         })),
         Some(Step::Close(())) => Ok(TabletReply::Waiting(wait(tablet, &task, schema.region, &[]).await?)),
         Some(Step::Await(())) => Ok(TabletReply::Waiting(
@@ -57,11 +57,12 @@ pub(crate) async fn serve(tablet: &Tablet, task: Task) -> Result<TabletReply> {
 }
 
 /// Serves [`crate::TabletCall::Repair`].
-pub(crate) async fn repair(tablet: &Tablet, Repair { cut, chunk }: Repair) -> Result<()> {
-    let chunk = Chunk::decode(chunk).and_then(|chunk| chunk.validate().map(|()| chunk));
-    let chunk =
-        chunk.map_err(|error| Error::invalid(Reason::MessageMalformed, format!("malformed repair: {error}")))?;
-    tablet.repair(chunk, repair_ts(cut), cut.held_until_hlc).await?;
+pub(crate) async fn repair(tablet: &Tablet, Repair { cut, entry_batch }: Repair) -> Result<()> {
+    let entry_batch =
+        EntryBatch::decode(entry_batch).and_then(|entry_batch| entry_batch.validate().map(|()| entry_batch));
+    let entry_batch =
+        entry_batch.map_err(|error| Error::invalid(Reason::MessageMalformed, format!("malformed repair: {error}")))?;
+    tablet.repair(entry_batch, repair_ts(cut), cut.pinned_until_hlc).await?;
     Ok(())
 }
 
@@ -80,12 +81,12 @@ fn schema_at(tablet: &Tablet, revision: u64) -> Result<Arc<TableSchema>> {
 async fn wait(tablet: &Tablet, task: &Task, here: RegionId, peers: &[RegionId]) -> Result<Waiting> {
     let mut waiting = Waiting::default();
     for pause_ms in WAIT_PAUSES_MS {
-        if tablet.is_sealed() {
+        if tablet.is_retired() {
             return Err(stale_cut(tablet, "the tablet has split"));
         }
         if tablet.replication_state().closed_hlc < task.cut.hlc {
             // This closes a timestamp now; an idle tablet would take its time.
-            tablet.hold_purge_horizon(task.cut.held_until_hlc).await?;
+            tablet.pin_purge_horizon(task.cut.pinned_until_hlc).await?;
         }
         waiting = waiting_for(&tablet.replication_state(), task, here, peers);
         if waiting.region.is_none() {
@@ -341,7 +342,7 @@ mod tests {
     const CUT: Cut = Cut {
         epoch: 3,
         hlc: 100 << 16,
-        held_until_hlc: u64::MAX,
+        pinned_until_hlc: u64::MAX,
     };
 
     fn set_stream(state: &mut ReplicationState, region: u16, range: (&'static str, Option<&'static str>), hlc: u64) {

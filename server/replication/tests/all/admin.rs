@@ -284,10 +284,10 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
     west.stop().await;
 }
 
-/// R17: a row that cannot be applied is quarantined, other rows are applied, and the quarantine drains automatically.
-/// INV-40: `complete` stays below the quarantined row while `applied` advances.
+/// R17: a row that cannot be applied is quarantined, other rows are applied, and the quarantine is replayed
+/// automatically. INV-40: `complete` stays below the quarantined row while `applied` advances.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_family_waits_in_quarantine_and_drains_by_itself() {
+async fn an_unknown_family_waits_in_quarantine_and_is_replayed() {
     let (wires, east, west) = east_and_west(6).await;
     wires.hide_families_from("west", true);
     east.create_table("t", &["m"], &["h"]).await;

@@ -8,7 +8,7 @@ use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason};
 use tidemark_catalog::{Command, LinkChange};
 use tidemark_replication::{LinkReport, ShipCodec, ShipCopy, StreamState};
 use tidemark_runtime::{Clock, RngSource};
-use tidemark_tablet::Chunk;
+use tidemark_tablet::EntryBatch;
 
 const VALUE_BYTES: usize = 4 << 10;
 
@@ -37,16 +37,20 @@ async fn load(region: &Region, rows: usize) -> usize {
 }
 
 fn bytes_sent(wire: &Wire) -> usize {
-    wire.chunks.lock().iter().map(|message| message.chunk.len()).sum()
+    wire.entry_batches
+        .lock()
+        .iter()
+        .map(|message| message.entry_batch.len())
+        .sum()
 }
 
-/// Waits until the wire holds the next chunk, and the tablet has recorded the earlier ones.
+/// Waits until the wire holds the next entry batch, and the tablet has recorded the earlier ones.
 async fn until_held(wire: &Wire, source: &Region, target: &Region) {
     until("the copy has reached the limit", || {
         let sync = source.tablets("t")[0].replication_state().sync.clone();
         let recorded = sync.and_then(|sync| sync.copies.get(&target.id).map(|copy| copy.bytes));
-        let count = wire.chunks.lock().len() as u64;
-        count >= wire.chunks_max.load(Ordering::Relaxed) && recorded.is_some_and(|bytes| bytes > 0)
+        let count = wire.entry_batches.lock().len() as u64;
+        count >= wire.entry_batches_max.load(Ordering::Relaxed) && recorded.is_some_and(|bytes| bytes > 0)
     })
     .await;
 }
@@ -61,19 +65,19 @@ async fn a_copy_resumes_after_a_crash_of_either_side() {
     let bytes = load(&east, 100).await;
     west.create_table("t", &["m"], &["r020", "r021", "r070"]).await;
     let wire = wires.wire("east", "west");
-    wire.chunks_max.store(15, Ordering::Relaxed);
+    wire.entry_batches_max.store(15, Ordering::Relaxed);
     east.replicator.enable("t", "west").await.unwrap();
 
     until_held(&wire, &east, &west).await;
     east.restart_tablets().await;
     east.restart_replicator(&wires, "east.example:7311");
     east.table_ready("t").await;
-    wire.chunks_max.store(25, Ordering::Relaxed);
+    wire.entry_batches_max.store(25, Ordering::Relaxed);
 
     until_held(&wire, &east, &west).await;
     west.restart_tablets().await;
     west.restart_replicator(&wires, "west.example:7311");
-    wire.chunks_max.store(0, Ordering::Relaxed);
+    wire.entry_batches_max.store(0, Ordering::Relaxed);
     west.table_ready("t").await;
 
     until_equal("t", &[&east, &west]).await;
@@ -95,7 +99,7 @@ async fn a_copy_continues_across_splits_of_either_side() {
     let bytes = load(&east, 100).await;
     west.create_table("t", &["m"], &[]).await;
     let wire = wires.wire("east", "west");
-    wire.chunks_max.store(25, Ordering::Relaxed);
+    wire.entry_batches_max.store(25, Ordering::Relaxed);
     east.replicator.enable("t", "west").await.unwrap();
     until_held(&wire, &east, &west).await;
     // The cursor lies after the first child, and before the last.
@@ -103,7 +107,7 @@ async fn a_copy_continues_across_splits_of_either_side() {
     east.split("t", "r090").await;
     west.split("t", "r010").await;
     assert!(west.status("t").await.incomplete);
-    wire.chunks_max.store(0, Ordering::Relaxed);
+    wire.entry_batches_max.store(0, Ordering::Relaxed);
     west.split("t", "r070").await;
 
     until_equal("t", &[&east, &west]).await;
@@ -123,8 +127,8 @@ async fn both_sides_show_a_slow_copy_while_new_writes_pass_it() {
     let (wires, east, west) = east_and_west(2).await;
     load(&east, 40).await;
     let wire = wires.wire("east", "west");
-    wire.chunks_max.store(5, Ordering::Relaxed);
-    wire.chunk_delay_ms.store(30, Ordering::Relaxed);
+    wire.entry_batches_max.store(5, Ordering::Relaxed);
+    wire.entry_batch_delay_ms.store(30, Ordering::Relaxed);
     east.replicator.enable("t", "west").await.unwrap();
     until_held(&wire, &east, &west).await;
 
@@ -148,7 +152,7 @@ async fn both_sides_show_a_slow_copy_while_new_writes_pass_it() {
 
     wire.duplicate.store(true, Ordering::Relaxed);
     wire.drop_every_nth_response.store(4, Ordering::Relaxed);
-    wire.chunks_max.store(0, Ordering::Relaxed);
+    wire.entry_batches_max.store(0, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     let done = west.status("t").await;
     assert!(done.sync.is_none() && !done.incomplete, "{done:?}");
@@ -162,7 +166,7 @@ async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
     let (wires, east, west) = east_and_west(3).await;
     load(&east, 100).await;
     let wire = wires.wire("east", "west");
-    wire.chunks_max.store(1, Ordering::Relaxed);
+    wire.entry_batches_max.store(1, Ordering::Relaxed);
     east.replicator.enable("t", "west").await.unwrap();
     let set_rate = |rate| {
         east.catalog.execute(Command::SetLink {
@@ -176,12 +180,15 @@ async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
     let waits_for_resume = |link: &LinkReport| link.sync.iter().any(|sync| sync.waiting_for[0].contains("resumed"));
     east.until_status("t", "paused", waits_for_resume).await;
 
-    let (started, before) = (east.clock.monotonic(), wire.chunks.lock().len());
+    let (started, before) = (east.clock.monotonic(), wire.entry_batches.lock().len());
     east.replicator.resume("t", "west").await.unwrap();
-    wire.chunks_max.store(0, Ordering::Relaxed);
-    until("chunks arrive", || wire.chunks.lock().len() >= before + 6).await;
-    // Two chunks may have passed the throttle before it was set, and the bucket lends one.
-    let sent: usize = wire.chunks.lock()[before + 3..].iter().map(|one| one.chunk.len()).sum();
+    wire.entry_batches_max.store(0, Ordering::Relaxed);
+    until("entry batches arrive", || wire.entry_batches.lock().len() >= before + 6).await;
+    // Two entry batches may have passed the throttle before it was set, and the bucket lends one.
+    let sent: usize = wire.entry_batches.lock()[before + 3..]
+        .iter()
+        .map(|one| one.entry_batch.len())
+        .sum();
     let allowed = RATE as f64 * ((east.clock.monotonic() - started).as_secs_f64() + 0.5);
     assert!(sent as f64 <= allowed, "{sent} bytes, but {allowed} are allowed");
     let has_estimate = |link: &LinkReport| link.sync.iter().any(|sync| sync.seconds_left.is_some());
@@ -194,7 +201,7 @@ async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_and_a_value_larger_than_a_chunk_are_copied() {
+async fn a_row_and_a_value_larger_than_an_entry_batch_are_copied() {
     let (wires, east, west) = east_and_west(4).await;
     east.create_table("t", &["m"], &["m"]).await;
     write_row(&east, "many cells", 1_000, 1 << 10).await;
@@ -204,9 +211,9 @@ async fn a_row_and_a_value_larger_than_a_chunk_are_copied() {
     west.until_status("t", "complete", is_complete).await;
     assert_eq!(west.digest("t").await.0, 1_001, "a complete region lacks cells");
     until_equal("t", &[&east, &west]).await;
-    let chunks = wires.wire("east", "west").chunks.lock().clone();
-    let large = chunks.iter().filter(|message| message.chunk_bytes > 320 << 10);
-    assert_eq!(large.count(), 1, "only the value exceeds the size of a chunk");
+    let entry_batches = wires.wire("east", "west").entry_batches.lock().clone();
+    let large = entry_batches.iter().filter(|message| message.chunk_bytes > 320 << 10);
+    assert_eq!(large.count(), 1, "only the value exceeds the size of an entry batch");
     let page = west.replicator.salvage("t", Bytes::new()).await.unwrap();
     let last = west.replicator.salvage("t", page.next.unwrap()).await.unwrap();
     assert!(page.cells.is_empty() && last.cells.is_empty() && last.next.is_none());
@@ -216,14 +223,14 @@ async fn a_row_and_a_value_larger_than_a_chunk_are_copied() {
 
 /// INV-42, R8.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
+async fn an_entry_batch_of_another_link_or_round_or_with_bad_contents_is_rejected() {
     let (wires, east, west) = east_and_west(5).await;
     load(&east, 10).await;
     let wire = wires.wire("east", "west");
-    wire.chunks_max.store(1, Ordering::Relaxed);
+    wire.entry_batches_max.store(1, Ordering::Relaxed);
     east.replicator.enable("t", "west").await.unwrap();
     until_held(&wire, &east, &west).await;
-    let good = wire.chunks.lock()[0].clone();
+    let good = wire.entry_batches.lock()[0].clone();
     let with = |change: &dyn Fn(&mut ShipCopy)| {
         let mut message = good.clone();
         change(&mut message);
@@ -232,10 +239,10 @@ async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
     let with_bytes = |bytes: Bytes| ShipCopy {
         codec: ShipCodec::None,
         chunk_bytes: bytes.len() as u64,
-        chunk: bytes,
+        entry_batch: bytes,
         ..good.clone()
     };
-    let ahead = Chunk::from_entries(&[RowEntry::Cell {
+    let ahead = EntryBatch::from_entries(&[RowEntry::Cell {
         row: "ahead".into(),
         family: FamilyId::derive("m", 0),
         qualifier: "q".into(),
@@ -257,7 +264,7 @@ async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
         (with(&|message| message.scope.to_table += 1), Reason::LinkBroken),
         (with(&|message| message.scope.round += 1), Reason::SyncPending),
         (with(&|message| message.scope.round -= 1), Reason::Superseded),
-        (with_bytes("not a chunk".into()), Reason::MessageMalformed),
+        (with_bytes("not an entry batch".into()), Reason::MessageMalformed),
         (with_bytes(ahead.bytes().clone()), Reason::PeerClockAhead),
     ] {
         assert_eq!(
@@ -266,7 +273,7 @@ async fn a_chunk_of_another_link_or_round_or_with_bad_contents_is_rejected() {
         );
     }
 
-    wire.chunks_max.store(0, Ordering::Relaxed);
+    wire.entry_batches_max.store(0, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     let late = west.replicator.on_ship_copy(good).await.unwrap_err();
     assert_eq!(late.reason(), Reason::Superseded);

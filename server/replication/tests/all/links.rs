@@ -21,7 +21,7 @@ fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Shi
     let entry = FeedEntry::Write {
         first,
         offsets: None,
-        token: None,
+        request_id: None,
         batch: cell("old", "m", "of an earlier table"),
     };
     let encoded = encode_batch(&[BatchRecord {

@@ -27,7 +27,7 @@ fn write(region: &Region, seq: u64, row: &str) -> BatchRecord {
     let entry = FeedEntry::Write {
         first,
         offsets: None,
-        token: None,
+        request_id: None,
         batch: cell(row, "m", "v"),
     };
     record(seq, entry.encode())

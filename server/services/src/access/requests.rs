@@ -77,7 +77,7 @@ inspect! { m;
     v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
     v1::GetRoutingRequest | v1::ListQuarantineRequest | v1::ReadSalvageRequest => table(&m.table),
     v1::WaitForPeerRequest => table(&m.table),
-    v1::ExportRequest | v1::LoadRequest => table(&m.table),
+    v1::ReadBackupPageRequest | v1::LoadRequest => table(&m.table),
     v1::GetTableRequest => table(&m.name),
     v1::ReplicationStatusRequest => if m.table.is_empty() { cluster() } else { table(&m.table) },
 
@@ -123,7 +123,7 @@ inspect! { m;
         "accept_loss": m.accept_loss,
     })),
 
-    v1::SwitchoverRequest => table(&m.table).action(json!({"to": m.to, "drain_timeout_ms": m.drain_timeout_ms})),
+    v1::SwitchoverRequest => table(&m.table).action(json!({"to": m.to, "catch_up_timeout_ms": m.catch_up_timeout_ms})),
     v1::FailoverRequest => table(&m.table).action(json!({"dry_run": m.dry_run, "force": m.force})),
     v1::SetModeRequest => table(&m.table).action(json!({"mode": m.mode().as_str_name()})),
     v1::SetFailbackRequest => table(&m.table).action(json!({"epoch": m.epoch, "drill": m.drill})),

@@ -206,7 +206,7 @@ mod tests {
         view.tablets.insert(id, tablet);
         for id in all {
             let record = NodeRecord {
-                home: None,
+                confirmed_address: None,
                 replicas_max: None,
                 id,
                 address: format!("h:{}", id.0),

@@ -11,9 +11,9 @@ use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::v1::{self, disaster_recovery_server::DisasterRecovery};
 use tonic::Request;
 
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Writes are paused for this long at most, even if the caller has gone.
-const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// Implements the `DisasterRecovery` gRPC service.
 #[derive(Clone)]
@@ -33,10 +33,14 @@ impl DisasterRecovery for DrService {
     async fn switchover(&self, request: Request<v1::SwitchoverRequest>) -> RpcResult<v1::SwitchoverResponse> {
         let (metadata, message) = authorize(request).await?;
         let work = |_| async move {
-            let drain_timeout = drain_timeout(message.drain_timeout_ms)?;
+            let catch_up_timeout = catch_up_timeout(message.catch_up_timeout_ms)?;
             self.context.refresh_catalog(0).await?;
             let replicator = self.context.replicator.clone();
-            let switch = async move { replicator.switchover(&message.table, &message.to, drain_timeout).await };
+            let switch = async move {
+                replicator
+                    .switchover(&message.table, &message.to, catch_up_timeout)
+                    .await
+            };
             let outcome = run_to_end(switch).await?;
             Ok(v1::SwitchoverResponse {
                 from: outcome.from,
@@ -44,7 +48,7 @@ impl DisasterRecovery for DrService {
                 paused_ms: outcome.paused.as_micros().div_ceil(1_000) as u64,
             })
         };
-        // The drain timeout may exceed that of other administrative requests.
+        // The catch-up timeout may exceed that of other administrative requests.
         let limit = full_scan_timeout(&metadata);
         handle(&self.context, "DisasterRecovery.Switchover", &metadata, limit, work).await
     }
@@ -166,13 +170,13 @@ impl DisasterRecovery for DrService {
     }
 }
 
-fn drain_timeout(ms: u64) -> Result<Duration> {
+fn catch_up_timeout(ms: u64) -> Result<Duration> {
     match Duration::from_millis(ms) {
-        _ if ms == 0 => Ok(DRAIN_TIMEOUT),
-        timeout if timeout <= DRAIN_TIMEOUT_MAX => Ok(timeout),
+        _ if ms == 0 => Ok(CATCH_UP_TIMEOUT),
+        timeout if timeout <= CATCH_UP_TIMEOUT_MAX => Ok(timeout),
         _ => Err(Error::invalid(
             Reason::MessageMalformed,
-            format!("the drain timeout must not exceed {DRAIN_TIMEOUT_MAX:?}"),
+            format!("the catch-up timeout must not exceed {CATCH_UP_TIMEOUT_MAX:?}"),
         )),
     }
 }

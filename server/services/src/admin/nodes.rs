@@ -133,7 +133,7 @@ mod tests {
             replicas_max: None,
             id: NodeId(id),
             address: format!("h:{id}"),
-            home: None,
+            confirmed_address: None,
             zone: format!("z{}", id % 3),
             version: String::new(),
             registered_ms: 0,

@@ -111,7 +111,7 @@ async fn reserve(context: &ServiceContext, pending: &[(&TabletRecord, Bytes)]) -
         .take(SPLITS_MAX.saturating_sub(running))
         .map(|(tablet, at)| Command::ChangeTablet {
             tablet: tablet.id,
-            generation: tablet.generation,
+            revision: tablet.revision,
             change: TabletChange::Split {
                 at: at.clone(),
                 tablets_max: None,

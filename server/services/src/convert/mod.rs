@@ -72,21 +72,23 @@ pub fn commit_deadline(ms: u64) -> Option<u64> {
     (ms != 0).then_some(ms)
 }
 
-/// Converts an idempotency token of [`limits::TOKEN_BYTES`] bytes. Empty input means no token.
-pub fn token(bytes: &[u8]) -> Result<Option<[u8; limits::TOKEN_BYTES]>> {
+/// Converts a request ID of [`limits::REQUEST_ID_BYTES`] bytes. Empty input means no request ID.
+pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; limits::REQUEST_ID_BYTES]>> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    <[u8; limits::TOKEN_BYTES]>::try_from(bytes).map(Some).map_err(|_| {
-        Error::invalid(
-            Reason::RequestInvalid,
-            format!("invalid idempotency token length: {} bytes", bytes.len()),
-        )
-        .action(format!(
-            "send exactly {} random bytes, or omit the token",
-            limits::TOKEN_BYTES
-        ))
-    })
+    <[u8; limits::REQUEST_ID_BYTES]>::try_from(bytes)
+        .map(Some)
+        .map_err(|_| {
+            Error::invalid(
+                Reason::RequestInvalid,
+                format!("invalid request ID length: {} bytes", bytes.len()),
+            )
+            .action(format!(
+                "send exactly {} random bytes, or omit the request ID",
+                limits::REQUEST_ID_BYTES
+            ))
+        })
 }
 
 /// The error for a family that the table does not have.
@@ -182,10 +184,10 @@ mod tests {
     }
 
     #[test]
-    fn tokens_have_one_length() {
-        assert_eq!(token(b"").unwrap(), None);
-        assert_eq!(token(&[7; 16]).unwrap(), Some([7; 16]));
-        assert!(token(&[7; 15]).is_err() && token(&[7; 17]).is_err());
+    fn request_ids_have_one_length() {
+        assert_eq!(request_id(b"").unwrap(), None);
+        assert_eq!(request_id(&[7; 16]).unwrap(), Some([7; 16]));
+        assert!(request_id(&[7; 15]).is_err() && request_id(&[7; 17]).is_err());
     }
 
     #[test]

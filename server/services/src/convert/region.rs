@@ -177,7 +177,7 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
     })
 }
 
-/// Encodes a `Ship` request that carries a chunk of a copy.
+/// Encodes a `Ship` request that carries an entry batch of a copy.
 pub fn wire_ship_copy(message: ShipCopy) -> wire::ShipRequest {
     wire::ShipRequest {
         from: Some(wire_region(&message.from)),
@@ -185,7 +185,7 @@ pub fn wire_ship_copy(message: ShipCopy) -> wire::ShipRequest {
         from_table: message.scope.from_table,
         copy_scope: Some(message.scope),
         codec: message.codec.code(),
-        records: message.chunk,
+        records: message.entry_batch,
         records_bytes: message.chunk_bytes,
         ..wire::ShipRequest::default()
     }
@@ -198,7 +198,7 @@ pub fn ship_copy(request: wire::ShipRequest) -> Result<ShipCopy> {
         tablet: TabletId(request.tablet),
         scope: request.copy_scope.unwrap_or_default(),
         codec: codec(request.codec)?,
-        chunk: request.records,
+        entry_batch: request.records,
         chunk_bytes: request.records_bytes,
     })
 }

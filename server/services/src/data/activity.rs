@@ -117,7 +117,7 @@ pub(crate) fn report(context: &ServiceContext) -> wire::ActivityResponse {
         .tablets
         .all()
         .iter()
-        .filter(|tablet| tablet.group().leadership().is_leader() && !tablet.is_sealed())
+        .filter(|tablet| tablet.group().leadership().is_leader() && !tablet.is_retired())
     {
         tables.entry(tablet.descriptor().table.0).or_default().memory_bytes += tablet.unflushed_bytes();
     }

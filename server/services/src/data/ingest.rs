@@ -146,13 +146,13 @@ impl Ingest {
     /// An error is not the fault of the records. Any of them may have been written.
     pub async fn write(&mut self, numbered: NumberedBatch, timeout: Duration) -> Result<Written> {
         let call = self.call(timeout);
-        // The token keeps a delayed attempt from overwriting what a later batch has written.
-        let mut token = vec![0; limits::TOKEN_BYTES];
-        self.context.rng_source.fill(&mut token);
-        let token = Bytes::from(token);
+        // The request ID keeps a delayed attempt from overwriting what a later batch has written.
+        let mut request_id = vec![0; limits::REQUEST_ID_BYTES];
+        self.context.rng_source.fill(&mut request_id);
+        let request_id = Bytes::from(request_id);
         let (mut pending, mut written, mut backoff) = (numbered, Written::default(), BACKOFF_MIN);
         loop {
-            let error = match self.attempt(&call, &pending.batch, &token).await {
+            let error = match self.attempt(&call, &pending.batch, &request_id).await {
                 Ok(failures) => match settle(&pending, failures, &mut written) {
                     Some((rest, error)) => {
                         pending = rest;
@@ -174,12 +174,12 @@ impl Ingest {
         Ok(written)
     }
 
-    async fn attempt(&mut self, call: &Call, batch: &PackedBatch, token: &Bytes) -> Result<Vec<v1::RowFailure>> {
+    async fn attempt(&mut self, call: &Call, batch: &PackedBatch, request_id: &Bytes) -> Result<Vec<v1::RowFailure>> {
         let request = v1::WriteRequest {
             table: self.table.clone(),
             packed: batch.bytes().clone(),
             epoch: self.epoch,
-            token: token.clone(),
+            request_id: request_id.clone(),
             partial_retries: true,
             wait_for_peer_ms: self.receipts.as_ref().map(|_| 0),
             ..Default::default()

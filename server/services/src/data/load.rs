@@ -1,7 +1,7 @@
-//! `Load`: exported cells and blocks, stored by the leader of one tablet for a restore.
+//! `Load`: a backup's cells and blocks, stored by the leader of one tablet for a restore.
 
 use crate::context::ServiceContext;
-use crate::data::export::table_with_id;
+use crate::data::backup_page::table_with_id;
 use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;

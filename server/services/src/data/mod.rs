@@ -2,9 +2,9 @@
 
 pub mod activity;
 pub mod aggregate;
+pub mod backup_page;
 pub mod count;
 pub mod digest;
-pub mod export;
 pub mod ingest;
 pub mod inline_reads;
 pub mod load;
@@ -114,11 +114,14 @@ impl Data for DataService {
         handle(&self.context, count::METHOD, &metadata, QUERY_TIMEOUT, work).await
     }
 
-    async fn export(&self, request: Request<v1::ExportRequest>) -> RpcResult<v1::ExportResponse> {
+    async fn read_backup_page(
+        &self,
+        request: Request<v1::ReadBackupPageRequest>,
+    ) -> RpcResult<v1::ReadBackupPageResponse> {
         let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { export::export(&self.context, &call, message).await };
+        let work = |call| async move { backup_page::read_backup_page(&self.context, &call, message).await };
         let timeout = full_scan_timeout(&metadata);
-        handle(&self.context, "Data.Export", &metadata, timeout, work).await
+        handle(&self.context, "Data.ReadBackupPage", &metadata, timeout, work).await
     }
 
     async fn load(&self, request: Request<v1::LoadRequest>) -> RpcResult<v1::LoadResponse> {

@@ -1,10 +1,10 @@
 //! `CheckAndMutate` and `ReadModifyWrite`: atomic single-row operations that the tablet's leader evaluates.
 //!
-//! Both carry an idempotency token. If the client sends none, one is generated before the request is forwarded, so that
+//! Both carry a request ID. If the client sends none, one is generated before the request is forwarded, so that
 //! a retry through another node is applied only once.
 
 use crate::context::{ServiceContext, TableView};
-use crate::convert::{at_most, commit_deadline, filter, mutations, rmw_rule, row_key, token, wire_cell};
+use crate::convert::{at_most, commit_deadline, filter, mutations, request_id, rmw_rule, row_key, wire_cell};
 use crate::data::peer_wait::{PeerWait, confirm};
 use crate::data::read::FamilyNames;
 use crate::rpc::admission::Admission;
@@ -16,9 +16,9 @@ use tidemark_base::{Error, Reason, WriteKind, limits};
 use tidemark_proto::v1;
 use tidemark_tablet::{CheckAndMutate, ReadModifyWrite, Tablet};
 
-/// The token makes retries safe, but the outcome of an earlier attempt may still be unknown.
+/// The request ID makes retries safe, but the outcome of an earlier attempt may still be unknown.
 const POLICY: Forwarding = Forwarding {
-    idempotency: Idempotency::Token,
+    idempotency: Idempotency::RequestId,
     replicas: ReplicaChoice::Leader,
     retry_elsewhere: true,
 };
@@ -34,8 +34,8 @@ pub async fn check_and_mutate(
     // This node waits, not the one that the request is forwarded to.
     let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
-    let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
-    request.token = token.to_vec().into();
+    let request_id = request_id(&request.request_id)?.unwrap_or_else(|| make_request_id(context));
+    request.request_id = request_id.to_vec().into();
     if request.on_match.is_empty() && request.on_mismatch.is_empty() {
         let error = Error::invalid(
             Reason::RequestInvalid,
@@ -50,7 +50,7 @@ pub async fn check_and_mutate(
             predicate: filter(request.predicate.as_ref(), schema, name)?,
             on_match: mutations(&request.row, &request.on_match, schema, name)?,
             on_mismatch: mutations(&request.row, &request.on_mismatch, schema, name)?,
-            token,
+            request_id,
             commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };
@@ -104,8 +104,8 @@ pub async fn read_modify_write(
     // This node waits, not the one that the request is forwarded to.
     let wait_ms = request.wait_for_peer_ms.take();
     row_key(&request.row)?;
-    let token = token(&request.token)?.unwrap_or_else(|| make_token(context));
-    request.token = token.to_vec().into();
+    let request_id = request_id(&request.request_id)?.unwrap_or_else(|| make_request_id(context));
+    request.request_id = request_id.to_vec().into();
     at_most(
         Reason::RequestTooLarge,
         "list of rules",
@@ -123,7 +123,7 @@ pub async fn read_modify_write(
         let operation = ReadModifyWrite {
             row: request.row.clone(),
             rules: rules.collect::<tidemark_base::Result<_>>()?,
-            token,
+            request_id,
             commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
             epoch: request.epoch,
         };
@@ -169,8 +169,8 @@ pub async fn read_modify_write(
     })
 }
 
-fn make_token(context: &ServiceContext) -> [u8; limits::TOKEN_BYTES] {
-    let mut token = [0; limits::TOKEN_BYTES];
-    context.rng_source.fill(&mut token);
-    token
+fn make_request_id(context: &ServiceContext) -> [u8; limits::REQUEST_ID_BYTES] {
+    let mut request_id = [0; limits::REQUEST_ID_BYTES];
+    context.rng_source.fill(&mut request_id);
+    request_id
 }

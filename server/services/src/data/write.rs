@@ -12,7 +12,7 @@
 //! ```
 
 use crate::context::{ServiceContext, TableView, may_be_stale_view};
-use crate::convert::{check_range_deletes, commit_deadline, token};
+use crate::convert::{check_range_deletes, commit_deadline, request_id};
 use crate::data::new_columns::Findings;
 use crate::data::partition::{Partitioned, SubBatch, partition_packed, partition_rows};
 use crate::data::peer_wait::{PeerWait, confirm};
@@ -118,7 +118,7 @@ async fn partition(context: &ServiceContext, request: &v1::WriteRequest) -> Resu
             .into());
     }
     let options = WriteOptions {
-        token: token(&request.token)?,
+        request_id: request_id(&request.request_id)?,
         partial_retries: request.partial_retries,
         commit_deadline_ms: commit_deadline(request.commit_deadline_ms),
         epoch: request.epoch,
@@ -194,7 +194,7 @@ pub async fn execute(
             .as_mut()
             .and_then(|slots| slots.remove(tablet))
             .unwrap_or_default();
-        // INV-23: with a token, a tablet must receive every row between the smallest and the greatest key at once.
+        // INV-23: with a request ID, a tablet must receive every row between the smallest and the greatest key at once.
         let is_whole = partitioned.failures.is_empty() && sub_batches.len() == 1;
         let tablet_write = TabletWrite {
             context,
@@ -202,7 +202,7 @@ pub async fn execute(
             table: &table,
             tablet: *tablet,
             options: WriteOptions {
-                token: options.token.filter(|_| is_whole),
+                request_id: options.request_id.filter(|_| is_whole),
                 ..options
             },
             turn,
@@ -365,10 +365,10 @@ impl TabletWrite<'_> {
                 epoch: self.options.epoch,
                 partial_retries: self.options.partial_retries,
                 commit_deadline_ms: self.options.commit_deadline_ms.unwrap_or(0),
-                token: self
+                request_id: self
                     .options
-                    .token
-                    .map(|token| token.to_vec().into())
+                    .request_id
+                    .map(|request_id| request_id.to_vec().into())
                     .unwrap_or_default(),
             };
             async move {

@@ -71,8 +71,8 @@ pub struct NodeClients {
 
 struct NodeChannels {
     address: String,
-    /// See [`Dialer::generation`] and [`Dialer::address_generation`].
-    generation: (u64, u64),
+    /// See [`Dialer::revision`] and [`Dialer::address_revision`].
+    revision: (u64, u64),
     /// Shares its connection with `small`.
     ping: Channel,
     small: RaftStream,
@@ -95,7 +95,7 @@ impl NodeChannels {
             snapshots: stream(bulk.clone()),
             bulk,
             data: channel()?,
-            generation: (dialer.generation(), dialer.address_generation(&address)),
+            revision: (dialer.revision(), dialer.address_revision(&address)),
             address,
         })
     }
@@ -337,10 +337,10 @@ impl NodeClients {
                 delay,
             )
         })?;
-        let generation = (self.dialer.generation(), self.dialer.address_generation(&address));
+        let revision = (self.dialer.revision(), self.dialer.address_revision(&address));
         let mut nodes = self.nodes.lock();
         match nodes.get(&node) {
-            Some(channels) if channels.address == address && channels.generation == generation => Ok(channels.clone()),
+            Some(channels) if channels.address == address && channels.revision == revision => Ok(channels.clone()),
             _ => {
                 let channels = Arc::new(NodeChannels::new(&self.dialer, address)?);
                 nodes.insert(node, channels.clone());

@@ -133,8 +133,8 @@ fn wire_report((group, report): (GroupId, ReplicaReport)) -> wire::ReplicaReport
         unusable: report.is_unusable,
         configurations: configurations.collect(),
         leads: report.leads,
-        seal: match report.seal {
-            Some(Operation::Split { at, left, right }) => Some(wire::SealedSplit {
+        retirement: match report.retirement {
+            Some(Operation::Split { at, left, right }) => Some(wire::Retirement {
                 at,
                 left: left.0,
                 right: right.0,
@@ -158,10 +158,10 @@ fn report_from(report: wire::ReplicaReport) -> Result<(GroupId, ReplicaReport)> 
         is_unusable: report.unusable,
         configurations: report.configurations.iter().map(voters).collect(),
         leads: report.leads,
-        seal: report.seal.map(|seal| Operation::Split {
-            at: seal.at,
-            left: TabletId(seal.left),
-            right: TabletId(seal.right),
+        retirement: report.retirement.map(|retirement| Operation::Split {
+            at: retirement.at,
+            left: TabletId(retirement.left),
+            right: TabletId(retirement.right),
         }),
     };
     Ok((GroupId(report.group), converted))

@@ -108,7 +108,7 @@ impl Puller {
 
     /// Compares the peer's policy with that of `view`. Nothing differs if the peer's digest is still `digest`.
     pub(crate) async fn compare(&self, view: &CatalogView, peer: &PeerRecord, digest: Bytes) -> Result<Difference> {
-        self.context.replicator.check_home()?;
+        self.context.replicator.check_address()?;
         if peer.cluster_id.is_none() {
             let message = "the regions have not been in contact; enable replication of a table";
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::LinkMissing, message));

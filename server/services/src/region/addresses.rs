@@ -19,7 +19,7 @@ pub(crate) struct Advertised {
 
 /// The addresses that this region reports to its peers.
 pub(super) fn of_region(view: &CatalogView) -> Vec<String> {
-    let is_usable = |node: &&NodeRecord| node.liveness != NodeLiveness::Dead && node.is_home(&node.address);
+    let is_usable = |node: &&NodeRecord| node.liveness != NodeLiveness::Dead && node.is_confirmed_at(&node.address);
     let nodes = view.nodes.values().filter(is_usable).take(PEER_ADDRESSES_MAX);
     nodes.map(|node| node.address.clone()).collect()
 }

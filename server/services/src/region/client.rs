@@ -196,8 +196,8 @@ struct Connection {
     sender: Arc<Sender>,
     first_failure: OnceLock<Duration>,
     is_retired: AtomicBool,
-    /// See [`Dialer::generation`].
-    generation: u64,
+    /// See [`Dialer::revision`].
+    revision: u64,
 }
 
 impl Connection {
@@ -246,9 +246,9 @@ impl RegionLink {
 
     fn connection(&self, lane: &Lane, index: usize) -> Result<Arc<Connection>> {
         let mut connections = lane.connections.lock();
-        let generation = self.dialer.generation();
+        let revision = self.dialer.revision();
         let sender = match &connections[index] {
-            Some(old) if old.is_retired.load(Ordering::Relaxed) || old.generation != generation => old.sender.clone(),
+            Some(old) if old.is_retired.load(Ordering::Relaxed) || old.revision != revision => old.sender.clone(),
             Some(connection) => return Ok(connection.clone()),
             None => Arc::new(Sender::new(self.clock.clone())),
         };
@@ -260,7 +260,7 @@ impl RegionLink {
             sender,
             first_failure: OnceLock::new(),
             is_retired: AtomicBool::new(false),
-            generation,
+            revision,
         };
         Ok(connections[index].insert(Arc::new(connection)).clone())
     }
@@ -472,8 +472,10 @@ impl PeerLink for RegionLink {
         self.send(convert::wire_ship(ship), timeout).await.map(convert::shipped)
     }
 
-    async fn ship_copy(&self, chunk: ShipCopy, timeout: Duration) -> Result<()> {
-        self.send(convert::wire_ship_copy(chunk), timeout).await.map(|_| ())
+    async fn ship_copy(&self, entry_batch: ShipCopy, timeout: Duration) -> Result<()> {
+        self.send(convert::wire_ship_copy(entry_batch), timeout)
+            .await
+            .map(|_| ())
     }
 }
 

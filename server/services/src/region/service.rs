@@ -92,8 +92,8 @@ impl RegionService {
             let replicator = &self.context.replicator;
             let shipped = match received {
                 Ok((Received::Feed(ship), memory)) => replicator.on_admitted_ship(ship, memory).await,
-                Ok((Received::Copy(chunk), memory)) => {
-                    let imported = replicator.on_admitted_copy(chunk, memory).await;
+                Ok((Received::Copy(entry_batch), memory)) => {
+                    let imported = replicator.on_admitted_copy(entry_batch, memory).await;
                     imported.map(|()| Shipped::default())
                 }
                 Err(error) => Err(error),
@@ -126,9 +126,9 @@ impl RegionService {
                 admission.check_disk()?;
             }
             let memory = replicator.admit_copy(&message)?;
-            message.chunk = incoming.records().await?;
+            message.entry_batch = incoming.records().await?;
             if leads {
-                admission.pace(&self.context.clock, message.chunk.len()).await?;
+                admission.pace(&self.context.clock, message.entry_batch.len()).await?;
             }
             return Ok((Received::Copy(message), memory));
         }
@@ -183,7 +183,7 @@ impl Region for RegionService {
         let target = self.check_target(metadata);
         handle(&self.context, "Region.Clock", metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
-            self.context.replicator.check_home()?;
+            self.context.replicator.check_address()?;
             let (now_ms, state) = verdict.report();
             let confirmed = state == ClockState::CONFIRMED && self.context.check_clock().is_ok();
             Ok(wire::ClockResponse {
@@ -258,7 +258,7 @@ impl Region for RegionService {
         let (context, target) = (&self.context, self.check_target(&metadata));
         handle(context, "Region.PullAccess", &metadata, ADMIN_TIMEOUT, |_| async move {
             target?;
-            context.replicator.check_home()?;
+            context.replicator.check_address()?;
             let (view, from) = (context.catalog.view(), convert::region(message.from)?);
             check_current(view.revision, &context.catalog.voters(), &context.region.get())?;
             Ok(self.shared_access.respond(&view, &from, &message.digest)?)

@@ -9,7 +9,7 @@
 //! result       success                 -> done; a forwarded response includes a redirect for the next request
 //!              NOT_LEADER              -> no effect: try the hinted node, else the next candidate
 //!              connect failure         -> no effect: evict that node from the leader cache, try the next candidate
-//!              connection lost         -> try the next candidate if idempotent (reads, tokens); else unknown outcome
+//!              connection lost         -> try the next candidate if idempotent or with an ID; else unknown outcome
 //!              no response, new leader -> the same, without waiting for the keepalive to close the connection
 //!              REPLICA_DAMAGED         -> no effect: wait for the leader transfer and start over (`damage`)
 //!              TABLET_SPLIT            -> no effect: once the view has the children, the caller reroutes
@@ -45,7 +45,7 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// How long to search for a leader before failing with `NO_LEADER`: twice the duration of an election. The limit is a
 /// time rather than a number of rounds, because a round takes a second for each powered-off host.
 const SEARCH_MAX: Duration = Duration::from_millis(1_500);
-/// How long a request that a sealed tablet has rejected waits for the catalog to publish the children.
+/// How long a request that a retired tablet has rejected waits for the catalog to publish the children.
 const SPLIT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a deposed leader is given to respond to the request or to a ping.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(250);
@@ -58,9 +58,9 @@ const HANG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Idempotency {
     /// The request has no side effects and can always be retried.
     ReadOnly,
-    /// The request carries an idempotency token and is applied at most once. If any attempt has an unknown outcome, a
+    /// The request carries a request ID and is applied at most once. If any attempt has an unknown outcome, a
     /// later failure does too.
-    Token,
+    RequestId,
     /// A retry could apply the request twice, so it is retried only if the previous attempt definitely had no effect.
     None,
 }
@@ -174,7 +174,7 @@ where
 }
 
 /// Like [`at_leader`] for the tablet that holds `row`, and follows the row through splits. The children inherit the
-/// idempotency tokens, so an attempt with an unknown outcome can be repeated there.
+/// request IDs, so an attempt with an unknown outcome can be repeated there.
 pub async fn at_leader_of_row<T, L, LF, R, RF>(
     context: &ServiceContext,
     call: &Call,
@@ -217,7 +217,7 @@ where
     R: Fn(Channel, Hop) -> RF,
     RF: Future<Output = std::result::Result<T, Status>>,
 {
-    let mut sealed_at = None;
+    let mut retired_at = None;
     loop {
         let view = context.catalog.view();
         if has_split(&view, tablet.table, tablet.id) {
@@ -233,7 +233,7 @@ where
             // Either this node's view or that of the node that responded lacks the children.
             Err(failure) if matches!(failure.error.reason(), Reason::TabletSplit | Reason::TabletNotFound) => {
                 let now = context.clock.monotonic();
-                let has_waited = now >= *sealed_at.get_or_insert(now) + SPLIT_WAIT_MAX;
+                let has_waited = now >= *retired_at.get_or_insert(now) + SPLIT_WAIT_MAX;
                 if call.forwarded || ((is_late() || has_waited) && !is_gone()) {
                     return Err(failure);
                 }
@@ -309,7 +309,7 @@ fn with_uncertainty(failure: Failure, uncertain: bool) -> Failure {
     let message = format!("an earlier attempt may have taken effect, and the retry failed: {error}");
     Error::new(ErrorKind::UnknownOutcome, Reason::UnknownOutcome, message)
         .object(error.object_name())
-        .action("retry with the same token, or read the row")
+        .action("retry with the same request ID, or read the row")
         .into()
 }
 
@@ -390,7 +390,7 @@ where
                 attempts.searched += context.clock.monotonic().saturating_sub(started_at);
             }
             ErrorKind::UnknownOutcome if policy.idempotency != Idempotency::None => {
-                attempts.uncertain |= policy.idempotency == Idempotency::Token;
+                attempts.uncertain |= policy.idempotency == Idempotency::RequestId;
                 candidates.prefer = leader_of(context, tablet.id);
             }
             // The deadline was based on this node's time, so the client should retry with the leader's.
@@ -438,7 +438,7 @@ async fn unless_disk_hangs<T>(
         served = work => served,
         () = replaced => Err(match idempotency {
             Idempotency::ReadOnly => not_leader(context, tablet),
-            Idempotency::Token | Idempotency::None => {
+            Idempotency::RequestId | Idempotency::None => {
                 let message = format!("the disk of {own} hangs, and it no longer leads {tablet}");
                 Error::new(ErrorKind::UnknownOutcome, Reason::Interrupted, message).object(tablet.to_string())
             }
@@ -459,7 +459,7 @@ async fn await_response<T>(
         biased;
         response = rpc => response.map_err(|status| match idempotency {
             Idempotency::ReadOnly => from_status(&status),
-            Idempotency::Token | Idempotency::None => from_write_status(&status),
+            Idempotency::RequestId | Idempotency::None => from_write_status(&status),
         }),
         () = leader_replaced(context, tablet, node, idempotency) => {
             // The node may have applied the request before it became unresponsive.

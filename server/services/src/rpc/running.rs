@@ -85,7 +85,7 @@ fn method(path: &str) -> Option<&'static str> {
         "Data.Aggregate",
         "Data.Count",
         "Data.Digest",
-        "Data.Export",
+        "Data.ReadBackupPage",
         "Data.WriteStream",
     ];
     const FLIGHT: [&str; 5] = [

@@ -23,7 +23,7 @@ async fn a_local_read_on_an_empty_learner_is_forwarded_or_fails() {
     let learner = others[0];
     let command = Command::ChangeTablet {
         tablet: TABLET,
-        generation: record.generation,
+        revision: record.revision,
         change: TabletChange::Move(vec![voters[0].id, voters[1].id, learner.id]),
     };
     first.context.catalog.execute(command).await.unwrap();

@@ -246,7 +246,7 @@ async fn deletes_of_ranges_reach_every_tablet_and_bad_rows_fail_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn single_row_operations_apply_once_per_token() {
+async fn single_row_operations_apply_once_per_request_id() {
     let world = World::start(1).await;
     let node = &world.nodes[0];
     node.tables().create_table(create("t", &["m"])).await.unwrap();
@@ -256,7 +256,7 @@ async fn single_row_operations_apply_once_per_token() {
         predicate: None,
         on_match: vec![put_cell("m", "q", Some(2), "second")],
         on_mismatch: vec![put_cell("m", "q", Some(1), "first")],
-        token: vec![1; 16].into(),
+        request_id: vec![1; 16].into(),
         epoch: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
@@ -270,9 +270,9 @@ async fn single_row_operations_apply_once_per_token() {
             .matched
     };
     assert!(!matched(&check).await);
-    assert!(!matched(&check).await, "the same token returns the same result");
+    assert!(!matched(&check).await, "the same request ID returns the same result");
     let fresh = v1::CheckAndMutateRequest {
-        token: vec![].into(),
+        request_id: vec![].into(),
         ..check.clone()
     };
     assert!(matched(&fresh).await);
@@ -288,7 +288,7 @@ async fn single_row_operations_apply_once_per_token() {
         table: "t".into(),
         row: "r".into(),
         rules: vec![rule(v1::read_modify_write_rule::Rule::Increment(5))],
-        token: vec![2; 16].into(),
+        request_id: vec![2; 16].into(),
         epoch: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
@@ -310,17 +310,17 @@ async fn single_row_operations_apply_once_per_token() {
             qualifier: "q".into(),
             ..count.rules[0].clone()
         }],
-        token: vec![].into(),
+        request_id: vec![].into(),
         ..count.clone()
     };
     let rejected = node.data().read_modify_write(unlike).await.unwrap_err();
     assert_eq!(from_status(&rejected).error.reason(), Reason::NotACounter);
-    let bad_token = v1::ReadModifyWriteRequest {
-        token: vec![1; 15].into(),
+    let bad_request_id = v1::ReadModifyWriteRequest {
+        request_id: vec![1; 15].into(),
         ..count
     };
     assert_eq!(
-        node.data().read_modify_write(bad_token).await.unwrap_err().code(),
+        node.data().read_modify_write(bad_request_id).await.unwrap_err().code(),
         Code::InvalidArgument
     );
 }

@@ -166,7 +166,7 @@ async fn an_unknown_outcome_overrides_later_failures() {
     let not_leader = || Error::new(ErrorKind::NotLeader, Reason::NotLeader, "m");
     assert_eq!(attempt(Idempotency::ReadOnly, gone()).await, gone());
     for rejection in [gone(), not_leader()] {
-        let error = attempt(Idempotency::Token, rejection.clone()).await;
+        let error = attempt(Idempotency::RequestId, rejection.clone()).await;
         assert_eq!(error.kind(), ErrorKind::UnknownOutcome, "{rejection}: {error}");
         assert!(!error.next_action().is_empty());
     }

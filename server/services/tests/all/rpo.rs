@@ -104,7 +104,7 @@ fn one_put(row: &str, wait_for_peer_ms: Option<u32>) -> v1::WriteRequest {
     }
 }
 
-/// Increments a counter under one token, and returns the new cells and the peer status.
+/// Increments a counter under one request ID, and returns the new cells and the peer status.
 async fn increment_once(node: &Node, wait_ms: u32) -> (Vec<String>, v1::PeerStatus) {
     let request = v1::ReadModifyWriteRequest {
         table: "t".into(),
@@ -114,7 +114,7 @@ async fn increment_once(node: &Node, wait_ms: u32) -> (Vec<String>, v1::PeerStat
             qualifier: "n".into(),
             rule: Some(v1::read_modify_write_rule::Rule::Increment(5)),
         }],
-        token: vec![7; 16].into(),
+        request_id: vec![7; 16].into(),
         wait_for_peer_ms: Some(wait_ms),
         ..Default::default()
     };
@@ -223,7 +223,7 @@ async fn a_wait_holds_up_no_later_request_of_its_stream_and_follows_a_split() {
     let (id, status) = next().await;
     assert_eq!((id, status.confirmed), (1, false));
 
-    east.seal(TABLET, "m").await;
+    east.retire(TABLET, "m").await;
     east.finish_split(TABLET).await;
     assert!(!wait_again(node, &status, SHORT_MS).await.confirmed);
     resume(node).await;

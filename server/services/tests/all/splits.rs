@@ -34,12 +34,12 @@ async fn loaded() -> World {
     world
 }
 
-/// Starts `requests` against the sealed parent, and lets them finish against its children.
+/// Starts `requests` against the retired parent, and lets them finish against its children.
 async fn across_split<T>(world: &World, requests: impl Future<Output = T>) -> T {
-    world.seal(PARENT, "m").await;
+    world.retire(PARENT, "m").await;
     let mut requests = Box::pin(requests);
     let early = tokio::time::timeout(Duration::from_millis(300), &mut requests).await;
-    assert!(early.is_err(), "a sealed tablet serves nothing");
+    assert!(early.is_err(), "a retired tablet serves nothing");
     join(requests, world.finish_split(PARENT)).await.0
 }
 
@@ -146,10 +146,10 @@ async fn reads_see_each_row_once() {
 async fn retries_take_effect_once() {
     let world = loaded().await;
     let batch = v1::WriteRequest {
-        token: vec![1; 16].into(),
+        request_id: vec![1; 16].into(),
         ..puts(&["a", "x"], "old")
     };
-    let increment = |token: u8| v1::ReadModifyWriteRequest {
+    let increment = |request_id: u8| v1::ReadModifyWriteRequest {
         table: "t".into(),
         row: "z".into(),
         rules: vec![v1::ReadModifyWriteRule {
@@ -157,13 +157,13 @@ async fn retries_take_effect_once() {
             qualifier: "n".into(),
             rule: Some(v1::read_modify_write_rule::Rule::Increment(1)),
         }],
-        token: vec![token; 16].into(),
+        request_id: vec![request_id; 16].into(),
         ..Default::default()
     };
-    let counter = async |node: &Node, token| {
+    let counter = async |node: &Node, request_id| {
         let row = node
             .data()
-            .read_modify_write(increment(token))
+            .read_modify_write(increment(request_id))
             .await
             .unwrap()
             .into_inner()

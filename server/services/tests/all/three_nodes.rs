@@ -124,7 +124,7 @@ async fn a_request_is_forwarded_at_most_once() {
 async fn one_row_is_changed_through_any_node_and_counted_once() {
     let world = World::start(3).await;
     world.nodes[2].tables().create_table(create("t", &[])).await.unwrap();
-    let count = |token: u8| v1::ReadModifyWriteRequest {
+    let count = |request_id: u8| v1::ReadModifyWriteRequest {
         table: "t".into(),
         row: "r".into(),
         rules: vec![v1::ReadModifyWriteRule {
@@ -132,13 +132,13 @@ async fn one_row_is_changed_through_any_node_and_counted_once() {
             qualifier: "n".into(),
             rule: Some(v1::read_modify_write_rule::Rule::Increment(1)),
         }],
-        token: vec![token; 16].into(),
+        request_id: vec![request_id; 16].into(),
         epoch: 0,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
     };
     for (at, node) in world.nodes.iter().enumerate() {
-        // Send the same token twice, as after a lost response.
+        // Send the same request ID twice, as after a lost response.
         for _ in 0..2 {
             let response = node
                 .data()
@@ -366,13 +366,13 @@ async fn a_table_created_on_another_node_is_usable_immediately() {
 
 /// INV-22 and INV-23 through a node that forwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commit_deadlines_and_batch_tokens_reach_the_leader() {
+async fn commit_deadlines_and_batch_request_ids_reach_the_leader() {
     let world = World::start(3).await;
     world.nodes[1].tables().create_table(create("t", &[])).await.unwrap();
     let leader = world.leader(TABLET).await;
     let mut data = world.other(TABLET).await.data();
-    let request = |value: &str, token: u8, commit_deadline_ms| v1::WriteRequest {
-        token: vec![token; 16].into(),
+    let request = |value: &str, request_id: u8, commit_deadline_ms| v1::WriteRequest {
+        request_id: vec![request_id; 16].into(),
         commit_deadline_ms,
         ..write("t", vec![put("a", "m", "q", 1, value)])
     };
@@ -384,8 +384,8 @@ async fn commit_deadlines_and_batch_tokens_reach_the_leader() {
     let time = status.metadata().get(tidemark_proto::TIME_HEADER).unwrap();
     let deadline_ms = time.to_str().unwrap().parse::<u64>().unwrap() + 3_600_000;
 
-    for (value, token) in [("first", 1), ("second", 2), ("first", 1)] {
-        let response = data.write(request(value, token, deadline_ms)).await.unwrap();
+    for (value, request_id) in [("first", 1), ("second", 2), ("first", 1)] {
+        let response = data.write(request(value, request_id, deadline_ms)).await.unwrap();
         assert!(response.metadata().contains_key(tidemark_proto::TIME_HEADER));
         assert_eq!(response.into_inner().rows_written, 1);
     }

@@ -92,12 +92,12 @@ async fn forwarding_stops_waiting_for_an_unresponsive_leader_once_it_is_replaced
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let all = async { tokio::join!(attempt(Idempotency::Token), attempt(Idempotency::None), moving) };
-    let (with_token, without, ()) = tokio::time::timeout(DEADLINE, all)
+    let all = async { tokio::join!(attempt(Idempotency::RequestId), attempt(Idempotency::None), moving) };
+    let (with_request_id, without, ()) = tokio::time::timeout(DEADLINE, all)
         .await
         .expect("no request waits for the unresponsive node");
-    assert!(with_token.is_ok(), "{with_token:?}");
-    // The first attempt may have been applied, and without a token a retry could not be deduplicated.
+    assert!(with_request_id.is_ok(), "{with_request_id:?}");
+    // The first attempt may have been applied, and without a request ID a retry could not be deduplicated.
     assert_eq!(without.unwrap_err().error.kind(), ErrorKind::UnknownOutcome);
 }
 

@@ -16,7 +16,7 @@ pub(crate) struct Positions {
     /// The last feed record that any peer has acknowledged.
     acked_seq: u64,
     apply: ApplyState,
-    is_sealed: bool,
+    is_retired: bool,
 }
 
 impl Positions {
@@ -27,7 +27,7 @@ impl Positions {
             epoch: state.epoch(),
             acked_seq: state.acks.values().map(|ack| ack.seq).max().unwrap_or(0),
             apply: state.apply_state,
-            is_sealed: state.seal.is_some(),
+            is_retired: state.retirement.is_some(),
         }
     }
 
@@ -69,8 +69,8 @@ impl Positions {
                 "an entry is ahead of the log clock (R7)",
             ),
             (
-                !before.is_sealed || (self.is_sealed && new == old),
-                "a sealed tablet changed (INV-58)",
+                !before.is_retired || (self.is_retired && new == old),
+                "a retired tablet changed (INV-58)",
             ),
             (keeps_horizon, "the purge horizon decreased"),
             (
@@ -123,7 +123,7 @@ mod tests {
             revision: 1,
             epoch: 1,
             acked_seq: 5,
-            is_sealed: false,
+            is_retired: false,
             apply: ApplyState {
                 hlc_max: 9,
                 last_commit_ts: horizon,
@@ -133,7 +133,7 @@ mod tests {
                 last_rows_seq: 5,
                 rows_applied: 1,
                 purge_horizon: horizon,
-                unexported: crate::apply::unexported::Unexported::NONE,
+                since_backup: crate::apply::since_backup::SinceBackup::NONE,
                 entries: Default::default(),
             },
         };

@@ -3,15 +3,15 @@
 //! ```text
 //! entries of one call:   write  write  remote  write  set schema        write …
 //!                        |-------- one batch ------|         |---- the next ----|
-//!                        row entries, feed, cursors, tokens, apply state, applied position: one atomic write
+//!                        row entries, feed, cursors, request IDs, apply state, applied position: one atomic write
 //! ```
 //! A batch is committed at the end of the call, before an entry that reads (it must see earlier writes), or once it is
 //! large. Each commit includes the position of its last complete entry, so replay after a crash resumes at exactly the
 //! right place. Only [`ApplyContext::commit_retention`] commits a part of an entry.
 
-use crate::apply::batch_tokens::{self, KeyInterval, WrittenInterval};
+use crate::apply::batch_request_ids::{self, KeyInterval, WrittenInterval};
 use crate::apply::fingerprint::Fingerprint;
-use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
+use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
 use crate::apply::state::{KEY_APPLIED, KEY_APPLY_STATE, TabletState, fault};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, encode_closed_timestamp, encode_retention, encode_write};
@@ -19,7 +19,7 @@ use crate::peer::late::{Arrivals, late_below};
 use crate::peer::quarantine::family_of;
 use crate::peer::reports;
 use crate::peer::retention::{RetentionChange, RetentionReport};
-use crate::peer::write_token::{ConditionalToken, WriteToken};
+use crate::peer::write_request_id::{ConditionalRequestId, WriteRequestId};
 use crate::sync::deletes::Part;
 use crate::sync::state::{KEY_PURGED, KEY_SYNC, SyncState, store_recent};
 use crate::{clock_lead, error, mutants};
@@ -29,7 +29,7 @@ use std::sync::Arc;
 use tidemark_base::{CellRef, TombstoneRef, VersionLimit};
 use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
 use tidemark_consensus::{LogPosition, StateMachineFault};
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
 use tidemark_runtime::{hlc_ms, mutant};
 
@@ -204,20 +204,24 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Writes entries that keep their commit timestamps. The caller has called [`ApplyContext::settle_before`].
-    pub(crate) fn import(&mut self, chunk: &Chunk) -> Result<(), StateMachineFault> {
-        if chunk.is_empty() {
+    pub(crate) fn import(&mut self, entry_batch: &EntryBatch) -> Result<(), StateMachineFault> {
+        if entry_batch.is_empty() {
             return Ok(());
         }
-        self.state.note_chunk(chunk).map_err(fault)?;
-        self.batch.import(chunk);
+        self.state.note_entry_batch(entry_batch).map_err(fault)?;
+        self.batch.import(entry_batch);
         // Any of the entries may be of an earlier epoch.
         self.state.record_entry(CommitTs {
-            hlc: chunk.greatest_hlc(),
+            hlc: entry_batch.greatest_hlc(),
             ..CommitTs::MIN
         });
         let recent = &mut self.state.recent_deletes;
-        let mut changed: BTreeSet<Part> = chunk.limits().iter().map(|limit| recent.add_limit(limit)).collect();
-        chunk.visit_tombstones(|tombstone| _ = changed.insert(recent.add_tombstone(&tombstone)));
+        let mut changed: BTreeSet<Part> = entry_batch
+            .limits()
+            .iter()
+            .map(|limit| recent.add_limit(limit))
+            .collect();
+        entry_batch.visit_tombstones(|tombstone| _ = changed.insert(recent.add_tombstone(&tombstone)));
         for part in changed {
             store_recent(&mut *self.batch, recent, part);
         }
@@ -263,29 +267,29 @@ impl<'a> ApplyContext<'a> {
         &mut self,
         first: CommitTs,
         offsets: Option<&[u32]>,
-        token: Option<WriteToken>,
+        request_id: Option<WriteRequestId>,
         batch: &PackedBatch,
     ) {
         if !self.state.has_peers() {
             return;
         }
         mutant!(RowCutInTheMiddle => if mutants::feed_split_row(self, first, offsets, batch) { return; });
-        let seq = self.append_feed(&encode_write(first, offsets, token, batch));
+        let seq = self.append_feed(&encode_write(first, offsets, request_id, batch));
         self.state.apply_state.last_rows_seq = seq;
     }
 
-    /// Writes the row of a conditional write, and appends it to the feed with its token (INV-78).
+    /// Writes the row of a conditional write, and appends it to the feed with its request ID (INV-78).
     pub(crate) fn put_conditional_row(
         &mut self,
         batch: &PackedBatch,
         commit_ts: CommitTs,
-        token: ConditionalToken,
+        request_id: ConditionalRequestId,
     ) -> Result<(), StateMachineFault> {
         for row in batch.rows() {
             self.put_local_row(&row, commit_ts)?;
         }
-        let token = mutant!(TokenNotShipped => None, else Some(WriteToken::Conditional(token)));
-        self.feed_rows(commit_ts, None, token, batch);
+        let request_id = mutant!(RequestIdNotShipped => None, else Some(WriteRequestId::Conditional(request_id)));
+        self.feed_rows(commit_ts, None, request_id, batch);
         Ok(())
     }
 
@@ -362,35 +366,48 @@ impl<'a> ApplyContext<'a> {
         self.state.schema.clone().ok_or_else(error::schema_pending)
     }
 
-    /// Stores the response for an idempotency token and evicts old tokens.
-    pub(crate) fn store_response(&mut self, token_params: &TokenParams, request: u64, now_ms: u64, response: &Bytes) {
-        let order = self.state.tokens.next_order();
+    /// Stores the response for a request ID and evicts old request IDs.
+    pub(crate) fn store_response(
+        &mut self,
+        request_id_params: &RequestIdParams,
+        request: u64,
+        now_ms: u64,
+        response: &Bytes,
+    ) {
+        let order = self.state.request_ids.next_order();
         let stored_response = StoredResponse {
             order,
-            expiry_ms: token_params.expiry_ms,
+            expiry_ms: request_id_params.expiry_ms,
             request,
             response: response.clone(),
         };
-        self.batch
-            .put_state(&idempotency::key(&token_params.token), &stored_response.encode());
+        self.batch.put_state(
+            &idempotency::key(&request_id_params.request_id),
+            &stored_response.encode(),
+        );
         self.state
-            .tokens
-            .insert(token_params.token, order, token_params.expiry_ms);
-        self.evict_tokens(now_ms, token_params.tokens_max as usize);
+            .request_ids
+            .insert(request_id_params.request_id, order, request_id_params.expiry_ms);
+        self.evict_request_ids(now_ms, request_id_params.request_ids_max as usize);
     }
 
-    /// Stores the token of a peer's conditional write of `row`, unless it has expired or is known.
-    pub(crate) fn store_remote_response(&mut self, token: &ConditionalToken, row: &RowRef<'_>) {
+    /// Stores the request ID of a peer's conditional write of `row`, unless it has expired or is known.
+    pub(crate) fn store_remote_response(&mut self, request_id: &ConditionalRequestId, row: &RowRef<'_>) {
         let now_ms = hlc_ms(self.state.apply_state.hlc_max);
-        if token.params.expiry_ms > now_ms && !self.state.tokens.contains(&token.params.token) {
-            self.store_response(&token.params, token.request, now_ms, &token.response(row));
+        if request_id.params.expiry_ms > now_ms && !self.state.request_ids.contains(&request_id.params.request_id) {
+            self.store_response(
+                &request_id.params,
+                request_id.request,
+                now_ms,
+                &request_id.response(row),
+            );
         }
     }
 
-    /// Records that the tablet holds all rows of a token's batch between the smallest and the greatest key of `batch`,
-    /// which was committed at `first`. A backlog from a peer is too old to be retried, and is not recorded.
-    pub(crate) fn store_batch_token(&mut self, token: Token, first: CommitTs, batch: &PackedBatch) {
-        let expiry_ms = first.ms().saturating_add(batch_tokens::RETENTION_MS);
+    /// Records that the tablet holds all rows of a request ID's batch between the smallest and the greatest key of
+    /// `batch`, which was committed at `first`. A backlog from a peer is too old to be retried, and is not recorded.
+    pub(crate) fn store_batch_request_id(&mut self, request_id: RequestId, first: CommitTs, batch: &PackedBatch) {
+        let expiry_ms = first.ms().saturating_add(batch_request_ids::RETENTION_MS);
         if expiry_ms <= hlc_ms(self.state.apply_state.hlc_max) {
             return;
         }
@@ -398,29 +415,33 @@ impl<'a> ApplyContext<'a> {
             return;
         };
         let written = WrittenInterval {
-            token,
+            request_id,
             expiry_ms,
             keys,
             fingerprint: Fingerprint::of(batch.rows()),
         };
-        if let Some(order) = self.state.batch_tokens.order_for(&written) {
-            self.batch.put_state(&batch_tokens::key(order), &written.encode());
-            self.state.batch_tokens.insert(order, written);
+        if let Some(order) = self.state.batch_request_ids.order_for(&written) {
+            self.batch.put_state(&batch_request_ids::key(order), &written.encode());
+            self.state.batch_request_ids.insert(order, written);
         }
     }
 
-    /// Evicts batch tokens by log time and size. Only commands that are proposed anyway call this, so that an idle
+    /// Evicts batch request IDs by log time and size. Only commands that are proposed anyway call this, so that an idle
     /// tablet stays idle.
-    pub(crate) fn evict_batch_tokens(&mut self) {
-        for order in self.state.batch_tokens.evict(hlc_ms(self.state.apply_state.hlc_max)) {
-            self.batch.delete_state(&batch_tokens::key(order));
+    pub(crate) fn evict_batch_request_ids(&mut self) {
+        for order in self
+            .state
+            .batch_request_ids
+            .evict(hlc_ms(self.state.apply_state.hlc_max))
+        {
+            self.batch.delete_state(&batch_request_ids::key(order));
         }
     }
 
-    /// Evicts expired tokens, and the oldest tokens beyond `tokens_max`.
-    pub(crate) fn evict_tokens(&mut self, now_ms: u64, tokens_max: usize) {
-        for token in self.state.tokens.evict(now_ms, tokens_max) {
-            self.batch.delete_state(&idempotency::key(&token));
+    /// Evicts expired request IDs, and the oldest request IDs beyond `request_ids_max`.
+    pub(crate) fn evict_request_ids(&mut self, now_ms: u64, request_ids_max: usize) {
+        for request_id in self.state.request_ids.evict(now_ms, request_ids_max) {
+            self.batch.delete_state(&idempotency::key(&request_id));
         }
     }
 

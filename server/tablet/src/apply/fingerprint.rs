@@ -1,4 +1,4 @@
-//! The fingerprint of a batch's rows, which tells a retry from a different batch under the same token (ADR 20).
+//! The fingerprint of a batch's rows, which tells a retry from a different batch under the same request ID (ADR 20).
 //!
 //! ```text
 //! fingerprint := mutations u64 | content u64 | timestamps u64 | newest i64

@@ -1,7 +1,7 @@
-//! Turns the clone of a sealed tablet into one of its children, when it is first opened (ADR 35).
+//! Turns the clone of a retired tablet into one of its children, when it is first opened (ADR 35).
 //!
-//! The result depends only on the sealed state (INV-21), and becomes durable in one flush. A crash before that leaves
-//! the clone, and the next open starts over.
+//! The result depends only on the parent's final state (INV-21), and becomes durable in one flush. A crash before that
+//! leaves the clone, and the next open starts over.
 //!
 //! ```text
 //! 'l' := rows u64      the part of the apply state's `rows_applied` that other tablets report
@@ -9,23 +9,24 @@
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::TabletState;
-use crate::command::operation::seal::{KEY_SEAL, Seal};
+use crate::command::operation::retire::{KEY_RETIREMENT, Retirement};
 use crate::descriptor::TabletDescriptor;
 use std::sync::Arc;
 use tidemark_consensus::StateMachineFault;
-use tidemark_engine::chunk::narrowed_cursor;
+use tidemark_engine::entry_batch::narrowed_cursor;
 use tidemark_engine::{Engine, EngineError};
 
 pub(crate) const KEY_ROWS_ELSEWHERE: &[u8] = b"l";
 
-/// Does nothing unless the engine holds a seal that names this tablet as a child. Blocks.
+/// Does nothing unless the engine holds a retirement that names this tablet as a child. Blocks.
 pub(crate) fn run(engine: &dyn Engine, descriptor: &TabletDescriptor) -> Result<(), EngineError> {
-    let Some(seal) = engine.state(KEY_SEAL)? else {
+    let Some(retirement) = engine.state(KEY_RETIREMENT)? else {
         return Ok(());
     };
-    let seal = Seal::decode(&seal).map_err(|error| EngineError::Inconsistent(format!("seal: {}", error.0)))?;
-    let is_left = seal.split.left == descriptor.tablet;
-    if !is_left && seal.split.right != descriptor.tablet {
+    let retirement = Retirement::decode(&retirement)
+        .map_err(|error| EngineError::Inconsistent(format!("retirement: {}", error.0)))?;
+    let is_left = retirement.split.left == descriptor.tablet;
+    if !is_left && retirement.split.right != descriptor.tablet {
         return Ok(());
     }
     engine.narrow(&descriptor.range)?;
@@ -36,17 +37,17 @@ pub(crate) fn run(engine: &dyn Engine, descriptor: &TabletDescriptor) -> Result<
     };
     let mut state = loaded.map_err(unreadable)?;
     let mut ctx = ApplyContext::new(&mut state, engine);
-    rewrite(&mut ctx, seal, is_left).map_err(|fault| match ctx.no_space() {
+    rewrite(&mut ctx, retirement, is_left).map_err(|fault| match ctx.no_space() {
         true => EngineError::NoSpace(fault.0),
         false => unreadable(fault),
     })?;
     engine.flush()
 }
 
-/// Everything that is not changed here is inherited: the clock, the schema, tokens, the feed and the sync state.
-fn rewrite(ctx: &mut ApplyContext<'_>, seal: Seal, is_left: bool) -> Result<(), StateMachineFault> {
-    ctx.batch().delete_state(KEY_SEAL);
-    (ctx.state.seal, ctx.state.applied) = (None, seal.applied);
+/// Everything that is not changed here is inherited: the clock, the schema, request IDs, the feed and the sync state.
+fn rewrite(ctx: &mut ApplyContext<'_>, retirement: Retirement, is_left: bool) -> Result<(), StateMachineFault> {
+    ctx.batch().delete_state(KEY_RETIREMENT);
+    (ctx.state.retirement, ctx.state.applied) = (None, retirement.applied);
 
     // The left child reports the local rows. Both keep the total, which says whether the tablet may hold any.
     let remote_rows = |state: &TabletState| state.cursors.values().map(|cursor| cursor.rows_applied).sum::<u64>();

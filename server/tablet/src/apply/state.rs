@@ -1,35 +1,36 @@
-//! The replicated tablet state other than row entries: schema, feed positions, stream cursors, quarantine and tokens.
+//! The replicated tablet state other than row entries: schema, feed positions, stream cursors, quarantine and request
+//! IDs.
 //!
 //! It is stored in the engine's state records, atomically with the row entries. [`TabletState`] is the in-memory copy,
 //! owned by apply.
 //!
 //! ```text
 //! 'a'                  applied position and membership, as encoded by the consensus layer
-//! 'b' …                batch tokens (batch_tokens.rs)
+//! 'b' …                batch request IDs (batch_request_ids.rs)
 //! 'c' | stream id(10)  stream cursor (peer/cursor.rs)
-//! 'd'                  the quarantine key at which draining resumes
-//! 'e'                  the exports that have read the tablet (command/operation/record_export.rs)
+//! 'd'                  the quarantine key at which the replay resumes
+//! 'e'                  the backups that have read the tablet (command/operation/record_backup.rs)
 //! 'k' | region u16 be  ack := 0x01 | seq u64 | hlc u64 | quarantined rows u64 | complete_hlc u64 | epoch u32
 //! 'l'                  rows that are counted by other tablets, after a split (inherit.rs)
 //! 'm'                  apply state := 0x01 | hlc_max u64 | last_commit_ts(14) | closed_hlc u64 | feed_first u64
 //!                                     | feed_next u64 | last_rows_seq u64 | rows_applied u64 | purge_horizon(14)
-//!                                     | entries: epoch u32 | hlc u64 | older_hlc u64 | unexported (unexported.rs)
+//!                                     | entries: epoch u32 | hlc u64 | older_hlc u64 | since_backup (since_backup.rs)
 //! 'q' …                quarantine entries (peer/quarantine.rs)
 //! 'r' | stream id(10)  a peer's retention settings (peer/reports.rs)
 //! 's'                  schema (tidemark_base::schema)
 //! 'p', 'v' …, 'x' …, 'y'   sync rounds (sync/state.rs)
-//! 't' …                idempotency tokens (idempotency.rs)
+//! 't' …                request IDs (idempotency.rs)
 //! 'u' …, 'w'           late writes (peer/late.rs)
-//! 'z'                  the seal of a tablet that has split (command/operation/seal.rs)
+//! 'z'                  the retirement of a split's parent (command/operation/retire.rs)
 //! ```
 
-use crate::apply::batch_tokens::{self, BatchTokens, WrittenInterval};
+use crate::apply::batch_request_ids::{self, BatchRequestIds, WrittenInterval};
 use crate::apply::epochs::EntryBounds;
-use crate::apply::idempotency::{self, StoredResponse, TokenIndex};
+use crate::apply::idempotency::{self, RequestIdIndex, StoredResponse};
 use crate::apply::inherit::KEY_ROWS_ELSEWHERE;
-use crate::apply::unexported::Unexported;
+use crate::apply::since_backup::SinceBackup;
 use crate::command::codec::{expect_end, get_commit_ts, put_commit_ts};
-use crate::command::operation::seal::{KEY_SEAL, Seal};
+use crate::command::operation::retire::{KEY_RETIREMENT, Retirement};
 use crate::peer::cursor::{Cursor, StreamId, StreamState};
 use crate::peer::late::{KEY_LATE, LateList};
 use crate::peer::quarantine::{self, Pins};
@@ -47,7 +48,7 @@ use tidemark_engine::Engine;
 use tidemark_runtime::mutant;
 
 pub(crate) const KEY_APPLIED: &[u8] = b"a";
-pub(crate) const KEY_DRAIN: &[u8] = b"d";
+pub(crate) const KEY_REPLAY: &[u8] = b"d";
 pub(crate) const KEY_APPLY_STATE: &[u8] = b"m";
 pub(crate) const KEY_SCHEMA: &[u8] = b"s";
 const PREFIX_ACK: &[u8] = b"k";
@@ -77,14 +78,14 @@ pub(crate) struct ApplyState {
     pub(crate) feed_next: u64,
     /// Sequence number of the last feed record with rows or a retention change; 0 if there has been none.
     pub(crate) last_rows_seq: u64,
-    /// Rows ever applied, local and remote. A chunk or a TTL's tombstone counts as one. This decides whether the tablet
-    /// is empty, because stored data differs between replicas after garbage collection.
+    /// Rows ever applied, local and remote. An entry batch or a TTL's tombstone counts as one. This decides whether the
+    /// tablet is empty, because stored data differs between replicas after garbage collection.
     pub(crate) rows_applied: u64,
     /// The greatest GC safe point since the last freeze (R12).
     pub(crate) purge_horizon: CommitTs,
     pub(crate) entries: EntryBounds,
-    /// What has arrived since the last record of an export.
-    pub(crate) unexported: Unexported,
+    /// What has arrived since the last record of a backup.
+    pub(crate) since_backup: SinceBackup,
 }
 
 impl ApplyState {
@@ -99,7 +100,7 @@ impl ApplyState {
             rows_applied: 0,
             purge_horizon: CommitTs::MIN,
             entries: EntryBounds::default(),
-            unexported: Unexported::NONE,
+            since_backup: SinceBackup::NONE,
         }
     }
 
@@ -120,7 +121,7 @@ impl ApplyState {
         out.extend_from_slice(&self.entries.epoch.to_le_bytes());
         out.extend_from_slice(&self.entries.hlc.to_le_bytes());
         out.extend_from_slice(&self.entries.older_hlc.to_le_bytes());
-        self.unexported.put(&mut out);
+        self.since_backup.put(&mut out);
         out
     }
 
@@ -143,7 +144,7 @@ impl ApplyState {
                 hlc: r.u64()?,
                 older_hlc: r.u64()?,
             },
-            unexported: Unexported::read(&mut r)?,
+            since_backup: SinceBackup::read(&mut r)?,
         };
         expect_end(&r)?;
         Ok(apply_state)
@@ -211,16 +212,16 @@ pub(crate) struct TabletState {
     pub(crate) cursors: BTreeMap<StreamId, Cursor>,
     pub(crate) pins: Pins,
     pub(crate) reports: Arc<PeerReports>,
-    pub(crate) tokens: TokenIndex,
-    pub(crate) batch_tokens: BatchTokens,
-    pub(crate) drain_from: Option<Bytes>,
+    pub(crate) request_ids: RequestIdIndex,
+    pub(crate) batch_request_ids: BatchRequestIds,
+    pub(crate) replay_from: Option<Bytes>,
     pub(crate) sync: Arc<SyncState>,
     /// The deletes that were at or below the purge horizon at a freeze.
     pub(crate) purged_deletes: Arc<Deletes>,
     /// All other deletes.
     pub(crate) recent_deletes: Deletes,
     pub(crate) late: LateList,
-    pub(crate) seal: Option<Seal>,
+    pub(crate) retirement: Option<Retirement>,
     /// The inherited part of `rows_applied` that other tablets report.
     pub(crate) rows_elsewhere: u64,
 }
@@ -237,14 +238,14 @@ impl TabletState {
             cursors: BTreeMap::new(),
             pins: Pins::default(),
             reports: Arc::default(),
-            tokens: TokenIndex::default(),
-            batch_tokens: BatchTokens::default(),
-            drain_from: engine.state(KEY_DRAIN).map_err(fault)?,
+            request_ids: RequestIdIndex::default(),
+            batch_request_ids: BatchRequestIds::default(),
+            replay_from: engine.state(KEY_REPLAY).map_err(fault)?,
             sync: Arc::default(),
             purged_deletes: Arc::default(),
             recent_deletes: Deletes::default(),
             late: LateList::default(),
-            seal: None,
+            retirement: None,
             rows_elsewhere: 0,
         };
         if let Some(bytes) = engine.state(KEY_APPLIED).map_err(fault)? {
@@ -261,8 +262,8 @@ impl TabletState {
         if let Some(bytes) = engine.state(KEY_LATE).map_err(fault)? {
             state.late = LateList::decode(&bytes).map_err(corrupt)?;
         }
-        if let Some(bytes) = engine.state(KEY_SEAL).map_err(fault)? {
-            state.seal = Some(Seal::decode(&bytes).map_err(corrupt)?);
+        if let Some(bytes) = engine.state(KEY_RETIREMENT).map_err(fault)? {
+            state.retirement = Some(Retirement::decode(&bytes).map_err(corrupt)?);
         }
         if let Some(bytes) = engine.state(KEY_ROWS_ELSEWHERE).map_err(fault)? {
             state.rows_elsewhere = Reader::new(&bytes).u64().map_err(corrupt)?;
@@ -313,15 +314,15 @@ impl TabletState {
                 .put(stream, seq, &quarantine::Entry::decode(value)?, value.len());
             Ok(())
         })?;
-        for_each(engine, batch_tokens::PREFIX, PAGE, |key, value| {
-            let order = Reader::new(&key[batch_tokens::PREFIX.len()..]).array()?;
-            self.batch_tokens
+        for_each(engine, batch_request_ids::PREFIX, PAGE, |key, value| {
+            let order = Reader::new(&key[batch_request_ids::PREFIX.len()..]).array()?;
+            self.batch_request_ids
                 .insert(u64::from_be_bytes(order), WrittenInterval::decode(value)?);
             Ok(())
         })?;
         for_each(engine, idempotency::PREFIX, PAGE_OF_ROWS, |key, value| {
             let stored_response = StoredResponse::decode(value)?;
-            self.tokens.insert(
+            self.request_ids.insert(
                 idempotency::parse_key(key)?,
                 stored_response.order,
                 stored_response.expiry_ms,
@@ -349,13 +350,13 @@ impl TabletState {
         below.map_or(applied, |below| applied.min(below))
     }
 
-    /// Raises the purge horizon to the GC safe point, unless a sync round or a hold may still bring older entries.
+    /// Raises the purge horizon to the GC safe point, unless a sync round or a pin may still bring older entries.
     pub(crate) fn advance_purge_horizon(&mut self) {
         let Some(schema) = self.schema.as_ref().filter(|schema| schema.sync.is_none()) else {
             return;
         };
         let safe_point = self.publish(0).gc_safe_point(schema, &self.range);
-        if safe_point.hlc >= self.sync.hold_until_hlc {
+        if safe_point.hlc >= self.sync.pinned_until_hlc {
             self.apply_state.purge_horizon = self.apply_state.purge_horizon.max(safe_point);
         }
     }
@@ -396,8 +397,8 @@ impl TabletState {
             hlc_max: self.apply_state.hlc_max,
             quarantine_bytes: self.pins.charged(),
             rows_applied: self.rows_reported(),
-            tokens: self.tokens.len() as u64,
-            drain_pending: self.drain_from.is_some(),
+            request_ids: self.request_ids.len() as u64,
+            replay_pending: self.replay_from.is_some(),
             feed_start: self
                 .sync
                 .peers
@@ -463,7 +464,7 @@ mod tests {
                 hlc: 11,
                 older_hlc: 12,
             },
-            unexported: Unexported {
+            since_backup: SinceBackup {
                 row_hlc: 13,
                 delete_hlc: 14,
                 is_late: true,

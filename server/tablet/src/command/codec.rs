@@ -8,14 +8,14 @@
 //!              | delay u8 (0, 1) | [ms u64]
 //! ```
 //! Integers are little endian, except within a commit timestamp. Error kinds are encoded by name: responses are stored
-//! on disk with idempotency tokens, and renumbering the kinds would change them.
+//! on disk with request IDs, and renumbering the kinds would change them.
 
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 use tidemark_base::{CommitTs, Error, ErrorKind, PackedBatch, Reason, RowRange, limits};
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 
 /// Maximum length of a text field. Longer texts are truncated.
 const TEXT_BYTES_MAX: usize = 64 << 10;
@@ -61,9 +61,9 @@ pub(crate) fn get_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<PackedBatch
     PackedBatch::parse(share(whole, bytes)).map_err(|_| Malformed("packed batch does not parse"))
 }
 
-/// Reads a length-prefixed chunk and verifies its checksum, without copying it.
-pub(crate) fn get_chunk(whole: &Bytes, r: &mut Reader<'_>) -> Result<Chunk, Malformed> {
-    Chunk::decode(share(whole, r.slice(whole.len(), "chunk too long")?))
+/// Reads a length-prefixed entry batch and verifies its checksum, without copying it.
+pub(crate) fn get_entry_batch(whole: &Bytes, r: &mut Reader<'_>) -> Result<EntryBatch, Malformed> {
+    EntryBatch::decode(share(whole, r.slice(whole.len(), "entry batch too long")?))
 }
 
 pub(crate) fn put_error(out: &mut Vec<u8>, error: &Error) {

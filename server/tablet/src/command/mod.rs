@@ -4,8 +4,8 @@
 //! ```text
 //! command := kind u8 | body
 //!            1 write · 2 conditional · 4 remote · 5 set schema · 6 closed timestamp
-//!            7 acknowledge feed · 8 drain · 9 discard · 11 import · 12 record copy · 13 hold · 14 clear salvage
-//!            15 seal · 16 compare · 17 clear late · 18 record export · 20 load
+//!            7 acknowledge feed · 8 replay · 9 discard · 11 import · 12 record copy · 13 pin · 14 clear salvage
+//!            15 retire · 16 compare · 17 clear late · 18 record backup · 20 load
 //! ```
 //! Kinds 19 and 10 are prefixes, in that order: see [`expansion`] and [`crate::clock_lead`].
 //!
@@ -21,8 +21,8 @@ use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
 use crate::clock_lead;
 use crate::command::operation::{
-    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, drain, hold, import,
-    load, record_copy, record_export, remote, seal, set_schema, write,
+    acknowledge_feed, clear_late, clear_salvage, closed_timestamp, compare, conditional, discard, import, load, pin,
+    record_backup, record_copy, remote, replay, retire, set_schema, write,
 };
 use crate::peer::late;
 use bytes::Bytes;
@@ -38,16 +38,16 @@ pub(crate) enum Command {
     SetSchema(set_schema::SetSchema),
     ClosedTimestamp(closed_timestamp::ClosedTimestamp),
     AcknowledgeFeed(acknowledge_feed::AcknowledgeFeed),
-    Drain(drain::Drain),
+    Replay(replay::Replay),
     Discard(discard::Discard),
     Import(import::Import),
     RecordCopy(record_copy::RecordCopy),
-    RecordExport(record_export::RecordExport),
+    RecordBackup(record_backup::RecordBackup),
     Load(load::Load),
-    Hold(hold::Hold),
+    Pin(pin::Pin),
     ClearSalvage,
     ClearLate(u64),
-    Seal(seal::Split),
+    Retire(retire::Split),
     Compare(compare::Compare),
 }
 
@@ -63,17 +63,17 @@ impl Command {
             set_schema::KIND => Command::SetSchema(set_schema::decode(&mut r)?),
             closed_timestamp::KIND => Command::ClosedTimestamp(closed_timestamp::decode(&mut r)?),
             acknowledge_feed::KIND => Command::AcknowledgeFeed(acknowledge_feed::decode(&mut r)?),
-            drain::KIND => Command::Drain(drain::decode(&mut r)?),
+            replay::KIND => Command::Replay(replay::decode(&mut r)?),
             discard::KIND => Command::Discard(discard::decode(&mut r)?),
             import::KIND => Command::Import(import::decode(bytes, &mut r)?),
             record_copy::KIND => Command::RecordCopy(record_copy::decode(&mut r)?),
-            record_export::KIND => Command::RecordExport(record_export::decode(&mut r)?),
+            record_backup::KIND => Command::RecordBackup(record_backup::decode(&mut r)?),
             load::KIND => Command::Load(load::decode(bytes, &mut r)?),
-            hold::KIND => Command::Hold(hold::decode(&mut r)?),
+            pin::KIND => Command::Pin(pin::decode(&mut r)?),
             clear_salvage::KIND => Command::ClearSalvage,
             clear_late::KIND => Command::ClearLate(r.u64()?),
             compare::KIND => Command::Compare(compare::decode(&mut r)?),
-            seal::KIND => Command::Seal(seal::decode(&mut r)?),
+            retire::KIND => Command::Retire(retire::decode(&mut r)?),
             _ => return Err(Malformed("unknown kind of command")),
         };
         crate::command::codec::expect_end(&r)?;
@@ -88,9 +88,9 @@ impl Command {
                 e.0
             ))
         })?;
-        // INV-58: before the tokens too, because only the children know whether a retry has been applied.
-        if ctx.state.seal.is_some() {
-            return Ok(response::failed(&crate::error::sealed()));
+        // INV-58: before the request IDs too, because only the children know whether a retry has been applied.
+        if ctx.state.retirement.is_some() {
+            return Ok(response::failed(&crate::error::retired()));
         }
         ctx.lead_ms = clock_lead::split(expansion::strip(bytes)).map_or(0, |(lead_ms, _)| lead_ms);
         // With peers, the safe point waits for them, so a write cannot move it.
@@ -102,17 +102,17 @@ impl Command {
             Command::SetSchema(command) => set_schema::apply(command, ctx),
             Command::ClosedTimestamp(command) => closed_timestamp::apply(command, ctx),
             Command::AcknowledgeFeed(command) => acknowledge_feed::apply(command, ctx),
-            Command::Drain(command) => drain::apply(command, ctx),
+            Command::Replay(command) => replay::apply(command, ctx),
             Command::Discard(command) => discard::apply(command, ctx),
             Command::Import(command) => import::apply(command, ctx),
             Command::RecordCopy(command) => Ok(record_copy::apply(command, ctx)),
-            Command::RecordExport(export) => record_export::apply(export, ctx),
+            Command::RecordBackup(backup) => record_backup::apply(backup, ctx),
             Command::Load(command) => load::apply(command, ctx),
-            Command::Hold(command) => hold::apply(command, ctx),
+            Command::Pin(command) => pin::apply(command, ctx),
             Command::ClearSalvage => Ok(clear_salvage::apply(ctx)),
             Command::ClearLate(expected) => Ok(clear_late::apply(expected, ctx)),
             Command::Compare(_) => Ok(compare::apply(ctx)),
-            Command::Seal(split) => Ok(seal::apply(split, ctx)),
+            Command::Retire(split) => Ok(retire::apply(split, ctx)),
         }?;
         late::store(ctx);
         // INV-21: after an entry, never after an engine batch, because replicas form different batches.

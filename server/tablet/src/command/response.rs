@@ -1,5 +1,5 @@
 //! The encoding of apply responses. They are bytes because they pass through the consensus layer and, for operations
-//! with an idempotency token, are stored in the state.
+//! with a request ID, are stored in the state.
 //!
 //! ```text
 //! response := 0x00 | body | 0x01 | error

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! a round:  the proposer waits until all its entries are applied, and proposes nothing else
-//!           for each waiting attempt: a known token? -> read the row -> the row to write
+//!           for each waiting attempt: a known request ID? -> read the row -> the row to write
 //!           one conditional command, which applies only directly after the entries that were read (INV-101)
 //! ```
 //! Reading a row can take any time, and how long depends on each replica's compactions. Only the leader can therefore
@@ -15,13 +15,13 @@ mod late_guard;
 mod newest;
 pub(crate) mod read_modify_write;
 
-use crate::apply::idempotency::{self, StoredResponse, Token, TokenParams};
+use crate::apply::idempotency::{self, RequestId, RequestIdParams, StoredResponse};
 use crate::apply::log_clock::evaluation_micros;
 use crate::command::operation::conditional::Decided;
 use crate::command::response;
-use crate::error::{engine_error, family_not_found, token_reused};
+use crate::error::{engine_error, family_not_found, request_id_reused};
 use crate::peer::quarantine::family_not_live;
-use crate::peer::write_token::ConditionalToken;
+use crate::peer::write_request_id::ConditionalRequestId;
 use bytes::Bytes;
 use newest::StoredRow;
 use read_modify_write::{NewCells, RmwRule};
@@ -56,7 +56,7 @@ pub(crate) enum Operation {
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) commit_ts: CommitTs,
-    pub(crate) token_params: TokenParams,
+    pub(crate) request_id_params: RequestIdParams,
     /// The leader's current time, and the least server-assigned timestamp. It is later than the commit timestamp while
     /// a clock step is held back (R8). Expiry is evaluated at the later of the two.
     pub(crate) now_micros: i64,
@@ -109,7 +109,7 @@ pub(crate) enum Decision {
     Write(Box<Decided>),
     /// It fails, if the command confirms that the round has read the current state.
     Fail(Error),
-    /// An earlier attempt with its token has been applied. This is the body of its response.
+    /// An earlier attempt with its request ID has been applied. This is the body of its response.
     Known(Result<Bytes>),
     /// It waits for the next round.
     Later,
@@ -131,7 +131,7 @@ pub(crate) struct Round<'a> {
     expects_late_writes: bool,
     /// The rows that earlier attempts change. The new cells are known unless a check-and-mutate has changed the row.
     changed: BTreeMap<Bytes, Option<NewCells>>,
-    tokens: BTreeSet<Token>,
+    request_ids: BTreeSet<RequestId>,
     /// The encoded and the expanded size of the rows so far.
     sizes: (usize, usize),
     is_full: bool,
@@ -144,7 +144,7 @@ impl<'a> Round<'a> {
             schema,
             expects_late_writes: late_guard::expects_late_writes(schema, purge_horizon),
             changed: BTreeMap::new(),
-            tokens: BTreeSet::new(),
+            request_ids: BTreeSet::new(),
             sizes: (0, 0),
             is_full: false,
         }
@@ -157,13 +157,13 @@ impl<'a> Round<'a> {
             .changed
             .get(&attempt.row)
             .is_none_or(|cells| is_rmw && cells.is_some());
-        if self.is_full || !sees_row || self.tokens.contains(&attempt.token_params.token) {
+        if self.is_full || !sees_row || self.request_ids.contains(&attempt.request_id_params.request_id) {
             return Decision::Later;
         }
         let request = attempt.request_hash();
-        match mutant!(IncrementTwice => Ok(None), else self.stored_response(&attempt.token_params.token)) {
+        match mutant!(IncrementTwice => Ok(None), else self.stored_response(&attempt.request_id_params.request_id)) {
             Ok(Some(stored)) if stored.request == request => return Decision::Known(response::body(&stored.response)),
-            Ok(Some(_)) => return Decision::Known(Err(token_reused())),
+            Ok(Some(_)) => return Decision::Known(Err(request_id_reused())),
             Ok(None) => {}
             Err(error) => return Decision::Known(Err(error)),
         }
@@ -173,8 +173,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn stored_response(&self, token: &Token) -> Result<Option<StoredResponse>> {
-        let value = self.engine.state(&idempotency::key(token)).map_err(engine_error)?;
+    fn stored_response(&self, request_id: &RequestId) -> Result<Option<StoredResponse>> {
+        let value = self.engine.state(&idempotency::key(request_id)).map_err(engine_error)?;
         let stored = value.as_ref().map(StoredResponse::decode).transpose();
         stored.map_err(response::decode_error)
     }
@@ -217,13 +217,20 @@ impl<'a> Round<'a> {
             Some(row) if self.expects_late_writes => Some(stored.guard(&row, self.schema.epoch)?),
             row => row,
         };
-        let (commit_ts, params) = (attempt.commit_ts, attempt.token_params);
-        let token = ConditionalToken {
+        let (commit_ts, params) = (attempt.commit_ts, attempt.request_id_params);
+        let request_id = ConditionalRequestId {
             params,
             request,
             matched,
         };
-        Ok((Decided { commit_ts, token, row }, cells))
+        Ok((
+            Decided {
+                commit_ts,
+                request_id,
+                row,
+            },
+            cells,
+        ))
     }
 
     fn add(&mut self, attempt: &Attempt, decided: Decided, cells: Option<NewCells>) -> Decision {
@@ -234,7 +241,7 @@ impl<'a> Round<'a> {
             return Decision::Later;
         }
         self.sizes = sizes;
-        self.tokens.insert(attempt.token_params.token);
+        self.request_ids.insert(attempt.request_id_params.request_id);
         if decided.row.is_some() {
             let known = self.changed.entry(attempt.row.clone()).or_default();
             if let Some(cells) = cells {

@@ -5,9 +5,9 @@
 //!                 | closed_epoch u32 | history (peer/history.rs)
 //!                 | parts varint, n x part | unreadable varint, n x unreadable
 //!                 | retention changes varint, n x (seq u64 | retention change (peer/retention.rs))
-//!                 | older entries varint, n x (seq u64 | chunk slice)
+//!                 | older entries varint, n x (seq u64 | entry batch slice)
 //! part         := seq u64 | first commit_ts(14) | offsets varint n (0 = identity), n varints
-//!                 | token kind u8 | [write token (peer/write_token.rs)] | batch slice
+//!                 | request ID kind u8 | [request ID (peer/write_request_id.rs)] | batch slice
 //! unreadable   := seq u64 | cause slice | stored u8 (0, 1) | [bytes slice]      0: another tablet stores the bytes
 //! outcome      := 0x01 | contiguous_seq u64 | complete_hlc u64 | rows_applied u64 | rows_quarantined u64
 //!                 | duplicate u8 | late_below u32 | promoted u32
@@ -20,17 +20,18 @@
 //! before the batch is applied, so apply checks it again (INV-42).
 
 use crate::command::codec::{
-    expect_end, get_batch, get_chunk, get_commit_ts, get_range, get_text, put_commit_ts, put_range, share, truncate,
+    expect_end, get_batch, get_commit_ts, get_entry_batch, get_range, get_text, put_commit_ts, put_range, share,
+    truncate,
 };
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::{at_offset, get_offset_list};
 use crate::peer::history::StreamHistory;
 use crate::peer::retention::RetentionChange;
-use crate::peer::write_token::{self, WriteToken};
+use crate::peer::write_request_id::{self, WriteRequestId};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 
 /// Maximum size of an encoded remote batch: one maximum-size record, or a message of several small ones.
 pub const REMOTE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX + (4 << 20);
@@ -61,7 +62,7 @@ pub struct RemoteBatch {
     /// Retention changes with their sequence numbers. Apply clips them to the tablet.
     pub retention: Vec<(u64, RetentionChange)>,
     /// Entries with older commit timestamps, with their sequence numbers. Apply clips them to the tablet.
-    pub entries: Vec<(u64, Chunk)>,
+    pub entries: Vec<(u64, EntryBatch)>,
 }
 
 /// Rows of one record that belong to this tablet.
@@ -71,8 +72,8 @@ pub struct RemotePart {
     pub first: CommitTs,
     /// Offset of each row's hlc from `first`, one per row; empty = 0, 1, 2, ….
     pub offsets: Vec<u32>,
-    /// The token of the feed record.
-    pub token: Option<WriteToken>,
+    /// The request ID of the feed record.
+    pub request_id: Option<WriteRequestId>,
     /// The rows, as they were written.
     pub batch: PackedBatch,
     /// The sequence number of the feed record.
@@ -130,7 +131,7 @@ impl RemoteBatch {
     pub fn greatest_hlc(&self) -> u64 {
         let rows = self.parts.iter().map(|p| p.last_commit_ts().hlc);
         let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts.hlc);
-        let entries = self.entries.iter().map(|(_, chunk)| chunk.greatest_hlc());
+        let entries = self.entries.iter().map(|(_, entry_batch)| entry_batch.greatest_hlc());
         rows.chain(changes).chain(entries).max().unwrap_or(0)
     }
 
@@ -161,8 +162,8 @@ impl RemoteBatch {
             put_commit_ts(&mut out, part.first);
             put_varint(&mut out, part.offsets.len() as u64);
             part.offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
-            out.push(write_token::kind(part.token));
-            write_token::put(&mut out, part.token);
+            out.push(write_request_id::kind(part.request_id));
+            write_request_id::put(&mut out, part.request_id);
             put_slice(&mut out, part.batch.bytes());
         }
         put_varint(&mut out, self.unreadable.len() as u64);
@@ -180,9 +181,9 @@ impl RemoteBatch {
             change.put(&mut out);
         }
         put_varint(&mut out, self.entries.len() as u64);
-        for (seq, chunk) in &self.entries {
+        for (seq, entry_batch) in &self.entries {
             out.extend_from_slice(&seq.to_le_bytes());
-            put_slice(&mut out, chunk.bytes());
+            put_slice(&mut out, entry_batch.bytes());
         }
         out.into()
     }
@@ -240,10 +241,10 @@ impl RemoteBatch {
             batch.check_seq(seq, batch.retention.last().map(|(seq, _)| *seq))?;
             batch.retention.push((seq, RetentionChange::read(&mut r)?));
         }
-        for _ in 0..r.length(bytes.len(), "too many chunks")? {
+        for _ in 0..r.length(bytes.len(), "too many entry batches")? {
             let seq = r.u64()?;
             batch.check_seq(seq, batch.entries.last().map(|(seq, _)| *seq))?;
-            batch.entries.push((seq, get_chunk(bytes, &mut r)?));
+            batch.entries.push((seq, get_entry_batch(bytes, &mut r)?));
         }
         expect_end(&r)?;
         Ok(batch)
@@ -264,7 +265,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
     let first = get_commit_ts(r)?;
     let count = r.length(limits::BATCH_ROWS_MAX, "too many offsets")?;
     let offsets = get_offset_list(r, count)?;
-    let token = write_token::get(r.u8()?, r)?;
+    let request_id = write_request_id::get(r.u8()?, r)?;
     let batch = get_batch(whole, r)?;
     if !offsets.is_empty() && offsets.len() != batch.rows_len() {
         return Err(Malformed("not one offset per row"));
@@ -275,7 +276,7 @@ fn get_part(whole: &Bytes, r: &mut Reader<'_>) -> Result<RemotePart, Malformed> 
     Ok(RemotePart {
         first,
         offsets,
-        token,
+        request_id,
         batch,
         seq,
     })
@@ -354,7 +355,7 @@ mod tests {
                     region: RegionId(2),
                 },
                 offsets: vec![4],
-                token: Some(WriteToken::Batch([0xAB; 16])),
+                request_id: Some(WriteRequestId::Batch([0xAB; 16])),
                 batch: builder.finish().unwrap(),
                 seq: 2,
             }],

@@ -68,7 +68,7 @@ pub struct StreamState {
     pub ahead: Vec<(u64, u64)>,
     /// Row mutations of this stream in quarantine now; an unreadable record counts as one.
     pub quarantined_rows: u64,
-    /// Row mutations applied since the stream began, including those drained from quarantine.
+    /// Row mutations applied since the stream began, including those replayed from quarantine.
     pub rows_applied: u64,
 }
 

@@ -1,11 +1,11 @@
 //! Feed records (R13): the change log that a tablet ships to peer regions, in Raft log order.
 //!
 //! ```text
-//! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [write token] | batch slice   local rows
+//! feed record := 0x01 | first commit_ts(14) | flags u8 | [offsets] | [request ID] | batch slice    local rows
 //!              | 0x02 | commit_ts(14)                                                          closed timestamp
 //!              | 0x03 | retention change (peer/retention.rs)
-//!              | 0x04 | commit_ts(14) | chunk slice                                            older entries
-//! flags       := bit 0: offsets, bits 1-2: the kind of the write token (peer/write_token.rs)
+//!              | 0x04 | commit_ts(14) | entry batch slice                                      older entries
+//! flags       := bit 0: offsets, bits 1-2: the kind of the request ID (peer/write_request_id.rs)
 //! offsets     := varint n = rows of the batch, then n varints: row i has the commit_ts first with hlc + offset
 //! ```
 //! Without offsets, row `i` has offset `i`. The batch is the client's packed batch, byte for byte. A closed timestamp
@@ -15,13 +15,13 @@
 //! A record may be prefixed with its clock lead (`clock_lead.rs`).
 
 use crate::clock_lead;
-use crate::command::codec::{expect_end, get_batch, get_chunk, get_commit_ts, put_commit_ts};
+use crate::command::codec::{expect_end, get_batch, get_commit_ts, get_entry_batch, put_commit_ts};
 use crate::peer::retention::RetentionChange;
-use crate::peer::write_token::{self, WriteToken};
+use crate::peer::write_request_id::{self, WriteRequestId};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 
 const KIND_WRITE: u8 = 1;
 const KIND_CLOSED_TIMESTAMP: u8 = 2;
@@ -38,8 +38,8 @@ pub enum FeedEntry {
         first: CommitTs,
         /// Offset of each row's hlc from `first`; `None` = 0, 1, 2, ….
         offsets: Option<Vec<u32>>,
-        /// The token by which a peer recognizes a retry.
-        token: Option<WriteToken>,
+        /// The request ID by which a peer recognizes a retry.
+        request_id: Option<WriteRequestId>,
         /// The rows.
         batch: PackedBatch,
     },
@@ -55,7 +55,7 @@ pub enum FeedEntry {
         /// When they were written here.
         commit_ts: CommitTs,
         /// The entries.
-        chunk: Chunk,
+        entry_batch: EntryBatch,
     },
 }
 
@@ -66,12 +66,12 @@ impl FeedEntry {
             FeedEntry::Write {
                 first,
                 offsets,
-                token,
+                request_id,
                 batch,
-            } => encode_write(*first, offsets.as_deref(), *token, batch).into(),
+            } => encode_write(*first, offsets.as_deref(), *request_id, batch).into(),
             FeedEntry::ClosedTimestamp { commit_ts } => encode_closed_timestamp(*commit_ts).into(),
             FeedEntry::Retention(change) => encode_retention(change).into(),
-            FeedEntry::Entries { commit_ts, chunk } => encode_entries(*commit_ts, chunk).into(),
+            FeedEntry::Entries { commit_ts, entry_batch } => encode_entries(*commit_ts, entry_batch).into(),
         }
     }
 
@@ -83,7 +83,7 @@ impl FeedEntry {
                 let first = get_commit_ts(&mut r)?;
                 let flags = r.u8()?;
                 let offsets = (flags & FLAG_OFFSETS != 0).then(|| get_offsets(&mut r)).transpose()?;
-                let token = write_token::get(flags >> 1, &mut r)?;
+                let request_id = write_request_id::get(flags >> 1, &mut r)?;
                 let batch = get_batch(bytes, &mut r)?;
                 if offsets.as_ref().is_some_and(|o| o.len() != batch.rows_len()) {
                     return Err(Malformed("not one offset per row"));
@@ -91,7 +91,7 @@ impl FeedEntry {
                 FeedEntry::Write {
                     first,
                     offsets,
-                    token,
+                    request_id,
                     batch,
                 }
             }
@@ -101,7 +101,7 @@ impl FeedEntry {
             KIND_RETENTION => FeedEntry::Retention(RetentionChange::read(&mut r)?),
             KIND_ENTRIES => FeedEntry::Entries {
                 commit_ts: get_commit_ts(&mut r)?,
-                chunk: get_chunk(bytes, &mut r)?,
+                entry_batch: get_entry_batch(bytes, &mut r)?,
             },
             _ => return Err(Malformed("unknown kind of feed record")),
         };
@@ -125,7 +125,7 @@ impl FeedEntry {
         let FeedEntry::Write {
             first,
             offsets,
-            token,
+            request_id,
             batch,
         } = entry
         else {
@@ -143,7 +143,7 @@ impl FeedEntry {
             Some(batch) => {
                 let kept = offsets.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
                 let offsets: Vec<u32> = kept.map(|(offset, _)| *offset).collect();
-                encode_write(first, Some(&offsets), token, &batch)
+                encode_write(first, Some(&offsets), request_id, &batch)
             }
             None => encode_closed_timestamp(commit_ts),
         };
@@ -171,18 +171,18 @@ impl FeedEntry {
 pub(crate) fn encode_write(
     first: CommitTs,
     offsets: Option<&[u32]>,
-    token: Option<WriteToken>,
+    request_id: Option<WriteRequestId>,
     batch: &PackedBatch,
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + batch.bytes().len());
     out.push(KIND_WRITE);
     put_commit_ts(&mut out, first);
-    out.push(offsets.map_or(0, |_| FLAG_OFFSETS) | (write_token::kind(token) << 1));
+    out.push(offsets.map_or(0, |_| FLAG_OFFSETS) | (write_request_id::kind(request_id) << 1));
     if let Some(offsets) = offsets {
         put_varint(&mut out, offsets.len() as u64);
         offsets.iter().for_each(|o| put_varint(&mut out, u64::from(*o)));
     }
-    write_token::put(&mut out, token);
+    write_request_id::put(&mut out, request_id);
     put_slice(&mut out, batch.bytes());
     out
 }
@@ -199,10 +199,10 @@ pub(crate) fn encode_retention(change: &RetentionChange) -> Vec<u8> {
     out
 }
 
-pub(crate) fn encode_entries(commit_ts: CommitTs, chunk: &Chunk) -> Vec<u8> {
+pub(crate) fn encode_entries(commit_ts: CommitTs, entry_batch: &EntryBatch) -> Vec<u8> {
     let mut out = vec![KIND_ENTRIES];
     put_commit_ts(&mut out, commit_ts);
-    put_slice(&mut out, chunk.bytes());
+    put_slice(&mut out, entry_batch.bytes());
     out
 }
 
@@ -275,7 +275,7 @@ mod tests {
         let entry = FeedEntry::Write {
             first: commit_ts(0x0102),
             offsets: Some(vec![0, 3]),
-            token: Some(WriteToken::Batch([0xAB; 16])),
+            request_id: Some(WriteRequestId::Batch([0xAB; 16])),
             batch: batch.clone(),
         };
         let mut golden = vec![1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 7, 3, 2, 0, 3];
@@ -292,7 +292,7 @@ mod tests {
         let entry = FeedEntry::Write {
             first: commit_ts(10),
             offsets: None,
-            token: None,
+            request_id: None,
             batch: batch(3),
         };
         assert_eq!(entry.last_commit_ts(), commit_ts(12));
@@ -312,7 +312,7 @@ mod tests {
 
         #[test]
         fn a_flipped_byte_is_noticed_or_harmless(at in 0usize..200, xor in 1u8..) {
-            let entry = FeedEntry::Write { first: commit_ts(9), offsets: None, token: None, batch: batch(4) };
+            let entry = FeedEntry::Write { first: commit_ts(9), offsets: None, request_id: None, batch: batch(4) };
             let mut bytes = entry.encode().to_vec();
             let at = at % bytes.len();
             bytes[at] ^= xor;

@@ -12,7 +12,7 @@ use crate::sync::state::{PREFIX_SALVAGE, SALVAGE_HASHES_MAX};
 use std::sync::Arc;
 use tidemark_base::RowRange;
 use tidemark_consensus::StateMachineFault;
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Records read at a time. Each may be as large as a feed record.
@@ -27,7 +27,7 @@ pub(crate) fn narrow(ctx: &mut ApplyContext<'_>, is_left: bool) -> Result<(), St
     if let Some(mut round) = ctx.state.sync.round.clone() {
         for copy in Arc::make_mut(&mut round).copies.values_mut() {
             copy.bytes = if is_left { copy.bytes } else { 0 };
-            // The next chunk shows how much of the child lies before the cursor.
+            // The next entry batch shows how much of the child lies before the cursor.
             copy.fraction_ppm = if copy.done { copy.fraction_ppm } else { 0 };
         }
         ctx.update_sync(|sync| sync.round = Some(round));
@@ -103,15 +103,15 @@ fn narrow_salvage(ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
     }
     let (mut cells, mut hashes) = (0, Vec::new());
     let narrowed = for_each(ctx.engine, PREFIX_SALVAGE, PAGE, |key, value| {
-        let chunk = Chunk::decode(value.clone())?.clip(&ctx.state.range);
-        if chunk.is_empty() {
+        let entry_batch = EntryBatch::decode(value.clone())?.clip(&ctx.state.range);
+        if entry_batch.is_empty() {
             ctx.batch().delete_state(key);
             return Ok(());
         }
-        ctx.batch().put_state(key, chunk.bytes());
-        hashes.insert(0, xxh3_64(chunk.bytes()));
+        ctx.batch().put_state(key, entry_batch.bytes());
+        hashes.insert(0, xxh3_64(entry_batch.bytes()));
         hashes.truncate(SALVAGE_HASHES_MAX);
-        chunk.visit_cells(|_| true, |_| cells += 1)
+        entry_batch.visit_cells(|_| true, |_| cells += 1)
     });
     narrowed.map_err(|error| fault(format!("salvage list: {}", error.0)))?;
     ctx.update_sync(|sync| (sync.salvage.cells, sync.salvage.hashes) = (cells, hashes));

@@ -3,7 +3,7 @@
 //! ```text
 //! 'w'                  late list := 0x01 | first u64 | next u64 | charged u64 | listed u64 | omitted u64
 //!                                   | omitted_from_ms u64 | omitted_through_ms u64 | n varint, n x hash u64
-//! 'u' | number u64 be  a chunk of late cells and tombstones, for the numbers in first..next
+//! 'u' | number u64 be  an entry batch of late cells and tombstones, for the numbers in first..next
 //! ```
 //! INV-81: every late mutation that the feed delivers is listed or counted exactly once, in the batch that applies it.
 
@@ -16,20 +16,20 @@ use tidemark_base::codec::{Malformed, Reader, put_varint};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, CommitTs, Scope, TombstoneRef};
 use tidemark_consensus::StateMachineFault;
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) const KEY_LATE: &[u8] = b"w";
 pub(crate) const PREFIX_LATE: &[u8] = b"u";
 /// The limit of a tablet's list: about 500,000 numeric cells. It is not a setting, because apply reads none (INV-21).
 pub(crate) const LIST_BYTES_MAX: u64 = 32 << 20;
-/// A chunk ends with the entry that reaches this size.
-pub(crate) const CHUNK_BYTES: u64 = 128 << 10;
+/// An entry batch ends with the entry that reaches this size.
+pub(crate) const ENTRY_BATCH_BYTES: u64 = 128 << 10;
 /// The charge of an entry beyond its row key, qualifier and value.
 const ENTRY_BYTES: usize = 32;
-/// The charge of a chunk beyond its entries. It limits the number of records that clearing deletes at once.
+/// The charge of an entry batch beyond its entries. It limits the number of records that clearing deletes at once.
 const RECORD_BYTES: u64 = 512;
-/// How many copied chunks are remembered, so that a retried import does not list their entries twice.
+/// How many copied entry batches are remembered, so that a retried import does not list their entries twice.
 const HASHES_MAX: usize = 16;
 
 /// The size of a list of late writes, in mutations: each put cell and each delete is one.
@@ -68,7 +68,7 @@ pub(crate) struct LateList {
     next: u64,
     charged: u64,
     pub(crate) totals: LateTotals,
-    /// The hashes of the latest copied chunks that had late entries.
+    /// The hashes of the latest copied entry batches that had late entries.
     hashes: Vec<u64>,
 }
 
@@ -106,7 +106,7 @@ impl LateList {
             },
             hashes: Vec::new(),
         };
-        for _ in 0..r.length(HASHES_MAX, "too many hashes of late chunks")? {
+        for _ in 0..r.length(HASHES_MAX, "too many hashes of late entry batches")? {
             list.hashes.push(r.u64()?);
         }
         expect_end(r)?;
@@ -117,7 +117,7 @@ impl LateList {
 /// The late entries of the command being applied. [`store`] empties it before the command ends.
 #[derive(Default)]
 pub(crate) struct Arrivals {
-    chunks: Vec<Chunk>,
+    entry_batches: Vec<EntryBatch>,
     entries: Vec<RowEntry>,
     /// The charge of `entries`.
     bytes: u64,
@@ -164,15 +164,15 @@ impl Arrivals {
         list.totals.listed += 1;
         self.entries.push(entry());
         self.bytes += bytes;
-        if self.bytes >= CHUNK_BYTES {
+        if self.bytes >= ENTRY_BATCH_BYTES {
             self.close();
         }
     }
 
     fn close(&mut self) {
         if std::mem::take(&mut self.bytes) > 0 {
-            self.chunks
-                .push(Chunk::from_entries(&std::mem::take(&mut self.entries)));
+            self.entry_batches
+                .push(EntryBatch::from_entries(&std::mem::take(&mut self.entries)));
         }
     }
 }
@@ -190,16 +190,16 @@ fn tombstone_charge(tombstone: &TombstoneRef<'_>) -> u64 {
     (tombstone.row.len() + scope + ENTRY_BYTES) as u64
 }
 
-/// The number of entries in a stored chunk, and its charge.
-pub(crate) fn measure(chunk: &Chunk) -> Result<(u64, u64), Malformed> {
+/// The number of entries in a stored entry batch, and its charge.
+pub(crate) fn measure(entry_batch: &EntryBatch) -> Result<(u64, u64), Malformed> {
     let (mut entries, mut bytes) = (0, RECORD_BYTES);
     let mut add = |charge: u64| (entries, bytes) = (entries + 1, bytes + charge);
-    chunk.visit_tombstones(|tombstone| add(tombstone_charge(&tombstone)));
-    chunk.visit_cells(|_| true, |cell| add(cell_charge(&cell)))?;
+    entry_batch.visit_tombstones(|tombstone| add(tombstone_charge(&tombstone)));
+    entry_batch.visit_cells(|_| true, |cell| add(cell_charge(&cell)))?;
     Ok((entries, bytes))
 }
 
-fn chunk_key(number: u64) -> Vec<u8> {
+fn entry_batch_key(number: u64) -> Vec<u8> {
     [PREFIX_LATE, &number.to_be_bytes()].concat()
 }
 
@@ -216,9 +216,9 @@ pub(crate) fn store(ctx: &mut ApplyContext<'_>) {
     }
     let mut arrivals = std::mem::take(&mut ctx.late);
     arrivals.close();
-    for chunk in arrivals.chunks {
-        let key = chunk_key(ctx.state.late.next);
-        ctx.batch().put_state(&key, chunk.bytes());
+    for entry_batch in arrivals.entry_batches {
+        let key = entry_batch_key(ctx.state.late.next);
+        ctx.batch().put_state(&key, entry_batch.bytes());
         ctx.state.late.next += 1;
     }
     store_list(ctx);
@@ -229,14 +229,14 @@ fn store_list(ctx: &mut ApplyContext<'_>) {
     ctx.batch().put_state(KEY_LATE, &value);
 }
 
-/// Lists the late entries of a copied chunk: those that are newer than anything received from their writer before.
-/// A region that has never been a peer was not the primary, so its entries are not late.
-pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, chunk: &Chunk) -> Result<(), StateMachineFault> {
+/// Lists the late entries of a copied entry batch: those that are newer than anything received from their writer
+/// before. A region that has never been a peer was not the primary, so its entries are not late.
+pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, entry_batch: &EntryBatch) -> Result<(), StateMachineFault> {
     let below = late_below(ctx.state);
     if below == 0 || !ctx.state.sync.relinked {
         return Ok(());
     }
-    let hash = xxh3_64(chunk.bytes());
+    let hash = xxh3_64(entry_batch.bytes());
     if ctx.state.late.hashes.contains(&hash) {
         return Ok(());
     }
@@ -246,7 +246,7 @@ pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, chunk: &Chunk) -> Result<()
         commit_ts.epoch < below && received != Received::NoLink && !received.may_include(commit_ts.hlc)
     };
     let (arrivals, list) = (&mut ctx.late, &mut ctx.state.late);
-    chunk.visit_tombstones(|tombstone| {
+    entry_batch.visit_tombstones(|tombstone| {
         let is_expiry = matches!(tombstone.scope, Scope::RowRange { family: Some(_), .. });
         if !is_expiry && is_late(tombstone.commit_ts) {
             arrivals.add_tombstone(list, tombstone);
@@ -257,7 +257,7 @@ pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, chunk: &Chunk) -> Result<()
             arrivals.add_cell(list, cell);
         }
     };
-    chunk.visit_cells(|_| true, add).map_err(fault)?;
+    entry_batch.visit_cells(|_| true, add).map_err(fault)?;
     if arrivals.is_changed {
         list.hashes.insert(0, hash);
         list.hashes.truncate(HASHES_MAX);
@@ -269,7 +269,7 @@ pub(crate) fn add_copied(ctx: &mut ApplyContext<'_>, chunk: &Chunk) -> Result<()
 pub(crate) fn clear(ctx: &mut ApplyContext<'_>) {
     let LateList { first, next, .. } = ctx.state.late;
     for number in first..next {
-        ctx.batch().delete_state(&chunk_key(number));
+        ctx.batch().delete_state(&entry_batch_key(number));
     }
     let list = &mut ctx.state.late;
     (list.first, list.charged, list.totals) = (next, 0, LateTotals::default());
@@ -283,13 +283,13 @@ pub(crate) fn narrow(ctx: &mut ApplyContext<'_>, is_left: bool) -> Result<(), St
     }
     let (mut listed, mut charged) = (0, 0);
     let narrowed = for_each(ctx.engine, PREFIX_LATE, 8, |key, value| {
-        let chunk = Chunk::decode(value.clone())?.clip(&ctx.state.range);
-        if chunk.is_empty() {
+        let entry_batch = EntryBatch::decode(value.clone())?.clip(&ctx.state.range);
+        if entry_batch.is_empty() {
             ctx.batch().delete_state(key);
             return Ok(());
         }
-        ctx.batch().put_state(key, chunk.bytes());
-        let (entries, bytes) = measure(&chunk)?;
+        ctx.batch().put_state(key, entry_batch.bytes());
+        let (entries, bytes) = measure(&entry_batch)?;
         (listed, charged) = (listed + entries, charged + bytes);
         Ok(())
     });

@@ -1,7 +1,7 @@
 //! The cursors of streams whose origin tablet splits (INV-59, ADR 36).
 //!
 //! ```text
-//! origin   parent [a, z)   1 2 3 4 5 sealed
+//! origin   parent [a, z)   1 2 3 4 5 retired
 //!          left   [a, m)         4 5 6 7 …       each child ships the unacknowledged records again, clipped to its
 //!          right  [m, z)         4 5 6 …         rows, and continues the numbering on its own
 //! ```
@@ -50,7 +50,7 @@ impl TabletState {
                 let kind = ErrorKind::FailedPrecondition;
                 return Err(Error::new(kind, Reason::OriginRolledBack, message));
             }
-            // Only the sender can tell a delayed message from a rollback: its tablet is sealed or it is not.
+            // Only the sender can tell a delayed message from a rollback: its tablet is retired or it is not.
             if is_wider && !is_narrower && !mutant!(SupersededStreamApplied) {
                 let message = format!("{stream} has split, and {id} has taken over some of its rows");
                 return Err(Error::unavailable(

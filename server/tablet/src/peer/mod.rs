@@ -12,4 +12,4 @@ pub mod quarantine;
 pub(crate) mod reports;
 pub mod retention;
 pub(crate) mod status;
-pub(crate) mod write_token;
+pub(crate) mod write_request_id;

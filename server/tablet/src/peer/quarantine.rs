@@ -1,5 +1,5 @@
 //! The quarantine: remote row mutations that cannot be applied yet (R17). They keep their commit timestamps, hold the
-//! stream's complete watermark below the oldest of them, and drain automatically once the cause is resolved.
+//! stream's complete watermark below the oldest of them, and are replayed automatically once the cause is resolved.
 //!
 //! ```text
 //! state key   := 'q' | stream id(10) | seq u64 big endian
@@ -44,7 +44,7 @@ pub struct QuarantineEntry {
     pub rows: u64,
     /// The origin hlc of its oldest row; a lower bound for a record that does not decode.
     pub oldest_hlc: u64,
-    /// True for a record that does not decode. No schema change can drain it.
+    /// True for a record that does not decode. No schema change can replay it.
     pub unreadable: bool,
     /// Why it was quarantined.
     pub cause: String,

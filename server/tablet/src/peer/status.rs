@@ -12,8 +12,8 @@ use tidemark_runtime::mutant;
 /// than the time for which a tablet keeps closing timestamps after its last write.
 const GC_HELD_MS: u64 = 1_500;
 
-/// How much of the acknowledged feed is in a peer's quarantine, as the peer last reported. It may have drained since,
-/// but cannot have grown, because rows enter quarantine only on arrival.
+/// How much of the acknowledged feed is in a peer's quarantine, as the peer last reported. It may have been replayed
+/// since, but cannot have grown, because rows enter quarantine only on arrival.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerQuarantine {
     /// Number of quarantined row mutations.
@@ -60,10 +60,10 @@ pub struct ReplicationState {
     pub quarantine_bytes: u64,
     /// Rows ever applied, local and remote.
     pub rows_applied: u64,
-    /// Number of stored idempotency tokens.
-    pub tokens: u64,
-    /// True if draining the quarantine has begun and needs another step.
-    pub drain_pending: bool,
+    /// Number of stored request IDs.
+    pub request_ids: u64,
+    /// True if replaying the quarantine has begun and needs another step.
+    pub replay_pending: bool,
     /// The first feed record that is meant for each peer.
     pub feed_start: BTreeMap<RegionId, u64>,
     /// Garbage collection may have removed entries at or below this (R12).
@@ -85,7 +85,7 @@ impl ReplicationState {
     ///
     /// INV-77: commit timestamps compare by epoch first, so a safe point in the schema's epoch covers all earlier
     /// ones. It has that epoch only once every peer has reached it in both directions, and once its hlc has passed all
-    /// earlier entries. No entry at or below the safe point therefore has a greater hlc, and holds, sweeps and the
+    /// earlier entries. No entry at or below the safe point therefore has a greater hlc, and pins, sweeps and the
     /// summary of purged deletes may compare hlcs alone. Until then its epoch is 0.
     pub fn gc_safe_point(&self, schema: &TableSchema, range: &RowRange) -> CommitTs {
         let quarantined = self.streams.values().any(|s| s.quarantined_rows > 0);

@@ -67,7 +67,7 @@ impl CloseSchedule {
         }
     }
 
-    /// Records activity other than rows: a new leadership, a schema change or a hold of the purge horizon.
+    /// Records activity other than rows: a new leadership, a schema change or a pin of the purge horizon.
     pub(crate) fn on_activity(&mut self, now: Duration) {
         self.active_at = now;
     }

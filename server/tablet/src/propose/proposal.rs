@@ -1,6 +1,6 @@
 //! Proposals: the requests that the tablet handle queues for the proposer, with the channels for their results.
 
-use crate::apply::idempotency::Token;
+use crate::apply::idempotency::RequestId;
 use crate::command::response::Failures;
 use crate::conditional::Attempt;
 use bytes::Bytes;
@@ -22,7 +22,7 @@ pub(crate) struct Request {
 pub(crate) struct QueuedWrite {
     /// Already normalised, unless it needs server-assigned timestamps.
     pub(crate) batch: PackedBatch,
-    pub(crate) token: Option<Token>,
+    pub(crate) request_id: Option<RequestId>,
     pub(crate) partial_retries: bool,
     pub(crate) commit_deadline_ms: Option<u64>,
 }

@@ -24,7 +24,7 @@ mod rounds;
 use crate::command::expansion;
 use crate::command::operation::set_schema::ChangeTime;
 use crate::command::operation::write::ClientBatch;
-use crate::command::operation::{closed_timestamp, drain, remote, set_schema, write};
+use crate::command::operation::{closed_timestamp, remote, replay, set_schema, write};
 use crate::command::response::{self, Failures};
 use crate::propose::batcher::Batcher;
 use crate::propose::close_schedule::{CloseInputs, CloseSchedule};
@@ -230,13 +230,13 @@ impl Proposer {
         }
     }
 
-    /// Time until the next closed timestamp is due. `None` if the table has no peers, the tablet is sealed, the clock
+    /// Time until the next closed timestamp is due. `None` if the table has no peers, the tablet is retired, the clock
     /// is untrusted, or a proposal with a local commit timestamp is held or in flight.
     fn closed_timestamp_due_in(&mut self) -> Option<Duration> {
         if self.local_in_flight > 0 || !self.batcher.is_empty() {
             return None;
         }
-        let schema = self.shared.schema().filter(|_| !self.shared.is_sealed())?;
+        let schema = self.shared.schema().filter(|_| !self.shared.is_retired())?;
         if schema.peers.is_empty() || self.shared.clock_distrust().is_some() {
             return None;
         }
@@ -259,7 +259,7 @@ impl Proposer {
     }
 
     async fn propose(&mut self, term: u64, request: Request) {
-        if let Err(error) = self.shared.check_not_sealed() {
+        if let Err(error) = self.shared.check_not_retired() {
             return reject(request, error);
         }
         let Request { proposal, permit } = request;
@@ -307,15 +307,15 @@ impl Proposer {
                 }
             }
             Proposal::Encoded(command, responder) => {
-                let drains = command.first() == Some(&drain::KIND);
-                let submission = Submission::untimed(command, if drains { self.drained_bytes() } else { 0 });
+                let replays = command.first() == Some(&replay::KIND);
+                let submission = Submission::untimed(command, if replays { self.replayed_bytes() } else { 0 });
                 self.submit_and_reply(term, submission, responder, Some(permit)).await;
             }
         }
     }
 
     /// The expanded size of a command that may move rows out of the quarantine.
-    fn drained_bytes(&self) -> usize {
+    fn replayed_bytes(&self) -> usize {
         match self.shared.replication().quarantine_bytes {
             0 => 0,
             _ => BATCH_EXPANDED_BYTES_MAX,
@@ -378,7 +378,7 @@ impl Proposer {
     }
 
     fn assign_timestamps(&mut self, write: QueuedWrite) -> Result<ClientBatch> {
-        let server_timestamps = write.token.is_some() && write.batch.has_server_timestamps();
+        let server_timestamps = write.request_id.is_some() && write.batch.has_server_timestamps();
         let batch = self.timestamps.with_timestamps(write.batch)?;
         Ok(ClientBatch {
             first: commit_ts_by(
@@ -387,9 +387,9 @@ impl Proposer {
                 &mut self.timestamps,
                 &self.shared,
             )?,
-            token: write.token,
+            request_id: write.request_id,
             server_timestamps,
-            partial: write.token.is_some() && write.partial_retries,
+            partial: write.request_id.is_some() && write.partial_retries,
             batch,
         })
     }
@@ -426,7 +426,7 @@ impl Proposer {
         let submission = Submission {
             command: set_schema::encode(schema, time),
             has_commit_ts: time.is_some(),
-            expanded_bytes: self.drained_bytes(),
+            expanded_bytes: self.replayed_bytes(),
         };
         self.group.announce_commits();
         self.submit_and_reply(term, submission, responder, permit).await;

@@ -30,7 +30,7 @@ use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{
     CellRef, CommitTs, FamilyId, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange, TombstoneRef, Writer,
 };
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Engine, EngineError};
 use tidemark_runtime::mutant;
 
@@ -44,8 +44,8 @@ const SUSPECTS_MAX: usize = 64 << 10;
 /// Tombstones for some copied cells, and those of the cells that go to the salvage list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rejection {
-    pub(crate) tombstones: Chunk,
-    pub(crate) salvage: Chunk,
+    pub(crate) tombstones: EntryBatch,
+    pub(crate) salvage: EntryBatch,
 }
 
 /// The inputs of the decision. None changes during a round, except the time.
@@ -90,15 +90,19 @@ impl Suspect {
 type Suspects = BTreeMap<(Bytes, FamilyId, Bytes), Vec<Suspect>>;
 
 impl Judge<'_> {
-    /// Returns what to commit before the chunk. The engine must have run its owed sweep. Blocks.
-    pub(crate) fn rejections(&self, chunk: &Chunk, engine: &dyn Engine) -> Result<Vec<Rejection>, EngineError> {
+    /// Returns what to commit before the entry batch. The engine must have run its owed sweep. Blocks.
+    pub(crate) fn rejections(
+        &self,
+        entry_batch: &EntryBatch,
+        engine: &dyn Engine,
+    ) -> Result<Vec<Rejection>, EngineError> {
         mutant!(PurgedDeleteForgotten => return Ok(Vec::new()));
         if !self.sync.relinked || self.purged.is_empty() {
             return Ok(Vec::new());
         }
         let (mut suspects, mut count) = (Suspects::new(), 0);
         let (mut out, mut looked_up) = (Rejections::default(), Ok(()));
-        chunk.visit_tombstones(|tombstone| out.add_incoming(tombstone));
+        entry_batch.visit_tombstones(|tombstone| out.add_incoming(tombstone));
         let visit = |cell: CellRef<'_>| {
             let Some(suspect) = self.suspect(&cell).filter(|_| looked_up.is_ok()) else {
                 return;
@@ -110,8 +114,8 @@ impl Judge<'_> {
                 looked_up = out.add_missing(std::mem::take(&mut suspects), engine);
             }
         };
-        let visited = chunk.visit_cells(|row| self.purged.may_touch(row), visit);
-        visited.map_err(|error| EngineError::Invalid(format!("a copied chunk is malformed: {}", error.0)))?;
+        let visited = entry_batch.visit_cells(|row| self.purged.may_touch(row), visit);
+        visited.map_err(|error| EngineError::Invalid(format!("a copied entry batch is malformed: {}", error.0)))?;
         looked_up?;
         out.add_missing(suspects, engine)?;
         out.close();
@@ -197,7 +201,8 @@ impl ColumnTombstones {
 
 #[derive(Default)]
 struct Rejections {
-    /// The chunk's own tombstones, which the engine does not have yet. Those over row ranges are under the empty key.
+    /// The entry batch's own tombstones, which the engine does not have yet. Those over row ranges are under the empty
+    /// key.
     incoming: BTreeMap<Bytes, Vec<(Bytes, OwnedScope, TimestampRange, CommitTs)>>,
     closed: Vec<Rejection>,
     tombstones: Vec<RowEntry>,
@@ -308,8 +313,8 @@ impl Rejections {
     fn close(&mut self) {
         if std::mem::take(&mut self.bytes) > 0 {
             self.closed.push(Rejection {
-                tombstones: Chunk::from_entries(&std::mem::take(&mut self.tombstones)),
-                salvage: Chunk::from_entries(&std::mem::take(&mut self.salvage)),
+                tombstones: EntryBatch::from_entries(&std::mem::take(&mut self.tombstones)),
+                salvage: EntryBatch::from_entries(&std::mem::take(&mut self.salvage)),
             });
         }
     }

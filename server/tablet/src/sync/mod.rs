@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! freeze    the schema shows a new round: every replica owes a sweep, and the purge horizon returns to the start
-//! export    the stored entries, which are now the same on every replica
+//! read      the stored entries, which are now the same on every replica
 //! import    set union. Cells that a purged delete covers first get a tombstone, which the feed takes to all peers
 //! release   the schema shows no round: the purge horizon follows the GC safe point again
 //! ```

@@ -16,7 +16,7 @@
 //! with hlc 95, so it is kept, unless east started the resync or the write is late (sync/judge.rs).
 //!
 //! ```text
-//! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | hold_until_hlc u64 | last_entries_seq u64
+//! 'y'  sync state := 0x01 | sweep id u64, 0 = none | sweep horizon(14) | pinned_until_hlc u64 | last_entries_seq u64
 //!                    | relinked u8 | intact u8 | was_in_step u8 | salvage | n varint, n x peer
 //!                    | round u8 (0, 1) | [round]
 //!      salvage    := first u64 | next u64 | cells u64 | n varint, n x hash u64
@@ -27,7 +27,7 @@
 //!      progress   := cursor slice | bytes u64 | fraction_ppm u32 | done u8
 //! 'p'  the deletes that were at or below the purge horizon at a freeze (sync/deletes.rs)
 //! 'x'  the ranges of the other deletes;  'x' | bucket u16 be: the extent of one of their buckets
-//! 'v' | number u64 be    a chunk of salvaged cells
+//! 'v' | number u64 be    an entry batch of salvaged cells
 //! ```
 
 use crate::apply::context::ApplyContext;
@@ -45,7 +45,7 @@ pub(crate) const KEY_SYNC: &[u8] = b"y";
 pub(crate) const KEY_PURGED: &[u8] = b"p";
 pub(crate) const PREFIX_RECENT: &[u8] = b"x";
 pub(crate) const PREFIX_SALVAGE: &[u8] = b"v";
-/// How many salvaged chunks are remembered, so that a retried import does not list their cells twice.
+/// How many salvaged entry batches are remembered, so that a retried import does not list their cells twice.
 pub(crate) const SALVAGE_HASHES_MAX: usize = 64;
 /// A cursor holds a row key and a qualifier, both escaped.
 const CURSOR_BYTES_MAX: usize = 256 << 10;
@@ -53,7 +53,7 @@ const CURSOR_BYTES_MAX: usize = 256 << 10;
 /// How far a tablet has copied its entries to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopyProgress {
-    /// Where the export resumes; empty at the start.
+    /// Where the read resumes; empty at the start.
     pub cursor: Bytes,
     /// Bytes sent.
     pub bytes: u64,
@@ -179,13 +179,13 @@ pub(crate) struct PeerHistory {
     pub(crate) feed_start: u64,
 }
 
-/// The salvage list: chunks `first..next`.
+/// The salvage list: entry batches `first..next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Salvage {
     pub(crate) first: u64,
     pub(crate) next: u64,
     pub(crate) cells: u64,
-    /// The hashes of the latest chunks.
+    /// The hashes of the latest entry batches.
     pub(crate) hashes: Vec<u64>,
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn salvage_key(number: u64) -> Vec<u8> {
 pub(crate) struct SyncState {
     pub(crate) sweep: Option<Sweep>,
     /// The purge horizon does not move while the GC safe point is below this.
-    pub(crate) hold_until_hlc: u64,
+    pub(crate) pinned_until_hlc: u64,
     /// The last feed record that carries entries with old commit timestamps.
     pub(crate) last_entries_seq: u64,
     /// The tablet had a link before the round.
@@ -244,7 +244,7 @@ impl SyncState {
         (self.intact, self.was_in_step) = (false, false);
     }
 
-    /// Records the newest cell of each region in a copied chunk.
+    /// Records the newest cell of each region in a copied entry batch.
     pub(crate) fn record_copied(&mut self, regions: impl Iterator<Item = (RegionId, u64)>) {
         for (region, hlc) in regions {
             let history = self.peers.entry(region).or_default();
@@ -257,7 +257,7 @@ impl SyncState {
         let words = |out: &mut Vec<u8>, words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
         words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
         put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
-        words(&mut out, &[self.hold_until_hlc, self.last_entries_seq]);
+        words(&mut out, &[self.pinned_until_hlc, self.last_entries_seq]);
         out.extend([self.relinked, self.intact, self.was_in_step].map(u8::from));
         words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
         put_varint(&mut out, self.salvage.hashes.len() as u64);
@@ -289,7 +289,7 @@ impl SyncState {
         let (id, horizon) = (r.u64()?, get_commit_ts(r)?);
         let mut state = SyncState {
             sweep: (id != 0).then_some(Sweep { id, horizon }),
-            hold_until_hlc: r.u64()?,
+            pinned_until_hlc: r.u64()?,
             last_entries_seq: r.u64()?,
             relinked: r.u8()? != 0,
             intact: r.u8()? != 0,
@@ -382,9 +382,9 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     for peer in new.peers.iter().filter(is_replaced) {
         sync.peers.entry(*peer).or_default().feed_start = ctx.state.apply_state.feed_next;
     }
-    // No repair can arrive any more, and an idle tablet would never pass the end of the hold.
+    // No repair can arrive any more, and an idle tablet would never pass the end of the pin.
     if new.peers.is_empty() {
-        sync.hold_until_hlc = 0;
+        sync.pinned_until_hlc = 0;
     }
     if sync != *ctx.state.sync {
         ctx.update_sync(|state| *state = sync);

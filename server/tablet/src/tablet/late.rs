@@ -2,7 +2,7 @@
 
 use super::Tablet;
 use crate::command::operation::clear_late;
-use crate::peer::late::{CHUNK_BYTES, PREFIX_LATE, measure};
+use crate::peer::late::{ENTRY_BATCH_BYTES, PREFIX_LATE, measure};
 use crate::propose::proposal::Proposal;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -10,15 +10,15 @@ use tidemark_base::codec::Malformed;
 use tidemark_base::read::QualifierFilter;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{FamilyId, ReadSpec, Result, TimestampRange};
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Access, CancelCheck, Engine, EngineError};
 
 /// A part of a tablet's list of late writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LatePage {
     /// The cells and tombstones.
-    pub chunks: Vec<Chunk>,
-    /// For each of the chunks' [`Chunk::entries`] in turn: true if it is a cell that a read returns now.
+    pub entry_batches: Vec<EntryBatch>,
+    /// For each of the entry batches' [`EntryBatch::entries`] in turn: true if it is a cell that a read returns now.
     pub visible: Vec<bool>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<Bytes>,
@@ -31,18 +31,22 @@ impl Tablet {
         let now_micros = self.now_micros();
         let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
             let corrupt = |error: Malformed| EngineError::Inconsistent(format!("list of late writes: {}", error.0));
-            let (mut chunks, mut entries, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, Some(from));
-            while let Some(from) = next.take_if(|_| bytes < CHUNK_BYTES) {
+            let (mut entry_batches, mut entries, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, Some(from));
+            while let Some(from) = next.take_if(|_| bytes < ENTRY_BATCH_BYTES) {
                 if let Some((key, value)) = engine.state_scan(PREFIX_LATE, &from, 1)?.pop() {
-                    let chunk = Chunk::decode(value).map_err(corrupt)?;
-                    bytes += measure(&chunk).map_err(corrupt)?.1;
-                    entries.extend(chunk.entries().map_err(corrupt)?);
-                    chunks.push(chunk);
+                    let entry_batch = EntryBatch::decode(value).map_err(corrupt)?;
+                    bytes += measure(&entry_batch).map_err(corrupt)?.1;
+                    entries.extend(entry_batch.entries().map_err(corrupt)?);
+                    entry_batches.push(entry_batch);
                     next = Some([&key[..], &[0]].concat().into());
                 }
             }
             let visible = visible(&entries, engine, now_micros, should_continue)?;
-            Ok(LatePage { chunks, visible, next })
+            Ok(LatePage {
+                entry_batches,
+                visible,
+                next,
+            })
         };
         self.with_engine(read).await
     }

@@ -11,7 +11,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Tablet {
     /// The counterpart of [`Tablet::read_index`] that needs no other replica. Fails with `NO_QUORUM` while this one is
-    /// empty or being filled, and with `TABLET_SPLIT` once it is sealed.
+    /// empty or being filled, and with `TABLET_SPLIT` once it is retired.
     pub async fn check_local_read(&self) -> Result<()> {
         let (group, status) = (self.group(), self.group().status());
         let reject = |why: &str| {
@@ -34,7 +34,7 @@ impl Tablet {
             return reject("is still applying its log");
         }
         match self.schema() {
-            Some(_) => self.shared().check_not_sealed(),
+            Some(_) => self.shared().check_not_retired(),
             None => reject("is empty"),
         }
     }

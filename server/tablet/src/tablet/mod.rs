@@ -1,10 +1,10 @@
 //! The [`Tablet`] handle: the API of one tablet replica.
 //!
 //! This file starts and stops a replica and enqueues proposals. The operations are in `writes.rs`, `reads.rs`,
-//! `replication.rs`, `drained.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs` and `export.rs`.
+//! `replication.rs`, `catch_up.rs`, `rpo.rs`, `split.rs`, `sync.rs`, `late.rs` and `backup.rs`.
 
-mod drained;
-pub(crate) mod export;
+pub(crate) mod backup;
+mod catch_up;
 mod late;
 mod local_read;
 mod reads;
@@ -200,14 +200,14 @@ impl Tablet {
         self.inner.group.leadership().is_leader()
     }
 
-    /// True if this replica leads, has applied the entries of earlier terms, and is not blocked, faulty or sealed.
+    /// True if this replica leads, has applied the entries of earlier terms, and is not blocked, faulty or retired.
     pub fn accepts_writes(&self) -> bool {
         let leadership = self.inner.group.leadership();
         leadership.is_leader()
             && leadership.leader.is_some()
             && leadership.ready
             && !self.inner.shared.no_space.load(Ordering::Relaxed)
-            && !self.is_sealed()
+            && !self.is_retired()
             && self.error().is_none()
     }
 
@@ -265,7 +265,7 @@ impl Tablet {
 
     /// Adds a proposal to the queue without waiting. Fails if the queue or the disk is full.
     fn enqueue(&self, bytes: usize, proposal: Proposal) -> Result<()> {
-        self.inner.shared.check_not_sealed()?;
+        self.inner.shared.check_not_retired()?;
         let descriptor = &self.inner.shared.descriptor;
         if self.inner.shared.no_space.load(Ordering::Relaxed) {
             return Err(error::apply_blocked(descriptor));

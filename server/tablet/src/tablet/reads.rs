@@ -13,9 +13,9 @@ impl Tablet {
     /// Performs a Raft read index. Reads that start after it returns are linearizable.
     pub async fn read_index(&self) -> Result<()> {
         let barrier = self.inner.group.read_index().await;
-        // INV-58: after the barrier. The children serve only once a leader has applied the seal, so if this one has
-        // not, they have taken no write yet.
-        self.inner.shared.check_not_sealed()?;
+        // INV-58: after the barrier. The children serve only once a leader has applied the retirement, so if this one
+        // has not, they have taken no write yet.
+        self.inner.shared.check_not_retired()?;
         barrier.map_err(|e| error::read(&self.inner.shared.descriptor, e))
     }
 

@@ -56,7 +56,7 @@ impl Tablet {
                 format!("the remote batch is malformed: {}", e.0),
             )
         })?;
-        shared.check_not_sealed()?;
+        shared.check_not_retired()?;
         shared.check_settled(batch.least_commit_ts())?;
         for part in &batch.parts {
             shared.sampler.lock().offer(&part.batch);
@@ -64,7 +64,7 @@ impl Tablet {
         let rows: usize = batch.parts.iter().map(|part| part.batch.expanded_bytes()).sum();
         let foreign = Foreign {
             greatest_hlc: batch.greatest_hlc(),
-            expanded_bytes: self.expanded_bytes(rows, batch.entries.iter().map(|(_, chunk)| chunk))?,
+            expanded_bytes: self.expanded_bytes(rows, batch.entries.iter().map(|(_, entry_batch)| entry_batch))?,
         };
         let body = self
             .propose_and_wait(command.len(), |responder| Proposal::Remote(command, foreign, responder))
@@ -130,8 +130,8 @@ impl Tablet {
         let shared = &self.inner.shared;
         let assigned = shared.assigned_hlc.load(Ordering::SeqCst);
         let state = shared.replication();
-        // The children of a sealed tablet take writes that this feed never shows.
-        let is_quiet = state.closed_hlc >= assigned && !shared.is_sealed();
+        // The children of a retired tablet take writes that this feed never shows.
+        let is_quiet = state.closed_hlc >= assigned && !shared.is_retired();
         (is_quiet && shared.clock_distrust().is_none()).then_some(state.feed_last_seq)
     }
 

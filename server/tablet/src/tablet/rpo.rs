@@ -91,7 +91,7 @@ impl Tablet {
         // A write that belongs elsewhere must get the error that redirects it.
         let schema = shared
             .schema()
-            .filter(|schema| schema.allows(kind) && !shared.is_sealed());
+            .filter(|schema| schema.allows(kind) && !shared.is_retired());
         let Some((limit_ms, schema)) = schema.and_then(|schema| Some((schema.throttle_rpo_ms?.get(), schema))) else {
             return Ok(Duration::ZERO);
         };
@@ -166,7 +166,7 @@ impl Tablet {
             if unconfirmed.is_none_or(Unconfirmed::is_permanent) || remaining.is_zero() {
                 return Ok(unconfirmed);
             }
-            shared.check_not_sealed()?;
+            shared.check_not_retired()?;
             let leadership = self.inner.group.leadership();
             if !leadership.is_leader() {
                 return Err(error::not_leader(&shared.descriptor, leadership.leader));

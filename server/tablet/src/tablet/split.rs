@@ -1,7 +1,7 @@
-//! The tablet's API for splits: finding a key, sealing the tablet, and cloning its children (ADR 35).
+//! The tablet's API for splits: finding a key, retiring the tablet, and cloning its children (ADR 35).
 
 use super::Tablet;
-use crate::command::operation::seal::{self, KEY_SEAL, Split};
+use crate::command::operation::retire::{self, KEY_RETIREMENT, Split};
 use crate::error;
 use crate::propose::proposal::Proposal;
 use crate::read::spawn_scan;
@@ -14,14 +14,14 @@ use tidemark_runtime::mutant;
 const SMALLER_SIDE_DIVISOR: u64 = 8;
 
 impl Tablet {
-    /// Commits the seal, unless the tablet is sealed already. Leader only. From then on writes, remote batches and read
-    /// barriers fail with `TABLET_SPLIT`.
+    /// Commits the retirement, unless the tablet is retired already. Leader only. From then on writes, remote batches
+    /// and read barriers fail with `TABLET_SPLIT`.
     ///
     /// INV-58: the children may serve once this has succeeded, and no earlier. It proves that the leader has applied
-    /// the seal. A follower may apply it first, while the leader still serves reads.
-    pub async fn seal(&self, split: &Split) -> Result<()> {
-        let command = seal::encode(split);
-        // Writes pause until a quorum has applied the seal.
+    /// the retirement. A follower may apply it first, while the leader still serves reads.
+    pub async fn retire(&self, split: &Split) -> Result<()> {
+        let command = retire::encode(split);
+        // Writes pause until a quorum has applied the retirement.
         self.group().announce_commits();
         let proposal = |responder| Proposal::Encoded(command.clone(), responder);
         match self.propose_and_wait(command.len(), proposal).await {
@@ -34,34 +34,38 @@ impl Tablet {
         }
     }
 
-    /// The split that this replica has sealed the tablet for, if any.
-    pub fn sealed_split(&self) -> Option<Split> {
-        let engine = self.engine().ok().filter(|_| self.is_sealed())?;
-        Some(seal::Seal::decode(&engine.state(seal::KEY_SEAL).ok()??).ok()?.split)
+    /// The split that this replica has retired the tablet for, if any.
+    pub fn retired_split(&self) -> Option<Split> {
+        let engine = self.engine().ok().filter(|_| self.is_retired())?;
+        Some(
+            retire::Retirement::decode(&engine.state(retire::KEY_RETIREMENT).ok()??)
+                .ok()?
+                .split,
+        )
     }
 
-    /// True if this replica has applied the seal. [`Tablet::watch_replication`] reports the change.
-    pub fn is_sealed(&self) -> bool {
-        self.shared().is_sealed()
+    /// True if this replica has applied the retirement. [`Tablet::watch_replication`] reports the change.
+    pub fn is_retired(&self) -> bool {
+        self.shared().is_retired()
     }
 
-    /// Returns once [`Tablet::is_sealed`].
-    pub async fn wait_sealed(&self) {
-        let _ = self.watch_replication().wait_for(|_| self.is_sealed()).await;
+    /// Returns once [`Tablet::is_retired`].
+    pub async fn wait_retired(&self) {
+        let _ = self.watch_replication().wait_for(|_| self.is_retired()).await;
     }
 
-    /// Creates the engine of a child of this sealed tablet, atomically and without copying data. The child must have
+    /// Creates the engine of a child of this retired tablet, atomically and without copying data. The child must have
     /// no engine yet. [`Tablet::start`] makes it the child.
     pub async fn clone_child(&self, child: TabletId) -> Result<()> {
         let shared = self.shared().clone();
         spawn_scan((), move |_| {
             let clone = || {
-                if shared.engine()?.durable_state(KEY_SEAL).is_none() {
+                if shared.engine()?.durable_state(KEY_RETIREMENT).is_none() {
                     shared.flush()?;
                 }
-                match shared.engine()?.durable_state(KEY_SEAL) {
+                match shared.engine()?.durable_state(KEY_RETIREMENT) {
                     Some(_) => shared.factory.clone_engine(shared.descriptor.tablet, child),
-                    None => Err(EngineError::Invalid("the tablet is not sealed".to_owned())),
+                    None => Err(EngineError::Invalid("the tablet is not retired".to_owned())),
                 }
             };
             clone().map_err(|e| error::engine(&shared.descriptor, e))

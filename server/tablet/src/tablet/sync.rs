@@ -3,8 +3,8 @@
 
 use super::Tablet;
 use crate::command::operation::clear_salvage;
-use crate::command::operation::hold::{self, Hold};
 use crate::command::operation::import::{self, Import, Source};
+use crate::command::operation::pin::{self, Pin};
 use crate::command::operation::record_copy::{self, RecordCopy};
 use crate::command::response;
 use crate::error;
@@ -18,11 +18,11 @@ use std::sync::Arc;
 use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, RegionId, Result, TimestampRange};
-use tidemark_engine::chunk::Chunk;
-use tidemark_engine::{CancelCheck, Engine, EngineError, ExportSpec, Exported};
+use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_engine::{CancelCheck, Engine, EngineError, EntryPage, EntrySpec};
 use tidemark_runtime::mutant;
 
-/// How far a chunk may exceed its size to complete a row. Rows that fit are copied atomically (O12).
+/// How far an entry batch may exceed its size to complete a row. Rows that fit are copied atomically (O12).
 const WHOLE_ROW_BYTES: usize = 256 << 10;
 /// A page of the salvage list ends once it has this size.
 const SALVAGE_PAGE_BYTES: usize = 1 << 20;
@@ -31,7 +31,7 @@ const SALVAGE_PAGE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SalvagePage {
     /// The cells.
-    pub chunks: Vec<Chunk>,
+    pub entry_batches: Vec<EntryBatch>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<Bytes>,
 }
@@ -61,29 +61,29 @@ impl Tablet {
         Ok(CopyFilter::new(common_hlc, &purged))
     }
 
-    /// Exports about `bytes_target` of the entries from before the freeze that pass `filter`, from `cursor` on (empty
+    /// Reads about `bytes_target` of the entries from before the freeze that pass `filter`, from `cursor` on (empty
     /// at the start).
-    pub async fn export(
+    pub async fn read_entries(
         &self,
         round: u64,
         filter: Arc<CopyFilter>,
         cursor: Bytes,
         bytes_target: usize,
-    ) -> Result<Exported> {
+    ) -> Result<EntryPage> {
         let status = self.shared().sync().0.in_round(round)?.clone();
         self.shared().check_settled(CommitTs::MIN)?;
         let rows = self.descriptor().range.clone();
-        let export = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
+        let read = move |engine: &dyn Engine, should_continue: CancelCheck<'_>| {
             // A scan would only return what the peer has copied here meanwhile.
             if !status.had_rows || mutant!(BootstrapSkipped) {
                 let limits: Vec<RowEntry> = engine.limits().into_iter().map(RowEntry::Limit).collect();
-                return Ok(Exported {
-                    chunk: Chunk::from_entries(&limits),
+                return Ok(EntryPage {
+                    entry_batch: EntryBatch::from_entries(&limits),
                     next: None,
                     fraction: 1.0,
                 });
             }
-            let spec = ExportSpec {
+            let spec = EntrySpec {
                 rows,
                 times: TimestampRange::ALL,
                 after_hlc: filter.after_hlc,
@@ -92,30 +92,34 @@ impl Tablet {
                 bytes_target,
                 bytes_max: bytes_target + WHOLE_ROW_BYTES,
             };
-            engine.export(&spec, &cursor, should_continue)
+            engine.read_entries(&spec, &cursor, should_continue)
         };
-        let exported = self.with_engine(export).await?;
+        let page = self.with_engine(read).await?;
         // Garbage collection resumes when the round ends.
         self.shared().sync().0.in_round(round)?;
-        Ok(exported)
+        Ok(page)
     }
 
-    /// Commits this tablet's part of a validated chunk. Cells that a purged delete covers stay deleted (INV-51).
-    pub async fn import(&self, origin: CopyOrigin, chunk: Chunk) -> Result<()> {
+    /// Commits this tablet's part of a validated entry batch. Cells that a purged delete covers stay deleted (INV-51).
+    pub async fn import(&self, origin: CopyOrigin, entry_batch: EntryBatch) -> Result<()> {
         let round = origin.round;
         let (sync, purged) = self.shared().sync();
         sync.in_round(round)?;
         self.shared().check_settled(CommitTs::MIN)?;
         let schema = self.schema().ok_or_else(error::schema_pending)?;
-        let chunk = chunk.clip(&self.descriptor().range);
-        if let Some(family) = chunk.families().into_iter().find(|family| schema.is_unknown(*family)) {
+        let entry_batch = entry_batch.clip(&self.descriptor().range);
+        if let Some(family) = entry_batch
+            .families()
+            .into_iter()
+            .find(|family| schema.is_unknown(*family))
+        {
             return Err(error::sync_pending(format!(
                 "family {family} has not reached the tablet"
             )));
         }
         // A lagging replica lacks cells, and would reject them.
         self.read_index().await?;
-        let (judged, now_micros) = (chunk.clone(), self.now_micros());
+        let (judged, now_micros) = (entry_batch.clone(), self.now_micros());
         let judge = move |engine: &dyn Engine, _: CancelCheck<'_>| {
             let judge = Judge {
                 schema: &schema,
@@ -130,7 +134,7 @@ impl Tablet {
             self.propose_import(Source::Rejection { round }, rejection.tombstones, rejection.salvage)
                 .await?;
         }
-        self.propose_import(Source::Copy { round }, chunk, Chunk::default())
+        self.propose_import(Source::Copy { round }, entry_batch, EntryBatch::default())
             .await
     }
 
@@ -168,17 +172,22 @@ impl Tablet {
     pub async fn salvage(&self, from: Bytes) -> Result<SalvagePage> {
         self.read_index().await?;
         let read = move |engine: &dyn Engine, _: CancelCheck<'_>| {
-            let (mut chunks, mut bytes, mut from) = (Vec::new(), 0, from);
+            let (mut entry_batches, mut bytes, mut from) = (Vec::new(), 0, from);
             while bytes < SALVAGE_PAGE_BYTES {
                 let Some((key, value)) = engine.state_scan(PREFIX_SALVAGE, &from, 1)?.pop() else {
-                    return Ok(SalvagePage { chunks, next: None });
+                    return Ok(SalvagePage {
+                        entry_batches,
+                        next: None,
+                    });
                 };
                 (bytes, from) = (bytes + value.len(), [&key[..], &[0]].concat().into());
-                let chunk = Chunk::decode(value);
-                chunks.push(chunk.map_err(|error| EngineError::Inconsistent(format!("salvage list: {}", error.0)))?);
+                let entry_batch = EntryBatch::decode(value);
+                entry_batches.push(
+                    entry_batch.map_err(|error| EngineError::Inconsistent(format!("salvage list: {}", error.0)))?,
+                );
             }
             let next = Some(from);
-            Ok(SalvagePage { chunks, next })
+            Ok(SalvagePage { entry_batches, next })
         };
         self.with_engine(read).await
     }
@@ -192,34 +201,35 @@ impl Tablet {
 
     /// Stops the purge horizon until the GC safe point passes `until_hlc`, for at most a day. Also closes a timestamp
     /// and returns its hlc, which is above the horizon.
-    pub async fn hold_purge_horizon(&self, until_hlc: u64) -> Result<u64> {
-        let encode = Box::new(move |commit_ts| hold::encode(Hold { commit_ts, until_hlc }));
+    pub async fn pin_purge_horizon(&self, until_hlc: u64) -> Result<u64> {
+        let encode = Box::new(move |commit_ts| pin::encode(Pin { commit_ts, until_hlc }));
         let body = self
             .propose_and_wait(1, |responder| Proposal::Timed(Foreign::default(), encode, responder))
             .await?;
         Reader::new(&body).u64().map_err(response::decode_error)
     }
 
-    /// Stores and ships entries that are committed at `cut`. Every region must hold its purge horizon below that
-    /// until `held_until_hlc`. Fails with `PIN_EXPIRED` if it is too late.
-    pub async fn repair(&self, entries: Chunk, cut: CommitTs, held_until_hlc: u64) -> Result<()> {
+    /// Stores and ships entries that are committed at `cut`. Every region must pin its purge horizon below that
+    /// until `pinned_until_hlc`. Fails with `PIN_EXPIRED` if it is too late.
+    pub async fn repair(&self, entries: EntryBatch, cut: CommitTs, pinned_until_hlc: u64) -> Result<()> {
         self.shared().check_settled(CommitTs::MIN)?;
-        let source = Source::Repair { cut, held_until_hlc };
-        self.propose_import(source, entries.clip(&self.descriptor().range), Chunk::default())
+        let source = Source::Repair { cut, pinned_until_hlc };
+        self.propose_import(source, entries.clip(&self.descriptor().range), EntryBatch::default())
             .await
     }
 
-    /// Adds the expanded size of a peer's chunks to `bytes`. Fails if no export would have put that much into one step.
+    /// Adds the expanded size of a peer's entry batches to `bytes`. Fails if no read would have put that much into one
+    /// step.
     pub(super) fn expanded_bytes<'a>(
         &self,
         mut bytes: usize,
-        chunks: impl Iterator<Item = &'a Chunk>,
+        entry_batches: impl Iterator<Item = &'a EntryBatch>,
     ) -> Result<usize> {
         const BYTES_MAX: usize = 8 * tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
         let malformed = |cause: &str| tidemark_base::Error::invalid(tidemark_base::Reason::MessageMalformed, cause);
         if let Some(schema) = self.schema() {
-            for chunk in chunks {
-                let expanded = chunk.expanded_bytes(&schema, BYTES_MAX.saturating_sub(bytes));
+            for entry_batch in entry_batches {
+                let expanded = entry_batch.expanded_bytes(&schema, BYTES_MAX.saturating_sub(bytes));
                 bytes += expanded.map_err(|error| malformed(error.0))?;
             }
         }
@@ -231,7 +241,7 @@ impl Tablet {
         }
     }
 
-    async fn propose_import(&self, source: Source, entries: Chunk, salvage: Chunk) -> Result<()> {
+    async fn propose_import(&self, source: Source, entries: EntryBatch, salvage: EntryBatch) -> Result<()> {
         if entries.is_empty() {
             return Ok(());
         }

@@ -2,7 +2,7 @@
 //! the proposer, and acknowledged once it has been applied.
 
 use super::Tablet;
-use crate::apply::idempotency::{Token, TokenParams};
+use crate::apply::idempotency::{RequestId, RequestIdParams};
 use crate::command::response::{self, OwnedCell};
 use crate::conditional::read_modify_write::{RmwChange, RmwRule};
 use crate::conditional::{Attempt, Operation};
@@ -22,9 +22,10 @@ const EVALUATIONS_MAX: usize = 8;
 /// The parameters of [`Tablet::write_with`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
-    /// The batch token. Rows that the tablet already holds under it succeed without being written again (INV-23).
-    pub token: Option<Token>,
-    /// The batch may omit mutations of an earlier attempt with its token. Otherwise that fails with `REQUEST_ID_REUSED`.
+    /// The request ID. Rows that the tablet already holds under it succeed without being written again (INV-23).
+    pub request_id: Option<RequestId>,
+    /// The batch may omit mutations of an earlier attempt with its request ID. Otherwise that fails with
+    /// `REQUEST_ID_REUSED`.
     pub partial_retries: bool,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
@@ -54,8 +55,8 @@ pub struct CheckAndMutate {
     pub on_match: Option<PackedBatch>,
     /// A single mutation of `row`, applied otherwise.
     pub on_mismatch: Option<PackedBatch>,
-    /// Chosen by the client; the operation takes effect once per token.
-    pub token: Token,
+    /// Chosen by the client; the operation takes effect once per request ID.
+    pub request_id: RequestId,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
     /// The latest ownership epoch that the client has seen, or 0 (R20).
@@ -69,8 +70,8 @@ pub struct ReadModifyWrite {
     pub row: Bytes,
     /// Applied in order; all or none.
     pub rules: Vec<RmwRule>,
-    /// Chosen by the client; the operation takes effect once per token.
-    pub token: Token,
+    /// Chosen by the client; the operation takes effect once per request ID.
+    pub request_id: RequestId,
     /// The latest commit timestamp that the write may get, in milliseconds since the Unix epoch (INV-22).
     pub commit_deadline_ms: Option<u64>,
     /// The latest ownership epoch that the client has seen, or 0 (R20).
@@ -78,7 +79,7 @@ pub struct ReadModifyWrite {
 }
 
 impl Tablet {
-    /// Like [`Tablet::write_with`], without a token or a commit deadline.
+    /// Like [`Tablet::write_with`], without a request ID or a commit deadline.
     pub async fn write(&self, batch: PackedBatch, epoch: u32) -> Result<WriteOutcome> {
         let options = WriteOptions {
             epoch,
@@ -112,8 +113,8 @@ impl Tablet {
         let (responder, outcome) = oneshot::channel();
         let write = QueuedWrite {
             batch,
-            // INV-23: the token's interval would cover the invalid rows.
-            token: options.token.filter(|_| failures.is_empty()),
+            // INV-23: the request ID's interval would cover the invalid rows.
+            request_id: options.request_id.filter(|_| failures.is_empty()),
             partial_retries: options.partial_retries,
             commit_deadline_ms: options.commit_deadline_ms,
         };
@@ -132,7 +133,7 @@ impl Tablet {
     }
 
     /// Applies one of two mutations depending on a predicate, and returns whether it matched. Leader only.
-    /// Linearizable, and takes effect once per token.
+    /// Linearizable, and takes effect once per request ID.
     pub async fn check_and_mutate(&self, op: CheckAndMutate) -> Result<bool> {
         let validator = self.validator(WriteKind::Conditional, op.epoch)?;
         validator.check_key(&op.row)?;
@@ -148,13 +149,13 @@ impl Tablet {
             on_match,
             on_mismatch,
         };
-        let attempt = self.attempt(op.row, op.token, operation);
+        let attempt = self.attempt(op.row, op.request_id, operation);
         let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         Ok(body.first().is_some_and(|matched| *matched != 0))
     }
 
     /// Applies appends and increments to one row, and returns the new cells. Leader only. Linearizable, and takes
-    /// effect once per token.
+    /// effect once per request ID.
     pub async fn read_modify_write(&self, op: ReadModifyWrite) -> Result<Vec<OwnedCell>> {
         let validator = self.validator(WriteKind::Conditional, op.epoch)?;
         validator.check_key(&op.row)?;
@@ -164,14 +165,14 @@ impl Tablet {
             RmwChange::Increment(_) => rule.qualifier.len() + 32,
         };
         let bytes = op.rules.iter().map(size).sum::<usize>() + op.row.len();
-        let attempt = self.attempt(op.row, op.token, Operation::ReadModifyWrite(op.rules));
+        let attempt = self.attempt(op.row, op.request_id, Operation::ReadModifyWrite(op.rules));
         let body = self.write_conditionally(bytes, attempt, op.commit_deadline_ms).await?;
         response::decode_cells(&body).map_err(response::decode_error)
     }
 
     fn validator(&self, kind: WriteKind, epoch: u32) -> Result<Validator<'_>> {
         let shared = &self.inner.shared;
-        shared.check_not_sealed()?;
+        shared.check_not_retired()?;
         let leadership = self.inner.group.leadership();
         if !leadership.is_leader() {
             return Err(error::not_leader(&shared.descriptor, leadership.leader));
@@ -196,13 +197,13 @@ impl Tablet {
     }
 
     /// An attempt without its times.
-    fn attempt(&self, row: Bytes, token: Token, operation: Operation) -> Attempt {
+    fn attempt(&self, row: Bytes, request_id: RequestId, operation: Operation) -> Attempt {
         Attempt {
             commit_ts: CommitTs::MIN,
-            token_params: TokenParams {
-                token,
+            request_id_params: RequestIdParams {
+                request_id,
                 expiry_ms: 0,
-                tokens_max: self.inner.shared.settings.tokens_max,
+                request_ids_max: self.inner.shared.settings.request_ids_max,
             },
             now_micros: 0,
             row,

@@ -1,4 +1,4 @@
-//! INV-26: what a conditional write or an increment writes is the newest visible value, and a token belongs to one
+//! INV-26: what a conditional write or an increment writes is the newest visible value, and a request ID belongs to one
 //! request.
 
 use super::support::*;
@@ -36,10 +36,10 @@ fn row(mutations: &[MutationRef<'_>]) -> PackedBatch {
 }
 
 /// Applies the mutations if the row has a cell. The leader's time is `NOW + step`.
-fn conditionally(replica: &mut Replica, step: u64, token: u8, mutations: &[MutationRef<'_>]) -> Result<Bytes> {
+fn conditionally(replica: &mut Replica, step: u64, request_id: u8, mutations: &[MutationRef<'_>]) -> Result<Bytes> {
     replica.apply(Attempt {
         now_micros: NOW + step as i64,
-        ..check(step, token, "r", Some(row(mutations)), None)
+        ..check(step, request_id, "r", Some(row(mutations)), None)
     })
 }
 
@@ -133,7 +133,7 @@ fn an_explicit_timestamp_below_the_newest_version_is_rejected() {
 }
 
 #[test]
-fn a_token_is_bound_to_its_request_but_not_to_the_leaders_time() {
+fn a_request_id_is_bound_to_its_request_but_not_to_the_leaders_time() {
     let mut replica = ahead();
     for step in [2, 3] {
         conditionally(&mut replica, step, 1, &[put(SERVER_TIMESTAMP, "a")]).unwrap();
@@ -235,7 +235,7 @@ fn a_round_that_another_entry_has_overtaken_writes_nothing() {
     replica.write(1, puts(&[("r", "f", "10")]));
     assert_ne!(replica.apply(command).unwrap(), APPLIED);
     assert_eq!(replica.value("r", "f").as_deref(), Some("10"));
-    assert_eq!(replica.state.tokens.len(), 0);
+    assert_eq!(replica.state.request_ids.len(), 0);
     assert_eq!(replica.state.apply_state.closed_hlc, commit_ts(2).hlc);
 }
 

@@ -4,7 +4,7 @@ use super::remote_support::*;
 use super::split::{increment, open, split};
 use super::support::*;
 use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
-use crate::command::operation::{seal, write};
+use crate::command::operation::{retire, write};
 use crate::{FeedEntry, PeerQuarantine, RemoteBatch, fence};
 use bytes::Bytes;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
@@ -138,7 +138,7 @@ fn a_queued_write_does_not_pass_the_fence() {
         (Reason::NotPrimary, "region west")
     );
     assert!(replica.view().is_empty());
-    assert_eq!(replica.state.tokens.len(), 0, "a retry must not find a rejection");
+    assert_eq!(replica.state.request_ids.len(), 0, "a retry must not find a rejection");
 }
 
 /// INV-20
@@ -167,7 +167,7 @@ fn a_later_epoch_from_a_peer_fences_the_tablet_until_its_schema_follows() {
         replica.set_schema(owned(1, ActivePassive, LOCAL, FIRST));
         deliver_batch(&mut replica, &contact).unwrap();
         assert_eq!(rejection(&mut replica, put(10, FIRST, "1")), Some(Reason::WritesFenced));
-        replica.apply(seal::encode(&split("m"))).unwrap();
+        replica.apply(retire::encode(&split("m"))).unwrap();
         replica.engine.flush().unwrap();
 
         let mut child = open(replica.engine.fork(), true);
@@ -242,22 +242,22 @@ fn an_idle_standby_resumes_garbage_collection_once_both_directions_have_the_epoc
 }
 
 #[test]
-fn a_tablet_is_drained_once_the_peer_has_applied_every_write_before_the_fence() {
-    let is_drained = |replica: &Replica| {
+fn a_peer_has_caught_up_once_it_has_applied_every_write_before_the_fence() {
+    let is_caught_up = |replica: &Replica| {
         let state = replica.state.publish(0);
         state.schema_revision >= 2 && state.is_applied_by(REMOTE, state.last_rows_seq)
     };
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     acknowledge(&mut replica, 0);
-    assert!(!is_drained(&replica), "the fence has not been applied");
+    assert!(!is_caught_up(&replica), "the fence has not been applied");
     replica.write(1, puts(&[("a", "f", "1")]));
     replica.set_schema(fenced(owned(2, ActiveActive, LOCAL, FIRST)));
-    assert!(!is_drained(&replica), "the write has not been acknowledged");
+    assert!(!is_caught_up(&replica), "the write has not been acknowledged");
     acknowledge(&mut replica, 1);
-    assert!(!is_drained(&replica), "the write is in the peer's quarantine");
+    assert!(!is_caught_up(&replica), "the write is in the peer's quarantine");
     replica.close(2);
     acknowledge(&mut replica, 0);
     replica.close(3);
-    assert!(is_drained(&replica), "a close needs no acknowledgement");
+    assert!(is_caught_up(&replica), "a close needs no acknowledgement");
     assert!(!replica.state.publish(0).is_applied_by(RegionId(3), 0));
 }

@@ -2,10 +2,10 @@
 
 use super::support::*;
 use crate::PeerQuarantine;
-use crate::apply::idempotency::TokenParams;
+use crate::apply::idempotency::RequestIdParams;
 use crate::command::Command;
 use crate::command::operation::conditional::{self, Conditional, Decided};
-use crate::command::operation::{acknowledge_feed, closed_timestamp, discard, drain, remote, set_schema, write};
+use crate::command::operation::{acknowledge_feed, closed_timestamp, discard, remote, replay, set_schema, write};
 use crate::peer::batch::RemoteBatch;
 use crate::peer::cursor::StreamId;
 use bytes::Bytes;
@@ -35,15 +35,15 @@ fn check(command: Bytes, golden: &[u8]) -> Command {
     Command::decode(&command).unwrap()
 }
 
-fn token_params() -> TokenParams {
-    TokenParams {
-        token: [0xAB; 16],
+fn request_id_params() -> RequestIdParams {
+    RequestIdParams {
+        request_id: [0xAB; 16],
         expiry_ms: 9,
-        tokens_max: 3,
+        request_ids_max: 3,
     }
 }
 
-fn token_params_bytes() -> Vec<u8> {
+fn request_id_params_bytes() -> Vec<u8> {
     let mut out = vec![0xAB; 16];
     out.extend_from_slice(&[9, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0]);
     out
@@ -63,11 +63,11 @@ fn write_has_the_documented_bytes() {
         &rows,
     ]
     .concat();
-    let batches = [None, Some([0xAB; 16])].map(|token| write::ClientBatch {
+    let batches = [None, Some([0xAB; 16])].map(|request_id| write::ClientBatch {
         server_timestamps: false,
         partial: false,
         first: FIRST,
-        token,
+        request_id,
         batch: batch(),
     });
     let Command::Write(decoded) = check(write::encode_batches(&batches), &golden) else {
@@ -78,8 +78,8 @@ fn write_has_the_documented_bytes() {
 
 #[test]
 fn conditional_has_the_documented_bytes() {
-    let token = crate::ConditionalToken {
-        params: token_params(),
+    let request_id = crate::ConditionalRequestId {
+        params: request_id_params(),
         request: 7,
         matched: Some(false),
     };
@@ -88,7 +88,7 @@ fn conditional_has_the_documented_bytes() {
         closed: FIRST,
         writes: vec![Decided {
             commit_ts: FIRST,
-            token,
+            request_id,
             row: Some(batch()),
         }],
     };
@@ -97,7 +97,7 @@ fn conditional_has_the_documented_bytes() {
         &FIRST_BYTES,
         &[1],
         &FIRST_BYTES,
-        &token_params_bytes(),
+        &request_id_params_bytes(),
         &[7, 0, 0, 0, 0, 0, 0, 0, 0, 1],
         &slice(batch().bytes()),
     ]
@@ -161,7 +161,7 @@ fn small_commands_have_the_documented_bytes() {
         panic!("wrong command kind");
     };
     assert_eq!(decoded, acknowledged);
-    check(drain::encode(258), &[8, 2, 1, 0, 0, 0, 0, 0, 0]);
+    check(replay::encode(258), &[8, 2, 1, 0, 0, 0, 0, 0, 0]);
     check(discard::encode(REMOTE, &[]), &[9, 2, 0, 0]);
     let stream = StreamId {
         region: REMOTE,

@@ -3,9 +3,9 @@
 use super::remote_support::*;
 use super::split::{open, split};
 use super::support::*;
-use crate::command::operation::{clear_late, seal};
+use crate::command::operation::{clear_late, retire};
 use crate::peer::late::PREFIX_LATE;
-use crate::{Chunk, LateTotals};
+use crate::{EntryBatch, LateTotals};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
     BatchBuilder, Reason, RegionId, ReplicationMode, RowRange, Scope, TableSchema, TimestampRange, Writer,
@@ -39,7 +39,7 @@ fn listed(replica: &Replica) -> Vec<String> {
     let records = replica.engine.state_scan(PREFIX_LATE, b"", usize::MAX).unwrap();
     let entries = records
         .into_iter()
-        .flat_map(|(_, chunk)| Chunk::decode(chunk).unwrap().entries().unwrap());
+        .flat_map(|(_, entry_batch)| EntryBatch::decode(entry_batch).unwrap().entries().unwrap());
     let describe = |entry| match entry {
         RowEntry::Cell { row, .. } => format!("put {}", row.escape_ascii()),
         RowEntry::Tombstone { row, .. } => format!("delete {}", row.escape_ascii()),
@@ -52,7 +52,7 @@ fn listed(replica: &Replica) -> Vec<String> {
 }
 
 fn children(mut parent: Replica) -> [Replica; 2] {
-    parent.apply(seal::encode(&split("m"))).unwrap();
+    parent.apply(retire::encode(&split("m"))).unwrap();
     parent.engine.flush().unwrap();
     [true, false].map(|is_left| open(parent.engine.fork(), is_left))
 }

@@ -5,7 +5,7 @@ use super::late::{EPOCH, promoted};
 use super::remote_support::*;
 use super::support::*;
 use crate::conditional::Attempt;
-use crate::{FeedEntry, RmwChange, RmwRule, WriteToken};
+use crate::{FeedEntry, RmwChange, RmwRule, WriteRequestId};
 use bytes::Bytes;
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::row_entry::RowEntry;
@@ -83,12 +83,12 @@ fn a_late_increment_loses_in_either_order_of_arrival() {
         for (seq, record) in new.content().feed {
             if let FeedEntry::Write {
                 first,
-                token: Some(WriteToken::Conditional(token)),
+                request_id: Some(WriteRequestId::Conditional(request_id)),
                 batch,
                 ..
             } = FeedEntry::decode(&record).unwrap()
             {
-                rebuilt.push(token.response(&batch.rows().next().unwrap()));
+                rebuilt.push(request_id.response(&batch.rows().next().unwrap()));
                 let mut shipped = message(seq, batch);
                 (shipped.closed_hlc, shipped.closed_epoch) = (first.hlc, EPOCH);
                 shipped.parts[0].first = CommitTs {

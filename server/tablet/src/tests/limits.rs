@@ -68,7 +68,7 @@ fn ship(from: &Replica, to: &mut Replica) {
             FeedEntry::Write { first, batch: rows, .. } => batch.parts.push(RemotePart {
                 first,
                 offsets: Vec::new(),
-                token: None,
+                request_id: None,
                 batch: rows,
                 seq,
             }),

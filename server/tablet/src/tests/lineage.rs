@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use tidemark_base::{PackedBatch, Reason, RowRange};
 use tidemark_engine::Engine;
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_runtime::RngSource;
 
 const LETTERS: &[u8] = b"abcdefgh";
@@ -38,7 +38,7 @@ fn child(parent: &Replica, range: &RowRange) -> Replica {
         .feed
         .iter()
         .for_each(|(seq, record)| batch.put_feed(*seq, record));
-    batch.import(&Chunk::from_entries(&content.row_entries).clip(range));
+    batch.import(&EntryBatch::from_entries(&content.row_entries).clip(range));
     batch.commit().unwrap();
     child.state = TabletState::load(&child.engine, range.clone()).unwrap();
     child.log = parent.log.clone();
@@ -80,7 +80,7 @@ impl Origin {
                 offsets: own
                     .map(|row| offsets.as_ref().map_or(row as u32, |all| all[row]))
                     .collect(),
-                token: None,
+                request_id: None,
                 batch: batch.subset(|row| is_own[row]).unwrap(),
                 seq,
             });
@@ -203,7 +203,7 @@ impl Model {
             false => FeedEntry::Write {
                 first,
                 offsets: None,
-                token: None,
+                request_id: None,
                 batch: puts(&rows),
             },
         };
@@ -383,7 +383,7 @@ fn a_child_recognizes_its_part_of_a_retried_batch() {
     let send = |replica: &mut Replica, step, batch: PackedBatch| {
         let batch = ClientBatch {
             first: commit_ts(step),
-            token: Some(token(1)),
+            request_id: Some(request_id(1)),
             server_timestamps: false,
             partial: false,
             batch,

@@ -1,7 +1,7 @@
 //! Tests of the individual operations.
 
 use super::support::*;
-use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, write};
+use crate::command::operation::{acknowledge_feed, closed_timestamp, replay, write};
 use crate::conditional::{Attempt, Operation};
 use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
@@ -44,7 +44,7 @@ fn a_write_gives_each_row_its_commit_ts_and_feeds_the_clients_bytes() {
     let expected = [(commit_ts(1), batch), (commit_ts(2), other)].map(|(first, batch)| FeedEntry::Write {
         first,
         offsets: None,
-        token: None,
+        request_id: None,
         batch,
     });
     assert_eq!(feed_of(&replica), expected);
@@ -167,7 +167,7 @@ fn check_and_mutate_writes_the_chosen_branch() {
 }
 
 #[test]
-fn a_retried_token_returns_the_stored_response() {
+fn a_retried_request_id_returns_the_stored_response() {
     let mut replica = Replica::with(&[], &["f"]);
     let command = |step| check(step, 9, "a", None, Some(puts(&[("a", "f", "first")])));
     assert_eq!(replica.apply(command(1)).unwrap()[..], [0]);
@@ -184,43 +184,47 @@ fn a_retried_token_returns_the_stored_response() {
 }
 
 #[test]
-fn tokens_are_evicted_by_log_time_and_count() {
+fn request_ids_are_evicted_by_log_time_and_count() {
     let mut replica = Replica::with(&[], &["f"]);
-    let command = |step: u64, n: u8, tokens_max| {
-        let mut token_params = token_params(n);
-        token_params.expiry_ms = commit_ts(step).ms() + 10;
-        token_params.tokens_max = tokens_max;
+    let command = |step: u64, n: u8, request_ids_max| {
+        let mut request_id_params = request_id_params(n);
+        request_id_params.expiry_ms = commit_ts(step).ms() + 10;
+        request_id_params.request_ids_max = request_ids_max;
         Attempt {
-            token_params,
+            request_id_params,
             ..check(step, n, "a", None, None)
         }
     };
     for n in 1..=5 {
         replica.apply(command(u64::from(n), n, 3)).unwrap();
     }
-    assert_eq!(replica.state.tokens.len(), 3);
+    assert_eq!(replica.state.request_ids.len(), 3);
     replica.apply(command(14, 6, 3)).unwrap();
     assert_eq!(
-        replica.state.tokens.len(),
+        replica.state.request_ids.len(),
         2,
         "3 and 4 have expired at 14; 5 and 6 stay"
     );
-    replica.apply(drain::encode(commit_ts(100).ms())).unwrap();
+    replica.apply(replay::encode(commit_ts(100).ms())).unwrap();
     assert_eq!(
-        replica.state.tokens.len(),
+        replica.state.request_ids.len(),
         2,
         "a leader's clock that runs ahead of the log evicts nothing"
     );
     replica.close(100);
-    replica.apply(drain::encode(commit_ts(15).ms())).unwrap();
-    assert_eq!(replica.state.tokens.len(), 1, "nor does the log ahead of the clock");
-    replica.apply(drain::encode(commit_ts(100).ms())).unwrap();
-    assert_eq!(replica.state.tokens.len(), 0);
+    replica.apply(replay::encode(commit_ts(15).ms())).unwrap();
+    assert_eq!(
+        replica.state.request_ids.len(),
+        1,
+        "nor does the log ahead of the clock"
+    );
+    replica.apply(replay::encode(commit_ts(100).ms())).unwrap();
+    assert_eq!(replica.state.request_ids.len(), 0);
     assert_eq!(replica.engine.state_scan(b"t", b"", 10).unwrap(), []);
 }
 
 #[test]
-fn a_bad_filter_or_family_stores_neither_rows_nor_token() {
+fn a_bad_filter_or_family_stores_neither_rows_nor_request_id() {
     let mut replica = Replica::with(&[], &["f"]);
     let operation = Operation::CheckAndMutate {
         predicate: Box::new(ReadFilter {
@@ -238,7 +242,7 @@ fn a_bad_filter_or_family_stores_neither_rows_nor_token() {
     let unknown = check(2, 1, "a", None, Some(puts(&[("a", "gone", "x")])));
     assert_eq!(replica.apply(unknown).unwrap_err().reason(), Reason::FamilyNotFound);
     assert_eq!(
-        (replica.state.tokens.len(), replica.state.apply_state.rows_applied),
+        (replica.state.request_ids.len(), replica.state.apply_state.rows_applied),
         (0, 0)
     );
 }
@@ -272,7 +276,7 @@ fn one_rule_that_fails_writes_nothing() {
     let error = replica.apply(modify(2, 1, "a", rules)).unwrap_err();
     assert_eq!(error.reason(), Reason::NotACounter);
     assert_eq!(replica.view().len(), 1);
-    assert_eq!(replica.state.tokens.len(), 0);
+    assert_eq!(replica.state.request_ids.len(), 0);
     let unknown = vec![rule("gone", "q", append("x"))];
     assert_eq!(
         replica.apply(modify(3, 1, "a", unknown)).unwrap_err().reason(),
@@ -304,7 +308,7 @@ fn a_row_that_grows_too_large_is_rejected_before_the_rest_is_read() {
         Reason::RowTooLarge
     );
     assert_eq!(
-        (replica.state.apply_state.rows_applied, replica.state.tokens.len()),
+        (replica.state.apply_state.rows_applied, replica.state.request_ids.len()),
         (row_entries, 1)
     );
 }

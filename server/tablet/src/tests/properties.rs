@@ -3,7 +3,7 @@
 
 use super::support::*;
 use crate::apply::state::TabletState;
-use crate::command::operation::{acknowledge_feed, closed_timestamp, drain, remote, set_schema, write};
+use crate::command::operation::{acknowledge_feed, closed_timestamp, remote, replay, set_schema, write};
 use crate::command::response;
 use crate::peer::batch::{RemoteBatch, RemotePart};
 use crate::peer::cursor::StreamId;
@@ -31,7 +31,7 @@ enum Operation {
     Schema(bool),
     ClosedTimestamp,
     Acknowledge(u8),
-    Drain,
+    Replay,
 }
 
 fn rows() -> impl Strategy<Value = Vec<(u8, u8, u8)>> {
@@ -42,13 +42,13 @@ fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         4 => rows().prop_map(Operation::Write),
         1 => (0u8..6).prop_map(Operation::Delete),
-        2 => (0u8..6, 0u8..8).prop_map(|(row, token)| Operation::Check(row, token)),
-        2 => (0u8..6, 0u8..8).prop_map(|(row, token)| Operation::Modify(row, token)),
+        2 => (0u8..6, 0u8..8).prop_map(|(row, request_id)| Operation::Check(row, request_id)),
+        2 => (0u8..6, 0u8..8).prop_map(|(row, request_id)| Operation::Modify(row, request_id)),
         4 => (0u8..30, rows()).prop_map(|(seq, rows)| Operation::Remote(seq, rows)),
         1 => any::<bool>().prop_map(Operation::Schema),
         1 => Just(Operation::ClosedTimestamp),
         1 => (0u8..20).prop_map(Operation::Acknowledge),
-        1 => Just(Operation::Drain),
+        1 => Just(Operation::Replay),
     ]
 }
 
@@ -92,25 +92,25 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
                 builder.end_row().unwrap();
                 write::encode(&[(commit_ts(step), builder.finish().unwrap())])
             }
-            Operation::Check(row, token) => {
+            Operation::Check(row, request_id) => {
                 let name = char::from(b'a' + row).to_string();
                 evaluated(check(
                     step,
-                    *token,
+                    *request_id,
                     &name,
                     Some(batch(&[(*row, 0, 1)])),
                     Some(batch(&[(*row, 1, 2)])),
                 ))
             }
-            Operation::Modify(row, token) => {
+            Operation::Modify(row, request_id) => {
                 let rule = RmwRule {
                     family: family("f"),
                     qualifier: Bytes::from_static(b"n"),
-                    change: RmwChange::Increment(i64::from(*token) + 1),
+                    change: RmwChange::Increment(i64::from(*request_id) + 1),
                 };
                 evaluated(modify(
                     step,
-                    token + 100,
+                    request_id + 100,
                     &char::from(b'a' + row).to_string(),
                     vec![rule],
                 ))
@@ -129,7 +129,7 @@ fn log(operations: &[Operation]) -> Vec<Bytes> {
             }
             Operation::ClosedTimestamp => closed_timestamp::encode(commit_ts(step)),
             Operation::Acknowledge(seq) => acknowledge_feed::encode(&acknowledgement(u64::from(*seq))),
-            Operation::Drain => drain::encode(commit_ts(step).ms()),
+            Operation::Replay => replay::encode(commit_ts(step).ms()),
         });
     }
     log
@@ -160,7 +160,7 @@ fn delivery(first_seq: u64, last_seq: u64, batch: PackedBatch, step: u64) -> Rem
                 ..commit_ts(step)
             },
             offsets: Vec::new(),
-            token: None,
+            request_id: None,
             batch,
             seq: last_seq,
         }],
@@ -344,21 +344,21 @@ proptest! {
     }
 
     #[test]
-    fn a_token_counts_once(tokens in proptest::collection::vec(0u8..5, 1..30), crash_every in 1usize..6) {
+    fn a_request_id_counts_once(request_ids in proptest::collection::vec(0u8..5, 1..30), crash_every in 1usize..6) {
         let mut replica = Replica::with(&[], &["f"]);
-        for (n, token) in tokens.iter().enumerate() {
+        for (n, request_id) in request_ids.iter().enumerate() {
             let rule = RmwRule {
                 family: family("f"),
                 qualifier: Bytes::from_static(b"n"),
                 change: RmwChange::Increment(1),
             };
-            let body = replica.apply(modify(n as u64 + 1, *token, "a", vec![rule])).unwrap();
+            let body = replica.apply(modify(n as u64 + 1, *request_id, "a", vec![rule])).unwrap();
             prop_assert_eq!(response::decode_cells(&body).unwrap().len(), 1);
             if n % crash_every == 0 {
                 replica.crash();
             }
         }
-        let distinct = tokens.iter().collect::<std::collections::BTreeSet<_>>().len() as i64;
+        let distinct = request_ids.iter().collect::<std::collections::BTreeSet<_>>().len() as i64;
         let newest = replica.view().into_iter().max_by_key(|c| c.3).unwrap();
         prop_assert_eq!(newest.4, distinct.to_string().into_bytes());
     }

@@ -2,7 +2,7 @@
 
 use super::remote_support::*;
 use super::support::*;
-use crate::command::operation::drain;
+use crate::command::operation::replay;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{AHEAD_MAX, StreamId};
 use bytes::Bytes;
@@ -50,7 +50,7 @@ fn duplicates_and_gaps_move_only_what_they_should() {
         RemotePart {
             first: remote_ts(1),
             offsets: vec![2],
-            token: None,
+            request_id: None,
             batch: puts(&[("a", "f", "1")]),
             seq: 1,
         },
@@ -205,15 +205,15 @@ fn unknown_families_wait_whole_and_hold_the_complete_watermark() {
     assert_eq!(
         replica.value("b", "late").as_deref(),
         Some("unknown"),
-        "adding the family did not drain its rows"
+        "adding the family did not replay its rows"
     );
     assert_eq!(replica.value("b", "f").as_deref(), Some("known"));
     let shown = replica.state.publish(0).streams[&STREAM].clone();
     assert_eq!((shown.quarantined_rows, shown.rows_applied), (0, 4));
     assert_eq!(shown.complete_hlc, shown.applied_hlc);
-    let drained = replica.content();
+    let replayed = replica.content();
     replica.crash();
-    assert_eq!(replica.content(), drained);
+    assert_eq!(replica.content(), replayed);
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn only_rows_whose_families_came_leave_the_quarantine() {
 }
 
 #[test]
-fn a_large_quarantine_drains_in_steps() {
+fn a_large_quarantine_is_replayed_in_steps() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     let large = "x".repeat(1 << 20);
     for seq in 1..=20u64 {
@@ -240,13 +240,13 @@ fn a_large_quarantine_drains_in_steps() {
         deliver_bounded(&mut replica, &message(seq, puts(&[(&row, "late", &large)])), 64 << 20).unwrap();
     }
     replica.set_schema(schema(2, &[REMOTE], &["f", "late"]));
-    assert!(replica.state.drain_from.is_some(), "one entry does not do it all");
+    assert!(replica.state.replay_from.is_some(), "one entry does not do it all");
     let left = replica.state.pins.rows(STREAM);
     assert!(left > 0 && left < 20, "{left}");
     replica.crash();
     let mut rounds = 0;
-    while replica.state.publish(0).drain_pending {
-        replica.apply(drain::encode(0)).unwrap();
+    while replica.state.publish(0).replay_pending {
+        replica.apply(replay::encode(0)).unwrap();
         rounds += 1;
         assert!(rounds < 20);
     }

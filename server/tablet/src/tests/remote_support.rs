@@ -32,7 +32,7 @@ pub fn message(seq: u64, batch: PackedBatch) -> RemoteBatch {
         parts: vec![RemotePart {
             first: remote_ts(seq),
             offsets: Vec::new(),
-            token: None,
+            request_id: None,
             batch,
             seq,
         }],

@@ -1,11 +1,11 @@
-//! INV-58: a sealed tablet changes no more, and its children continue where it ended.
+//! INV-58: a retired tablet changes no more, and its children continue where it ended.
 
 use super::remote_support::*;
 use super::support::*;
 use crate::apply::inherit;
 use crate::apply::machine::durable_index;
 use crate::apply::state::TabletState;
-use crate::command::operation::seal::{self, Split};
+use crate::command::operation::retire::{self, Split};
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::operation::{closed_timestamp, remote};
 use crate::command::response::{self, Failures};
@@ -23,19 +23,19 @@ pub fn split(at: &'static str) -> Split {
     }
 }
 
-pub fn increment(step: u64, token: u8, row: &str) -> crate::conditional::Attempt {
+pub fn increment(step: u64, request_id: u8, row: &str) -> crate::conditional::Attempt {
     let rule = RmwRule {
         family: family("f"),
         qualifier: "n".into(),
         change: RmwChange::Increment(1),
     };
-    modify(step, token, row, vec![rule])
+    modify(step, request_id, row, vec![rule])
 }
 
 fn write_batch(replica: &mut Replica, step: u64, rows: &[(&str, &str, &str)]) -> Failures {
     let batch = ClientBatch {
         first: commit_ts(step),
-        token: Some(token(7)),
+        request_id: Some(request_id(7)),
         server_timestamps: false,
         partial: false,
         batch: puts(rows),
@@ -44,13 +44,13 @@ fn write_batch(replica: &mut Replica, step: u64, rows: &[(&str, &str, &str)]) ->
     response::decode_write(&body).unwrap().remove(0)
 }
 
-/// Three local rows and two of a peer, on both sides of `m`, where it is sealed by its fifth entry.
+/// Three local rows and two of a peer, on both sides of `m`, where it is retired by its fifth entry.
 fn parent() -> Replica {
     let mut parent = Replica::with(&[REMOTE], &["f"]);
     deliver_batch(&mut parent, &message(1, puts(&[("b", "f", "far"), ("y", "f", "far")]))).unwrap();
     write_batch(&mut parent, 2, &[("a", "f", "1"), ("z", "f", "1")]);
     parent.apply(increment(3, 1, "x")).unwrap();
-    parent.apply(seal::encode(&split("m"))).unwrap();
+    parent.apply(retire::encode(&split("m"))).unwrap();
     parent.engine.flush().unwrap();
     parent
 }
@@ -82,22 +82,25 @@ pub fn open(engine: MemoryEngine, is_left: bool) -> Replica {
 }
 
 #[test]
-fn the_seal_has_the_documented_bytes() {
+fn the_retirement_has_the_documented_bytes() {
     let golden = [&[15, 1, b'm'][..], &8u64.to_le_bytes(), &9u64.to_le_bytes()].concat();
-    assert_eq!(seal::encode(&split("m")), golden);
+    assert_eq!(retire::encode(&split("m")), golden);
 }
 
 #[test]
-fn a_key_that_would_leave_a_child_empty_seals_nothing() {
+fn a_key_that_would_leave_a_child_empty_retires_nothing() {
     let mut replica = Replica::of(descriptor(false).range);
     for at in ["a", "m"] {
-        let error = replica.apply(seal::encode(&split(at))).unwrap_err();
-        assert_eq!((error.reason(), &replica.state.seal), (Reason::RequestInvalid, &None));
+        let error = replica.apply(retire::encode(&split(at))).unwrap_err();
+        assert_eq!(
+            (error.reason(), &replica.state.retirement),
+            (Reason::RequestInvalid, &None)
+        );
     }
 }
 
 #[test]
-fn entries_after_the_seal_fail_retryably_and_do_not_reach_the_children() {
+fn entries_after_the_retirement_fail_retryably_and_do_not_reach_the_children() {
     let mut parent = parent();
     let early = open(parent.engine.fork(), false);
     for command in [
@@ -105,7 +108,7 @@ fn entries_after_the_seal_fail_retryably_and_do_not_reach_the_children() {
         early.evaluate(&[increment(5, 1, "x")]).0,
         remote::encode(1 << 20, &message(2, puts(&[("y", "f", "2")])).encode()),
         closed_timestamp::encode(commit_ts(6)),
-        seal::encode(&split("n")),
+        retire::encode(&split("n")),
     ] {
         let error = parent.apply(command).unwrap_err();
         assert_eq!(error.reason(), Reason::TabletSplit);
@@ -139,7 +142,7 @@ fn the_children_divide_the_rows_and_count_each_once() {
 }
 
 #[test]
-fn retries_find_the_tokens_of_the_parent() {
+fn retries_find_the_request_ids_of_the_parent() {
     let mut right = open(parent().engine.fork(), false);
     let count = |body: Bytes| Replica::cells(&body)[0].value.clone();
     let retried = count(right.apply(increment(10, 1, "x")).unwrap());
@@ -163,7 +166,7 @@ fn an_interrupted_first_open_is_repeated_and_a_finished_one_is_not() {
     assert_eq!(left.content(), open(parent.engine.fork(), true).content());
 
     left.write(10, puts(&[("c", "f", "new")]));
-    left.apply(seal::encode(&Split {
+    left.apply(retire::encode(&Split {
         left: TabletId(10),
         right: TabletId(11),
         ..split("c")

@@ -1,7 +1,7 @@
 //! A test replica without Raft or tasks: a tablet state, an in-memory engine and a log to replay.
 
 use crate::RmwRule;
-use crate::apply::idempotency::{Token, TokenParams};
+use crate::apply::idempotency::{RequestId, RequestIdParams};
 use crate::apply::machine::{apply_entries, durable_index};
 use crate::apply::state::TabletState;
 use crate::command::operation::conditional::{self, Conditional};
@@ -64,15 +64,15 @@ pub fn puts(rows: &[(&str, &str, &str)]) -> PackedBatch {
     builder.finish().unwrap()
 }
 
-pub fn token(n: u8) -> Token {
+pub fn request_id(n: u8) -> RequestId {
     [n; 16]
 }
 
-pub fn token_params(n: u8) -> TokenParams {
-    TokenParams {
-        token: token(n),
+pub fn request_id_params(n: u8) -> RequestIdParams {
+    RequestIdParams {
+        request_id: request_id(n),
         expiry_ms: u64::MAX,
-        tokens_max: 1_000,
+        request_ids_max: 1_000,
     }
 }
 
@@ -92,7 +92,7 @@ pub fn check(step: u64, n: u8, row: &str, on_match: Option<PackedBatch>, on_mism
 pub fn modify(step: u64, n: u8, row: &str, rules: Vec<RmwRule>) -> Attempt {
     Attempt {
         commit_ts: commit_ts(step),
-        token_params: token_params(n),
+        request_id_params: request_id_params(n),
         now_micros: NOW + step as i64 * 1_000,
         row: Bytes::copy_from_slice(row.as_bytes()),
         operation: Arc::new(Operation::ReadModifyWrite(rules)),

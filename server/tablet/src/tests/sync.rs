@@ -7,8 +7,8 @@ mod healthy;
 use super::remote_support::*;
 use super::support::*;
 use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
-use crate::command::operation::hold::{self, Hold};
 use crate::command::operation::import::{self, Import, Source};
+use crate::command::operation::pin::{self, Pin};
 use crate::command::operation::set_schema::{self, ChangeTime};
 use crate::command::operation::{clear_salvage, closed_timestamp, write};
 use crate::peer::batch::{RemoteBatch, RemotePart};
@@ -24,8 +24,8 @@ use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
     BatchBuilder, CommitTs, Reason, RegionId, RowRange, Scope, SyncRound, TableSchema, TimestampRange,
 };
-use tidemark_engine::chunk::Chunk;
-use tidemark_engine::{Engine, ExportSpec, GcSafePoint};
+use tidemark_engine::entry_batch::EntryBatch;
+use tidemark_engine::{Engine, EntrySpec, GcSafePoint};
 
 const EAST: usize = 0;
 const WEST: usize = 1;
@@ -140,7 +140,7 @@ impl Pair {
                     ..part
                 }),
                 FeedEntry::Retention(change) => batch.retention.push((seq, change)),
-                FeedEntry::Entries { chunk, .. } => batch.entries.push((seq, chunk)),
+                FeedEntry::Entries { entry_batch, .. } => batch.entries.push((seq, entry_batch)),
                 FeedEntry::ClosedTimestamp { .. } => {}
             }
             deliver_batch(&mut self.sides[to], &batch).unwrap();
@@ -172,7 +172,7 @@ impl Pair {
         id
     }
 
-    fn import(&mut self, side: usize, source: Source, entries: Chunk, salvage: Chunk) -> Option<Reason> {
+    fn import(&mut self, side: usize, source: Source, entries: EntryBatch, salvage: EntryBatch) -> Option<Reason> {
         let command = import::encode(&Import {
             commit_ts: self.next(side),
             source,
@@ -198,7 +198,7 @@ impl Pair {
         };
         let common_hlc = origin.common_hlc.min(target.sync.peer(origin.region).common.hlc());
         let filter = CopyFilter::new(common_hlc, &target.purged_deletes);
-        let spec = ExportSpec {
+        let spec = EntrySpec {
             rows: RowRange::all(),
             times: TimestampRange::ALL,
             after_hlc: filter.after_hlc,
@@ -216,17 +216,17 @@ impl Pair {
         };
         let mut cursor = Some(bytes::Bytes::new());
         while let Some(at) = cursor {
-            let exported = self.sides[from].engine.export(&spec, &at, &|| true).unwrap();
-            exported.chunk.visit_cells(|_| true, |_| self.copied += 1).unwrap();
-            for rejected in judge.rejections(&exported.chunk, &self.sides[to].engine).unwrap() {
+            let page = self.sides[from].engine.read_entries(&spec, &at, &|| true).unwrap();
+            page.entry_batch.visit_cells(|_| true, |_| self.copied += 1).unwrap();
+            for rejected in judge.rejections(&page.entry_batch, &self.sides[to].engine).unwrap() {
                 let source = Source::Rejection { round };
                 assert_eq!(self.import(to, source, rejected.tombstones, rejected.salvage), None);
             }
             assert_eq!(
-                self.import(to, Source::Copy { round }, exported.chunk, Chunk::default()),
+                self.import(to, Source::Copy { round }, page.entry_batch, EntryBatch::default()),
                 None
             );
-            cursor = exported.next;
+            cursor = page.next;
         }
     }
 
@@ -254,13 +254,16 @@ impl Pair {
 
     fn salvaged(&self, side: usize) -> BTreeSet<u64> {
         let mut steps = BTreeSet::new();
-        for (_, chunk) in self.sides[side]
+        for (_, entry_batch) in self.sides[side]
             .engine
             .state_scan(PREFIX_SALVAGE, b"", usize::MAX)
             .unwrap()
         {
             let each = |cell: tidemark_base::CellRef<'_>| _ = steps.insert(step_of(cell.value));
-            Chunk::decode(chunk).unwrap().visit_cells(|_| true, each).unwrap();
+            EntryBatch::decode(entry_batch)
+                .unwrap()
+                .visit_cells(|_| true, each)
+                .unwrap();
         }
         steps
     }
@@ -292,9 +295,12 @@ fn a_first_link_merges_everything_whatever_was_purged() {
         }
         let round = pair.freeze(EAST);
         assert_eq!(pair.sides[EAST].state.apply_state.purge_horizon, CommitTs::MIN);
-        // Like a follower, east is given the chunk before its own sweep has run.
-        let chunk = Chunk::from_entries(&pair.sides[WEST].engine.entries().unwrap());
-        assert_eq!(pair.import(EAST, Source::Copy { round }, chunk, Chunk::default()), None);
+        // Like a follower, east is given the entry batch before its own sweep has run.
+        let entry_batch = EntryBatch::from_entries(&pair.sides[WEST].engine.entries().unwrap());
+        assert_eq!(
+            pair.import(EAST, Source::Copy { round }, entry_batch, EntryBatch::default()),
+            None
+        );
         pair.assert_visible(&[theirs]);
         pair.sides[EAST].crash();
         pair.finish(round, EAST);
@@ -325,19 +331,19 @@ fn a_delete_that_overtakes_its_copied_cell_is_not_purged() {
     let mut pair = Pair::new();
     pair.put(EAST, "a", 1);
     let round = pair.freeze(EAST);
-    let chunk = Chunk::from_entries(&pair.sides[EAST].engine.entries().unwrap());
+    let entry_batch = EntryBatch::from_entries(&pair.sides[EAST].engine.entries().unwrap());
     pair.delete(EAST, "a", 0, 9);
     for side in [EAST, WEST, EAST, WEST] {
         pair.ship(side);
     }
     pair.collect_garbage(WEST);
     assert_eq!(
-        pair.import(WEST, Source::Copy { round }, chunk.clone(), Chunk::default()),
+        pair.import(WEST, Source::Copy { round }, entry_batch.clone(), EntryBatch::default()),
         None
     );
     pair.assert_visible(&[]);
     pair.finish(round, EAST);
-    let late = pair.import(WEST, Source::Copy { round }, chunk, Chunk::default());
+    let late = pair.import(WEST, Source::Copy { round }, entry_batch, EntryBatch::default());
     assert_eq!(late, Some(Reason::SyncPending));
 }
 
@@ -347,7 +353,7 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
     const NORTH: RegionId = RegionId(77);
     for had_it in [false, true] {
         let mut pair = Pair::new();
-        let cell = Chunk::from_entries(&[RowEntry::Cell {
+        let cell = EntryBatch::from_entries(&[RowEntry::Cell {
             row: "a".into(),
             family: family("f"),
             qualifier: "q".into(),
@@ -360,7 +366,7 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
         }]);
         let round = pair.freeze(EAST);
         if had_it {
-            pair.import(EAST, Source::Copy { round }, cell.clone(), Chunk::default());
+            pair.import(EAST, Source::Copy { round }, cell.clone(), EntryBatch::default());
         }
         pair.finish(round, EAST);
         pair.delete(EAST, "a", 0, 9);
@@ -402,7 +408,7 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
 fn an_older_cell_from_another_copy_does_not_revive_a_deleted_one() {
     let mut pair = Pair::new();
     pair.sync(EAST);
-    let older = Chunk::from_entries(&[RowEntry::Cell {
+    let older = EntryBatch::from_entries(&[RowEntry::Cell {
         row: "a".into(),
         family: family("f"),
         qualifier: "q".into(),
@@ -414,12 +420,12 @@ fn an_older_cell_from_another_copy_does_not_revive_a_deleted_one() {
         value: "north".into(),
     }]);
     pair.put(EAST, "a", 1);
-    let deleted = Chunk::from_entries(&pair.sides[EAST].engine.entries().unwrap());
+    let deleted = EntryBatch::from_entries(&pair.sides[EAST].engine.entries().unwrap());
     pair.delete(EAST, "a", 0, 9);
     (0..6).for_each(|at| pair.ship(at % 2));
     pair.collect_garbage(EAST);
     let round = pair.freeze(EAST);
-    pair.import(EAST, Source::Copy { round }, older.clone(), Chunk::default());
+    pair.import(EAST, Source::Copy { round }, older.clone(), EntryBatch::default());
     let Replica { engine, state, .. } = &pair.sides[EAST];
     let stored = engine.stored_timestamps(b"a", family("f"), b"q", TimestampRange::ALL);
     assert_eq!(stored.unwrap()[0].1.region, RegionId(77), "the deleted cell is purged");
@@ -625,7 +631,7 @@ fn the_survivors_of_a_third_region_copy_everything() {
         value: 1u64.to_be_bytes().to_vec().into(),
     };
     let mut batch = pair.sides[WEST].engine.write_batch();
-    batch.import(&Chunk::from_entries(&[lost]));
+    batch.import(&EntryBatch::from_entries(&[lost]));
     batch.commit().unwrap();
     (0..4).for_each(|at| pair.ship(at % 2));
     for Replica { state, .. } in &mut pair.sides {
@@ -637,31 +643,34 @@ fn the_survivors_of_a_third_region_copy_everything() {
 
 /// INV-52.
 #[test]
-fn a_repair_needs_a_hold_and_ships_to_the_peer() {
+fn a_repair_needs_a_pin_and_ships_to_the_peer() {
     let mut pair = Pair::new();
     pair.sync(EAST);
     let until_hlc = commit_ts(pair.step + 20).hlc;
     let commit_ts = pair.next(EAST);
     pair.sides[EAST]
-        .apply(hold::encode(Hold { commit_ts, until_hlc }))
+        .apply(pin::encode(Pin { commit_ts, until_hlc }))
         .unwrap();
     let mut donor = Pair::new();
     let repaired = donor.put(WEST, "a", 1);
-    let chunk = Chunk::from_entries(&donor.sides[WEST].engine.entries().unwrap());
+    let entry_batch = EntryBatch::from_entries(&donor.sides[WEST].engine.entries().unwrap());
     let source = Source::Repair {
         cut: commit_ts,
-        held_until_hlc: until_hlc,
+        pinned_until_hlc: until_hlc,
     };
     for side in [EAST, WEST, EAST, WEST] {
         pair.ship(side);
     }
-    assert_eq!(pair.import(EAST, source, chunk.clone(), Chunk::default()), None);
+    assert_eq!(
+        pair.import(EAST, source, entry_batch.clone(), EntryBatch::default()),
+        None
+    );
     pair.ship(EAST);
     pair.assert_visible(&[repaired]);
     (0..20).for_each(|at| pair.ship(at % 2));
     assert!(pair.sides[EAST].state.apply_state.purge_horizon.hlc > until_hlc);
     assert_eq!(
-        pair.import(EAST, source, chunk, Chunk::default()),
+        pair.import(EAST, source, entry_batch, EntryBatch::default()),
         Some(Reason::PinExpired)
     );
 }

@@ -17,7 +17,7 @@ use tidemark_tablet::{
     RmwRule, StreamId, TabletSettings,
 };
 
-fn increment(token: u8) -> ReadModifyWrite {
+fn increment(request_id: u8) -> ReadModifyWrite {
     ReadModifyWrite {
         row: Bytes::from_static(b"counter"),
         rules: vec![RmwRule {
@@ -25,7 +25,7 @@ fn increment(token: u8) -> ReadModifyWrite {
             qualifier: Bytes::from_static(b"n"),
             change: RmwChange::Increment(1),
         }],
-        token: [token; 16],
+        request_id: [request_id; 16],
         commit_deadline_ms: None,
         epoch: 0,
     }
@@ -202,12 +202,12 @@ async fn a_follower_behind_a_purged_log_installs_a_snapshot() {
 async fn conditional_writes_are_decided_once() {
     let mut cluster = Cluster::start_stable(3, schema(1, EAST, &[])).await;
     let leader = cluster.leader().await;
-    let take = |token: u8, value: &'static str| CheckAndMutate {
+    let take = |request_id: u8, value: &'static str| CheckAndMutate {
         row: Bytes::from_static(b"lock"),
         predicate: ReadFilter::default(),
         on_match: None,
         on_mismatch: Some(put("lock", SERVER_TIMESTAMP, value)),
-        token: [token; 16],
+        request_id: [request_id; 16],
         commit_deadline_ms: None,
         epoch: 0,
     };
@@ -225,7 +225,7 @@ async fn conditional_writes_are_decided_once() {
     });
     join_all(counted).await;
     let cells = leader.read_modify_write(increment(200)).await.unwrap();
-    assert_eq!(cells[0].value, "21", "each token counts once");
+    assert_eq!(cells[0].value, "21", "each request ID counts once");
     cluster.wait_all_equal().await;
     cluster.stop().await;
 }
@@ -235,7 +235,7 @@ async fn conditional_writes_are_decided_once() {
 async fn a_lock_stays_exclusive_when_the_clock_steps_back() {
     let mut cluster = Cluster::start(1, schema(1, EAST, &[]), TabletSettings::default()).await;
     let leader = cluster.leader().await;
-    let take = |token: u8, value: &str| CheckAndMutate {
+    let take = |request_id: u8, value: &str| CheckAndMutate {
         row: Bytes::from_static(b"lock"),
         predicate: ReadFilter {
             latest: Some(1),
@@ -244,7 +244,7 @@ async fn a_lock_stays_exclusive_when_the_clock_steps_back() {
         },
         on_match: Some(put("lock", SERVER_TIMESTAMP, value)),
         on_mismatch: None,
-        token: [token; 16],
+        request_id: [request_id; 16],
         commit_deadline_ms: None,
         epoch: 0,
     };
@@ -283,12 +283,12 @@ async fn a_conditional_write_too_large_to_replicate_is_rejected() {
     }
     builder.end_row().unwrap();
     let large = builder.finish();
-    let check = |token: u8, on_mismatch: Option<PackedBatch>| CheckAndMutate {
+    let check = |request_id: u8, on_mismatch: Option<PackedBatch>| CheckAndMutate {
         row: Bytes::from_static(b"r"),
         predicate: ReadFilter::default(),
         on_match: large.clone(),
         on_mismatch,
-        token: [token; 16],
+        request_id: [request_id; 16],
         commit_deadline_ms: None,
         epoch: 0,
     };
@@ -383,7 +383,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
                 region: WEST,
             },
             offsets: Vec::new(),
-            token: None,
+            request_id: None,
             batch: put("theirs", 1, "v"),
             seq,
         }],
@@ -467,7 +467,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
     let deletes = RemotePart {
         first: theirs,
         offsets: Vec::new(),
-        token: None,
+        request_id: None,
         batch: range_deletes(600),
         seq: 1,
     };
@@ -793,9 +793,9 @@ async fn writes_share_an_entry_while_the_node_is_busy_or_an_entry_is_in_flight()
     cluster.stop().await;
 }
 
-/// INV-76, and the drain of a switchover on a tablet that is otherwise idle.
+/// INV-76, and the catch-up of a switchover on a tablet that is otherwise idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
+async fn a_fenced_tablet_rejects_writes_catches_up_and_closes_in_the_next_epoch() {
     let owned = |revision, owner, epoch, fenced| {
         let mut schema = schema(revision, EAST, &[WEST]);
         schema.epoch = epoch;
@@ -817,7 +817,7 @@ async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
     assert_eq!(ahead.reason(), Reason::WritesFenced);
 
     let first_seq = leader.replication_state().last_rows_seq;
-    let mut caught_up = Box::pin(leader.wait_drained(WEST, 1));
+    let mut caught_up = Box::pin(leader.wait_caught_up(WEST, 1));
     assert!(futures::poll!(&mut caught_up).is_pending());
     assert_eq!(leader.expedited_seq(), first_seq);
     leader.write(put("later", 1, "v"), 1).await.unwrap();
@@ -831,14 +831,14 @@ async fn a_fenced_tablet_rejects_writes_drains_and_closes_in_the_next_epoch() {
     let state = leader.replication_state();
     let follower = cluster.nodes[&cluster.follower()].tablet.clone();
     assert_eq!(
-        follower.wait_drained(WEST, 2).await.unwrap_err().reason(),
+        follower.wait_caught_up(WEST, 2).await.unwrap_err().reason(),
         Reason::NotLeader
     );
-    let mut drained = Box::pin(leader.wait_drained(WEST, 2));
-    assert!(futures::poll!(&mut drained).is_pending());
+    let mut caught_up = Box::pin(leader.wait_caught_up(WEST, 2));
+    assert!(futures::poll!(&mut caught_up).is_pending());
     let acknowledged = leader.acknowledge_feed(WEST, 0, state.last_rows_seq, PeerQuarantine::default());
     acknowledged.await.unwrap();
-    tokio::time::timeout(TIMEOUT, drained).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, caught_up).await.unwrap().unwrap();
 
     // The tablet is idle by now, and the schema alone must make it close.
     cluster.clock.advance(Duration::from_secs(3));

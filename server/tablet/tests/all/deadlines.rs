@@ -25,7 +25,7 @@ async fn no_write_commits_after_its_deadline() {
         predicate: ReadFilter::default(),
         on_match: Some(put("a", 1, "late")),
         on_mismatch: None,
-        token: [1; 16],
+        request_id: [1; 16],
         commit_deadline_ms: Some(deadline_ms),
         epoch: 0,
     };
@@ -36,7 +36,7 @@ async fn no_write_commits_after_its_deadline() {
             qualifier: Bytes::from_static(b"q"),
             change: RmwChange::Append(Bytes::from_static(b"late")),
         }],
-        token: [2; 16],
+        request_id: [2; 16],
         commit_deadline_ms: Some(deadline_ms),
         epoch: 0,
     };

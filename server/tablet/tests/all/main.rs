@@ -2,10 +2,10 @@
 // Tests fail by panicking.
 #![allow(clippy::unwrap_used)]
 
+mod backup;
 mod cluster;
 mod damage;
 mod deadlines;
-mod export;
 mod feed_end;
 mod rocks;
 mod split;

@@ -122,7 +122,7 @@ fn a_checkpoint_replaces_an_engine_that_is_still_being_read() {
     factory.advance_log_clock(TABLET, 1);
     assert!(
         !dir.join("data-1").exists(),
-        "the old generation is deleted after its last reader"
+        "the old slot is deleted after its last reader"
     );
     drop(new);
     let again = factory.open(TABLET).unwrap();

@@ -13,7 +13,7 @@ use tidemark_base::{
 };
 use tidemark_decoders::corpus::{self, Example};
 use tidemark_engine::series::{Merger, PointBuilder};
-use tidemark_engine::{Chunk, key, range_entry};
+use tidemark_engine::{EntryBatch, key, range_entry};
 use tidemark_node::identity::Identity;
 use tidemark_replication::batch::{self, BatchRecord};
 use tidemark_replication::{IncomingReport, LinkCounters, NodeReport, RpoReport, ShipCodec, StreamReport, StreamState};
@@ -50,7 +50,7 @@ fn the_corpus_holds_what_is_written_today() {
         ),
         ("engine-key", "range", range.key()),
         ("engine-key", "limit", range_entry::limit_key(&limit)),
-        ("chunk", "cell-tombstone-limit", chunk(&limit)),
+        ("entry-batch", "cell-tombstone-limit", entry_batch(&limit)),
         ("ship-batch", "two-records-listed", ship_batch()),
         ("ship-batch", "lz4", compressed_ship_batch(ShipCodec::Lz4, 400)),
         ("ship-batch", "zstd", compressed_ship_batch(ShipCodec::Zstd, 1_200)),
@@ -70,7 +70,7 @@ fn commit_ts(n: u64) -> CommitTs {
     }
 }
 
-fn chunk(limit: &tidemark_base::VersionLimit) -> Vec<u8> {
+fn entry_batch(limit: &tidemark_base::VersionLimit) -> Vec<u8> {
     let cell = RowEntry::Cell {
         row: "r1".into(),
         family: limit.family,
@@ -85,7 +85,7 @@ fn chunk(limit: &tidemark_base::VersionLimit) -> Vec<u8> {
         timestamps: TimestampRange::ALL,
         commit_ts: commit_ts(6),
     };
-    Chunk::from_entries(&[cell, tombstone, RowEntry::Limit(limit.clone())])
+    EntryBatch::from_entries(&[cell, tombstone, RowEntry::Limit(limit.clone())])
         .bytes()
         .to_vec()
 }
@@ -205,11 +205,11 @@ fn feed_entry() -> Vec<u8> {
     let offsets = Some(vec![0, 3]);
     let batch = batch();
     let first = commit_ts(0x0102);
-    let token = Some(tidemark_tablet::WriteToken::Batch([7; 16]));
+    let request_id = Some(tidemark_tablet::WriteRequestId::Batch([7; 16]));
     let entry = FeedEntry::Write {
         first,
         offsets,
-        token,
+        request_id,
         batch,
     };
     entry.encode().to_vec()
@@ -232,7 +232,7 @@ fn remote_batch() -> Vec<u8> {
         seq: 2,
         first: commit_ts(0x40),
         offsets: vec![1, 4],
-        token: None,
+        request_id: None,
         batch: batch(),
     };
     let batch = RemoteBatch {

@@ -182,7 +182,7 @@ fn changes_that_read() {
         predicate: filter(),
         on_match: mutations(),
         on_mismatch: mutations(),
-        token: vec![7; 16].into(),
+        request_id: vec![7; 16].into(),
         epoch: 1,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
@@ -197,7 +197,7 @@ fn changes_that_read() {
         table: "telemetry".into(),
         row: "device/7".into(),
         rules: rules.into(),
-        token: vec![7; 16].into(),
+        request_id: vec![7; 16].into(),
         epoch: 1,
         commit_deadline_ms: 0,
         wait_for_peer_ms: None,
@@ -359,7 +359,7 @@ fn calls_and_their_replies() {
     };
     let tablet_reply = internal::CallTabletResponse {
         tablet_reply: Some(TabletReply::Page(replication::TabletPage {
-            chunks: vec!["a chunk".into()],
+            entry_batches: vec!["a chunk".into()],
             visible: vec![true],
             next: Some("k".into()),
         })),

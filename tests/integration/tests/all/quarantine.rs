@@ -67,7 +67,7 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
         let out = cluster.link(0).await?;
         ensure!(out.lag_ms > 0, "quarantined rows must count as lag (R17, R23): {out:?}");
         make_room_in_west(&west).await?;
-        wait_for("the quarantine to drain", TIMEOUT, || async {
+        wait_for("the replay of the quarantine", TIMEOUT, || async {
             Ok((cluster.link(1).await?.rows_quarantined == 0).then_some(()))
         })
         .await?;

@@ -27,7 +27,7 @@ async fn writes_and_increments_continue_across_splits_that_a_replica_sleeps_thro
         );
         wait_for_replicas(&cluster, 2).await?;
 
-        // The sleeper must clone a child, replay it up to its own seal, and clone again.
+        // The sleeper must clone a child, replay it up to its own retirement, and clone again.
         let sleeper = cluster.leader_of(0, b"k00").await? % 3 + 1;
         cluster.world.regions[0].node(sleeper)?.stop(Duration::from_secs(30))?;
         let admin = cluster.clients[0].admin();

@@ -65,8 +65,7 @@ async fn write_readings(east: &Client, row: &str) -> Result<()> {
         east.table(TABLE),
         [readings.put("notes", HOSTILE, Timestamp::from_micros(now), HOSTILE)],
     );
-    retry("a write", || async { table.mutate_rows(&rows).await.into_result() })
-        .await
+    retry("a write", || async { table.mutate_rows(&rows).await.into_result() }).await
 }
 
 async fn grant(east: &Client, permission: Permission, table: Option<&str>) -> Result<()> {

@@ -93,7 +93,7 @@ async fn count(address: &str, acknowledged: &AtomicI64, stop: &AtomicBool) -> Re
                 qualifier: b"n".to_vec().into(),
                 rule: Some(v1::read_modify_write_rule::Rule::Increment(1)),
             }],
-            token: i128::from(next).to_be_bytes().to_vec().into(),
+            request_id: i128::from(next).to_be_bytes().to_vec().into(),
             ..v1::ReadModifyWriteRequest::default()
         };
         let response = wait_for("an increment", TIMEOUT, || async {

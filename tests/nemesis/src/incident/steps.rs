@@ -257,7 +257,7 @@ impl Run<'_> {
     async fn switch_over(&mut self, region: usize, to: usize) -> Result<Output> {
         let mut line = format!("dr switchover --all --to {} --yes", REGIONS[to]);
         if self.has_outage() {
-            line += " --drain-timeout 1s";
+            line += " --catch-up-timeout 1s";
         }
         let was_owner = self.describe(region).await?.field("owner").as_deref() == Some(REGIONS[to]);
         let output = match was_owner {

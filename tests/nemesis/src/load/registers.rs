@@ -139,7 +139,7 @@ async fn delete(shared: &Shared, caller: &Caller, table: &Table, row: &str, id: 
         .await;
 }
 
-/// Increments counters. The client retries with the same idempotency token, so each increment must apply once.
+/// Increments counters. The client retries with the same request ID, so each increment must apply once.
 pub(super) async fn counters(shared: Arc<Shared>, client: Client, region: usize, mut pacer: Pacer) {
     let table = client.table(REGISTERS);
     let caller = Caller {

@@ -40,7 +40,7 @@ pub fn marks() -> impl Iterator<Item = &'static str> {
     operator::MARKS.into_iter().chain(ledger::MARKS)
 }
 
-/// A region's table. It has two tablets, so that a switchover must fence and drain several.
+/// A region's table. It has two tablets, so that a switchover must fence and catch up several.
 pub(crate) fn table_spec(seed: u64, region: usize) -> TableSpec {
     let versions = Family::new(VERSIONS).max_versions(FIRST_LIMIT);
     let split = SPLITS

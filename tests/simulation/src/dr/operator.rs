@@ -81,11 +81,11 @@ impl<'a> Operator<'a> {
             Step::Switchover {
                 via,
                 by,
-                drain_timeout,
+                catch_up_timeout,
                 timeout,
             } => {
                 let (admin, to) = (self.admin(via), REGIONS[(self.newest().0 + by) % self.ledger.regions]);
-                let switchover = admin.switchover(TABLE, to, Some(drain_timeout));
+                let switchover = admin.switchover(TABLE, to, Some(catch_up_timeout));
                 if let Ok(outcome) = tokio::time::timeout(timeout, switchover).await {
                     self.control.mark(SWITCHED_OVER, outcome?.from != to);
                 }

@@ -33,7 +33,7 @@ pub(crate) enum Step {
     Switchover {
         via: usize,
         by: usize,
-        drain_timeout: Duration,
+        catch_up_timeout: Duration,
         /// The operator abandons the request after this long.
         timeout: Duration,
     },
@@ -98,7 +98,7 @@ impl Story {
                 false => Step::Switchover {
                     via,
                     by: rng.random_range(1..regions),
-                    drain_timeout: millis(rng, 200..1_500),
+                    catch_up_timeout: millis(rng, 200..1_500),
                     timeout: millis(rng, 300..2_500),
                 },
             };
@@ -157,7 +157,7 @@ fn fail_over(rng: &mut ChaCha8Rng, outage: &Outage, regions: usize) -> Vec<Step>
         let switchover = Step::Switchover {
             via: outage.lost,
             by: rng.random_range(1..regions),
-            drain_timeout: millis(rng, 500..3_000),
+            catch_up_timeout: millis(rng, 500..3_000),
             timeout: Duration::from_millis(600),
         };
         steps.extend([Step::Until(outage.from.saturating_sub(millis(rng, 0..300))), switchover]);

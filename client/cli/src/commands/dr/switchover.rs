@@ -37,7 +37,7 @@ pub(crate) struct Switchover {
     to: String,
     /// Roll back if writes have been paused for this long
     #[arg(long, default_value = "10s", value_parser = duration_arg)]
-    drain_timeout: Duration,
+    catch_up_timeout: Duration,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -48,7 +48,7 @@ pub(super) async fn run(switchover: Switchover, context: &Context) -> Result<()>
     let tables = switchover.tables.resolve(&admin, |t| !t.peers.is_empty()).await?;
     let consequences = [format!(
         "writes that need the owner pause until {} has caught up, for at most {:?}",
-        switchover.to, switchover.drain_timeout
+        switchover.to, switchover.catch_up_timeout
     )];
     let action = format!("switching {} over to {}", tables.join(", "), switchover.to);
     confirm(&action, &consequences, switchover.yes)?;
@@ -88,8 +88,8 @@ fn print(records: &[(&String, SwitchoverOutcome)], context: &Context) -> Result<
 /// Switches one table over. A load balancer that follows the owner closes the connection meanwhile, and then leads to
 /// another region, which the client refuses to use. So the request is repeated with a new client.
 async fn switch(admin: &Admin, table: &str, switchover: &Switchover, context: &Context) -> Result<SwitchoverOutcome> {
-    let (to, drain_timeout) = (&switchover.to, Some(switchover.drain_timeout));
-    let mut outcome = admin.switchover(table, to, drain_timeout).await;
+    let (to, catch_up_timeout) = (&switchover.to, Some(switchover.catch_up_timeout));
+    let mut outcome = admin.switchover(table, to, catch_up_timeout).await;
     for _ in 0..RECONNECTS_MAX {
         let Err(error) = &outcome else { break };
         if !is_disconnection(error.kind(), error.reason()) {
@@ -97,7 +97,7 @@ async fn switch(admin: &Admin, table: &str, switchover: &Switchover, context: &C
         }
         context.verbose(&format!("connecting again for the switchover of {table}: {error}"));
         let Some(admin) = reconnect(context).await else { break };
-        outcome = admin.switchover(table, to, drain_timeout).await;
+        outcome = admin.switchover(table, to, catch_up_timeout).await;
     }
     outcome.map_err(|error| Failure::from(error).hint(format!("tidemark dr status {table}")))
 }

@@ -100,11 +100,11 @@ pub struct State {
     pub scan_ends: VecDeque<usize>,
     /// Whether followers return NOT_LEADER instead of forwarding.
     pub reject_forwarding: bool,
-    pub tokens: Vec<Vec<u8>>,
-    /// The batch token of every write request.
-    pub batch_tokens: Vec<Vec<u8>>,
+    pub request_ids: Vec<Vec<u8>>,
+    /// The request ID of every write request.
+    pub batch_request_ids: Vec<Vec<u8>>,
     /// Faults for the next read-modify-writes.
-    pub token_faults: VecDeque<Fault>,
+    pub request_id_faults: VecDeque<Fault>,
     /// Whether probes report leaders.
     pub healthy: bool,
     /// Conditions that all nodes report in probes.
@@ -449,7 +449,7 @@ impl v1::data_server::Data for Node {
             let mut state = self.state.lock();
             *state.writes.entry(self.at).or_default() += 1;
             state.check_owner(WriteKind::Plain, request.epoch)?;
-            state.batch_tokens.push(request.token.to_vec());
+            state.batch_request_ids.push(request.request_id.to_vec());
             state.bytes_in_flight += batch.bytes().len();
             state.bytes_peak = state.bytes_peak.max(state.bytes_in_flight);
             state.faults.pop_front().unwrap_or(Fault::None)
@@ -562,8 +562,8 @@ impl v1::data_server::Data for Node {
         let request = request.into_inner();
         let mut state = self.state.lock();
         state.check_owner(WriteKind::Conditional, request.epoch)?;
-        state.tokens.push(request.token.to_vec());
-        match state.token_faults.pop_front().unwrap_or(Fault::None) {
+        state.request_ids.push(request.request_id.to_vec());
+        match state.request_id_faults.pop_front().unwrap_or(Fault::None) {
             Fault::Reject(kind) => Err(rejection(kind, None)),
             Fault::Lost => Err(Status::unavailable("the connection broke")),
             Fault::None => Ok(Response::new(v1::ReadModifyWriteResponse::default())),
@@ -628,8 +628,11 @@ impl v1::data_server::Data for Node {
         Ok(Response::new(tokio_stream::iter(messages)))
     }
 
-    async fn export(&self, _: Request<v1::ExportRequest>) -> Result<Response<v1::ExportResponse>, Status> {
-        Err(Status::unimplemented("export"))
+    async fn read_backup_page(
+        &self,
+        _: Request<v1::ReadBackupPageRequest>,
+    ) -> Result<Response<v1::ReadBackupPageResponse>, Status> {
+        Err(Status::unimplemented("read_backup_page"))
     }
 
     async fn load(&self, _: Request<v1::LoadRequest>) -> Result<Response<v1::LoadResponse>, Status> {

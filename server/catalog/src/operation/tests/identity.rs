@@ -59,7 +59,7 @@ fn a_move_needs_confirmation_only_in_a_region_with_peers() {
     for id in [1, 1, 4] {
         fixture.run(register_elsewhere(id)).unwrap();
     }
-    assert_eq!(moved(&fixture), [1, 4], "a new node in a copy has no home");
+    assert_eq!(moved(&fixture), [1, 4], "a new node in a copy has no confirmed address");
     fixture.run(Command::ConfirmMove).unwrap();
     fixture.run(register_elsewhere(5)).unwrap();
     fixture.run(Command::RemovePeer { name: "west".into() }).unwrap();

@@ -56,10 +56,10 @@ fn a_seed_that_never_started_can_be_decommissioned() {
 
 /// INV-45.
 #[test]
-fn a_replacement_in_a_region_with_peers_is_at_home() {
+fn a_replacement_in_a_region_with_peers_has_a_confirmed_address() {
     let mut fixture = Fixture::ready();
     fixture.run(join(0, "new")).unwrap();
-    assert!(fixture.state.view.nodes[&NodeId(4)].is_home("new:1"));
+    assert!(fixture.state.view.nodes[&NodeId(4)].is_confirmed_at("new:1"));
 }
 
 #[test]

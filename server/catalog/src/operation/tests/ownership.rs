@@ -135,7 +135,7 @@ fn the_first_of_commit_and_abort_decides() {
     assert_eq!(
         fixture.ownership().owner_name,
         "east",
-        "a drain counts only for its own fence"
+        "a catch-up counts only for its own fence"
     );
     fixture
         .run(change(OwnershipChange::CommitSwitchover { revision }))

@@ -10,10 +10,10 @@ use super::Walk;
 use crate::api::EngineError;
 use crate::key::{self, EntryKind};
 use crate::read::iterator::{EntryIterator, skip_to};
-use crate::series::cursor::{GroupCursor, Tier};
-use crate::series::group::TimeWindow;
+use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::merge_operator::count_points;
-use crate::series::record_key::{group_prefix, time_block};
+use crate::series::record_key::{row_family_prefix, time_block};
+use crate::series::row_family::TimeWindow;
 use crate::series::transfer::BlockReader;
 use tidemark_base::{CommitTs, FamilyId, TimestampRange};
 
@@ -41,23 +41,23 @@ fn add(tombstones: &mut Vec<(TimestampRange, CommitTs)>, times: TimestampRange, 
     }
 }
 
-impl<C: EntryIterator, G: GroupCursor> Walk<'_, C, G> {
+impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
     /// At the start of a row.
     pub(super) fn find_row_tombstones(&mut self) -> Result<(), EngineError> {
         let mut found = std::mem::take(&mut self.exceptions.of_row);
         found.clear();
         if self.has_cells() {
-            self.read_records(&group_prefix(&self.prefix, FamilyId(0)), &mut found)?;
+            self.read_records(&row_family_prefix(&self.prefix, FamilyId(0)), &mut found)?;
         }
         self.exceptions.of_row = found;
         Ok(())
     }
 
-    /// Notes the tombstones of a group, and returns the whole time blocks that must be scanned in any case. Call it for
-    /// the families in key order.
+    /// Notes the tombstones of a row family, and returns the whole time blocks that must be scanned in any case. Call
+    /// it for the families in key order.
     pub(super) fn find_exceptions(
         &mut self,
-        group: &[u8],
+        row_family: &[u8],
         window: TimeWindow,
     ) -> Result<Option<TimestampRange>, EngineError> {
         let mut found = std::mem::take(&mut self.exceptions.of_family);
@@ -67,13 +67,13 @@ impl<C: EntryIterator, G: GroupCursor> Walk<'_, C, G> {
         }
         let (mut scanned, mut records) = (None, 0);
         if self.has_cells() {
-            skip_to(&mut self.source.cells.0, group, &mut 0, &mut self.seek_heuristic);
-            (scanned, records) = self.read_records(group, &mut found)?;
+            skip_to(&mut self.source.cells.0, row_family, &mut 0, &mut self.seek_heuristic);
+            (scanned, records) = self.read_records(row_family, &mut found)?;
         }
         self.exceptions.of_family = found;
         if let Some(limit) = self.source.ranges.least_limit(&self.row, window.family)
             && scanned != Some(TimestampRange::ALL)
-            && self.source.groups.group() == Some(group)
+            && self.source.row_families.row_family() == Some(row_family)
             && let Some(to) = self.evictable_through(window, u64::from(limit).saturating_sub(records))?
         {
             scanned = Some(hull(scanned, TimestampRange { from: i64::MIN, to }));
@@ -116,8 +116,8 @@ impl<C: EntryIterator, G: GroupCursor> Walk<'_, C, G> {
     /// The newest timestamp that may have `limit` versions above it, unless that is below the window.
     fn evictable_through(&mut self, window: TimeWindow, limit: u64) -> Result<Option<i64>, EngineError> {
         let first = time_block(window.timestamps.from, window.length);
-        self.source.groups.skip_below(0)?;
-        let sealed = self.source.groups.directory()?.points_from(first);
+        self.source.row_families.skip_below(0)?;
+        let sealed = self.source.row_families.directory()?.points_from(first);
         if self
             .exceeds(limit, sealed, (first, window.family), Tier::Head)?
             .is_none()
@@ -149,7 +149,7 @@ impl<C: EntryIterator, G: GroupCursor> Walk<'_, C, G> {
                 Ok(count) => points = points.saturating_add(count),
                 Err(error) => counted = Err(error),
             };
-            let start = self.source.groups.time_block(first..=newest, tier, &mut count)?;
+            let start = self.source.row_families.time_block(first..=newest, tier, &mut count)?;
             counted.map_err(|e| self.block_error(family, e.into()))?;
             if points > limit {
                 return Ok(start);

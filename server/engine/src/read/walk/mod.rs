@@ -21,12 +21,12 @@ use crate::read::iterator::{Cancellable, EntryIterator, SeekHeuristic, skip_to};
 use crate::read::plan::Plan;
 use crate::read::scanner::Scanner;
 use crate::series::aggregate::BlockError;
-use crate::series::cursor::{GroupCursor, Tier};
-use crate::series::group::{BufferLimits, TimeWindow};
+use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::iterator::SeriesIterator;
 use crate::series::merging_iterator::MergingIterator;
 use crate::series::parts::Parts;
-use crate::series::record_key::{group_prefix, time_block};
+use crate::series::record_key::{row_family_prefix, time_block};
+use crate::series::row_family::{BufferLimits, TimeWindow};
 use bytes::Bytes;
 use exceptions::{Exceptions, hull};
 use std::borrow::Cow;
@@ -76,7 +76,7 @@ pub(crate) trait Visitor {
 pub(crate) struct Source<'a, C, G> {
     /// Two iterators over the cell records. The second is needed only for families with the cells layout.
     pub(crate) cells: (C, Option<C>),
-    pub(crate) groups: G,
+    pub(crate) row_families: G,
     pub(crate) ranges: Arc<RangeEntries>,
     pub(crate) schema: Option<Arc<TableSchema>>,
     pub(crate) cut: CommitTs,
@@ -115,7 +115,7 @@ pub(crate) fn is_series(family: &FamilySettings) -> bool {
     family.layout.block_micros().is_some()
 }
 
-impl<'a, C: EntryIterator, G: GroupCursor> Source<'a, C, G> {
+impl<'a, C: EntryIterator, G: RowFamilyCursor> Source<'a, C, G> {
     fn scanner<S: EntryIterator>(&self, iter: S, spec: &ReadSpec) -> Result<Scanner<Cancellable<'a, S>>, EngineError> {
         let (iter, ranges) = (Cancellable::new(iter, self.should_continue), self.ranges.clone());
         let scanner = Scanner::new(iter, spec, self.schema.as_deref(), ranges, self.now_micros)?.with_cut(self.cut);
@@ -126,7 +126,7 @@ impl<'a, C: EntryIterator, G: GroupCursor> Source<'a, C, G> {
     }
 }
 
-impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
+impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
     /// `plan` is that of `spec`. With `inside`, the first range starts with the row that it belongs to.
     pub(crate) fn new(
         mut source: Source<'a, C, G>,
@@ -172,7 +172,7 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
     fn range(&mut self, range: &RowRange, visitor: &mut impl Visitor) -> Result<Option<Option<Inside>>, EngineError> {
         let start = key::row_prefix(&range.start);
         self.source.cells.0.seek(&start);
-        self.source.groups.seek(&start)?;
+        self.source.row_families.seek(&start)?;
         let end = range.end.as_deref().map(key::row_prefix);
         while self.enter_row(end.as_deref())? {
             let inside = self.inside.take().filter(|_| self.row == range.start);
@@ -194,9 +194,12 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
                 key::after_prefix(&self.prefix, &mut after_row);
                 skip_to(&mut self.source.cells.0, &after_row, &mut 0, &mut self.seek_heuristic);
             }
-            let groups = &mut self.source.groups;
-            while groups.group().is_some_and(|group| group.starts_with(&self.prefix)) {
-                groups.next_group()?;
+            let row_families = &mut self.source.row_families;
+            while row_families
+                .row_family()
+                .is_some_and(|row_family| row_family.starts_with(&self.prefix))
+            {
+                row_families.next_row_family()?;
             }
         }
         Ok(None)
@@ -215,9 +218,9 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
     /// Moves to the next row that has cell records or series data. Returns false at the end.
     fn enter_row(&mut self, end: Option<&[u8]>) -> Result<bool, EngineError> {
         self.check_cancelled()?;
-        let (cells, groups) = (&self.source.cells.0, &self.source.groups);
+        let (cells, row_families) = (&self.source.cells.0, &self.source.row_families);
         cells.status()?;
-        let next = [cells.entry().map(|(key, _)| key), groups.group()]
+        let next = [cells.entry().map(|(key, _)| key), row_families.row_family()]
             .into_iter()
             .flatten()
             .min();
@@ -296,19 +299,24 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
         if window.timestamps.from > window.timestamps.to {
             return Ok(None);
         }
-        let group = group_prefix(&self.prefix, window.family);
-        if self.source.groups.group().is_some_and(|current| current < &group[..]) {
-            self.source.groups.seek(&group)?;
+        let row_family = row_family_prefix(&self.prefix, window.family);
+        if self
+            .source
+            .row_families
+            .row_family()
+            .is_some_and(|current| current < &row_family[..])
+        {
+            self.source.row_families.seek(&row_family)?;
         }
-        let scanned = self.find_exceptions(&group, window)?;
-        match self.source.groups.group() == Some(&group[..]) {
-            true => self.visit_group(at, (window, needs.least_hlc), scanned, visitor),
+        let scanned = self.find_exceptions(&row_family, window)?;
+        match self.source.row_families.row_family() == Some(&row_family[..]) {
+            true => self.visit_row_family(at, (window, needs.least_hlc), scanned, visitor),
             false => self.scan(window, scanned, None, visitor),
         }
     }
 
-    /// Visits the time blocks of the current group, and scans `scanned` and those that a tombstone affects.
-    fn visit_group(
+    /// Visits the time blocks of the current row family, and scans `scanned` and those that a tombstone affects.
+    fn visit_row_family(
         &mut self,
         at: usize,
         (window, least_hlc): (TimeWindow, u64),
@@ -320,7 +328,7 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
         let (mut pending, mut last) = (None, Some(window.timestamps.to));
         while let Some(newest) = last.filter(|last| *last >= first) {
             let oldest = scanned.map_or(Some(first), |scanned| scanned.to.checked_add(1));
-            self.source.groups.skip_below(least_hlc)?;
+            self.source.row_families.skip_below(least_hlc)?;
             let found = oldest.map(|oldest| self.load_time_block(oldest, newest));
             let Some(start) = found.transpose()?.flatten() else {
                 let Some(times) = scanned.take() else { break };
@@ -360,7 +368,7 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
     fn load_time_block(&mut self, first: i64, last: i64) -> Result<Option<i64>, EngineError> {
         self.check_cancelled()?;
         self.parts.clear();
-        (self.source.groups).time_block(first..=last, Tier::All, &mut |part| self.parts.push(part))
+        (self.source.row_families).time_block(first..=last, Tier::All, &mut |part| self.parts.push(part))
     }
 
     /// Visits some timestamps of a series family cell by cell, with the walk's own iterators.
@@ -377,9 +385,9 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
         let resumed = inside.and_then(|inside| inside.cell_position(&self.plan));
         spec.resume_after = resumed.map(|cell| (Bytes::copy_from_slice(&self.row), cell));
         let source = &mut self.source;
-        source.groups.skip_below(0)?;
+        source.row_families.skip_below(0)?;
         let windows = vec![TimeWindow::new(window.family, window.length, times, &source.ranges)];
-        let series = SeriesIterator::within(&mut source.groups, BufferLimits::DEFAULT, windows);
+        let series = SeriesIterator::within(&mut source.row_families, BufferLimits::DEFAULT, windows);
         let iter = Cancellable::new(
             MergingIterator::new(&mut source.cells.0, series),
             source.should_continue,
@@ -405,18 +413,19 @@ impl<'a, C: EntryIterator, G: GroupCursor> Walk<'a, C, G> {
             return Ok(Some(Inside::after(&scanner.cell(), times)));
         }
         drop(scanner);
-        let group = group_prefix(&self.prefix, window.family);
-        source.cells.0.seek(&group);
-        source.groups.seek(&group).map(|()| None)
+        let row_family = row_family_prefix(&self.prefix, window.family);
+        source.cells.0.seek(&row_family);
+        source.row_families.seek(&row_family).map(|()| None)
     }
 
     fn block_error(&self, family: FamilyId, error: BlockError) -> EngineError {
         match error {
             BlockError::Malformed(malformed) => {
                 let row = Bytes::copy_from_slice(&self.row);
-                (self.source.groups).corruption(format!("{malformed}: series record of row {row:?}, family {family}"))
+                (self.source.row_families)
+                    .corruption(format!("{malformed}: series record of row {row:?}, family {family}"))
             }
-            BlockError::Conflict(message) => self.source.groups.corruption(message),
+            BlockError::Conflict(message) => self.source.row_families.corruption(message),
             BlockError::Other(error) => error,
         }
     }

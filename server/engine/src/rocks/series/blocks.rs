@@ -14,7 +14,8 @@ use crate::series::directory::DirectoryEntry;
 use crate::series::journal::{Write, Writes, for_each_write};
 use crate::series::limits::BLOCK_BYTES_TARGET;
 use crate::series::record_key::{
-    group_family, group_prefix, parse_partition, partition_micros, partition_prefix, partition_start, push_block_prefix,
+    family_of, parse_partition, partition_micros, partition_prefix, partition_start, push_block_prefix,
+    row_family_prefix,
 };
 use crate::series::transfer::BlockReader;
 use crate::series::{is_block, segments_as_blocks};
@@ -24,7 +25,7 @@ use tidemark_base::FamilyId;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_runtime::mutant;
 
-/// The first part number of an imported block. A seal of the same generation numbers its own from 0.
+/// The first part number of an imported block. A seal of the same cycle numbers its own from 0.
 const IMPORTED_PART: u32 = 1 << 31;
 
 /// The key of a partition's record in the state keyspace.
@@ -71,10 +72,10 @@ impl PartitionRecord {
 /// Where a block belongs.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
-    pub(super) group: &'a [u8],
+    pub(super) row_family: &'a [u8],
     pub(super) start: i64,
     pub(super) partition_micros: i64,
-    pub(super) generation: u64,
+    pub(super) cycle: u64,
     /// False if the time block has no other sealed part.
     pub(super) may_be_shared: bool,
 }
@@ -82,7 +83,7 @@ pub(super) struct Place<'a> {
 impl Place<'_> {
     /// Replaces `out` with the common prefix of the time block's keys.
     pub(super) fn push_prefix(&self, out: &mut Vec<u8>) {
-        push_block_prefix(out, self.group, self.partition(), self.start);
+        push_block_prefix(out, self.row_family, self.partition(), self.start);
     }
 
     pub(super) fn partition(&self) -> i64 {
@@ -93,8 +94,8 @@ impl Place<'_> {
 /// Adds blocks to batches. Its user holds the editing lock from the first block of a batch until that is written.
 pub(super) struct BlockWriter<'a> {
     engine: &'a RocksEngine,
-    /// The group that `entry` describes.
-    group: Vec<u8>,
+    /// The row family that `entry` describes.
+    row_family: Vec<u8>,
     entry: DirectoryEntry,
     records: PartitionRecords,
     reader: BlockReader,
@@ -105,7 +106,7 @@ impl<'a> BlockWriter<'a> {
     pub(super) fn new(engine: &'a RocksEngine) -> BlockWriter<'a> {
         BlockWriter {
             engine,
-            group: Vec::new(),
+            row_family: Vec::new(),
             entry: DirectoryEntry::new(),
             records: BTreeMap::new(),
             reader: BlockReader::default(),
@@ -120,9 +121,9 @@ impl<'a> BlockWriter<'a> {
         (place, first_part): (Place<'_>, u32),
         value: &[u8],
     ) -> Result<(), Malformed> {
-        if *place.group != self.group[..] {
-            self.finish_group(batch);
-            self.group.extend_from_slice(place.group);
+        if *place.row_family != self.row_family[..] {
+            self.finish_row_family(batch);
+            self.row_family.extend_from_slice(place.row_family);
         }
         self.entry.add_part(place.start, place.partition_micros, value)?;
         let summary = self.reader.summarize(value)?;
@@ -131,13 +132,13 @@ impl<'a> BlockWriter<'a> {
             newest_start: place.start,
             may_repeat: place.may_be_shared || !summary.increases,
         };
-        let record = self.records.entry((group_family(place.group), place.partition()));
+        let record = self.records.entry((family_of(place.row_family), place.partition()));
         record
             .and_modify(|record| *record = record.union(added))
             .or_insert(added);
         let key = &mut self.buffer;
         place.push_prefix(key);
-        key.extend_from_slice(&place.generation.to_be_bytes());
+        key.extend_from_slice(&place.cycle.to_be_bytes());
         let mut put = |number: u32, part: &[u8]| {
             key.extend_from_slice(&number.to_be_bytes());
             batch.put_cf(self.engine.blocks_cf(), &key, part);
@@ -154,7 +155,7 @@ impl<'a> BlockWriter<'a> {
 
     /// Completes a batch. Returns true if it starts a partition.
     pub(super) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) -> Result<bool, EngineError> {
-        self.finish_group(batch);
+        self.finish_row_family(batch);
         let (engine, mut has_new) = (self.engine, false);
         for ((family, start), added) in std::mem::take(&mut self.records) {
             let key = partition_key(family, start);
@@ -178,14 +179,14 @@ impl<'a> BlockWriter<'a> {
     }
 
     /// INV-68: a directory entry is in the same write as its blocks.
-    fn finish_group(&mut self, batch: &mut rocksdb::WriteBatch) {
+    fn finish_row_family(&mut self, batch: &mut rocksdb::WriteBatch) {
         self.buffer.clear();
         self.entry.encode(&mut self.buffer);
         if !self.buffer.is_empty() && !mutant!(SealSkipsDirectory) {
-            batch.merge_cf(self.engine.directory_cf(), &self.group, &self.buffer);
+            batch.merge_cf(self.engine.directory_cf(), &self.row_family, &self.buffer);
         }
         self.entry.clear();
-        self.group.clear();
+        self.row_family.clear();
     }
 }
 
@@ -209,20 +210,20 @@ impl RocksEngine {
     ) -> Result<bool, EngineError> {
         self.series.imports.fetch_add(1, Ordering::Relaxed);
         let mut writes = Vec::new();
-        let malformed = |e: Malformed| EngineError::Invalid(format!("invalid chunk: {e}"));
+        let malformed = |e: Malformed| EngineError::Invalid(format!("invalid entry batch: {e}"));
         for_each_write(imported.bytes(), |write| writes.push(write)).map_err(malformed)?;
         let (mut writer, mut blocks) = (BlockWriter::new(self), self.block_keys(ReadMode::Normal));
         let (mut placed, mut prefix, mut block) = (BTreeSet::new(), Vec::new(), Vec::new());
-        for of_group in writes.chunk_by(|a, b| (a.row, a.family) == (b.row, b.family)) {
-            let group = group_prefix(of_group[0].row, of_group[0].family);
-            let listed = self.directory_entry(&group)?;
-            for write @ &Write { start, family, .. } in of_group {
+        for of_row_family in writes.chunk_by(|a, b| (a.row, a.family) == (b.row, b.family)) {
+            let row_family = row_family_prefix(of_row_family[0].row, of_row_family[0].family);
+            let listed = self.directory_entry(&row_family)?;
+            for write @ &Write { start, family, .. } in of_row_family {
                 let length = self.block_micros_of(family);
                 let place = Place {
-                    group: &group,
+                    row_family: &row_family,
                     start,
                     partition_micros: partition_micros(length.unwrap_or(1)),
-                    generation: *self.series.generations().end(),
+                    cycle: *self.series.cycles().end(),
                     may_be_shared: false,
                 };
                 place.push_prefix(&mut prefix);
@@ -241,12 +242,12 @@ impl RocksEngine {
         writer.finish(batch)
     }
 
-    fn directory_entry(&self, group: &[u8]) -> Result<DirectoryEntry, EngineError> {
+    fn directory_entry(&self, row_family: &[u8]) -> Result<DirectoryEntry, EngineError> {
         let mut entry = DirectoryEntry::new();
-        let stored = self.db.get_pinned_cf(self.directory_cf(), group);
+        let stored = self.db.get_pinned_cf(self.directory_cf(), row_family);
         if let Some(stored) = stored.map_err(|e| self.error(&e))? {
             let added = entry.add_encoded(&stored);
-            added.map_err(|e| self.corruption(format!("{e}: directory entry {group:02x?}")))?;
+            added.map_err(|e| self.corruption(format!("{e}: directory entry {row_family:02x?}")))?;
         }
         Ok(entry)
     }

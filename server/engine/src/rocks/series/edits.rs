@@ -10,7 +10,7 @@ use crate::series::Merger;
 use crate::series::gc::{Edits, Rewrite};
 use crate::series::merge_operator::ReadModeGuard;
 use crate::series::record_key::{
-    RecordKey, group_family, group_len, head_key, partition_micros, partition_start, push_block_prefix,
+    RecordKey, family_of, head_key, partition_micros, partition_start, push_block_prefix, row_family_len,
 };
 use rocksdb::ColumnFamily;
 use std::collections::BTreeSet;
@@ -115,7 +115,7 @@ impl RocksEngine {
         mut each: impl FnMut(&ColumnFamily, &[u8], &[u8]) -> Result<(), Malformed>,
     ) -> Result<(), EngineError> {
         let malformed = |e: Malformed| self.corruption(format!("{e}: series record {record:02x?}"));
-        for key in self.series.generations().map(|generation| head_key(generation, record)) {
+        for key in self.series.cycles().map(|cycle| head_key(cycle, record)) {
             let _read_mode = ReadModeGuard::begin();
             if let Some(value) = self
                 .db
@@ -130,8 +130,8 @@ impl RocksEngine {
         let Some(length) = self.block_micros_of(family).map(partition_micros) else {
             return Ok(());
         };
-        let (mut prefix, group) = (Vec::new(), &record[..group_len(record).map_err(malformed)?]);
-        push_block_prefix(&mut prefix, group, partition_start(start, length), start);
+        let (mut prefix, row_family) = (Vec::new(), &record[..row_family_len(record).map_err(malformed)?]);
+        push_block_prefix(&mut prefix, row_family, partition_start(start, length), start);
         let mut blocks = self.block_keys(ReadMode::Normal);
         blocks.seek(&prefix)?;
         while let Some((key, value)) = blocks.entry().filter(|(key, _)| key.starts_with(&prefix)) {
@@ -157,12 +157,12 @@ impl RocksEngine {
             partition_key(family, i64::MAX),
         );
         let view = ReadView::all(ReadMode::Bulk);
-        let heads = self.series.generations();
+        let heads = self.series.cycles();
         let heads = heads.map(|n| (self.head_cf(), n.to_be_bytes().to_vec(), self.head_keys(n, &view)));
         for (cf, prefix, mut keys) in heads.chain([(self.directory_cf(), Vec::new(), self.directory_keys(&view))]) {
             keys.seek(&[])?;
             while let Some(key) = keys.key() {
-                if group_len(key).is_ok_and(|length| group_family(&key[..length]) == family) {
+                if row_family_len(key).is_ok_and(|length| family_of(&key[..length]) == family) {
                     batch.delete_cf(cf, [&prefix, key].concat());
                 }
                 if batch.size_in_bytes() >= EDIT_BYTES_MAX {

@@ -6,7 +6,7 @@ use crate::gc::policy::OFFSET_MICROS;
 use crate::key;
 use crate::rocks::RocksEngine;
 use crate::rocks::read::{ReadMode, ReadView};
-use crate::series::cursor::{GroupCursor, Tier};
+use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::overwrites::OverwriteDetector;
 use crate::series::record_key::{
     BLOCK_SUFFIX_BYTES, PARTITION_PREFIX_BYTES, parse_partition, partition_micros, partition_prefix, partition_start,
@@ -18,8 +18,8 @@ use tidemark_runtime::{CoverageMark, mark, mutant};
 
 /// Stands for an expiry time that has to be looked up.
 const UNKNOWN: i64 = i64::MIN;
-/// Groups examined per acquisition of the lock that seals need: some milliseconds of work.
-const PRUNED_GROUPS_PER_LOCK: usize = 512;
+/// Row families examined per acquisition of the lock that seals need: some milliseconds of work.
+const PRUNED_ROW_FAMILIES_PER_LOCK: usize = 512;
 
 /// The partitions of a family that start before the result are garbage at `now_micros`, for every clock within the
 /// bounds of R8.
@@ -172,38 +172,38 @@ impl RocksEngine {
         Ok(total)
     }
 
-    /// Deletes the directory entries of the groups in `rows` that have no block left (INV-68).
+    /// Deletes the directory entries of the row families in `rows` that have no block left (INV-68).
     pub(in crate::rocks) fn prune_directory(&self, rows: &RowRange) -> Result<(), EngineError> {
         let (lower, upper) = key::bounds(rows);
         let mut from = self.uses_series().then_some(lower);
         while let Some(lower) = from {
             self.check_running()?;
             let editing = self.series.editing.lock();
-            let (_, mut groups, _) = self.cell_and_series_iterators(ReadView {
+            let (_, mut row_families, _) = self.cell_and_series_iterators(ReadView {
                 mode: ReadMode::Bulk,
                 lower: Some(&lower),
                 upper: Some(&upper),
             });
             let mut batch = rocksdb::WriteBatch::default();
-            groups.seek(&lower)?;
-            for _ in 0..PRUNED_GROUPS_PER_LOCK {
-                let Some(group) = groups.group().map(<[u8]>::to_vec) else {
+            row_families.seek(&lower)?;
+            for _ in 0..PRUNED_ROW_FAMILIES_PER_LOCK {
+                let Some(row_family) = row_families.row_family().map(<[u8]>::to_vec) else {
                     break;
                 };
-                let is_listed = groups.directory()?.newest_start().is_some();
+                let is_listed = row_families.directory()?.newest_start().is_some();
                 if is_listed
-                    && groups
+                    && row_families
                         .time_block(i64::MIN..=i64::MAX, Tier::Sealed, &mut |_| {})?
                         .is_none()
                 {
-                    batch.delete_cf(self.directory_cf(), group);
+                    batch.delete_cf(self.directory_cf(), row_family);
                 }
-                groups.next_group()?;
+                row_families.next_row_family()?;
             }
             if !batch.is_empty() {
                 self.write_edits(batch)?;
             }
-            from = groups.group().map(<[u8]>::to_vec);
+            from = row_families.row_family().map(<[u8]>::to_vec);
             parking_lot::MutexGuard::unlock_fair(editing);
         }
         Ok(())

@@ -3,7 +3,7 @@
 //! ```text
 //! commit   one journal entry in the RocksDB batch, and then the same writes appended to the open head
 //! freeze   opens the next head; a seal or a spill does this first
-//! spill    copies frozen heads to the open generation of the head on disk, and then drops them
+//! spill    copies frozen heads to the open cycle of the head on disk, and then drops them
 //! drop     deletes the head's journal entries and forgets it, in one step for readers
 //! open     appends the whole journal to one head
 //! ```
@@ -37,7 +37,7 @@ const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
 /// A head in memory, with the keys of its journal entries. Those of the open head end at `u64::MAX`.
 pub(super) type Journaled = (Arc<MemoryHead>, Range<u64>);
 
-/// A cursor over a generation on disk or over a head in memory.
+/// A cursor over a cycle on disk or over a head in memory.
 pub(super) enum Head<'a> {
     Disk(Keys<'a>),
     Memory(HeadCursor),
@@ -96,18 +96,18 @@ pub(super) fn memory_cursor<'a>(head: &Arc<MemoryHead>, view: &ReadView<'_>) -> 
     Head::Memory(HeadCursor::new(head.clone(), bounds, view.only_row(), may_wait))
 }
 
-/// Adds records to a generation on disk. Its user holds the editing lock until the batch is written.
+/// Adds records to a cycle on disk. Its user holds the editing lock until the batch is written.
 pub(super) struct HeadWriter<'a> {
     engine: &'a RocksEngine,
-    generation: u64,
+    cycle: u64,
     last: Option<RecordKey>,
 }
 
 impl HeadWriter<'_> {
-    pub(super) fn new(engine: &RocksEngine, generation: u64) -> HeadWriter<'_> {
+    pub(super) fn new(engine: &RocksEngine, cycle: u64) -> HeadWriter<'_> {
         HeadWriter {
             engine,
-            generation,
+            cycle,
             last: None,
         }
     }
@@ -123,36 +123,36 @@ impl HeadWriter<'_> {
         if self.last.replace(record) != Some(record) {
             let (from, length) = (record.start, self.engine.block_micros_of(record.family));
             let to = length.map_or(i64::MAX, |length| from.saturating_add(length - 1));
-            self.engine.head_times(self.generation).add(TimestampRange { from, to });
+            self.engine.head_times(self.cycle).add(TimestampRange { from, to });
         }
-        batch.merge_cf(self.engine.head_cf(), head_key(self.generation, key), &value);
+        batch.merge_cf(self.engine.head_cf(), head_key(self.cycle, key), &value);
         Ok(value)
     }
 
-    /// INV-109: the generation's timestamps are in the same write as its records.
+    /// INV-109: the cycle's timestamps are in the same write as its records.
     pub(super) fn finish(&mut self, batch: &mut rocksdb::WriteBatch) {
         if self.last.take().is_some() {
-            let times = self.engine.head_times(self.generation).encode();
-            batch.put_cf(self.engine.state_cf(), head_times_key(self.generation), times);
+            let times = self.engine.head_times(self.cycle).encode();
+            batch.put_cf(self.engine.state_cf(), head_times_key(self.cycle), times);
         }
     }
 }
 
-pub(super) fn head_times_key(generation: u64) -> &'static [u8] {
-    HEAD_TIMES_KEYS[(generation % 2) as usize]
+pub(super) fn head_times_key(cycle: u64) -> &'static [u8] {
+    HEAD_TIMES_KEYS[(cycle % 2) as usize]
 }
 
 impl RocksEngine {
-    /// The timestamps that a live generation on disk may hold.
-    pub(super) fn head_times(&self, generation: u64) -> parking_lot::MutexGuard<'_, TimeSpans> {
-        self.series.head_times[(generation % 2) as usize].lock()
+    /// The timestamps that a live cycle on disk may hold.
+    pub(super) fn head_times(&self, cycle: u64) -> parking_lot::MutexGuard<'_, TimeSpans> {
+        self.series.head_times[(cycle % 2) as usize].lock()
     }
 
     pub(super) fn load_head_times(&self) -> Result<(), EngineError> {
-        for generation in self.series.generations() {
-            let stored = self.db.get_cf(self.state_cf(), head_times_key(generation));
+        for cycle in self.series.cycles() {
+            let stored = self.db.get_cf(self.state_cf(), head_times_key(cycle));
             let times = TimeSpans::decode(&stored.map_err(|e| self.error(&e))?.unwrap_or_default());
-            *self.head_times(generation) = times.map_err(|e| self.corruption(format!("{e}: the head's timestamps")))?;
+            *self.head_times(cycle) = times.map_err(|e| self.corruption(format!("{e}: the head's timestamps")))?;
         }
         Ok(())
     }
@@ -337,7 +337,7 @@ impl RocksEngine {
             {
                 return Ok(());
             }
-            let mut writer = HeadWriter::new(self, *self.series.generations().end());
+            let mut writer = HeadWriter::new(self, *self.series.cycles().end());
             let mut batch = rocksdb::WriteBatch::default();
             while batch.size_in_bytes() < SLICE_BYTES && take_record(&mut cursor, &mut key, &mut parts)? {
                 let merged = writer.merge(&mut batch, &key, &parts);

@@ -4,8 +4,8 @@ use crate::api::RowReader;
 use crate::rocks::read::{ReadMode, ReadView};
 use crate::rocks::series::tests::{commit_ts, devices, open, put, put_rows, records, schema, visible};
 use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
-use crate::series::cursor::{GroupCursor, Tier};
-use crate::{Engine, ExportSpec};
+use crate::series::cursor::{RowFamilyCursor, Tier};
+use crate::{Engine, EntrySpec};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -148,13 +148,13 @@ fn a_read_opens_the_head_on_disk_only_for_its_timestamps() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = open(dir.path());
     let rows_in_head = |engine: &RocksEngine, timestamp| {
-        let mut groups = engine.groups(&ReadView::all(ReadMode::Bulk), TimestampRange::one(timestamp));
-        groups.seek(&[]).unwrap();
+        let mut row_families = engine.row_families(&ReadView::all(ReadMode::Bulk), TimestampRange::one(timestamp));
+        row_families.seek(&[]).unwrap();
         let mut is_found = false;
-        (groups.time_block(i64::MIN..=i64::MAX, Tier::Head, &mut |_| is_found = true)).unwrap();
+        (row_families.time_block(i64::MIN..=i64::MAX, Tier::Head, &mut |_| is_found = true)).unwrap();
         is_found
     };
-    // Each parity of a generation is used twice.
+    // Each parity of a cycle is used twice.
     for first in [10_000, 20_000, 30_000, 40_000] {
         put(&engine, first..first + 10, 1);
         put(&engine, first + 5_000..first + 5_010, 1);
@@ -171,7 +171,7 @@ fn a_read_opens_the_head_on_disk_only_for_its_timestamps() {
 }
 
 fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: u64) {
-    let spec = ExportSpec {
+    let spec = EntrySpec {
         rows: RowRange::all(),
         times: TimestampRange::ALL,
         after_hlc,
@@ -181,7 +181,7 @@ fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: u64) {
         bytes_max: 1 << 20,
     };
     let mut batch = to.write_batch();
-    batch.import(&from.export(&spec, &[], &|| true).unwrap().chunk);
+    batch.import(&from.read_entries(&spec, &[], &|| true).unwrap().entry_batch);
     batch.commit().unwrap();
 }
 

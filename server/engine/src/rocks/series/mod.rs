@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! write --> journal     one entry per commit
-//!       --> head        in memory; spilled to disk by generation, row and time block if memory is short
+//!       --> head        in memory; spilled to disk by cycle, row and time block if memory is short
 //!            | seal
 //!            +--> blocks      by family, partition, row and time block; encoded, immutable
 //!            +--> directory   by row and family: the partitions and columns of its blocks
 //!
-//! options          merge operators and compaction filters      groups     the cursor that all reads use
+//! options          merge operators and compaction filters      row_families  the cursor that all reads use
 //! head             the journal, freezing and spilling          keys       the iterator below that cursor
-//! seal             closes, copies and deletes a generation     blocks     adds blocks and what describes them
+//! seal             closes, copies and deletes a cycle          blocks     adds blocks and what describes them
 //! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
 //! expiry           drops and examines whole partitions         small_files       merges what an import leaves
 //! ```
@@ -18,10 +18,10 @@
 mod blocks;
 mod edits;
 mod expiry;
-mod groups;
 mod head;
 mod keys;
 mod options;
+mod row_families;
 mod seal;
 mod small_files;
 mod tablet_iterator;
@@ -29,11 +29,11 @@ mod tablet_iterator;
 mod tests;
 
 pub(super) use edits::EditBatch;
-pub(super) use groups::RocksGroups;
 pub(super) use options::column_families;
+pub(super) use row_families::RocksRowFamilies;
 pub(super) use tablet_iterator::TabletIterator;
 
-use super::db::{GENERATIONS_KEY, RocksEngine};
+use super::db::{CYCLES_KEY, RocksEngine};
 use super::read::{ReadMode, ReadView};
 use super::shared::SERIES_CF_INDEX;
 use crate::api::EngineError;
@@ -63,17 +63,18 @@ const PARTITIONS_CACHED_MAX: usize = 256;
 /// The in-memory state of a tablet's series data.
 #[derive(Default)]
 pub(super) struct SeriesState {
-    /// The oldest live generation. It changes under the snapshot guard and `editing`.
+    /// The oldest live cycle. A cycle is the head on disk from one seal to the next. This changes under the snapshot
+    /// guard and `editing`.
     oldest: AtomicU64,
-    /// The generation that takes spills: `oldest`, or the next during a seal. It changes under `editing`.
+    /// The cycle that takes spills: `oldest`, or the next during a seal. It changes under `editing`.
     open: AtomicU64,
-    /// The timestamps that the even and the odd live generation may hold (INV-109). They change under `editing`.
+    /// The timestamps that the even and the odd live cycle may hold (INV-109). They change under `editing`.
     head_times: [Mutex<TimeSpans>; 2],
     /// The heads in memory, oldest first. The last one is open. They change under the writer lock and snapshot guard.
     heads: ArcSwap<Vec<head::Journaled>>,
     /// The key of the next journal entry. It changes under the writer lock.
     journal_end: AtomicU64,
-    /// The heads whose journal entries start before this belong to the closed generation.
+    /// The heads whose journal entries start before this belong to the closed cycle.
     sealed_journal_end: AtomicU64,
     /// Serialises spills. Taken before `editing`.
     spilling: Mutex<()>,
@@ -87,7 +88,7 @@ pub(super) struct SeriesState {
     pub(super) editing: Mutex<()>,
     /// See [`crate::Maintenance::next_expiry_micros`].
     next_expiry_micros: AtomicI64,
-    /// The part of the closed generation that has not been copied yet.
+    /// The part of the closed cycle that has not been copied yet.
     closed_bytes: AtomicU64,
     /// The first partitions as of the last seal. Only a hint.
     partitions: ArcSwap<Vec<(FamilyId, i64)>>,
@@ -96,20 +97,20 @@ pub(super) struct SeriesState {
 }
 
 impl SeriesState {
-    /// The live generations of the head: one, or two during a seal.
-    pub(super) fn generations(&self) -> RangeInclusive<u64> {
+    /// The live cycles of the head: one, or two during a seal.
+    pub(super) fn cycles(&self) -> RangeInclusive<u64> {
         self.oldest.load(Ordering::Acquire)..=self.open.load(Ordering::Acquire)
     }
 }
 
 impl RocksEngine {
-    /// Loads the generations, and notes whether there is any series data.
+    /// Loads the cycles, and notes whether there is any series data.
     pub(super) fn load_series(&self) -> Result<(), EngineError> {
-        let stored = self.db.get_cf(self.state_cf(), GENERATIONS_KEY);
+        let stored = self.db.get_cf(self.state_cf(), CYCLES_KEY);
         let stored = stored.map_err(|e| self.error(&e))?.unwrap_or(vec![0; 16]);
         let (oldest, open) = match stored.as_chunks() {
             ([oldest, open], []) => (u64::from_be_bytes(*oldest), u64::from_be_bytes(*open)),
-            _ => return Err(self.corruption(format!("invalid head generations: {stored:02x?}"))),
+            _ => return Err(self.corruption(format!("invalid head cycles: {stored:02x?}"))),
         };
         if oldest < open {
             mark(CoverageMark::UnfinishedSealFound);
@@ -169,7 +170,7 @@ impl RocksEngine {
         let mut ranges = Vec::from_iter(self.cell_cfs_in_use().map(|at| (self.entries_cf(at), Vec::new())));
         if self.uses_series() {
             ranges.push((self.directory_cf(), Vec::new()));
-            ranges.extend(self.series.generations().map(|n| (self.head_cf(), head_key(n, &[]))));
+            ranges.extend(self.series.cycles().map(|n| (self.head_cf(), head_key(n, &[]))));
             let prefixes = partitions
                 .iter()
                 .map(|(family, start)| partition_prefix(*family, *start));
@@ -205,9 +206,9 @@ impl RocksEngine {
         sizes.into_iter().sum()
     }
 
-    fn head_keys(&self, generation: u64, view: &ReadView<'_>) -> Keys<'_> {
+    fn head_keys(&self, cycle: u64, view: &ReadView<'_>) -> Keys<'_> {
         let mut options = view.mode.options();
-        options.set_iterate_lower_bound(head_key(generation, view.lower.unwrap_or_default()));
+        options.set_iterate_lower_bound(head_key(cycle, view.lower.unwrap_or_default()));
         // With both bounds inside one row, every seek has that row, so the files' row filters apply.
         let row = view.lower.zip(view.only_row()).map(|(lower, length)| &lower[..length]);
         let row_end = row.map(|row| [row, &[u8::MAX; RECORD_TAIL_BYTES]].concat());
@@ -215,12 +216,12 @@ impl RocksEngine {
         let is_within_row = row.zip(upper).is_some_and(|(row, upper)| upper.starts_with(row));
         options.set_total_order_seek(!is_within_row);
         options.set_iterate_upper_bound(match upper {
-            Some(upper) => head_key(generation, upper),
-            None => head_key(generation + 1, &[]),
+            Some(upper) => head_key(cycle, upper),
+            None => head_key(cycle + 1, &[]),
         });
         let iterator = self.db.raw_iterator_cf_opt(self.head_cf(), options);
         // Every step merges the operands of a record.
-        Keys::new(self, iterator, &generation.to_be_bytes(), 2)
+        Keys::new(self, iterator, &cycle.to_be_bytes(), 2)
     }
 
     fn directory_keys(&self, view: &ReadView<'_>) -> Keys<'_> {

@@ -7,7 +7,7 @@ use crate::series::Merger;
 use crate::series::directory::merge_entries;
 use crate::series::limits::HEAD_RECORD_BYTES_TARGET;
 use crate::series::merge_operator::merge_values;
-use crate::series::record_key::{PARTITION_PREFIX_BYTES, RecordKey, group_family, parse_block_key, split_head_key};
+use crate::series::record_key::{PARTITION_PREFIX_BYTES, RecordKey, family_of, parse_block_key, split_head_key};
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, CompactionDecision, MergeOperands, Options, SliceTransform};
@@ -41,7 +41,7 @@ pub(in crate::rocks) fn column_families(
     base: impl Fn(Compression, fn(&mut BlockBasedOptions)) -> Options,
     filter: &Arc<FilterState>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
-    // Files end at a generation or partition, so that those can be dropped without a compaction.
+    // Files end at a cycle or partition, so that those can be dropped without a compaction.
     let cut_at = |options: &str, bytes: usize| {
         format!("{options};sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={bytes}}}")
     };
@@ -56,9 +56,9 @@ pub(in crate::rocks) fn column_families(
         // `None` makes RocksDB keep the inputs and report corruption.
         let merged = merge_values(values.iter().copied())?;
         if merged.len() > HEAD_RECORD_BYTES_TARGET
-            && let Ok((generation, _)) = split_head_key(key)
+            && let Ok((cycle, _)) = split_head_key(key)
         {
-            state.oversized_below.fetch_max(generation + 1, Ordering::Relaxed);
+            state.oversized_below.fetch_max(cycle + 1, Ordering::Relaxed);
         }
         Some(merged)
     };
@@ -95,7 +95,7 @@ fn for_reads_of_rows(blocks: &mut BlockBasedOptions) {
     blocks.set_whole_key_filtering(false);
 }
 
-/// The generation and row that a head key starts with.
+/// The cycle and row that a head key starts with.
 fn head_row(key: &[u8]) -> Option<&[u8]> {
     let (_, record) = split_head_key(key).ok()?;
     key.get(..size_of::<u64>() + escaped_len(record).ok()?)
@@ -151,7 +151,7 @@ impl SeriesFilter {
             HEAD => RecordKey::parse(split_head_key(key).ok()?.1).ok()?,
             BLOCKS => parse_block_key(key).ok()?,
             // INV-68: an expired block may still be stored, so its entry must stay.
-            _ => return Some(schema.is_dropped(group_family(key))),
+            _ => return Some(schema.is_dropped(family_of(key))),
         };
         if schema.is_dropped(record.family) {
             return Some(true);

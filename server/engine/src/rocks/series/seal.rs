@@ -1,9 +1,9 @@
-//! Sealing: turns a generation of the head into encoded blocks and directory entries.
+//! Sealing: turns a cycle of the head into encoded blocks and directory entries.
 //!
 //! ```text
-//! close     new writes go to the next head in memory, and spills to the next generation
-//! slices    each record of the closed ones -> blocks and a directory entry, or -> the next generation
-//! retire    the closed generation and its heads are deleted; their files go after the next flush
+//! close     new writes go to the next head in memory, and spills to the next cycle
+//! slices    each record of the closed ones -> blocks and a directory entry, or -> the next cycle
+//! retire    the closed cycle and its heads are deleted; their files go after the next flush
 //! ```
 //! INV-69: every step is an ordinary write, and flushes are atomic, so a crash keeps a prefix of the steps. A slice
 //! only copies entries, and readers take the union of all parts. No prefix can therefore change what a read returns. A
@@ -14,12 +14,12 @@ use super::head::{Head, HeadWriter, head_times_key, memory_cursor, take_record};
 use super::keys::Keys;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
-use crate::rocks::db::GENERATIONS_KEY;
+use crate::rocks::db::CYCLES_KEY;
 use crate::rocks::read::{ReadMode, ReadView};
 use crate::series::limits::BLOCK_BYTES_TARGET;
 use crate::series::merge_operator::{is_points, raw_points};
 use crate::series::parts::Parts;
-use crate::series::record_key::{BLOCK_SUFFIX_BYTES, RecordKey, group_len, partition_micros};
+use crate::series::record_key::{BLOCK_SUFFIX_BYTES, RecordKey, partition_micros, row_family_len};
 use crate::series::seal_policy::SealPlan;
 use crate::series::time_spans::TimeSpans;
 use crate::series::{Merger, is_block};
@@ -53,7 +53,7 @@ impl RocksEngine {
             return self.seal(|| self.due_seal(now), usize::MAX);
         }
         let finished = self.seal(|| self.due_seal(now), RECORDS_BEFORE_FAILPOINT)?;
-        if self.series.generations().count() > 1 {
+        if self.series.cycles().count() > 1 {
             // Without a flush, a crash would simply undo the whole seal.
             self.flush_memtables()?;
             mark(CoverageMark::SealSuspended);
@@ -68,7 +68,7 @@ impl RocksEngine {
 
     /// The plan for the next seal, if one is due. An unfinished seal is always due.
     fn due_seal(&self, now: Duration) -> Option<SealPlan> {
-        let (oldest, open) = self.series.generations().into_inner();
+        let (oldest, open) = self.series.cycles().into_inner();
         match oldest < open || self.filter.oversized_below.load(Ordering::Relaxed) > open {
             true => Some(SealPlan::default()),
             false => self.series.load.lock().due(now),
@@ -77,7 +77,7 @@ impl RocksEngine {
 
     /// Seals the whole head now, including unfinished time blocks. Blocks the caller; reads and writes continue.
     pub fn seal_all(&self) -> Result<(), EngineError> {
-        if self.series.generations().count() > 1 {
+        if self.series.cycles().count() > 1 {
             self.seal(|| Some(SealPlan::default()), usize::MAX)?;
         }
         self.seal(|| Some(SealPlan::default()), usize::MAX).map(drop)
@@ -88,16 +88,16 @@ impl RocksEngine {
         self.seal(|| Some(SealPlan::default()), 1).map(drop)
     }
 
-    /// Seals the oldest generation if `plan` gives a plan. Stops after `records_max` records. Returns true if it
+    /// Seals the oldest cycle if `plan` gives a plan. Stops after `records_max` records. Returns true if it
     /// finished.
     fn seal(&self, plan: impl FnOnce() -> Option<SealPlan>, records_max: usize) -> Result<bool, EngineError> {
         let _one = self.series.sealing.lock();
         let Some(plan) = plan().filter(|_| self.uses_series()) else {
             return Ok(false);
         };
-        let is_resumed = self.series.generations().count() > 1;
-        let generation = self.close_generation()?;
-        let mut sealer = Sealer::new(self, generation, &plan, records_max)?;
+        let is_resumed = self.series.cycles().count() > 1;
+        let cycle = self.close_cycle()?;
+        let mut sealer = Sealer::new(self, cycle, &plan, records_max)?;
         sealer.is_resumed = is_resumed;
         let mut from = Some(Vec::new());
         while let Some(key) = from {
@@ -110,9 +110,9 @@ impl RocksEngine {
                 return Ok(false);
             }
         }
-        self.retire_generation(generation)?;
+        self.retire_cycle(cycle)?;
         self.refresh_partitions()?;
-        let retired = self.bytes_in(self.head_cf(), &[], &(generation + 1).to_be_bytes())
+        let retired = self.bytes_in(self.head_cf(), &[], &(cycle + 1).to_be_bytes())
             + self.bytes_in(self.journal_cf(), &[], &self.journal_start().to_be_bytes());
         if retired >= RETIRED_BYTES_MIN {
             self.flush_memtables()?;
@@ -120,14 +120,14 @@ impl RocksEngine {
         Ok(true)
     }
 
-    /// Opens the next generation, unless a seal is unfinished. Returns the closed one.
-    fn close_generation(&self) -> Result<u64, EngineError> {
-        let (oldest, open) = self.series.generations().into_inner();
+    /// Opens the next cycle, unless a seal is unfinished. Returns the closed one.
+    fn close_cycle(&self) -> Result<u64, EngineError> {
+        let (oldest, open) = self.series.cycles().into_inner();
         if oldest == open {
             self.check()?;
             let _editing = self.series.editing.lock();
             let _writer = self.lock_writer()?;
-            self.write(|batch| batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(oldest, open + 1)))?;
+            self.write(|batch| batch.put_cf(self.state_cf(), CYCLES_KEY, encode_cycles(oldest, open + 1)))?;
             self.series.open.store(open + 1, Ordering::Release);
             self.series
                 .sealed_journal_end
@@ -138,27 +138,27 @@ impl RocksEngine {
         Ok(oldest)
     }
 
-    fn retire_generation(&self, generation: u64) -> Result<(), EngineError> {
-        let next = generation + 1;
+    fn retire_cycle(&self, cycle: u64) -> Result<(), EngineError> {
+        let next = cycle + 1;
         let mut batch = rocksdb::WriteBatch::default();
-        // From the first generation on, because deleting files can uncover older keys.
+        // From the first cycle on, because deleting files can uncover older keys.
         batch.delete_range_cf(self.head_cf(), 0u64.to_be_bytes(), next.to_be_bytes());
-        batch.put_cf(self.state_cf(), GENERATIONS_KEY, encode_generations(next, next));
-        batch.delete_cf(self.state_cf(), head_times_key(generation));
+        batch.put_cf(self.state_cf(), CYCLES_KEY, encode_cycles(next, next));
+        batch.delete_cf(self.state_cf(), head_times_key(cycle));
         let _editing = self.series.editing.lock();
         let sealed = 0..self.series.sealed_journal_end.load(Ordering::Acquire);
         self.drop_heads(sealed, batch, || {
             self.series.oldest.store(next, Ordering::Release);
-            *self.head_times(generation) = TimeSpans::default();
+            *self.head_times(cycle) = TimeSpans::default();
         })?;
         self.series.closed_bytes.store(0, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Deletes the files before a generation and a journal key, whose deletion must have been flushed.
-    pub(in crate::rocks) fn delete_retired_files(&self, (generation, key): (u64, u64)) -> Result<(), EngineError> {
-        // The end of the range is inclusive, and a head key is longer than its generation.
-        let ends = [(self.head_cf(), generation), (self.journal_cf(), key.saturating_sub(1))];
+    /// Deletes the files before a cycle and a journal key, whose deletion must have been flushed.
+    pub(in crate::rocks) fn delete_retired_files(&self, (cycle, key): (u64, u64)) -> Result<(), EngineError> {
+        // The end of the range is inclusive, and a head key is longer than its cycle.
+        let ends = [(self.head_cf(), cycle), (self.journal_cf(), key.saturating_sub(1))];
         for (cf, end) in ends.into_iter().filter(|(_, end)| *end > 0) {
             if self.bytes_in(cf, &[], &end.to_be_bytes()) > 0 {
                 let deleted = self
@@ -170,7 +170,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Bytes of the open generation that should have been sealed by now.
+    /// Bytes of the open cycle that should have been sealed by now.
     pub fn sealing_backlog_bytes(&self) -> u64 {
         self.series.load.lock().backlog_bytes()
     }
@@ -181,15 +181,15 @@ impl RocksEngine {
     }
 }
 
-/// The value at [`GENERATIONS_KEY`].
-fn encode_generations(oldest: u64, open: u64) -> Vec<u8> {
+/// The value at [`CYCLES_KEY`].
+fn encode_cycles(oldest: u64, open: u64) -> Vec<u8> {
     [oldest.to_be_bytes(), open.to_be_bytes()].concat()
 }
 
 /// The state of one seal.
 struct Sealer<'a> {
     engine: &'a RocksEngine,
-    generation: u64,
+    cycle: u64,
     plan: &'a SealPlan,
     /// The count of imports and the partition records before the seal. Time blocks beyond those have no sealed parts.
     before: (u64, PartitionRecords),
@@ -210,7 +210,7 @@ struct Sealer<'a> {
 impl<'a> Sealer<'a> {
     fn new(
         engine: &'a RocksEngine,
-        generation: u64,
+        cycle: u64,
         plan: &'a SealPlan,
         records_max: usize,
     ) -> Result<Sealer<'a>, EngineError> {
@@ -223,7 +223,7 @@ impl<'a> Sealer<'a> {
         };
         Ok(Sealer {
             engine,
-            generation,
+            cycle,
             plan,
             before,
             is_resumed: false,
@@ -234,7 +234,7 @@ impl<'a> Sealer<'a> {
             merger: Merger::new(),
             yielder: Yielder::default(),
             writer: BlockWriter::new(engine),
-            carried: HeadWriter::new(engine, generation + 1),
+            carried: HeadWriter::new(engine, cycle + 1),
             key: Vec::new(),
         })
     }
@@ -247,7 +247,7 @@ impl<'a> Sealer<'a> {
             ReadView::all(ReadMode::Bulk),
             engine.series.sealed_journal_end.load(Ordering::Acquire),
         );
-        let mut heads = vec![Head::Disk(engine.head_keys(self.generation, &view))];
+        let mut heads = vec![Head::Disk(engine.head_keys(self.cycle, &view))];
         let in_memory = engine.series.heads.load_full();
         let closed = in_memory.iter().filter(|(_, keys)| keys.start < end);
         heads.extend(closed.map(|(head, _)| memory_cursor(head, &view)));
@@ -296,13 +296,13 @@ impl<'a> Sealer<'a> {
             .and_then(|schema| schema.family(family)?.layout.block_micros());
         let carried = self.plan.carried.get(&family);
         let is_carried = parts.bytes() <= CARRIED_BYTES_MAX && carried.is_some_and(|starts| starts.contains(&start));
-        let group = &key[..group_len(key).map_err(malformed)?];
+        let row_family = &key[..row_family_len(key).map_err(malformed)?];
         // Without the family's settings, the partition is unknown.
         let Some(length) = block_micros.filter(|_| !is_carried) else {
             mutant!(SealLosesOpenBlock => return Ok(()));
             let value = self.carried.merge(&mut self.batch, key, parts).map_err(malformed)?;
             self.carried_bytes += value.len() as u64;
-            let (row, points) = (&group[..group.len() - size_of::<u32>()], raw_points(&value));
+            let (row, points) = (&row_family[..row_family.len() - size_of::<u32>()], raw_points(&value));
             engine
                 .series
                 .load
@@ -311,10 +311,10 @@ impl<'a> Sealer<'a> {
             return Ok(());
         };
         let mut place = Place {
-            group,
+            row_family,
             start,
             partition_micros: partition_micros(length),
-            generation: self.generation,
+            cycle: self.cycle,
             may_be_shared: engine.series.imports.load(Ordering::Relaxed) != self.before.0,
         };
         let sealed = self.before.1.get(&(family, place.partition()));
@@ -343,7 +343,7 @@ impl<'a> Sealer<'a> {
         while let Some((key, part)) = blocks.entry().filter(|(key, _)| key.starts_with(&self.key)) {
             // An interrupted seal has left this part, which may hold older entries and is about to be overwritten.
             let suffix = key.last_chunk::<BLOCK_SUFFIX_BYTES>();
-            let is_own = suffix.is_some_and(|suffix| suffix.starts_with(&self.generation.to_be_bytes()));
+            let is_own = suffix.is_some_and(|suffix| suffix.starts_with(&self.cycle.to_be_bytes()));
             if is_own || bytes + part.len() <= BLOCK_BYTES_TARGET / 2 {
                 bytes += part.len();
                 parts.push(part);

@@ -1,6 +1,6 @@
 //! [`TabletIterator`]: the entries of both layouts in key order.
 
-use super::RocksGroups;
+use super::RocksRowFamilies;
 use crate::api::{CancelCheck, EngineError};
 use crate::read::iterator::{Cancellable, EntryIterator, Placement};
 use crate::read::selection::Selection;
@@ -13,14 +13,14 @@ use tidemark_base::{CommitTs, FamilyId};
 /// Iterates over all entries of a tablet. A tablet without series records skips the merging iterator.
 pub(in crate::rocks) enum TabletIterator<'a> {
     Cells(CellIterator<'a>),
-    Both(Box<MergingIterator<CellIterator<'a>, SeriesIterator<RocksGroups<'a>>>>),
+    Both(Box<MergingIterator<CellIterator<'a>, SeriesIterator<RocksRowFamilies<'a>>>>),
 }
 
 impl<'a> TabletIterator<'a> {
-    /// Also checks per group and time block, because one move may pass many that a read does not select.
+    /// Also checks per row family and time block, because one move may pass many that a read does not select.
     pub(in crate::rocks) fn cancellable(mut self, should_continue: CancelCheck<'a>) -> Cancellable<'a, Self> {
         if let TabletIterator::Both(both) = &mut self {
-            both.second_mut().groups_mut().should_continue = should_continue;
+            both.second_mut().row_families_mut().should_continue = should_continue;
         }
         Cancellable::new(self, should_continue)
     }

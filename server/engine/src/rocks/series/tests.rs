@@ -114,7 +114,7 @@ fn an_interrupted_seal_loses_and_revives_nothing() {
         put(&engine, 0..10, 1);
         engine.seal_all().unwrap();
         put(&engine, 10..20, 1);
-        // These are then only in the closed generation. The others are also in the journal.
+        // These are then only in the closed cycle. The others are also in the journal.
         engine.spill(true).unwrap();
         put(&engine, 5_000..5_010, 1);
         put_rows(&engine, [(b"a".to_vec(), 7), (b"a".to_vec(), 8)].into_iter(), 1, 8);
@@ -215,7 +215,7 @@ fn reads_and_splits_cover_more_partitions_than_are_cached() {
 }
 
 #[test]
-fn the_files_of_a_retired_generation_go_without_a_compaction() {
+fn the_files_of_a_retired_cycle_go_without_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     put_rows(&engine, devices(3_000, 0), 1, 4_096);

@@ -7,7 +7,7 @@ use super::progress::Standing;
 use super::{MemberState, to_json};
 use crate::call::{PeerCall, call_peer};
 use crate::link::admin::{LinkAdmin, known_peer};
-use crate::link::home::Location;
+use crate::link::location::Location;
 use crate::protocol::RegionIdentity;
 use crate::status::report::LinkReport;
 use futures::future::join_all;

@@ -130,12 +130,12 @@ pub struct Wire {
     pub hide_families: AtomicBool,
     /// Messages delivered so far.
     pub ships: AtomicU64,
-    /// Holds the chunks of copies in flight once this many have been delivered; 0 = no limit.
-    pub chunks_max: AtomicU64,
-    /// Chunks of copies delivered so far.
-    pub chunks: Mutex<Vec<ShipCopy>>,
-    /// Delays each chunk by this many milliseconds.
-    pub chunk_delay_ms: AtomicU64,
+    /// Holds the entry batches of copies in flight once this many have been delivered; 0 = no limit.
+    pub entry_batches_max: AtomicU64,
+    /// Entry batches of copies delivered so far.
+    pub entry_batches: Mutex<Vec<ShipCopy>>,
+    /// Delays each entry batch by this many milliseconds.
+    pub entry_batch_delay_ms: AtomicU64,
     /// Calls of verifications so far.
     pub verify_calls: AtomicU64,
 }
@@ -244,25 +244,25 @@ impl PeerLink for TestLink {
         if is_cut { Err(unreachable()) } else { response }
     }
 
-    async fn ship_copy(&self, chunk: ShipCopy, _: Duration) -> Result<()> {
+    async fn ship_copy(&self, entry_batch: ShipCopy, _: Duration) -> Result<()> {
         let wire = &self.wire;
-        tokio::time::sleep(Duration::from_millis(wire.chunk_delay_ms.load(Ordering::Relaxed))).await;
+        tokio::time::sleep(Duration::from_millis(wire.entry_batch_delay_ms.load(Ordering::Relaxed))).await;
         let is_held = || {
-            let limit = wire.chunks_max.load(Ordering::Relaxed) as usize;
-            wire.hold.load(Ordering::Relaxed) || (limit > 0 && wire.chunks.lock().len() >= limit)
+            let limit = wire.entry_batches_max.load(Ordering::Relaxed) as usize;
+            wire.hold.load(Ordering::Relaxed) || (limit > 0 && wire.entry_batches.lock().len() >= limit)
         };
         while is_held() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let region = self.reach()?;
         if wire.duplicate.load(Ordering::Relaxed) {
-            let _dropped_response = region.on_ship_copy(chunk.clone()).await;
+            let _dropped_response = region.on_ship_copy(entry_batch.clone()).await;
         }
-        region.on_ship_copy(chunk.clone()).await?;
-        let mut chunks = wire.chunks.lock();
-        chunks.push(chunk);
+        region.on_ship_copy(entry_batch.clone()).await?;
+        let mut entry_batches = wire.entry_batches.lock();
+        entry_batches.push(entry_batch);
         let each = wire.drop_every_nth_response.load(Ordering::Relaxed);
-        match each > 0 && (chunks.len() as u64).is_multiple_of(each) {
+        match each > 0 && (entry_batches.len() as u64).is_multiple_of(each) {
             true => Err(unreachable()),
             false => Ok(()),
         }
@@ -326,7 +326,7 @@ pub fn replication() -> ReplicationSettings {
     ReplicationSettings {
         ship_bytes_max: 8 << 10,
         ship_linger_ms: 2,
-        copy_chunk_bytes_max: 16 << 10,
+        copy_entry_batch_bytes_max: 16 << 10,
         copy_record_interval_ms: 0,
         retry_delay_ms: 20,
         retry_delay_max_ms: 200,
@@ -543,7 +543,7 @@ impl Region {
         let record = view.route(view.table(table).unwrap().id, &at).unwrap();
         let change = |steps, change| Command::ChangeTablet {
             tablet: record.id,
-            generation: record.generation + steps,
+            revision: record.revision + steps,
             change,
         };
         let begin = TabletChange::Split {
@@ -556,7 +556,7 @@ impl Region {
             .unwrap()
             .map(|child| child.id);
         let parent = self.local.get(record.id).unwrap();
-        parent.seal(&Split { at, left, right }).await.unwrap();
+        parent.retire(&Split { at, left, right }).await.unwrap();
         for child in [left, right] {
             parent.clone_child(child).await.unwrap();
         }

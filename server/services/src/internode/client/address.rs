@@ -83,7 +83,7 @@ impl NodeClients {
     /// cluster, whose catalog has the original's addresses. Until its move is confirmed, it uses only the seeds and the
     /// addresses of nodes that have moved too.
     fn registered(&self, node: NodeId) -> Option<String> {
-        let moved = self.record(self.identity.node, |own| !own.is_home(&self.identity.address));
+        let moved = self.record(self.identity.node, |own| !own.is_confirmed_at(&self.identity.address));
         let usable = |record: &NodeRecord| !record.address.is_empty() && (moved != Some(true) || record.is_moved());
         self.record(node, |record| usable(record).then(|| record.address.clone()))?
     }

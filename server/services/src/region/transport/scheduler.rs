@@ -12,7 +12,7 @@ use tidemark_runtime::SharedClock;
 use tokio::sync::oneshot;
 
 /// The unit of fairness. A table's single-chunk batches are a flow of their own, so that they and the table's large
-/// batches do not wait for each other. So are the chunks of its copies, which would otherwise delay its feed.
+/// batches do not wait for each other. So are the entry batches of its copies, which would otherwise delay its feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flow {
     pub(super) table: u64,

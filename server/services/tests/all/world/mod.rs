@@ -117,8 +117,8 @@ impl World {
         &self.nodes[found.unwrap()]
     }
 
-    /// Seals a tablet, and waits until its children have leaders. They serve after [`World::finish_split`].
-    pub async fn seal(&self, tablet: TabletId, at: &str) -> [TabletId; 2] {
+    /// Retires a tablet, and waits until its children have leaders. They serve after [`World::finish_split`].
+    pub async fn retire(&self, tablet: TabletId, at: &str) -> [TabletId; 2] {
         let (leader, at) = (self.leader(tablet).await, Bytes::copy_from_slice(at.as_bytes()));
         let begin = TabletChange::Split {
             at: at.clone(),
@@ -134,7 +134,7 @@ impl World {
             .tablets
             .get(tablet)
             .unwrap()
-            .seal(&split)
+            .retire(&split)
             .await
         {
             assert!(error.kind().is_retryable(), "{error}");
@@ -144,7 +144,7 @@ impl World {
         [left, right]
     }
 
-    /// Publishes the children of a sealed tablet.
+    /// Publishes the children of a retired tablet.
     pub async fn finish_split(&self, tablet: TabletId) {
         self.nodes[0].change_tablet(tablet, TabletChange::Finish).await;
     }
@@ -285,11 +285,11 @@ impl Node {
     async fn change_tablet(&self, tablet: TabletId, change: TabletChange) {
         let catalog = &self.context.catalog;
         catalog.read_barrier().await.unwrap();
-        let generation = catalog.view().tablets[&tablet].generation;
+        let revision = catalog.view().tablets[&tablet].revision;
         catalog
             .execute(Command::ChangeTablet {
                 tablet,
-                generation,
+                revision,
                 change,
             })
             .await
@@ -476,7 +476,7 @@ impl Tablets {
             let records: Vec<TabletRecord> = view.tablets_on(self.node).cloned().chain(children).collect();
             for record in records.iter().filter(|record| self.get(record.id).is_none()) {
                 if let Origin::Split(parent) = record.origin {
-                    let Some(parent) = self.get(parent).filter(Tablet::is_sealed) else {
+                    let Some(parent) = self.get(parent).filter(Tablet::is_retired) else {
                         continue;
                     };
                     parent.clone_child(record.id).await.unwrap();

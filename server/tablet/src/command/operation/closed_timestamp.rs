@@ -38,6 +38,6 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<ClosedTimestamp, Malformed> {
 pub(crate) fn apply(command: ClosedTimestamp, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.record_local_commit_ts(command.commit_ts, 1)?;
     ctx.feed_closed_timestamp(command.commit_ts);
-    ctx.evict_batch_tokens();
+    ctx.evict_batch_request_ids();
     Ok(response::ok(&[]))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! conditional   := 0x02 | read_index u64 | closed commit_ts(14) | writes varint, n x write
-//! write         := commit_ts(14) | write token of kind 2 (peer/write_token.rs) | has_row u8 | [batch slice]
+//! write         := commit_ts(14) | request ID of kind 2 (peer/write_request_id.rs) | has_row u8 | [batch slice]
 //! response body := applied u8
 //! ```
 //! INV-101: the writes are applied only if the command directly follows `read_index`, the last entry that the leader
@@ -12,7 +12,7 @@
 use crate::apply::context::ApplyContext;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response;
-use crate::peer::write_token::{self, ConditionalToken, WriteToken};
+use crate::peer::write_request_id::{self, ConditionalRequestId, WriteRequestId};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, PackedBatch, WriteKind};
@@ -35,7 +35,7 @@ pub(crate) struct Conditional {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Decided {
     pub(crate) commit_ts: CommitTs,
-    pub(crate) token: ConditionalToken,
+    pub(crate) request_id: ConditionalRequestId,
     /// One row in normal form, with its final timestamps. `None` if the chosen branch is empty.
     pub(crate) row: Option<PackedBatch>,
 }
@@ -44,8 +44,8 @@ impl Decided {
     /// The response to the request, and to its retries.
     pub(crate) fn response(&self) -> Bytes {
         match self.row.as_ref().and_then(|batch| batch.rows().next()) {
-            Some(row) => self.token.response(&row),
-            None => response::ok(&[u8::from(self.token.matched == Some(true))]),
+            Some(row) => self.request_id.response(&row),
+            None => response::ok(&[u8::from(self.request_id.matched == Some(true))]),
         }
     }
 
@@ -63,7 +63,7 @@ pub(crate) fn encode(command: &Conditional) -> Bytes {
     put_varint(&mut out, command.writes.len() as u64);
     for write in &command.writes {
         put_commit_ts(&mut out, write.commit_ts);
-        write_token::put(&mut out, Some(WriteToken::Conditional(write.token)));
+        write_request_id::put(&mut out, Some(WriteRequestId::Conditional(write.request_id)));
         out.push(u8::from(write.row.is_some()));
         if let Some(row) = &write.row {
             put_slice(&mut out, row.bytes());
@@ -75,7 +75,7 @@ pub(crate) fn encode(command: &Conditional) -> Bytes {
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Conditional, Malformed> {
     let (read_index, closed, mut writes) = (r.u64()?, get_commit_ts(r)?, Vec::new());
     for _ in 0..r.length(whole.len(), "too many writes")? {
-        let (commit_ts, token) = (get_commit_ts(r)?, ConditionalToken::get(r)?);
+        let (commit_ts, request_id) = (get_commit_ts(r)?, ConditionalRequestId::get(r)?);
         let row = match r.u8()? {
             0 => None,
             1 => Some(get_batch(whole, r)?),
@@ -87,7 +87,11 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Conditional, M
         {
             return Err(Malformed("not a single row with its timestamps"));
         }
-        writes.push(Decided { commit_ts, token, row });
+        writes.push(Decided {
+            commit_ts,
+            request_id,
+            row,
+        });
     }
     Ok(Conditional {
         read_index,
@@ -104,9 +108,9 @@ pub(crate) fn apply(command: Conditional, ctx: &mut ApplyContext<'_>) -> Result<
     for write in writes {
         ctx.record_local_commit_ts(write.commit_ts, 1)?;
         if let Some(row) = &write.row {
-            ctx.put_conditional_row(row, write.commit_ts, write.token)?;
+            ctx.put_conditional_row(row, write.commit_ts, write.request_id)?;
         }
-        let ConditionalToken { params, request, .. } = &write.token;
+        let ConditionalRequestId { params, request, .. } = &write.request_id;
         ctx.store_response(params, *request, write.commit_ts.ms(), &write.response());
     }
     let last = writes.last().filter(|last| last.commit_ts == *closed);

@@ -5,7 +5,7 @@
 //! discard  := 0x09 | region u16 | entries varint n, n x (stream id(10) | seq u64)      n = 0: all of that region
 //! response := entries u64 | rows u64 | bytes u64
 //! ```
-//! The entries are resolved at apply. An entry that has drained in the meantime is ignored, so the command is
+//! The entries are resolved at apply. An entry that has been replayed in the meantime is ignored, so the command is
 //! idempotent.
 
 use crate::apply::context::ApplyContext;

@@ -1,17 +1,17 @@
 //! The import command: stores row entries that keep commit timestamps from the past (R18, R25).
 //!
 //! ```text
-//! import := 0x0b | commit_ts(14) | source | entries slice | salvage slice        both are chunks
+//! import := 0x0b | commit_ts(14) | source | entries slice | salvage slice        both are entry batches
 //! source := 0x00 round u64                      copied from a peer
 //!         | 0x01 round u64                      tombstones for copied cells that stay deleted
-//!         | 0x02 cut(14) | held_until u64       a repair
+//!         | 0x02 cut(14) | pinned_until u64     a repair
 //! ```
 //! The command's own commit timestamp is above all its entries, so later local writes beat them (R7). Entries that
 //! originate here go to the feed.
 
 use crate::apply::context::ApplyContext;
 use crate::apply::state::fault;
-use crate::command::codec::{get_chunk, get_commit_ts, put_commit_ts};
+use crate::command::codec::{get_commit_ts, get_entry_batch, put_commit_ts};
 use crate::command::response;
 use crate::peer::feed::encode_entries;
 use crate::peer::late;
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason};
 use tidemark_consensus::StateMachineFault;
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) const KIND: u8 = 11;
@@ -30,7 +30,7 @@ pub(crate) const KIND: u8 = 11;
 pub(crate) enum Source {
     Copy { round: u64 },
     Rejection { round: u64 },
-    Repair { cut: CommitTs, held_until_hlc: u64 },
+    Repair { cut: CommitTs, pinned_until_hlc: u64 },
 }
 
 /// The decoded command.
@@ -38,8 +38,8 @@ pub(crate) enum Source {
 pub(crate) struct Import {
     pub(crate) commit_ts: CommitTs,
     pub(crate) source: Source,
-    pub(crate) entries: Chunk,
-    pub(crate) salvage: Chunk,
+    pub(crate) entries: EntryBatch,
+    pub(crate) salvage: EntryBatch,
 }
 
 pub(crate) fn encode(command: &Import) -> Bytes {
@@ -49,7 +49,7 @@ pub(crate) fn encode(command: &Import) -> Bytes {
     let (source, cut, word) = match command.source {
         Source::Copy { round } => (0, None, round),
         Source::Rejection { round } => (1, None, round),
-        Source::Repair { cut, held_until_hlc } => (2, Some(cut), held_until_hlc),
+        Source::Repair { cut, pinned_until_hlc } => (2, Some(cut), pinned_until_hlc),
     };
     out.push(source);
     if let Some(cut) = cut {
@@ -69,12 +69,12 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malfor
             1 => Source::Rejection { round: r.u64()? },
             2 => Source::Repair {
                 cut: get_commit_ts(r)?,
-                held_until_hlc: r.u64()?,
+                pinned_until_hlc: r.u64()?,
             },
             _ => return Err(Malformed("unknown source of an import")),
         },
-        entries: get_chunk(whole, r)?,
-        salvage: get_chunk(whole, r)?,
+        entries: get_entry_batch(whole, r)?,
+        salvage: get_entry_batch(whole, r)?,
     })
 }
 
@@ -111,26 +111,26 @@ pub(crate) fn apply(command: Import, ctx: &mut ApplyContext<'_>) -> Result<Bytes
 fn admit(command: &Import, ctx: &ApplyContext<'_>) -> Result<(), Error> {
     match command.source {
         Source::Copy { round } | Source::Rejection { round } => ctx.state.sync.in_round(round).map(drop),
-        // INV-52: a peer's hold lasts until it has every record that was written here before `held_until_hlc`.
-        Source::Repair { cut, held_until_hlc } => {
-            if ctx.state.apply_state.purge_horizon < cut && command.commit_ts.hlc < held_until_hlc {
+        // INV-52: a peer's pin lasts until it has every record that was written here before `pinned_until_hlc`.
+        Source::Repair { cut, pinned_until_hlc } => {
+            if ctx.state.apply_state.purge_horizon < cut && command.commit_ts.hlc < pinned_until_hlc {
                 return Ok(());
             }
-            let message = "the hold on garbage collection ended before the repair; nothing was written";
+            let message = "the pin on garbage collection ended before the repair; nothing was written";
             Err(Error::new(ErrorKind::FailedPrecondition, Reason::PinExpired, message))
         }
     }
 }
 
-fn salvage(chunk: &Chunk, ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
-    let hash = xxh3_64(chunk.bytes());
-    if chunk.is_empty() || ctx.state.sync.salvage.hashes.contains(&hash) {
+fn salvage(entry_batch: &EntryBatch, ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
+    let hash = xxh3_64(entry_batch.bytes());
+    if entry_batch.is_empty() || ctx.state.sync.salvage.hashes.contains(&hash) {
         return Ok(());
     }
     let mut cells = 0;
-    chunk.visit_cells(|_| true, |_| cells += 1).map_err(fault)?;
+    entry_batch.visit_cells(|_| true, |_| cells += 1).map_err(fault)?;
     let key = salvage_key(ctx.state.sync.salvage.next);
-    ctx.batch().put_state(&key, chunk.bytes());
+    ctx.batch().put_state(&key, entry_batch.bytes());
     ctx.update_sync(|sync| {
         let salvage = &mut sync.salvage;
         (salvage.next, salvage.cells) = (salvage.next + 1, salvage.cells + cells);

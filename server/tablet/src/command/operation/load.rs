@@ -1,19 +1,19 @@
 //! The load command: stores cells of a backup (ADR 68).
 //!
 //! ```text
-//! load := 0x14 | commit_ts(14) | chunk slice
+//! load := 0x14 | commit_ts(14) | entry batch slice
 //! ```
 //! The cells are below the purge horizon. R12 still holds in effect while the tablet has never had a tombstone or a
 //! peer: garbage collection has then dropped only overwritten and evicted cells, which no cell can make visible again.
 
 use crate::apply::context::ApplyContext;
-use crate::command::codec::{get_chunk, get_commit_ts, put_commit_ts};
+use crate::command::codec::{get_commit_ts, get_entry_batch, put_commit_ts};
 use crate::command::response;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason};
 use tidemark_consensus::StateMachineFault;
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 
 pub(crate) const KIND: u8 = 20;
 
@@ -21,7 +21,7 @@ pub(crate) const KIND: u8 = 20;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Load {
     pub(crate) commit_ts: CommitTs,
-    pub(crate) cells: Chunk,
+    pub(crate) cells: EntryBatch,
 }
 
 pub(crate) fn encode(command: &Load) -> Bytes {
@@ -35,7 +35,7 @@ pub(crate) fn encode(command: &Load) -> Bytes {
 pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Load, Malformed> {
     Ok(Load {
         commit_ts: get_commit_ts(r)?,
-        cells: get_chunk(whole, r)?,
+        cells: get_entry_batch(whole, r)?,
     })
 }
 

@@ -14,7 +14,7 @@ use crate::peer::batch::{REMOTE_BYTES_MAX, RemoteBatch, RemoteOutcome, RemotePar
 use crate::peer::cursor::{AHEAD_MAX, Cursor, ReceivedRange, StreamId};
 use crate::peer::lineage;
 use crate::peer::quarantine::{self, Entry, EntryContent, charge, unknown_family};
-use crate::peer::write_token::WriteToken;
+use crate::peer::write_request_id::WriteRequestId;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
@@ -95,8 +95,8 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     ctx.settle_before(batch.least_commit_ts())?;
     // INV-59: a record that the origin has inherited may have rows of its sibling too.
     let shared_rows = batch.range.intersect(&ctx.state.range);
-    for (_, chunk) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
-        ctx.import(&chunk.clip(&shared_rows))?;
+    for (_, entry_batch) in batch.entries.iter().filter(|(seq, _)| !before.has(*seq)) {
+        ctx.import(&entry_batch.clip(&shared_rows))?;
     }
     let mut rows = 0;
     for part in batch.parts.iter().filter(|part| !before.has(part.seq)) {
@@ -115,7 +115,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
         ctx.state.pins.put(stream, seq, &entry, value.len());
         ctx.batch().put_state(&quarantine::key(stream, seq), &value);
     }
-    ctx.evict_batch_tokens();
+    ctx.evict_batch_request_ids();
     cursor.rows_applied += rows;
     lineage::store_cursor(ctx, stream, cursor);
     Ok(outcome(ctx, stream, rows, false))
@@ -214,18 +214,18 @@ fn apply_part(ctx: &mut ApplyContext<'_>, schema: &TableSchema, part: &RemotePar
         }
     }
     ctx.state.record_entry(part.last_commit_ts());
-    match part.token {
+    match part.request_id {
         // INV-23: a quarantined row is not visible, so a retry must write it.
-        Some(WriteToken::Batch(token)) if rows == part.batch.rows_len() as u64 => {
-            ctx.store_batch_token(token, part.first, &part.batch);
+        Some(WriteRequestId::Batch(request_id)) if rows == part.batch.rows_len() as u64 => {
+            ctx.store_batch_request_id(request_id, part.first, &part.batch);
         }
         // INV-78: also for a quarantined row. Writing a put twice is harmless, but an increment would count twice.
-        Some(WriteToken::Conditional(token)) => {
+        Some(WriteRequestId::Conditional(request_id)) => {
             if let Some(row) = part.batch.rows().find(|row| row.overlaps(&ctx.state.range)) {
-                ctx.store_remote_response(&token, &row);
+                ctx.store_remote_response(&request_id, &row);
             }
         }
-        Some(WriteToken::Batch(_)) | None => {}
+        Some(WriteRequestId::Batch(_)) | None => {}
     }
     rows
 }

@@ -28,7 +28,7 @@ use crate::apply::context::ApplyContext;
 use crate::apply::log_clock::evaluation_micros;
 use crate::apply::state::{KEY_SCHEMA, TabletState, ack_key, cursor_key};
 use crate::command::codec::{get_commit_ts, put_commit_ts};
-use crate::command::operation::{acknowledge_feed, drain};
+use crate::command::operation::{acknowledge_feed, replay};
 use crate::command::response;
 use crate::peer::cursor::StreamId;
 use crate::peer::retention::{FamilyRetention, RetentionChange, RetentionReport};
@@ -140,7 +140,7 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
         ctx.feed_retention(&change);
     }
     mutant!(StalledAfterSchemaChange => return Ok(response::ok(&[])));
-    drain::begin(ctx)?;
+    replay::begin(ctx)?;
     Ok(response::ok(&[]))
 }
 

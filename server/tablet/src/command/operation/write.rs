@@ -1,25 +1,25 @@
 //! The write command: one or more client batches in a single Raft entry (group commit).
 //!
 //! ```text
-//! write := 0x01 | batches varint (1..), n x (first commit_ts(14) | token | batch slice)
-//! token := 0x00 | flags u8 | token(16)      flags = 1, plus 1 if the leader assigned timestamps, plus 2 if partial
+//! write      := 0x01 | batches varint (1..), n x (first commit_ts(14) | request ID | batch slice)
+//! request ID := 0x00 | flags u8 | id(16)  flags = 1, plus 1 if the leader assigned timestamps, plus 2 if partial
 //! ```
 //! Each batch is the client's encoding, unchanged. Row `i` has the batch's first commit timestamp with `hlc + i`. A row
 //! that is invalid under the schema at apply time fails individually; the rest of its batch is written. A row that
-//! the tablet already holds under the batch's token succeeds without being written (`apply/batch_tokens.rs`). If the
-//! tablet holds different rows under the token, the whole batch fails. If the tablet is fenced, the whole command
-//! fails (`fence.rs`).
+//! the tablet already holds under the batch's request ID succeeds without being written (`apply/batch_request_ids.rs`).
+//! If the tablet holds different rows under the request ID, the whole batch fails. If the tablet is fenced, the whole
+//! command fails (`fence.rs`).
 
-use crate::apply::batch_tokens::KeyInterval;
+use crate::apply::batch_request_ids::KeyInterval;
 use crate::apply::context::ApplyContext;
 use crate::apply::fingerprint::Fingerprint;
-use crate::apply::idempotency::Token;
+use crate::apply::idempotency::RequestId;
 use crate::command::codec::{get_batch, get_commit_ts, put_commit_ts};
 use crate::command::response::{self, Failures};
-use crate::error::{family_not_found, token_reused};
+use crate::error::{family_not_found, request_id_reused};
 use crate::peer::feed::at_offset;
 use crate::peer::quarantine::family_not_live;
-use crate::peer::write_token::WriteToken;
+use crate::peer::write_request_id::WriteRequestId;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
 use tidemark_base::{CommitTs, Error, PackedBatch, TableSchema, WriteKind};
@@ -39,20 +39,20 @@ pub(crate) struct Write {
 pub(crate) struct ClientBatch {
     /// The commit timestamp of the first row.
     pub(crate) first: CommitTs,
-    pub(crate) token: Option<Token>,
-    /// The batch has a token, and the leader assigned some of its timestamps, so a retry has other ones.
+    pub(crate) request_id: Option<RequestId>,
+    /// The batch has a request ID, and the leader assigned some of its timestamps, so a retry has other ones.
     pub(crate) server_timestamps: bool,
-    /// The batch has a token, and may omit mutations of an earlier attempt.
+    /// The batch has a request ID, and may omit mutations of an earlier attempt.
     pub(crate) partial: bool,
     pub(crate) batch: PackedBatch,
 }
 
-/// Encodes batches that have no tokens.
+/// Encodes batches that have no request IDs.
 #[cfg(test)]
 pub(crate) fn encode(batches: &[(CommitTs, PackedBatch)]) -> Bytes {
     let plain = |(first, batch)| ClientBatch {
         first,
-        token: None,
+        request_id: None,
         server_timestamps: false,
         partial: false,
         batch,
@@ -67,15 +67,15 @@ pub(crate) fn encode_batches(batches: &[ClientBatch]) -> Bytes {
     put_varint(&mut out, batches.len() as u64);
     for ClientBatch {
         first,
-        token,
+        request_id,
         server_timestamps,
         partial,
         batch,
     } in batches
     {
         put_commit_ts(&mut out, *first);
-        out.push(token.map_or(0, |_| 1 + u8::from(*server_timestamps) + 2 * u8::from(*partial)));
-        out.extend(token.iter().flatten());
+        out.push(request_id.map_or(0, |_| 1 + u8::from(*server_timestamps) + 2 * u8::from(*partial)));
+        out.extend(request_id.iter().flatten());
         put_slice(&mut out, batch.bytes());
     }
     out.into()
@@ -85,10 +85,10 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
     let mut batches = Vec::new();
     for _ in 0..r.length(whole.len(), "too many batches")? {
         let first = get_commit_ts(r)?;
-        let (token, flags) = match r.u8()? {
+        let (request_id, flags) = match r.u8()? {
             0 => (None, 0),
             flags @ 1..=4 => (Some(r.array()?), flags - 1),
-            _ => return Err(Malformed("the token flags must be at most 4")),
+            _ => return Err(Malformed("the request ID flags must be at most 4")),
         };
         let batch = get_batch(whole, r)?;
         if batch.has_server_timestamps() {
@@ -96,7 +96,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Write, Malform
         }
         batches.push(ClientBatch {
             first,
-            token,
+            request_id,
             server_timestamps: flags & 1 != 0,
             partial: flags & 2 != 0,
             batch,
@@ -118,7 +118,7 @@ pub(crate) fn apply(command: Write, ctx: &mut ApplyContext<'_>) -> Result<Bytes,
         ctx.record_local_commit_ts(client.first, client.batch.rows_len())?;
         results.push(write_batch(ctx, client)?);
     }
-    ctx.evict_batch_tokens();
+    ctx.evict_batch_request_ids();
     Ok(response::ok(&response::encode_write(&results)))
 }
 
@@ -134,18 +134,18 @@ fn reject(command: &Write, error: &Error, ctx: &mut ApplyContext<'_>) -> Result<
 }
 
 fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Result<Failures, StateMachineFault> {
-    let (first, token, batch) = (client.first, client.token, &client.batch);
+    let (first, request_id, batch) = (client.first, client.request_id, &client.batch);
     let all = |error: Error| (0..batch.rows_len() as u32).map(|row| (row, error.clone())).collect();
     let schema = match ctx.schema() {
         Ok(schema) => schema,
         Err(error) => return Ok(all(error)),
     };
-    if is_token_reused(ctx, client) {
+    if is_request_id_reused(ctx, client) {
         ctx.feed_closed_timestamp(at_offset(first, batch.rows_len() as u64 - 1));
-        return Ok(all(token_reused()));
+        return Ok(all(request_id_reused()));
     }
     let failures = rejected_rows(&schema, batch);
-    let mut omitted = token.map_or(Vec::new(), |token| repeated_rows(ctx, token, batch));
+    let mut omitted = request_id.map_or(Vec::new(), |request_id| repeated_rows(ctx, request_id, batch));
     omitted.extend(failures.iter().map(|(row, _)| *row));
     omitted.sort_unstable();
     omitted.dedup();
@@ -156,20 +156,20 @@ fn write_batch(ctx: &mut ApplyContext<'_>, client: &ClientBatch) -> Result<Failu
         }
     }
     // INV-23: the interval would cover the rejected rows, and their retry would be acknowledged without effect.
-    let token = token.filter(|_| failures.is_empty());
-    if let Some(token) = token {
-        ctx.store_batch_token(token, first, batch);
+    let request_id = request_id.filter(|_| failures.is_empty());
+    if let Some(request_id) = request_id {
+        ctx.store_batch_request_id(request_id, first, batch);
     }
-    feed(ctx, first, token, batch, &omitted);
+    feed(ctx, first, request_id, batch, &omitted);
     Ok(failures)
 }
 
-/// True if the batch has rows in an interval of its token that differ from those that the tablet holds there.
-fn is_token_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
+/// True if the batch has rows in an interval of its request ID that differ from those that the tablet holds there.
+fn is_request_id_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
     let mut known = client
-        .token
+        .request_id
         .into_iter()
-        .flat_map(|token| ctx.state.batch_tokens.intervals(token));
+        .flat_map(|request_id| ctx.state.batch_request_ids.intervals(request_id));
     known.any(|(keys, written)| {
         let sent = Fingerprint::of(client.batch.rows().filter(|row| keys.contains(row)));
         // An interval that was inherited in a split also counts the sibling's rows.
@@ -179,9 +179,14 @@ fn is_token_reused(ctx: &ApplyContext<'_>, client: &ClientBatch) -> bool {
 }
 
 /// The rows that the tablet already holds from an earlier attempt, here or in a peer region.
-fn repeated_rows(ctx: &ApplyContext<'_>, token: Token, batch: &PackedBatch) -> Vec<u32> {
+fn repeated_rows(ctx: &ApplyContext<'_>, request_id: RequestId, batch: &PackedBatch) -> Vec<u32> {
     mutant!(RetriedBatchRewritten => return Vec::new());
-    let written: Vec<&KeyInterval> = ctx.state.batch_tokens.intervals(token).map(|(keys, _)| keys).collect();
+    let written: Vec<&KeyInterval> = ctx
+        .state
+        .batch_request_ids
+        .intervals(request_id)
+        .map(|(keys, _)| keys)
+        .collect();
     if written.is_empty() {
         return Vec::new();
     }
@@ -203,10 +208,16 @@ fn rejected_rows(schema: &TableSchema, batch: &PackedBatch) -> Failures {
 }
 
 /// Appends one feed record for the written rows. It holds the client's bytes unless rows were `omitted` (ascending).
-fn feed(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>, batch: &PackedBatch, omitted: &[u32]) {
-    let token = token.map(WriteToken::Batch);
+fn feed(
+    ctx: &mut ApplyContext<'_>,
+    first: CommitTs,
+    request_id: Option<RequestId>,
+    batch: &PackedBatch,
+    omitted: &[u32],
+) {
+    let request_id = request_id.map(WriteRequestId::Batch);
     if omitted.is_empty() {
-        return ctx.feed_rows(first, None, token, batch);
+        return ctx.feed_rows(first, None, request_id, batch);
     }
     let written = |index: usize| omitted.binary_search(&(index as u32)).is_err();
     let Some(rest) = batch.subset(written) else {
@@ -219,6 +230,6 @@ fn feed(ctx: &mut ApplyContext<'_>, first: CommitTs, token: Option<Token>, batch
         .collect();
     // INV-23: a peer derives the interval from the record, and may not have an omitted row that lies within it.
     let is_contiguous = |keys: KeyInterval| batch.rows().filter(|row| keys.contains(row)).count() == rest.rows_len();
-    let token = token.filter(|_| KeyInterval::of(rest.rows()).is_some_and(is_contiguous));
-    ctx.feed_rows(first, Some(&offsets), token, &rest);
+    let request_id = request_id.filter(|_| KeyInterval::of(rest.rows()).is_some_and(is_contiguous));
+    ctx.feed_rows(first, Some(&offsets), request_id, &rest);
 }

@@ -134,7 +134,10 @@ impl Proposer {
             false => self.shared.clock.now_micros(),
         };
         attempt.commit_ts = commit_ts_by(write.commit_deadline_ms, 1, &mut self.timestamps, &self.shared)?;
-        attempt.token_params.expiry_ms = attempt.commit_ts.ms().saturating_add(self.shared.settings.token_ttl_ms);
+        attempt.request_id_params.expiry_ms = attempt
+            .commit_ts
+            .ms()
+            .saturating_add(self.shared.settings.request_id_ttl_ms);
         Ok(write)
     }
 

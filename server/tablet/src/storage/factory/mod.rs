@@ -1,8 +1,8 @@
 //! Engine factories: RocksDB in production, in-memory in tests and simulation.
 
-mod generations;
 mod memory;
 mod rocks;
+mod slots;
 
 pub use memory::MemoryFactory;
 pub use rocks::RocksFactory;

@@ -1,6 +1,6 @@
-//! The RocksDB engine factory, with one directory per tablet (`generations.rs`).
+//! The RocksDB engine factory, with one directory per tablet (`slots.rs`).
 
-use super::generations::{self, Generations};
+use super::slots::{self, Slots};
 use super::{EngineFactory, Note};
 use crate::apply::log_clock::LogClock;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ pub struct RocksFactory {
 #[derive(Default)]
 struct Engines {
     log_clocks: BTreeMap<TabletId, Arc<LogClock>>,
-    /// Replaced generations that cursors may still be reading. Each is deleted once its engine has been dropped.
+    /// Replaced slots that cursors may still be reading. Each is deleted once its engine has been dropped.
     retired: Vec<(Weak<RocksEngine>, PathBuf)>,
     /// The current engine of each tablet.
     live: BTreeMap<TabletId, (Weak<RocksEngine>, PathBuf)>,
@@ -32,7 +32,7 @@ struct Engines {
 impl RocksFactory {
     /// Creates a factory, and `root` if necessary. All engines use the caches and threads in `shared`.
     pub fn new(root: PathBuf, shared: Arc<RocksShared>, clock: SharedClock) -> Result<RocksFactory, EngineError> {
-        generations::make_dir(&root)?;
+        slots::make_dir(&root)?;
         Ok(RocksFactory {
             root,
             shared,
@@ -41,8 +41,8 @@ impl RocksFactory {
         })
     }
 
-    fn generations(&self, tablet: TabletId) -> Generations {
-        Generations::of(self.root.join(tablet.to_string()))
+    fn slots(&self, tablet: TabletId) -> Slots {
+        Slots::of(self.root.join(tablet.to_string()))
     }
 
     fn open_dir(&self, tablet: TabletId, dir: &Path) -> Result<Arc<RocksEngine>, EngineError> {
@@ -64,7 +64,7 @@ impl Engines {
         self.retired.retain(|(engine, path)| {
             let read = engine.strong_count() > 0;
             if !read {
-                generations::remove(path);
+                slots::remove(path);
             }
             read
         });
@@ -80,7 +80,7 @@ impl EngineFactory for RocksFactory {
         let dir = {
             let mut engines = self.engines.lock();
             engines.sweep();
-            self.generations(tablet).open(|path| engines.is_read(path))?
+            self.slots(tablet).open(|path| engines.is_read(path))?
         };
         let engine = self.open_dir(tablet, &dir)?;
         self.engines.lock().live.insert(tablet, (Arc::downgrade(&engine), dir));
@@ -96,15 +96,15 @@ impl EngineFactory for RocksFactory {
     }
 
     fn install(&self, tablet: TabletId, checkpoint: &Path) -> Result<Arc<dyn Engine>, EngineError> {
-        let generations = self.generations(tablet);
-        let (number, dir) = generations.adopt(checkpoint)?;
+        let slots = self.slots(tablet);
+        let (number, dir) = slots.adopt(checkpoint)?;
         // Open it before making it live, so that an unusable checkpoint never replaces a working engine.
         let opened = self.open_dir(tablet, &dir).and_then(|engine| {
-            generations.switch(number)?;
+            slots.switch(number)?;
             Ok(engine)
         });
         if let Err(EngineError::NoSpace(_)) = &opened {
-            generations.undo_adopt(&dir, checkpoint)?;
+            slots.undo_adopt(&dir, checkpoint)?;
         }
         let engine = opened?;
         let mut engines = self.engines.lock();
@@ -115,11 +115,11 @@ impl EngineFactory for RocksFactory {
     }
 
     fn has_engine(&self, tablet: TabletId) -> bool {
-        self.generations(tablet).exists()
+        self.slots(tablet).exists()
     }
 
     fn stored(&self) -> Result<BTreeSet<TabletId>, EngineError> {
-        generations::tablets_in(&self.root)
+        slots::tablets_in(&self.root)
     }
 
     fn clone_engine(&self, parent: TabletId, child: TabletId) -> Result<(), EngineError> {
@@ -130,11 +130,11 @@ impl EngineFactory for RocksFactory {
             .get(&parent)
             .and_then(|(engine, _)| engine.upgrade());
         let source = source.ok_or_else(|| EngineError::Io(format!("{parent} is not open")))?;
-        self.generations(child).create_from(|dir| source.checkpoint(dir))
+        self.slots(child).create_from(|dir| source.checkpoint(dir))
     }
 
     fn has_free_space(&self, tablet: TabletId) -> bool {
-        self.generations(tablet).has_free_space()
+        self.slots(tablet).has_free_space()
     }
 
     fn destroy(&self, tablet: TabletId) -> Result<(), EngineError> {
@@ -144,35 +144,35 @@ impl EngineFactory for RocksFactory {
         if let Some(engine) = engines.live.remove(&tablet).and_then(|(engine, _)| engine.upgrade()) {
             engine.cancel_background_work();
         }
-        self.generations(tablet).destroy()
+        self.slots(tablet).destroy()
     }
 
     fn read_note(&self, tablet: TabletId, note: Note) -> Result<Option<String>, EngineError> {
-        self.generations(tablet).read_note(note)
+        self.slots(tablet).read_note(note)
     }
 
     fn write_note(&self, tablet: TabletId, note: Note, text: Option<&str>) -> Result<(), EngineError> {
-        self.generations(tablet).write_note(note, text)
+        self.slots(tablet).write_note(note, text)
     }
 
     fn set_aside(&self, tablet: TabletId) -> Result<(), EngineError> {
-        let generations = self.generations(tablet);
-        generations.delete_set_aside()?;
+        let slots = self.slots(tablet);
+        slots.delete_set_aside()?;
         let mut engines = self.engines.lock();
         engines.sweep();
         // An open engine addresses its files by path, and would delete those of its successor.
-        let has_this_tablet = |path: &Path| path.parent() == Some(generations.dir());
+        let has_this_tablet = |path: &Path| path.parent() == Some(slots.dir());
         let mut all = engines.live.values().chain(&engines.retired);
         if all.any(|(engine, path)| has_this_tablet(path) && engine.strong_count() > 0) {
             return Err(EngineError::Io(format!("a read still uses the engine of {tablet}")));
         }
         engines.log_clocks.remove(&tablet);
         engines.live.remove(&tablet);
-        generations.set_aside()
+        slots.set_aside()
     }
 
     fn delete_set_aside(&self, tablet: TabletId) -> Result<(), EngineError> {
-        self.generations(tablet).delete_set_aside()
+        self.slots(tablet).delete_set_aside()
     }
 
     fn write_memory(&self) -> (u64, u64) {

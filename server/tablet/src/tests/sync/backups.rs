@@ -1,8 +1,8 @@
 //! INV-83: a chain of backups gives the tablet's cells, whatever has brought its entries in between.
 
 use super::{EAST, Pair, REGIONS, WEST};
-use crate::command::operation::record_export::{self, ExportRecord, RecordExport};
-use crate::tablet::export::{ExportMark, ExportRequest, read_page};
+use crate::command::operation::record_backup::{self, BackupRecord, RecordBackup};
+use crate::tablet::backup::{BackupMark, BackupPageRequest, read_page};
 use crate::tests::late::promoted;
 use crate::tests::support::shared_schema;
 use proptest::prelude::*;
@@ -15,24 +15,24 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Default)]
 struct Chain {
     cells: BTreeMap<(Vec<u8>, i64), Vec<u8>>,
-    mark: Option<ExportMark>,
+    mark: Option<BackupMark>,
 }
 
 impl Chain {
     /// Takes a backup, compares the chain with the tablet, and returns the number of cells that it has copied.
     fn extend(&mut self, pair: &mut Pair) -> usize {
-        let (export, east) = (pair.next(EAST).hlc, &mut pair.sides[EAST]);
+        let (backup, east) = (pair.next(EAST).hlc, &mut pair.sides[EAST]);
         let begins = true;
-        east.apply(record_export::encode(RecordExport { export, begins }))
+        east.apply(record_backup::encode(RecordBackup { backup, begins }))
             .unwrap();
-        let request = ExportRequest {
+        let request = BackupPageRequest {
             rows: RowRange::all(),
             revision: 0,
-            export,
+            backup,
             since: self.mark,
             full: false,
-            previous: Some(ExportMark {
-                record: ExportRecord { export, index: 0 },
+            previous: Some(BackupMark {
+                record: BackupRecord { backup, index: 0 },
                 now_micros: 0,
             }),
             inside: None,

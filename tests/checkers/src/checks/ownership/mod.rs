@@ -50,7 +50,7 @@ pub struct Tenure {
     pub owner: String,
     /// Whether all writes are restricted to the owner, or only conditional ones.
     pub active_passive: bool,
-    /// Whether a switchover is draining.
+    /// Whether a switchover is catching up.
     pub fenced: bool,
     /// The commit timestamp of the tablet's last write when the revision was first observed.
     pub after: CommitTs,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::limits::*;
 use tidemark_base::{FamilyId, RowRange, ValueType};
-use tidemark_client::{Client, ExportOptions, Family, Layout, RowMutation, TableInfo, TableSpec, Timestamp};
+use tidemark_client::{BackupPageOptions, Client, Family, Layout, RowMutation, TableInfo, TableSpec, Timestamp};
 use tidemark_integration::expiring::fixed_timestamp;
 use tidemark_proto::v1;
 
@@ -55,7 +55,7 @@ pub async fn prepare(client: &Client) -> Result<(TableInfo, u32)> {
         table.mutate_row((0..COLUMNS).fold(row, add)).await?;
     }
     let page = table
-        .export(&info, &RowRange::row(b"a"), ExportOptions::default())
+        .read_backup_page(&info, &RowRange::row(b"a"), BackupPageOptions::default())
         .await?;
     let (id, _) = page
         .families
@@ -229,7 +229,7 @@ pub fn data(name: &str, table: &TableInfo, family_id: u32) -> Option<Vec<Vec<u8>
         "Digest" => vec![request!(DigestRequest {
             ranges: ranges().split_off(READ_RANGES_MAX - 20)
         })],
-        "Export" => vec![request!(ExportRequest {
+        "ReadBackupPage" => vec![request!(ReadBackupPageRequest {
             table_id: table.id,
             revision: table.revision,
             full: true

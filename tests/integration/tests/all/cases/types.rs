@@ -191,7 +191,7 @@ async fn regions_share_types_and_never_misread_each_other() {
         east.ok(&["table", "alter", TABLE, "--add-family", "x:type=int64"])
             .await?;
         east.ok(&["replication", "wait", TABLE]).await?;
-        wait_for("the quarantine to drain", TIMEOUT, || async {
+        wait_for("the replay of the quarantine", TIMEOUT, || async {
             Ok((cluster.link(1).await?.rows_quarantined == 0).then_some(()))
         })
         .await?;

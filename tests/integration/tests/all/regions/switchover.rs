@@ -142,7 +142,7 @@ async fn a_switchover_rolls_back_if_the_standby_cannot_catch_up() {
         let east = cluster.cli(EAST)?;
         cluster.world.regions[WEST].nodes[0].freeze()?;
         put_rows(&cluster.table(EAST), "row-", 3).await?;
-        let hurried = [&switch_to("west")[..], &["--drain-timeout", "1s"]].concat();
+        let hurried = [&switch_to("west")[..], &["--catch-up-timeout", "1s"]].concat();
         let output = east.run(&hurried).await?;
         ensure!(
             output.code != 0 && output.stderr.contains("SWITCHOVER_ABORTED"),

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tidemark_client::{Admin, Client, SwitchoverOutcome, TableDrStatus, Verification};
 
-/// The timeout of one request. It exceeds a switchover's drain timeout.
+/// The timeout of one request. It exceeds a switchover's catch-up timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The RPO objective of a table without a max-rpo.
 const RPO_DEFAULT: Duration = Duration::from_secs(5);

@@ -24,7 +24,7 @@ const COPY_STALL_MAX: Duration = Duration::from_secs(600);
 const DAMAGE_GRACE: Duration = Duration::from_secs(3);
 /// The same around a sync round. A new link looks broken until a retry finds that the peer has it too.
 const ROUND_GRACE: Duration = Duration::from_secs(20);
-/// The lag that counts as caught up, unless the table's max-rpo is lower. A switchover can drain that much.
+/// The lag that counts as caught up, unless the table's max-rpo is lower. A switchover can ship that much.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// How often a resync, a verification or a switchover is started.
 const ATTEMPTS_MAX: u32 = 3;

@@ -1,10 +1,10 @@
-//! The seal command: ends a tablet that splits. Its state never changes again, so every replica clones the same
+//! The retire command: ends a tablet that splits. Its state never changes again, so every replica clones the same
 //! children from it, whenever it does so (ADR 35).
 //!
 //! ```text
-//! seal := 0x0f | split
-//! split := at slice | left u64 | right u64
-//! 'z'  := 0x01 | split | applied position and membership as of the seal, as encoded by the consensus layer
+//! retire := 0x0f | split
+//! split  := at slice | left u64 | right u64
+//! 'z'    := 0x01 | split | applied position and membership as of the retirement, as encoded by the consensus layer
 //! ```
 
 use crate::apply::context::ApplyContext;
@@ -15,7 +15,7 @@ use tidemark_base::{Error, Reason, TabletId, limits};
 use tidemark_consensus::AppliedState;
 
 pub(crate) const KIND: u8 = 15;
-pub(crate) const KEY_SEAL: &[u8] = b"z";
+pub(crate) const KEY_RETIREMENT: &[u8] = b"z";
 
 /// Where a tablet splits, and into which children.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,15 +36,15 @@ impl Split {
     }
 }
 
-/// The state record of a sealed tablet.
+/// The state record of a retired tablet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Seal {
+pub(crate) struct Retirement {
     pub(crate) split: Split,
     /// Where the children's logs start. The parent's own position moves on, with each election for example.
     pub(crate) applied: AppliedState,
 }
 
-impl Seal {
+impl Retirement {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         self.split.put(&mut out);
@@ -52,15 +52,15 @@ impl Seal {
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Seal, Malformed> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Retirement, Malformed> {
         let mut r = Reader::new(bytes);
         if r.u8()? != 1 {
-            return Err(Malformed("not a seal of format 1"));
+            return Err(Malformed("not a retirement of format 1"));
         }
         let split = decode(&mut r)?;
         let applied = AppliedState::decode(r.slice(bytes.len(), "applied state too long")?)?;
         crate::command::codec::expect_end(&r)?;
-        Ok(Seal { split, applied })
+        Ok(Retirement { split, applied })
     }
 }
 
@@ -87,8 +87,8 @@ pub(crate) fn apply(split: Split, ctx: &mut ApplyContext<'_>) -> Bytes {
         position: ctx.position,
         membership: ctx.state.applied.membership.clone(),
     };
-    let seal = Seal { split, applied };
-    ctx.batch().put_state(KEY_SEAL, &seal.encode());
-    ctx.state.seal = Some(seal);
+    let retirement = Retirement { split, applied };
+    ctx.batch().put_state(KEY_RETIREMENT, &retirement.encode());
+    ctx.state.retirement = Some(retirement);
     response::ok(&[])
 }

@@ -1,6 +1,6 @@
-//! Writes a chunk in the format that `record` describes.
+//! Writes an entry batch in the format that `record` describes.
 
-use super::Chunk;
+use super::EntryBatch;
 use super::record::{FORMAT, HEADER_BYTES, Kind, NEW_ORIGIN, NEW_QUALIFIER, Record};
 use crate::key::scoped_family;
 use crate::range_entry::RangeTombstone;
@@ -8,9 +8,9 @@ use tidemark_base::codec::{put_slice, put_varint};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, Scope, TombstoneRef, VersionLimit};
 
-/// An unfinished chunk.
+/// An unfinished entry batch.
 #[derive(Default)]
-pub(super) struct ChunkBuilder {
+pub(super) struct EntryBatchBuilder {
     /// Ends before the body of the last record.
     out: Vec<u8>,
     greatest_hlc: u64,
@@ -24,7 +24,7 @@ pub(super) struct ChunkBuilder {
     commit_ts: CommitTs,
 }
 
-impl ChunkBuilder {
+impl EntryBatchBuilder {
     /// The approximate size so far.
     pub(super) fn len(&self) -> usize {
         self.out.len() + self.body.len()
@@ -96,7 +96,7 @@ impl ChunkBuilder {
         self.body.extend_from_slice(block);
     }
 
-    /// Copies a record of another chunk. [`ChunkBuilder::push_cell`] must not be used on the same builder.
+    /// Copies a record of another entry batch. [`EntryBatchBuilder::push_cell`] must not be used on the same builder.
     pub(super) fn push_record(&mut self, record: Record<'_>, greatest_hlc: u64) {
         self.begin(record.kind, record.row, record.family, greatest_hlc);
         self.body.extend_from_slice(record.body);
@@ -165,16 +165,16 @@ impl ChunkBuilder {
         self.out.extend_from_slice(&family.0.to_le_bytes());
     }
 
-    pub(super) fn finish(self) -> Chunk {
+    pub(super) fn finish(self) -> EntryBatch {
         if self.is_empty() {
-            return Chunk::default();
+            return EntryBatch::default();
         }
         let mut out = self.out;
         put_slice(&mut out, &self.body);
         out[0] = FORMAT;
         out[1..HEADER_BYTES].copy_from_slice(&self.greatest_hlc.to_le_bytes());
         out.extend(crc32c::crc32c(&out).to_le_bytes());
-        Chunk { bytes: out.into() }
+        EntryBatch { bytes: out.into() }
     }
 }
 

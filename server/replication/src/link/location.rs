@@ -1,8 +1,9 @@
 //! Keeps a copy of the region's disks off the links (INV-45).
 //!
-//! A copy has the original's cluster ID, but not its addresses. A node therefore uses links only at its confirmed
-//! address, its *home*. The test needs no other node, so it holds from a copy's first instant. A node that is at home
-//! confirms the moves of the others, so a rolling change of addresses needs no operator. In a copy, no node is at home.
+//! A copy has the original's cluster ID, but not its addresses. A node therefore uses links only at its *confirmed
+//! address*. The test needs no other node, so it holds from a copy's first instant. A node at its confirmed address
+//! confirms the moves of the others, so a rolling change of addresses needs no operator. In a copy, no node is at its
+//! confirmed address.
 
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, Result};
@@ -11,7 +12,7 @@ use tidemark_catalog::{Catalog, CatalogView, Command, NodeRecord};
 /// Delay after a failed confirmation.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The operator's choices when no node is at home.
+/// The operator's choices when no node is at its confirmed address.
 pub(crate) const MOVE_ACTION: &str = "if the cluster has moved and no longer runs at its old addresses: tidemark \
     cluster confirm-move; if this is a copy: tidemark cluster detach";
 
@@ -23,12 +24,12 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// Fails with `MOVE_UNCONFIRMED` unless this node is at home.
+    /// Fails with `MOVE_UNCONFIRMED` unless this node is at its confirmed address.
     pub(crate) fn check(&self, view: &CatalogView) -> Result<()> {
         let (node, region, address) = (self.node, &view.region_name, &self.address);
         let error = |message| Error::new(ErrorKind::FailedPrecondition, Reason::MoveUnconfirmed, message);
         match view.nodes.get(&node) {
-            Some(record) if record.is_home(address) => Ok(()),
+            Some(record) if record.is_confirmed_at(address) => Ok(()),
             Some(_) => Err(error(format!(
                 "{node} of region {region} has changed address to {address} and may belong to a copy of the cluster"
             ))
@@ -37,7 +38,7 @@ impl Location {
         }
     }
 
-    /// Confirms the moves of other nodes whenever this one is at home. Returns when the catalog stops.
+    /// Confirms the moves of other nodes whenever this one is at its confirmed address. Returns when the catalog stops.
     pub(crate) async fn confirm_moves(&self, catalog: &Catalog) {
         let mut changes = catalog.watch();
         loop {

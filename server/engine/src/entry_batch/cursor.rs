@@ -1,4 +1,4 @@
-//! The position at which an export continues. It names the first entry that is still to be sent.
+//! The position at which a read of entries continues. It names the first entry that is still to be sent.
 //!
 //! ```text
 //! cursor := empty                                                                  the start
@@ -22,8 +22,8 @@ pub(super) enum Cursor {
     Rows(Vec<u8>, Option<Position>),
 }
 
-/// The cursor at which an export continues after [`crate::Engine::narrow`]. Clipping reorders the range entries, so
-/// they are sent again.
+/// The cursor at which a read of entries continues after [`crate::Engine::narrow`]. Clipping reorders the range
+/// entries, so they are sent again.
 pub fn narrowed_cursor(cursor: &Bytes) -> Bytes {
     match Cursor::decode(cursor) {
         Ok(Cursor::Ranges(_)) => Bytes::new(),
@@ -61,7 +61,7 @@ impl Cursor {
                 let qualifier = r.slice(rest.len(), "qualifier too long")?.to_vec();
                 Ok(Cursor::Rows(r.take(r.remaining())?.to_vec(), Some((point, qualifier))))
             }
-            _ => Err(Malformed("unknown kind of export cursor")),
+            _ => Err(Malformed("unknown kind of entry cursor")),
         }
     }
 }

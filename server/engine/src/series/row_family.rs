@@ -1,7 +1,7 @@
-//! [`GroupReader`]: reads the columns of one row and family, and loads their time blocks on demand.
+//! [`RowFamilyReader`]: reads the columns of one row and family, and loads their time blocks on demand.
 //!
 //! ```text
-//! enter    buffers the group's part of the head, and lists the columns of the head and the directory entry
+//! enter    buffers the row family's part of the head, and lists the columns of the head and the directory entry
 //! open     finds a column's newest time block at or before a start, and decodes it
 //! ```
 //! A column is searched from the newest time block that may hold it, so the cost of its latest cell does not depend on
@@ -12,11 +12,11 @@
 use super::block::{fill_regular, unite};
 use super::column_list::{ColumnList, ListedColumn};
 use super::columns::{Column, ColumnSet, digest};
-use super::cursor::{GroupCursor, Tier};
+use super::cursor::{RowFamilyCursor, Tier};
 use super::encoding::values::DecodeScratch;
 use super::merge_operator::count_points;
 use super::parts::{Parts, newest_points};
-use super::record_key::group_family;
+use super::record_key::family_of;
 use super::summary;
 use crate::api::EngineError;
 use crate::range_entry::RangeEntries;
@@ -28,21 +28,21 @@ use std::ops::{Range, RangeInclusive};
 use tidemark_base::codec::Malformed;
 use tidemark_base::{FamilyId, TimestampRange};
 
-/// The most decoded sets whose allocations the next group reuses.
+/// The most decoded sets whose allocations the next row family reuses.
 const REUSED_SETS_MAX: usize = 16;
 /// The index of the set that holds one column of a time block that is not decoded whole.
 const SINGLE_COLUMN: usize = 0;
 /// The index of the set that holds the newest point.
 const NEWEST_POINT: usize = 1;
 
-/// Limits on what the iterator buffers for one group.
+/// Limits on what the iterator buffers for one row family.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BufferLimits {
     /// Bytes of encoded parts.
     pub(super) bytes_max: usize,
     /// Decoded cells, at about 20 bytes each. May be exceeded by one time block.
     pub(super) cells_max: usize,
-    /// Encoded bytes read from one group. Reading more fails with [`EngineError::NotInMemory`].
+    /// Encoded bytes read from one row family. Reading more fails with [`EngineError::NotInMemory`].
     pub(super) read_bytes_max: usize,
 }
 
@@ -91,7 +91,7 @@ impl TimeWindow {
     }
 }
 
-/// Why a group could not be read.
+/// Why a row family could not be read.
 pub(super) enum Failure {
     Engine(EngineError),
     Malformed(Malformed),
@@ -109,12 +109,12 @@ impl From<Malformed> for Failure {
     }
 }
 
-/// Reads the group at which its cursor stands.
-pub(super) struct GroupReader<G> {
+/// Reads the row family at which its cursor stands.
+pub(super) struct RowFamilyReader<G> {
     pub(super) cursor: G,
     /// `None` selects everything.
     pub(super) selection: Option<Selection>,
-    /// `esc(row) | family` of the group that was entered last.
+    /// `esc(row) | family` of the row family that was entered last.
     pub(super) prefix: Vec<u8>,
     /// Families without a window are read in full.
     windows: Vec<TimeWindow>,
@@ -133,7 +133,7 @@ pub(super) struct GroupReader<G> {
     parts: Parts,
     /// Bytes read from the cursor, buffered or not.
     read_bytes: usize,
-    /// The timestamp of [`NEWEST_POINT`], if that has all cells of the group from there on.
+    /// The timestamp of [`NEWEST_POINT`], if that has all cells of the row family from there on.
     newest_point: Option<i64>,
     /// [`SINGLE_COLUMN`], [`NEWEST_POINT`], then `whole_sets` decoded time blocks, then spare sets.
     sets: Vec<ColumnSet>,
@@ -166,9 +166,9 @@ struct OpenColumn {
 /// The start of a time block, and its parts if they fitted into the buffer.
 type Fetched = Option<(i64, Option<Range<usize>>)>;
 
-impl<G: GroupCursor> GroupReader<G> {
-    pub(super) fn new(cursor: G, limits: BufferLimits, windows: Vec<TimeWindow>) -> GroupReader<G> {
-        GroupReader {
+impl<G: RowFamilyCursor> RowFamilyReader<G> {
+    pub(super) fn new(cursor: G, limits: BufferLimits, windows: Vec<TimeWindow>) -> RowFamilyReader<G> {
+        RowFamilyReader {
             cursor,
             selection: None,
             prefix: Vec::new(),
@@ -192,21 +192,21 @@ impl<G: GroupCursor> GroupReader<G> {
         }
     }
 
-    /// The selected columns of the group, sorted. A column may turn out to have no cells.
+    /// The selected columns of the row family, sorted. A column may turn out to have no cells.
     pub(super) fn columns(&self) -> &[ListedColumn] {
         self.columns.get()
     }
 
-    /// Lists the columns of the cursor's group, unless it is the one that was entered last.
+    /// Lists the columns of the cursor's row family, unless it is the one that was entered last.
     pub(super) fn enter(&mut self) -> Result<(), Failure> {
-        let prefix = self.cursor.group().unwrap_or_default();
+        let prefix = self.cursor.row_family().unwrap_or_default();
         if prefix == self.prefix {
             return Ok(());
         }
         self.prefix.clear();
         self.prefix.extend_from_slice(prefix);
         self.clear();
-        self.family = group_family(&self.prefix);
+        self.family = family_of(&self.prefix);
         let Some(starts) = self.needed_starts().filter(|starts| !starts.is_empty()) else {
             return Ok(());
         };
@@ -227,7 +227,7 @@ impl<G: GroupCursor> GroupReader<G> {
         self.empty_through = None;
         self.parts.clear();
         (self.read_bytes, self.newest_point) = (0, None);
-        // Spare sets keep their memory, so only those that the last group needed are kept.
+        // Spare sets keep their memory, so only those that the last row family needed are kept.
         self.sets
             .truncate(NEWEST_POINT + 1 + self.whole_sets.min(REUSED_SETS_MAX));
         (self.whole_sets, self.decoded_cells) = (0, 0);
@@ -256,7 +256,8 @@ impl<G: GroupCursor> GroupReader<G> {
             columns.for_each(|(qualifier, newest)| self.columns.add(qualifier, i64::MIN, newest));
             return Ok(());
         }
-        // The group has too many columns for the directory. Unless the read names some, only the blocks can list them.
+        // The row family has too many columns for the directory. Unless the read names some, only the blocks can list
+        // them.
         if let Some(named) = self.selection.as_ref().and_then(|s| s.qualifiers.named(self.family)) {
             named.iter().for_each(|name| self.columns.add(name, i64::MIN, newest));
             return Ok(());
@@ -528,7 +529,7 @@ fn column_filter(selection: Option<&Selection>, family: FamilyId) -> impl Fn(&[u
 
 /// Calls `each` with the parts of a time block that did not fit into the buffer.
 fn read_again(
-    cursor: &mut impl GroupCursor,
+    cursor: &mut impl RowFamilyCursor,
     start: i64,
     tier: Tier,
     mut each: impl FnMut(&[u8]) -> Result<(), Malformed>,
@@ -575,5 +576,5 @@ impl OpenColumn {
 }
 
 #[cfg(test)]
-#[path = "group_tests.rs"]
+#[path = "row_family_tests.rs"]
 mod tests;

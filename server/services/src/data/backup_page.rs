@@ -1,4 +1,4 @@
-//! `Export`: one page of a backup, read by the leader of the tablet in which the requested range starts.
+//! `ReadBackupPage`: one page of a backup, read by the leader of the tablet in which the requested range starts.
 
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{row_ranges, wire_family, wire_range};
@@ -9,19 +9,19 @@ use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_reques
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
-use tidemark_tablet::{ExportMark, ExportPage, ExportPosition, ExportRecord, ExportRequest, Tablet};
+use tidemark_tablet::{BackupMark, BackupPage, BackupPageRequest, BackupPosition, BackupRecord, Tablet};
 
-/// Handles `Export`.
-pub async fn export(
+/// Handles `ReadBackupPage`.
+pub async fn read_backup_page(
     context: &ServiceContext,
     call: &Call,
-    request: v1::ExportRequest,
-) -> Result<v1::ExportResponse, Failure> {
+    request: v1::ReadBackupPageRequest,
+) -> Result<v1::ReadBackupPageResponse, Failure> {
     let rows = row_ranges(request.range.as_slice())?
         .pop()
         .unwrap_or_else(RowRange::all);
     if rows.is_empty() {
-        return Err(Error::invalid(Reason::RequestInvalid, "the range to export is empty").into());
+        return Err(Error::invalid(Reason::RequestInvalid, "the range to read is empty").into());
     }
     let mut table = table_with_id(context, &request.table, request.table_id).await?;
     loop {
@@ -50,47 +50,47 @@ pub(super) async fn table_with_id(context: &ServiceContext, name: &str, id: u64)
 async fn page(
     context: &ServiceContext,
     call: &Call,
-    request: &v1::ExportRequest,
+    request: &v1::ReadBackupPageRequest,
     tablet: &TabletRecord,
     rows: &RowRange,
-) -> Result<v1::ExportResponse, Failure> {
+) -> Result<v1::ReadBackupPageResponse, Failure> {
     let permit = &ScanPermit::default();
     let local = |replica: Tablet| async move {
         context.read_index_waiters.confirm(&replica).await?;
         let permit = permit.take(&context.admission, &call.principal).await?;
-        let read = ExportRequest {
+        let read = BackupPageRequest {
             rows: rows.clone(),
             revision: request.revision,
-            export: context.rng_source.next_u64(),
+            backup: context.rng_source.next_u64(),
             since: request.since.as_ref().map(mark),
             full: request.full,
             previous: request.previous.as_ref().map(mark),
             inside: request.inside.as_ref().map(position),
         };
-        let page = replica.export_page(read, permit).await?;
+        let page = replica.read_backup_page(read, permit).await?;
         Ok(wire_page(page, &replica.descriptor().range))
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| async move {
         let request = forwarded_request(context, request.clone(), hop);
-        Ok(client.export(request).await?.into_inner())
+        Ok(client.read_backup_page(request).await?.into_inner())
     };
     let policy = Forwarding::read(ReplicaChoice::Leader);
     let (response, _) = at_leader(context, call, tablet, policy, local, remote).await?;
     Ok(response)
 }
 
-fn mark(wire: &v1::ExportMark) -> ExportMark {
-    ExportMark {
-        record: ExportRecord {
-            export: wire.export,
+fn mark(wire: &v1::BackupMark) -> BackupMark {
+    BackupMark {
+        record: BackupRecord {
+            backup: wire.backup,
             index: wire.index,
         },
         now_micros: wire.now_micros,
     }
 }
 
-fn position(wire: &v1::ExportPosition) -> ExportPosition {
-    ExportPosition {
+fn position(wire: &v1::BackupPosition) -> BackupPosition {
+    BackupPosition {
         cut: CommitTs {
             epoch: wire.cut_epoch,
             hlc: wire.cut_hlc,
@@ -101,8 +101,8 @@ fn position(wire: &v1::ExportPosition) -> ExportPosition {
     }
 }
 
-fn wire_position(position: ExportPosition) -> v1::ExportPosition {
-    v1::ExportPosition {
+fn wire_position(position: BackupPosition) -> v1::BackupPosition {
+    v1::BackupPosition {
         cut_epoch: position.cut.epoch,
         cut_hlc: position.cut.hlc,
         replaced: position.replaced,
@@ -110,8 +110,8 @@ fn wire_position(position: ExportPosition) -> v1::ExportPosition {
     }
 }
 
-fn wire_page(page: ExportPage, tablet: &RowRange) -> v1::ExportResponse {
-    v1::ExportResponse {
+fn wire_page(page: BackupPage, tablet: &RowRange) -> v1::ReadBackupPageResponse {
+    v1::ReadBackupPageResponse {
         families: page.schema.families.iter().map(wire_family).collect(),
         now_micros: page.now_micros,
         range: Some(wire_range(&page.rows)),
@@ -122,8 +122,8 @@ fn wire_page(page: ExportPage, tablet: &RowRange) -> v1::ExportResponse {
         visible_cells: page.visible_cells,
         counted_from: page.counted_from,
         diverged: page.diverged,
-        mark: page.mark.map(|mark| v1::ExportMark {
-            export: mark.record.export,
+        mark: page.mark.map(|mark| v1::BackupMark {
+            backup: mark.record.backup,
             index: mark.record.index,
             now_micros: mark.now_micros,
         }),

@@ -1,11 +1,11 @@
-//! Checks the cells and blocks of a backup, and turns them into a chunk (ADR 68).
+//! Checks the cells and blocks of a backup, and turns them into an entry batch (ADR 68).
 //!
 //! They get commit timestamps from 1970, below those of all writes. The layer decides their order, so the result does
 //! not depend on the order or the repetition of requests. A hash of the data fills the rest, so that two values at one
 //! coordinate do not get the same commit timestamp (R5) by accident, even if they are given the same layer.
 
-use super::Chunk;
-use super::builder::ChunkBuilder;
+use super::EntryBatch;
+use super::builder::EntryBatchBuilder;
 use crate::read::blocks::MERGED_CELLS_MAX;
 use crate::series::is_block;
 use crate::series::record_key::time_block;
@@ -21,18 +21,18 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 const BLOCK_CELLS_MAX: u64 = 64 << 20;
 const WRONG_TYPE: Malformed = Malformed("a value does not have the type of its column");
 
-impl Chunk {
+impl EntryBatch {
     /// The packed cells and packed blocks within `rows`, and the number of their cells. Decodes and checks every value.
     pub fn from_backup(
         (cells, blocks): (&[u8], &[u8]),
         layer: u16,
         rows: &RowRange,
         schema: &TableSchema,
-    ) -> Result<(Chunk, u64), Malformed> {
+    ) -> Result<(EntryBatch, u64), Malformed> {
         let mut loader = Loader {
             schema,
             layer,
-            builder: ChunkBuilder::default(),
+            builder: EntryBatchBuilder::default(),
             cutter: BlockCutter::default(),
             coordinates: HashSet::new(),
             cells: 0,
@@ -55,7 +55,7 @@ impl Chunk {
 struct Loader<'a> {
     schema: &'a TableSchema,
     layer: u16,
-    builder: ChunkBuilder,
+    builder: EntryBatchBuilder,
     cutter: BlockCutter,
     coordinates: HashSet<(u128, i64)>,
     cells: u64,

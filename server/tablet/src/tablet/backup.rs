@@ -1,6 +1,6 @@
 //! Reads pages of visible cells for backups, in full or as the changes since a mark, and loads them (ADRs 54 and 68).
 //!
-//! INV-83: applying a page to the rows as an earlier export saw them gives the rows as they are now.
+//! INV-83: applying a page to the rows as an earlier backup saw them gives the rows as they are now.
 //!
 //! ```text
 //! the tablet lacks the mark's record (INV-92)       all rows are replaced
@@ -11,10 +11,10 @@
 //! In the last case, a cell can only have been overwritten, evicted or expired, which a restore repeats.
 
 use super::Tablet;
+use crate::apply::since_backup::SinceBackup;
 use crate::apply::state::{ApplyState, KEY_APPLY_STATE, for_each};
-use crate::apply::unexported::Unexported;
 use crate::command::operation::load::{self, Load};
-use crate::command::operation::record_export::{self, ExportRecord, Exports, KEY_EXPORTS, RecordExport};
+use crate::command::operation::record_backup::{self, BackupRecord, Backups, KEY_BACKUPS, RecordBackup};
 use crate::error;
 use crate::propose::proposal::{Foreign, Proposal};
 use crate::read::spawn_scan;
@@ -28,7 +28,7 @@ use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{
     CellRef, CommitTs, Error, ErrorKind, FamilyId, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
 };
-use tidemark_engine::{BlockRead, BlockSink, CancelCheck, Chunk, Engine, EngineError, VisibleBlock};
+use tidemark_engine::{BlockRead, BlockSink, CancelCheck, Engine, EngineError, EntryBatch, VisibleBlock};
 
 /// A page ends with the row in which it reaches this size, or has examined this many cells of blocks.
 const PAGE_BYTES: usize = 2 << 20;
@@ -38,21 +38,21 @@ const ROW_WORK: u64 = 256;
 const CELL_WORK: u64 = 16;
 /// A row that takes the page beyond this size, or beyond twice the work for cells that it returns, gets its own pages.
 const PAGE_BYTES_MAX: usize = 8 << 20;
-/// How long garbage collection is held for such a row.
-const HOLD_HLC: u64 = (10 * 60 * 1_000) << 16;
+/// How long garbage collection is pinned for such a row.
+const PIN_HLC: u64 = (10 * 60 * 1_000) << 16;
 
-/// Identifies the writes that an export has seen.
+/// Identifies the writes that a backup has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExportMark {
-    /// A tablet that has this record has everything that the export saw.
-    pub record: ExportRecord,
-    /// The export lacks the cells that had expired at this time.
+pub struct BackupMark {
+    /// A tablet that has this record has everything that the backup saw.
+    pub record: BackupRecord,
+    /// The backup lacks the cells that had expired at this time.
     pub now_micros: i64,
 }
 
 /// The progress through a row that exceeds a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExportPosition {
+pub struct BackupPosition {
     /// All pages read the row as of this commit timestamp.
     pub cut: CommitTs,
     /// Whether the row is replaced. Its first page decides that.
@@ -61,28 +61,28 @@ pub struct ExportPosition {
     pub after: Option<Bytes>,
 }
 
-/// What [`Tablet::export_page`] reads.
+/// What [`Tablet::read_backup_page`] reads.
 #[derive(Clone, Debug)]
-pub struct ExportRequest {
+pub struct BackupPageRequest {
     /// The rows, which must start in the tablet. The page may end earlier.
     pub rows: RowRange,
     /// The least schema revision to read with.
     pub revision: u64,
-    /// A random number, which becomes the ID of the export unless `previous` is continued.
-    pub export: u64,
-    /// The mark of an earlier export of these rows; `None` for all cells.
-    pub since: Option<ExportMark>,
-    /// Return all cells, and use `since` only for [`ExportPage::diverged`].
+    /// A random number, which becomes the ID of the backup unless `previous` is continued.
+    pub backup: u64,
+    /// The mark of an earlier backup of these rows; `None` for all cells.
+    pub since: Option<BackupMark>,
+    /// Return all cells, and use `since` only for [`BackupPage::diverged`].
     pub full: bool,
     /// The mark of the preceding page, if that was read from this tablet or an ancestor.
-    pub previous: Option<ExportMark>,
+    pub previous: Option<BackupMark>,
     /// Continues the first row of `rows`.
-    pub inside: Option<ExportPosition>,
+    pub inside: Option<BackupPosition>,
 }
 
-/// The result of [`Tablet::export_page`].
+/// The result of [`Tablet::read_backup_page`].
 #[derive(Clone, Debug)]
-pub struct ExportPage {
+pub struct BackupPage {
     /// The schema that was in effect.
     pub schema: Arc<TableSchema>,
     /// The time at which TTLs were evaluated.
@@ -101,12 +101,12 @@ pub struct ExportPage {
     pub visible_cells: u64,
     /// The timestamp below which unchanged partitions were not read.
     pub counted_from: i64,
-    /// The tablet lacks the record of `since`, so it may have lost writes that the earlier export saw.
+    /// The tablet lacks the record of `since`, so it may have lost writes that the earlier backup saw.
     pub diverged: bool,
-    /// Covers this page, and the preceding ones with the same export ID. `None` if it could not be recorded.
-    pub mark: Option<ExportMark>,
+    /// Covers this page, and the preceding ones with the same backup ID. `None` if it could not be recorded.
+    pub mark: Option<BackupMark>,
     /// Set if more pages of the page's only row follow.
-    pub inside: Option<ExportPosition>,
+    pub inside: Option<BackupPosition>,
 }
 
 impl Tablet {
@@ -114,7 +114,11 @@ impl Tablet {
     /// Cancellation and `guard` work as in [`Tablet::digest`].
     ///
     /// Fails with `TABLET_BEHIND` before the requested revision, and with `PIN_EXPIRED` if a position is too old.
-    pub async fn export_page(&self, mut request: ExportRequest, guard: impl Send + 'static) -> Result<ExportPage> {
+    pub async fn read_backup_page(
+        &self,
+        mut request: BackupPageRequest,
+        guard: impl Send + 'static,
+    ) -> Result<BackupPage> {
         let schema = self.schema().filter(|schema| schema.revision >= request.revision);
         let schema = schema.ok_or_else(error::schema_pending)?;
         request.rows = match request.inside {
@@ -125,12 +129,12 @@ impl Tablet {
         let (tablet, previous) = (self.clone(), request.previous);
         // Only the mark of its first page is older than the cut of a large row.
         if !previous.is_some_and(|mark| self.has_record(mark.record)) {
-            let (export, now_micros) = (request.export, 0);
+            let (backup, now_micros) = (request.backup, 0);
             let begun = cut
                 .is_none()
-                .then(|| self.record_export(RecordExport { export, begins: true }));
+                .then(|| self.record_backup(RecordBackup { backup, begins: true }));
             let record = futures::future::OptionFuture::from(begun).await.flatten();
-            request.previous = record.map(|record| ExportMark { record, now_micros });
+            request.previous = record.map(|record| BackupMark { record, now_micros });
         }
         let read = move |should_continue: CancelCheck<'_>| {
             let read =
@@ -150,24 +154,24 @@ impl Tablet {
         }
         if page.rows.is_empty() {
             let now_hlc = (page.now_micros.unsigned_abs() / 1_000) << 16;
-            let until_hlc = now_hlc.max(state.hlc_max).saturating_add(HOLD_HLC);
+            let until_hlc = now_hlc.max(state.hlc_max).saturating_add(PIN_HLC);
             let cut = CommitTs {
                 epoch: page.schema.epoch.max(state.greatest_epoch),
-                hlc: self.hold_purge_horizon(until_hlc).await?,
+                hlc: self.pin_purge_horizon(until_hlc).await?,
                 region: RegionId(u16::MAX),
             };
             page.rows = RowRange::row(&start);
             (page.replaced_ranges, page.replaced_buckets) = (Vec::new(), Vec::new());
-            page.inside = Some(ExportPosition {
+            page.inside = Some(BackupPosition {
                 cut,
                 replaced: false,
                 after: None,
             });
         }
         if let Some(mark) = page.mark {
-            let (export, begins) = (mark.record.export, false);
-            let record = self.record_export(RecordExport { export, begins }).await;
-            page.mark = record.map(|record| ExportMark { record, ..mark });
+            let (backup, begins) = (mark.record.backup, false);
+            let record = self.record_backup(RecordBackup { backup, begins }).await;
+            page.mark = record.map(|record| BackupMark { record, ..mark });
         }
         Ok(page)
     }
@@ -181,7 +185,7 @@ impl Tablet {
             self.descriptor().range.clone(),
         );
         let check = move |_: CancelCheck<'_>| {
-            let checked = Chunk::from_backup((&cells, &blocks), layer, &rows, &schema);
+            let checked = EntryBatch::from_backup((&cells, &blocks), layer, &rows, &schema);
             checked.map_err(|e| Error::invalid(Reason::RequestInvalid, format!("cannot load the page: {}", e.0)))
         };
         let (cells, count) = spawn_scan(guard, check).await?;
@@ -198,28 +202,28 @@ impl Tablet {
         proposed.await.map(|_| count)
     }
 
-    fn has_record(&self, record: ExportRecord) -> bool {
-        let found = self.engine().and_then(|engine| unexported_since(&*engine, record));
+    fn has_record(&self, record: BackupRecord) -> bool {
+        let found = self.engine().and_then(|engine| arrived_since(&*engine, record));
         found.is_ok_and(|found| found.is_some())
     }
 
-    /// A failure only makes the next export larger, so it is no error: a tablet with a full disk can be backed up.
-    async fn record_export(&self, command: RecordExport) -> Option<ExportRecord> {
-        let (export, command) = (command.export, record_export::encode(command));
+    /// A failure only makes the next backup larger, so it is no error: a tablet with a full disk can be backed up.
+    async fn record_backup(&self, command: RecordBackup) -> Option<BackupRecord> {
+        let (backup, command) = (command.backup, record_backup::encode(command));
         let proposed = self.propose_and_wait(command.len(), |responder| Proposal::Encoded(command, responder));
         let index = Reader::new(&proposed.await.ok()?).u64().ok()?;
-        Some(ExportRecord { export, index })
+        Some(BackupRecord { backup, index })
     }
 }
 
-/// Blocks. The page has no rows if the first one is too large for it. Its mark is that of the request, whose export
+/// Blocks. The page has no rows if the first one is too large for it. Its mark is that of the request, whose backup
 /// has begun.
 pub(crate) fn read_page(
     engine: &dyn Engine,
     (schema, now_micros): (Arc<TableSchema>, i64),
-    request: &ExportRequest,
+    request: &BackupPageRequest,
     should_continue: CancelCheck<'_>,
-) -> std::result::Result<ExportPage, EngineError> {
+) -> std::result::Result<BackupPage, EngineError> {
     let inside = request.inside.as_ref();
     let read = BlockRead {
         rows: request.rows.clone(),
@@ -229,16 +233,16 @@ pub(crate) fn read_page(
     };
     let mut cursor = engine.read_blocks(&read, should_continue)?;
     // Read after the snapshot was taken, so it errs towards copying more.
-    let unexported = request.since.map(|since| unexported_since(engine, since.record));
-    let unexported = unexported.transpose()?.flatten();
+    let since_backup = request.since.map(|since| arrived_since(engine, since.record));
+    let since_backup = since_backup.transpose()?.flatten();
     let is_usable = !request.full && request.since.is_some_and(|since| since.now_micros <= now_micros);
-    let changes = Changes::load(engine, unexported.filter(|_| is_usable))?;
+    let changes = Changes::load(engine, since_backup.filter(|_| is_usable))?;
     let replaces_first = || changes.least_hlc(&request.rows.start) == 0;
     let replaced = inside.map(|at| at.after.as_ref().map_or_else(replaces_first, |_| at.replaced));
     let counted_from = cursor.complete_from(changes.row_hlc.filter(|_| replaced != Some(true)).unwrap_or(0))?;
     let mut writer = PageWriter::new(&changes, replaced, counted_from);
     let stopped = cursor.read(&mut writer)?;
-    let mut page = ExportPage {
+    let mut page = BackupPage {
         schema,
         now_micros,
         rows: request.rows.clone(),
@@ -248,8 +252,8 @@ pub(crate) fn read_page(
         replaced_buckets: Vec::new(),
         visible_cells: writer.visible_cells,
         counted_from,
-        diverged: request.since.is_some() && unexported.is_none(),
-        mark: request.previous.map(|mark| ExportMark {
+        diverged: request.since.is_some() && since_backup.is_none(),
+        mark: request.previous.map(|mark| BackupMark {
             now_micros: mark.now_micros.max(now_micros),
             ..mark
         }),
@@ -257,7 +261,7 @@ pub(crate) fn read_page(
     };
     if let Some((at, replaced)) = inside.zip(replaced) {
         let (cut, after) = (at.cut, stopped.and_then(|position| position.inside));
-        page.inside = after.is_some().then_some(ExportPosition { cut, replaced, after });
+        page.inside = after.is_some().then_some(BackupPosition { cut, replaced, after });
         return Ok(page);
     }
     if let Some(position) = stopped {
@@ -275,7 +279,7 @@ pub(crate) fn read_page(
     Ok(page)
 }
 
-impl ExportPage {
+impl BackupPage {
     fn remove_row(&mut self, row: &[u8]) -> std::result::Result<(), Malformed> {
         let (mut cells, mut blocks) = (CellsBuilder::new(), BlocksBuilder::default());
         for_each_cell(&self.cells, |cell| _ = (cell.row != row).then(|| cells.push(cell)))?;
@@ -286,19 +290,19 @@ impl ExportPage {
 }
 
 fn inconsistent(error: Malformed) -> EngineError {
-    EngineError::Inconsistent(format!("export: {}", error.0))
+    EngineError::Inconsistent(format!("backup: {}", error.0))
 }
 
-/// What has arrived since an export began; `None` if the tablet lacks its record. Reads from the engine, because the
+/// What has arrived since a backup began; `None` if the tablet lacks its record. Reads from the engine, because the
 /// published state can be behind a snapshot.
-fn unexported_since(engine: &dyn Engine, record: ExportRecord) -> std::result::Result<Option<Unexported>, EngineError> {
+fn arrived_since(engine: &dyn Engine, record: BackupRecord) -> std::result::Result<Option<SinceBackup>, EngineError> {
     // In this order, because a command moves the bounds from the first record to the second.
     let state = engine.state(KEY_APPLY_STATE)?.map(|bytes| ApplyState::decode(&bytes));
-    let latest = state.transpose().map_err(inconsistent)?.map(|state| state.unexported);
-    let exports = Exports::decode(&engine.state(KEY_EXPORTS)?.unwrap_or_default()).map_err(inconsistent)?;
-    Ok(exports.get(record).zip(latest).map(|(mut unexported, latest)| {
-        unexported.add(latest);
-        unexported
+    let latest = state.transpose().map_err(inconsistent)?.map(|state| state.since_backup);
+    let backups = Backups::decode(&engine.state(KEY_BACKUPS)?.unwrap_or_default()).map_err(inconsistent)?;
+    Ok(backups.get(record).zip(latest).map(|(mut since_backup, latest)| {
+        since_backup.add(latest);
+        since_backup
     }))
 }
 
@@ -311,9 +315,9 @@ struct Changes {
 }
 
 impl Changes {
-    fn load(engine: &dyn Engine, unexported: Option<Unexported>) -> std::result::Result<Changes, EngineError> {
-        let (unexported, mut deletes) = (unexported.filter(|since| !since.changes_limit), Deletes::default());
-        if let Some(unexported) = unexported {
+    fn load(engine: &dyn Engine, since_backup: Option<SinceBackup>) -> std::result::Result<Changes, EngineError> {
+        let (since_backup, mut deletes) = (since_backup.filter(|since| !since.changes_limit), Deletes::default());
+        if let Some(since_backup) = since_backup {
             // In this order, because a freeze moves deletes from the first record to the second.
             let recent = for_each(engine, PREFIX_RECENT, 1_024, |key, value| {
                 load_recent(&mut deletes, key, value)
@@ -323,9 +327,9 @@ impl Changes {
                 deletes.add_all(Deletes::read(&mut Reader::new(&bytes)).map_err(inconsistent)?);
             }
             let limits = engine.limits();
-            deletes.retain_from(|kind, family| least_relevant_hlc(unexported, &limits, kind, family));
+            deletes.retain_from(|kind, family| least_relevant_hlc(since_backup, &limits, kind, family));
         }
-        let row_hlc = unexported.map(|unexported| unexported.row_hlc);
+        let row_hlc = since_backup.map(|since_backup| since_backup.row_hlc);
         Ok(Changes { row_hlc, deletes })
     }
 
@@ -340,9 +344,9 @@ impl Changes {
 /// From which hlc on deletes of a kind may have changed a row in a way that a restore does not repeat.
 ///
 /// Under a version limit that includes old deletes. With a limit of 1, a late put at timestamp 9 evicts the cell at 5,
-/// although a delete that was committed after it, and that an earlier export has seen, hides the put itself. A limit
+/// although a delete that was committed after it, and that an earlier backup has seen, hides the put itself. A limit
 /// that was raised acts in the same way. One that never was only keeps the newest versions, as a restore does.
-fn least_relevant_hlc(unexported: Unexported, limits: &[VersionLimit], kind: Kind, family: Option<FamilyId>) -> u64 {
+fn least_relevant_hlc(since_backup: SinceBackup, limits: &[VersionLimit], kind: Kind, family: Option<FamilyId>) -> u64 {
     let of_family = || {
         limits
             .iter()
@@ -351,16 +355,16 @@ fn least_relevant_hlc(unexported: Unexported, limits: &[VersionLimit], kind: Kin
     let slots = |limit: &VersionLimit| limit.max_versions.unwrap_or(u32::MAX);
     let raises =
         |a: &VersionLimit, b: &VersionLimit| a.family == b.family && a.commit_ts < b.commit_ts && slots(a) < slots(b);
-    let reordered = if unexported.is_late {
+    let reordered = if since_backup.is_late {
         0
     } else {
-        unexported.row_hlc.min(unexported.delete_hlc)
+        since_backup.row_hlc.min(since_backup.delete_hlc)
     };
     match kind {
         Kind::Limit if of_family().any(|a| of_family().any(|b| raises(a, b))) => reordered,
         Kind::Limit => u64::MAX,
         Kind::Delete | Kind::Expiry if of_family().any(|limit| limit.max_versions.is_some()) => reordered,
-        Kind::Delete | Kind::Expiry => unexported.delete_hlc,
+        Kind::Delete | Kind::Expiry => since_backup.delete_hlc,
     }
 }
 

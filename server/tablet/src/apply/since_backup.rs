@@ -1,7 +1,7 @@
-//! [`Unexported`]: bounds on the row entries that a tablet has applied since an export began (INV-83).
+//! [`SinceBackup`]: bounds on the row entries that a tablet has applied since a backup began (INV-83).
 //!
 //! ```text
-//! unexported := row_hlc u64 | delete_hlc u64 | is_late u8 | changes_limit u8
+//! since_backup := row_hlc u64 | delete_hlc u64 | is_late u8 | changes_limit u8
 //! ```
 //! A backup finds its changes by them. They hold whatever brought the entries: a client, a lagging peer, a copy or a
 //! repair.
@@ -9,11 +9,11 @@
 use crate::apply::state::TabletState;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{CommitTs, VersionLimit};
-use tidemark_engine::chunk::Chunk;
+use tidemark_engine::entry_batch::EntryBatch;
 
 /// What has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unexported {
+pub(crate) struct SinceBackup {
     /// No cell has a smaller hlc, except in rows that `delete_hlc` selects.
     pub(crate) row_hlc: u64,
     /// No tombstone or limit entry has a smaller hlc.
@@ -24,15 +24,15 @@ pub(crate) struct Unexported {
     pub(crate) changes_limit: bool,
 }
 
-impl Unexported {
-    pub(crate) const NONE: Unexported = Unexported {
+impl SinceBackup {
+    pub(crate) const NONE: SinceBackup = SinceBackup {
         row_hlc: u64::MAX,
         delete_hlc: u64::MAX,
         is_late: false,
         changes_limit: false,
     };
 
-    pub(crate) fn add(&mut self, other: Unexported) {
+    pub(crate) fn add(&mut self, other: SinceBackup) {
         self.row_hlc = self.row_hlc.min(other.row_hlc);
         self.delete_hlc = self.delete_hlc.min(other.delete_hlc);
         self.is_late |= other.is_late;
@@ -44,8 +44,8 @@ impl Unexported {
         out.extend([self.is_late, self.changes_limit].map(u8::from));
     }
 
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Unexported, Malformed> {
-        Ok(Unexported {
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<SinceBackup, Malformed> {
+        Ok(SinceBackup {
             row_hlc: r.u64()?,
             delete_hlc: r.u64()?,
             is_late: r.u8()? != 0,
@@ -57,50 +57,50 @@ impl Unexported {
 impl TabletState {
     fn note_epoch(&mut self, commit_ts: CommitTs) {
         let epoch = self.epoch().max(self.apply_state.entries.epoch);
-        self.apply_state.unexported.is_late |= commit_ts.epoch < epoch;
+        self.apply_state.since_backup.is_late |= commit_ts.epoch < epoch;
     }
 
     /// Accounts for the cells of a row.
     pub(crate) fn note_cells(&mut self, commit_ts: CommitTs) {
         self.note_epoch(commit_ts);
-        let unexported = &mut self.apply_state.unexported;
-        unexported.row_hlc = unexported.row_hlc.min(commit_ts.hlc);
+        let since_backup = &mut self.apply_state.since_backup;
+        since_backup.row_hlc = since_backup.row_hlc.min(commit_ts.hlc);
     }
 
     /// Accounts for a tombstone.
     pub(crate) fn note_delete(&mut self, commit_ts: CommitTs) {
         self.note_epoch(commit_ts);
-        let unexported = &mut self.apply_state.unexported;
-        unexported.delete_hlc = unexported.delete_hlc.min(commit_ts.hlc);
+        let since_backup = &mut self.apply_state.since_backup;
+        since_backup.delete_hlc = since_backup.delete_hlc.min(commit_ts.hlc);
     }
 
     /// Accounts for a limit entry. One that repeats the setting acts like a delete: only through other deletes.
     pub(crate) fn note_limit(&mut self, limit: &VersionLimit) {
         let family = self.schema.as_ref().and_then(|schema| schema.family(limit.family));
         let is_change = family.is_some_and(|family| family.max_versions != limit.max_versions);
-        self.apply_state.unexported.changes_limit |= is_change;
+        self.apply_state.since_backup.changes_limit |= is_change;
         self.note_delete(limit.commit_ts);
     }
 
-    /// Accounts for a chunk.
+    /// Accounts for an entry batch.
     ///
     /// A copy brings all cells of the rows in which this tablet has purged a recent delete (INV-51). A backup replaces
     /// those rows, instead of taking every row from their oldest cell on.
-    pub(crate) fn note_chunk(&mut self, chunk: &Chunk) -> Result<(), Malformed> {
-        for limit in chunk.limits() {
+    pub(crate) fn note_entry_batch(&mut self, entry_batch: &EntryBatch) -> Result<(), Malformed> {
+        for limit in entry_batch.limits() {
             // Every copy repeats the limit entries.
             if !self.recent_deletes.has_limit(&limit) && !self.purged_deletes.has_limit(&limit) {
                 self.note_limit(&limit);
             }
         }
-        chunk.visit_tombstones(|tombstone| self.note_delete(tombstone.commit_ts));
+        entry_batch.visit_tombstones(|tombstone| self.note_delete(tombstone.commit_ts));
         let peers = self.schema.iter().flat_map(|schema| &schema.peers);
         let common_hlc = peers
             .map(|peer| self.sync.peer(*peer).common.hlc())
             .min()
             .unwrap_or(u64::MAX);
         let (purged, mut last) = (self.purged_deletes.clone(), (Vec::new(), false));
-        chunk.visit_commits(|row, commit_ts| {
+        entry_batch.visit_commits(|row, commit_ts| {
             if commit_ts.hlc <= common_hlc && last.0 != row {
                 last = (row.to_vec(), purged.has_row_delete_above(row, common_hlc));
             }

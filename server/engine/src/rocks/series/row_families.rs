@@ -1,8 +1,8 @@
-//! [`RocksGroups`]: reads the head, the directory and the sealed blocks as one sequence of groups.
+//! [`RocksRowFamilies`]: reads the head, the directory and the sealed blocks as one sequence of row families.
 //!
-//! The head and the directory list the groups in row order. Blocks are ordered by partition first, so a scan keeps one
-//! iterator per partition, and each of those only moves forward. All iterators are created up front, because one that
-//! was created later could miss files that have expired in between.
+//! The head and the directory list the row families in row order. Blocks are ordered by partition first, so a scan
+//! keeps one iterator per partition, and each of those only moves forward. All iterators are created up front, because
+//! one that was created later could miss files that have expired in between.
 
 use super::blocks::{PartitionRecord, PartitionRecords};
 use super::head::{Head, memory_cursor};
@@ -10,11 +10,11 @@ use super::keys::Keys;
 use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
 use crate::rocks::read::ReadView;
-use crate::series::cursor::{GroupCursor, Tier};
+use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::directory::DirectoryEntry;
 use crate::series::record_key::{
-    BLOCK_SUFFIX_BYTES, block_start, group_family, group_len, parse_partition, partition_micros, push_block_prefix,
-    push_start, record_start,
+    BLOCK_SUFFIX_BYTES, block_start, family_of, parse_partition, partition_micros, push_block_prefix, push_start,
+    record_start, row_family_len,
 };
 use hashbrown::HashMap;
 use std::ops::RangeInclusive;
@@ -22,26 +22,26 @@ use tidemark_base::codec::Malformed;
 use tidemark_base::{FamilyId, TimestampRange};
 
 /// The series data of one snapshot.
-pub(in crate::rocks) struct RocksGroups<'a> {
+pub(in crate::rocks) struct RocksRowFamilies<'a> {
     engine: &'a RocksEngine,
     pub(super) should_continue: CancelCheck<'a>,
-    /// One per live generation and per head in memory.
+    /// One per live cycle and per head in memory.
     heads: Vec<Head<'a>>,
     directory: Keys<'a>,
     /// One per partition that the read is expected to need. Further partitions share the last.
     blocks: Vec<Keys<'a>>,
     /// The family and partition that each of `blocks` is used for.
     assigned: HashMap<(FamilyId, i64), usize>,
-    /// See [`GroupCursor::skip_below`].
+    /// See [`RowFamilyCursor::skip_below`].
     least_hlc: u64,
     /// The partition records, read after the snapshot was taken; `None` until they are needed.
     records: Option<PartitionRecords>,
-    /// [`GroupCursor::skip_below`] also passes over partitions in which no timestamp repeats.
+    /// [`RowFamilyCursor::skip_below`] also passes over partitions in which no timestamp repeats.
     pub(in crate::rocks) wants_only_repeats: bool,
     /// The oldest stored partition of the families for which it has been looked up.
     oldest: Vec<(FamilyId, i64)>,
     /// Empty at the end.
-    group: Vec<u8>,
+    row_family: Vec<u8>,
     entry: DirectoryEntry,
     is_entry_current: bool,
     target: Vec<u8>,
@@ -50,7 +50,7 @@ pub(in crate::rocks) struct RocksGroups<'a> {
 impl RocksEngine {
     /// Opens a cursor that may lack the time blocks outside `times`. The caller holds the snapshot guard; see
     /// [`RocksEngine::ranges`].
-    pub(in crate::rocks) fn groups(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksGroups<'_> {
+    pub(in crate::rocks) fn row_families(&self, view: &ReadView<'_>, times: TimestampRange) -> RocksRowFamilies<'_> {
         let is_needed = |(_, start): &&(FamilyId, i64)| (times.from..=times.to).contains(start);
         let iterators = match view.only_row() {
             Some(_) => 1,
@@ -58,12 +58,12 @@ impl RocksEngine {
         };
         let on_disk = self
             .series
-            .generations()
-            .filter(|generation| self.head_times(*generation).overlaps(times))
-            .map(|generation| Head::Disk(self.head_keys(generation, view)));
+            .cycles()
+            .filter(|cycle| self.head_times(*cycle).overlaps(times))
+            .map(|cycle| Head::Disk(self.head_keys(cycle, view)));
         let in_memory = self.series.heads.load();
         let in_memory = in_memory.iter().filter(|(head, _)| head.bytes() > 0);
-        RocksGroups {
+        RocksRowFamilies {
             engine: self,
             should_continue: &|| true,
             heads: on_disk
@@ -76,7 +76,7 @@ impl RocksEngine {
             records: None,
             wants_only_repeats: false,
             oldest: Vec::new(),
-            group: Vec::new(),
+            row_family: Vec::new(),
             entry: DirectoryEntry::new(),
             is_entry_current: false,
             target: Vec::new(),
@@ -84,13 +84,13 @@ impl RocksEngine {
     }
 }
 
-impl RocksGroups<'_> {
+impl RocksRowFamilies<'_> {
     fn seek_lists(&mut self, key: &[u8]) -> Result<(), EngineError> {
         self.heads.iter_mut().try_for_each(|head| head.seek(key))?;
         self.directory.seek(key)
     }
 
-    /// The newest partition at or before `partition` that [`GroupCursor::skip_below`] does not pass over.
+    /// The newest partition at or before `partition` that [`RowFamilyCursor::skip_below`] does not pass over.
     fn changed_partition(&self, family: FamilyId, partition: i64) -> Option<i64> {
         let through = self.records.as_ref()?.range((family, i64::MIN)..=(family, partition));
         let is_wanted = |record: &PartitionRecord| {
@@ -101,15 +101,15 @@ impl RocksGroups<'_> {
             .find_map(|((_, start), record)| is_wanted(record).then_some(*start))
     }
 
-    /// Enters the group of the least or the greatest current key.
+    /// Enters the row family of the least or the greatest current key.
     fn enter(&mut self, is_greatest: bool) -> Result<(), EngineError> {
         let keys = self.heads.iter().filter_map(Head::key).chain(self.directory.key());
         let key = if is_greatest { keys.max() } else { keys.min() };
-        self.group.clear();
+        self.row_family.clear();
         self.is_entry_current = false;
         if let Some(key) = key {
-            let length = group_len(key).map_err(|e| self.engine.corruption(format!("{e}: {key:02x?}")))?;
-            self.group.extend_from_slice(&key[..length]);
+            let length = row_family_len(key).map_err(|e| self.engine.corruption(format!("{e}: {key:02x?}")))?;
+            self.row_family.extend_from_slice(&key[..length]);
         }
         Ok(())
     }
@@ -119,18 +119,18 @@ impl RocksGroups<'_> {
     }
 
     fn malformed(&self, error: Malformed) -> EngineError {
-        self.corruption(format!("{error}: series records at {:02x?}", self.group))
+        self.corruption(format!("{error}: series records at {:02x?}", self.row_family))
     }
 
-    /// The start of the time block that a head iterator is at, if that belongs to the current group.
+    /// The start of the time block that a head iterator is at, if that belongs to the current row family.
     fn head_start(&self, head: &Head<'_>) -> Result<Option<i64>, EngineError> {
-        let tail = head.key().and_then(|key| key.strip_prefix(&self.group[..]));
+        let tail = head.key().and_then(|key| key.strip_prefix(&self.row_family[..]));
         tail.map(record_start).transpose().map_err(|e| self.malformed(e))
     }
 
     /// Moves the head iterators to their newest time blocks at or before `last`, and returns the newest of those.
     fn find_in_head(&mut self, last: i64) -> Result<Option<i64>, EngineError> {
-        self.target.clone_from(&self.group);
+        self.target.clone_from(&self.row_family);
         push_start(&mut self.target, last);
         let mut newest = None;
         for at in 0..self.heads.len() {
@@ -147,7 +147,7 @@ impl RocksGroups<'_> {
         let Some(newest) = self.directory()?.newest_start() else {
             return Ok(None);
         };
-        let family = group_family(&self.group);
+        let family = family_of(&self.row_family);
         let mut last = last.min(newest);
         let mut misses = 0;
         while let Some(partition) = self.entry.partition_at_or_before(last).filter(|_| last >= first) {
@@ -170,7 +170,7 @@ impl RocksGroups<'_> {
                 }
             }
             let at = self.iterator_for(family, partition);
-            push_block_prefix(&mut self.target, &self.group, partition, last);
+            push_block_prefix(&mut self.target, &self.row_family, partition, last);
             self.blocks[at].seek(&self.target)?;
             let row = &self.target[..self.target.len() - size_of::<i64>()];
             if let Some(tail) = self.blocks[at].key().and_then(|key| key.strip_prefix(row)) {
@@ -219,12 +219,12 @@ impl RocksGroups<'_> {
     }
 }
 
-impl GroupCursor for RocksGroups<'_> {
+impl RowFamilyCursor for RocksRowFamilies<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
         let mut target = std::mem::take(&mut self.target);
         target.clear();
-        match group_len(key) {
-            // The group that contains the key begins before it.
+        match row_family_len(key) {
+            // The row family that contains the key begins before it.
             Ok(length) if length < key.len() => target.extend(key[..length].iter().chain(&[u8::MAX])),
             _ => target.extend_from_slice(key),
         }
@@ -240,27 +240,27 @@ impl GroupCursor for RocksGroups<'_> {
         self.enter(true)
     }
 
-    fn next_group(&mut self) -> Result<(), EngineError> {
-        if self.group.is_empty() {
+    fn next_row_family(&mut self) -> Result<(), EngineError> {
+        if self.row_family.is_empty() {
             return Ok(());
         }
         self.check_cancelled()?;
-        let mut after = std::mem::take(&mut self.group);
+        let mut after = std::mem::take(&mut self.row_family);
         after.push(u8::MAX);
         self.seek_lists(&after)?;
-        self.group = after;
+        self.row_family = after;
         self.enter(false)
     }
 
-    fn group(&self) -> Option<&[u8]> {
-        (!self.group.is_empty()).then_some(&self.group[..])
+    fn row_family(&self) -> Option<&[u8]> {
+        (!self.row_family.is_empty()).then_some(&self.row_family[..])
     }
 
     fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
         if !self.is_entry_current {
             self.entry.clear();
-            self.directory.seek(&self.group)?;
-            if let Some((_, value)) = self.directory.entry().filter(|(key, _)| **key == self.group[..]) {
+            self.directory.seek(&self.row_family)?;
+            if let Some((_, value)) = self.directory.entry().filter(|(key, _)| **key == self.row_family[..]) {
                 let added = self.entry.add_encoded(value);
                 added.map_err(|e| self.malformed(e))?;
             }
@@ -275,7 +275,7 @@ impl GroupCursor for RocksGroups<'_> {
         tier: Tier,
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<i64>, EngineError> {
-        if self.group.is_empty() || starts.is_empty() {
+        if self.row_family.is_empty() || starts.is_empty() {
             return Ok(None);
         }
         self.check_cancelled()?;

@@ -1,4 +1,5 @@
-//! Reads a table or its changes for a backup, and loads them for a restore: [`Table::export`], [`Table::load`].
+//! Reads a table or its changes for a backup, and loads them for a restore: [`Table::read_backup_page`],
+//! [`Table::load`].
 
 use crate::admin::{Family, TableInfo};
 use crate::error::Result;
@@ -11,65 +12,65 @@ use bytes::Bytes;
 use tidemark_base::RowRange;
 use tidemark_proto::v1;
 
-/// Identifies the writes that an export has seen. Store the numbers as they are.
+/// Identifies the writes that a backup has seen. Store the numbers as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExportMark(pub [u64; 3]);
+pub struct BackupMark(pub [u64; 3]);
 
-impl ExportMark {
+impl BackupMark {
     /// True if this mark also holds for the pages of `previous`, provided that their `mark_range` is the same.
-    pub fn continues(&self, previous: &ExportMark) -> bool {
+    pub fn continues(&self, previous: &BackupMark) -> bool {
         self.0[0] == previous.0[0]
     }
 
-    fn from_wire(wire: v1::ExportMark) -> ExportMark {
-        ExportMark([wire.export, wire.index, wire.now_micros.cast_unsigned()])
+    fn from_wire(wire: v1::BackupMark) -> BackupMark {
+        BackupMark([wire.backup, wire.index, wire.now_micros.cast_unsigned()])
     }
 
-    fn to_wire(self) -> v1::ExportMark {
-        let [export, index, now] = self.0;
-        v1::ExportMark {
-            export,
+    fn to_wire(self) -> v1::BackupMark {
+        let [backup, index, now] = self.0;
+        v1::BackupMark {
+            backup,
             index,
             now_micros: now.cast_signed(),
         }
     }
 }
 
-/// How [`Table::export`] relates a page to earlier ones. The default reads all cells.
+/// How [`Table::read_backup_page`] relates a page to earlier ones. The default reads all cells.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
-pub struct ExportOptions {
-    /// The mark that an earlier export got for all of the range. Only the changes since then are returned.
-    pub since: Option<ExportMark>,
-    /// Return all cells, and use `since` only for [`ExportPage::diverged`].
+pub struct BackupPageOptions {
+    /// The mark that an earlier backup got for all of the range. Only the changes since then are returned.
+    pub since: Option<BackupMark>,
+    /// Return all cells, and use `since` only for [`BackupPage::diverged`].
     pub full: bool,
     /// The previous page's mark, if its `mark_range` contains the start of the range.
-    pub previous: Option<ExportMark>,
+    pub previous: Option<BackupMark>,
     /// The previous page's `inside`.
-    pub inside: Option<ExportPosition>,
+    pub inside: Option<BackupPosition>,
 }
 
-impl ExportOptions {
+impl BackupPageOptions {
     /// Sets [`since`](field@Self::since).
-    pub fn since(mut self, since: impl Into<Option<ExportMark>>) -> ExportOptions {
+    pub fn since(mut self, since: impl Into<Option<BackupMark>>) -> BackupPageOptions {
         self.since = since.into();
         self
     }
 
     /// Sets [`full`](field@Self::full).
-    pub fn full(mut self, full: bool) -> ExportOptions {
+    pub fn full(mut self, full: bool) -> BackupPageOptions {
         self.full = full;
         self
     }
 
     /// Sets [`previous`](field@Self::previous).
-    pub fn previous(mut self, previous: impl Into<Option<ExportMark>>) -> ExportOptions {
+    pub fn previous(mut self, previous: impl Into<Option<BackupMark>>) -> BackupPageOptions {
         self.previous = previous.into();
         self
     }
 
     /// Sets [`inside`](field@Self::inside).
-    pub fn inside(mut self, inside: impl Into<Option<ExportPosition>>) -> ExportOptions {
+    pub fn inside(mut self, inside: impl Into<Option<BackupPosition>>) -> BackupPageOptions {
         self.inside = inside.into();
         self
     }
@@ -77,12 +78,12 @@ impl ExportOptions {
 
 /// The progress through a row that exceeds a page. After 10 minutes, using it may fail with `PIN_EXPIRED`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ExportPosition(v1::ExportPosition);
+pub struct BackupPosition(v1::BackupPosition);
 
-/// One page of an export. `backup.proto` describes how to apply it to an earlier export.
+/// One page of a backup. `backup.proto` describes how to apply it to an earlier backup.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub struct ExportPage {
+pub struct BackupPage {
     /// The families when the page was read, with the IDs that `cells` and `blocks` use.
     pub families: Vec<(u32, Family)>,
     /// The time at which TTLs were evaluated, in microseconds since the Unix epoch.
@@ -103,15 +104,16 @@ pub struct ExportPage {
     pub counted_from: i64,
     /// The tablet cannot prove that it has the writes that `since` has seen, as after a rollback.
     pub diverged: bool,
-    /// The `since` for the next export of the page's rows.
-    pub mark: Option<ExportMark>,
+    /// The `since` for the next backup of the page's rows.
+    pub mark: Option<BackupMark>,
     /// The rows of the tablet that was read.
     pub mark_range: RowRange,
     /// Set if more pages of the page's only row follow. Pass it with the same range.
-    pub inside: Option<ExportPosition>,
+    pub inside: Option<BackupPosition>,
 }
 
-/// Exported cells for [`Table::load`], in row order, with the family IDs of the table that gets them. At most 16 MiB.
+/// Cells of a backup for [`Table::load`], in row order, with the family IDs of the table that gets them. At most 16
+/// MiB.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LoadBatch {
@@ -152,15 +154,20 @@ impl LoadBatch {
 impl Table {
     /// Reads the first page of `range`: all cells, or the changes since a mark. Use a handle that is pinned to the
     /// region in which `table` was read. Fails with `TABLE_NOT_FOUND` if the table has been dropped since.
-    pub async fn export(&self, table: &TableInfo, range: &RowRange, options: ExportOptions) -> Result<ExportPage> {
-        let request = v1::ExportRequest {
+    pub async fn read_backup_page(
+        &self,
+        table: &TableInfo,
+        range: &RowRange,
+        options: BackupPageOptions,
+    ) -> Result<BackupPage> {
+        let request = v1::ReadBackupPageRequest {
             table: self.name.to_string(),
             table_id: table.id,
             revision: table.revision,
             range: Some(wire_range(range)),
-            since: options.since.map(ExportMark::to_wire),
+            since: options.since.map(BackupMark::to_wire),
             full: options.full,
-            previous: options.previous.map(ExportMark::to_wire),
+            previous: options.previous.map(BackupMark::to_wire),
             inside: options.inside.map(|position| position.0),
         };
         let options = &self.shared.options;
@@ -170,13 +177,14 @@ impl Table {
         };
         let attempt = |target: Target| {
             let request = target.request(request.clone());
-            async move { Ok(target.data().export(request).await?.into_inner()) }
+            async move { Ok(target.data().read_backup_page(request).await?.into_inner()) }
         };
         self.shared.call(call, attempt).await.map(page)
     }
 
     /// Stores a batch, one tablet after the other, and returns the number of cells stored. Batches can be repeated and
-    /// sent in any order. The table must never have had peers or deletes. Use a handle as for [`Table::export`].
+    /// sent in any order. The table must never have had peers or deletes. Use a handle as for
+    /// [`Table::read_backup_page`].
     pub async fn load(&self, table: &TableInfo, batch: LoadBatch) -> Result<u64> {
         let mut request = v1::LoadRequest {
             table: self.name.to_string(),
@@ -206,13 +214,13 @@ impl Table {
     }
 }
 
-fn page(response: v1::ExportResponse) -> ExportPage {
+fn page(response: v1::ReadBackupPageResponse) -> BackupPage {
     let range = |wire: v1::RowRange| RowRange {
         start: wire.start,
         end: wire.end,
     };
     let families = response.families.into_iter();
-    ExportPage {
+    BackupPage {
         families: families.map(|family| (family.id, Family::from(family))).collect(),
         now_micros: response.now_micros,
         range: range(response.range.unwrap_or_default()),
@@ -223,8 +231,8 @@ fn page(response: v1::ExportResponse) -> ExportPage {
         visible_cells: response.visible_cells,
         counted_from: response.counted_from,
         diverged: response.diverged,
-        mark: response.mark.map(ExportMark::from_wire),
+        mark: response.mark.map(BackupMark::from_wire),
         mark_range: range(response.mark_range.unwrap_or_default()),
-        inside: response.inside.map(ExportPosition),
+        inside: response.inside.map(BackupPosition),
     }
 }

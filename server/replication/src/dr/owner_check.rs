@@ -1,6 +1,7 @@
-//! Holds the restricted writes of a node that has started or was paused, until it has asked its peers (R21).
+//! The owner check: rejects the restricted writes of a node that has started or was paused, until it has asked its
+//! peers (R21).
 //!
-//! Another region may have been promoted meanwhile. The hold ends after one attempt even if that fails, because a dead
+//! Another region may have been promoted meanwhile. The check ends after one attempt even if that fails, because a dead
 //! peer must not stop the primary.
 
 use super::{Owners, REFRESH_TIMEOUT, RETRY_DELAY};
@@ -83,22 +84,22 @@ impl State {
 }
 
 /// Whether this node may have missed a failover.
-pub(super) struct Hold {
+pub(super) struct OwnerCheck {
     state: Mutex<State>,
     due: Notify,
 }
 
-impl Hold {
-    pub(super) fn new(clock: &SharedClock) -> Hold {
+impl OwnerCheck {
+    pub(super) fn new(clock: &SharedClock) -> OwnerCheck {
         let (seen, phase) = (Now::of(clock), Phase::Due { again: false });
-        Hold {
+        OwnerCheck {
             state: Mutex::new(State { seen, phase }),
             due: Notify::new(),
         }
     }
 
     /// The write path detects a pause itself, because it may run before the next tick.
-    fn is_held(&self, clock: &SharedClock) -> bool {
+    fn is_pending(&self, clock: &SharedClock) -> bool {
         let mut state = self.state.lock();
         state.observe(Now::of(clock));
         if matches!(state.phase, Phase::Due { .. }) {
@@ -136,8 +137,8 @@ impl Owners {
             .reported
             .newer(table)
             .is_some_and(|newer| newer.mode.restricts(kind));
-        match is_outdated || (is_owner && self.hold.is_held(&self.admin.clock)) {
-            true => Err(held(table)),
+        match is_outdated || (is_owner && self.owner_check.is_pending(&self.admin.clock)) {
+            true => Err(check_pending(table)),
             false => Ok(()),
         }
     }
@@ -154,7 +155,7 @@ impl Owners {
             .is_some_and(|ours| ours.mode.restricts(kind) && ours.owner != view.region);
         // If the tablet disagrees, either it or this node's view is behind.
         match is_foreign && tablet.schema().is_some_and(|schema| schema.allows(kind)) {
-            true => Err(held(table)),
+            true => Err(check_pending(table)),
             false => Ok(()),
         }
     }
@@ -190,7 +191,7 @@ impl Owners {
         );
         match tokio::time::timeout(REFRESH_TIMEOUT, recording).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(held(table)),
+            Ok(Err(_)) | Err(_) => Err(check_pending(table)),
         }
     }
 
@@ -211,19 +212,19 @@ impl Owners {
     pub(super) async fn tick(&self) {
         loop {
             next_tick(&self.admin.clock, TICK_INTERVAL).await;
-            self.hold.is_held(&self.admin.clock);
+            self.owner_check.is_pending(&self.admin.clock);
         }
     }
 
-    /// Asks the peers whenever writes are held. Never returns.
-    pub(super) async fn release_holds(&self) {
+    /// Asks the peers whenever a check is due. Never returns.
+    pub(super) async fn run_owner_checks(&self) {
         loop {
-            while self.hold.advance(&self.admin.clock) {
+            while self.owner_check.advance(&self.admin.clock) {
                 if tokio::time::timeout(REFRESH_TIMEOUT, self.ask_peers()).await != Ok(true) {
                     tracing::info!("not all peers have confirmed the owners of their tables; writes continue");
                 }
             }
-            self.hold.due.notified().await;
+            self.owner_check.due.notified().await;
         }
     }
 
@@ -243,7 +244,7 @@ impl Owners {
     }
 }
 
-fn held(table: &TableRecord) -> Error {
+fn check_pending(table: &TableRecord) -> Error {
     let message = format!("this node is confirming which region owns table {}", table.name);
     Error::unavailable(Reason::WritesFenced, message, Duration::from_millis(20))
         .object(format!("table {}", table.name))
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_gap_starts_a_hold() {
+    fn only_a_gap_starts_a_check() {
         let mut state = open();
         (1..10).for_each(|tick| state.observe(at(tick * 999)));
         assert_eq!(state.phase, Phase::Open);

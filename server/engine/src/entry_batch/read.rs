@@ -1,4 +1,4 @@
-//! The scan behind [`crate::RowReader::export`], shared by both engines.
+//! The scan behind [`crate::RowReader::read_entries`], shared by both engines.
 //!
 //! ```text
 //! range entries, then for each row:   row tombstones
@@ -6,25 +6,25 @@
 //!                                                        time blocks, newest first
 //! ```
 //! This is the key order of cell records and series records together, so a tombstone precedes the cells that it covers.
-//! A time block is sent whole if it fits into a chunk, and otherwise in slices that end at a cell.
+//! A time block is sent whole if it fits into an entry batch, and otherwise in slices that end at a cell.
 
-use super::Chunk;
-use super::builder::ChunkBuilder;
+use super::EntryBatch;
+use super::builder::EntryBatchBuilder;
 use super::cursor::Cursor;
 use crate::api::{CancelCheck, EngineError};
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT};
 use crate::range_entry::{RangeEntries, limit_key};
 use crate::read::iterator::EntryIterator;
-use crate::series::cursor::{GroupCursor, Tier};
-use crate::series::record_key::{RecordKey, group_family, group_len, push_start};
+use crate::series::cursor::{RowFamilyCursor, Tier};
+use crate::series::record_key::{RecordKey, family_of, push_start, row_family_len};
 use crate::series::transfer::{BlockCutter, Position, Selection, Slice, Summary};
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
 use tidemark_base::{CellRef, FamilyId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef};
 
-/// What to export. Tombstones are selected by `rows` and `through_hlc`, and limit entries by `rows` alone.
+/// Which entries to read. Tombstones are selected by `rows` and `through_hlc`, and limit entries by `rows` alone.
 #[derive(Clone)]
-pub struct ExportSpec<'a> {
+pub struct EntrySpec<'a> {
     /// The rows. Range tombstones and limit entries are intersected with them.
     pub rows: RowRange,
     /// The timestamps of the cells.
@@ -35,17 +35,17 @@ pub struct ExportSpec<'a> {
     pub whole_row: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// Cells and tombstones whose commit timestamp has a greater HLC are omitted.
     pub through_hlc: u64,
-    /// A chunk of this size ends before the next row, so that it holds whole row mutations.
+    /// An entry batch of this size ends before the next row, so that it holds whole row mutations.
     pub bytes_target: usize,
-    /// The approximate size at which a chunk ends inside a row. A single larger entry is sent alone.
+    /// The approximate size at which an entry batch ends inside a row. A single larger entry is sent alone.
     pub bytes_max: usize,
 }
 
-/// The result of one step of an export.
+/// The result of one step of a read of entries.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Exported {
+pub struct EntryPage {
     /// The next entries. It may be empty before the end.
-    pub chunk: Chunk,
+    pub entry_batch: EntryBatch,
     /// The cursor for the next step; `None` at the end.
     pub next: Option<Bytes>,
     /// The approximate share of the stored bytes that the scan has passed, from 0 to 1.
@@ -66,27 +66,27 @@ pub(crate) struct Snapshot<'a, C, R> {
     /// The cell records and tombstones.
     pub(crate) cells: C,
     /// The series data.
-    pub(crate) groups: R,
+    pub(crate) row_families: R,
     pub(crate) ranges: &'a RangeEntries,
     pub(crate) schema: Option<&'a TableSchema>,
 }
 
-/// Runs one step of an export. `stored_bytes` estimates the size of a key range.
-pub(crate) fn export<C: EntryIterator, R: GroupCursor>(
+/// Runs one step of a read of entries. `stored_bytes` estimates the size of a key range.
+pub(crate) fn read_entries<C: EntryIterator, R: RowFamilyCursor>(
     mut snapshot: Snapshot<'_, C, R>,
-    spec: &ExportSpec<'_>,
+    spec: &EntrySpec<'_>,
     cursor: &[u8],
     should_continue: CancelCheck<'_>,
     stored_bytes: impl Fn(&[u8], &[u8]) -> u64,
-) -> Result<Exported, EngineError> {
-    let cursor = Cursor::decode(cursor).map_err(|e| EngineError::Invalid(format!("invalid export cursor: {e}")))?;
+) -> Result<EntryPage, EngineError> {
+    let cursor = Cursor::decode(cursor).map_err(|e| EngineError::Invalid(format!("invalid entry cursor: {e}")))?;
     let mut step = Step::new(spec, snapshot.schema, should_continue);
     let next = match cursor {
         Cursor::Ranges(from) => match step.range_entries(snapshot.ranges, &from) {
             Some(next) => Some(next),
-            None => step.rows(&mut snapshot.cells, &mut snapshot.groups, &[], None)?,
+            None => step.rows(&mut snapshot.cells, &mut snapshot.row_families, &[], None)?,
         },
-        Cursor::Rows(from, inside) => step.rows(&mut snapshot.cells, &mut snapshot.groups, &from, inside)?,
+        Cursor::Rows(from, inside) => step.rows(&mut snapshot.cells, &mut snapshot.row_families, &from, inside)?,
     };
     let fraction = match &next {
         None => 1.0,
@@ -96,8 +96,8 @@ pub(crate) fn export<C: EntryIterator, R: GroupCursor>(
             passed as f32 / passed.saturating_add(left).max(1) as f32
         }
     };
-    Ok(Exported {
-        chunk: step.builder.finish(),
+    Ok(EntryPage {
+        entry_batch: step.builder.finish(),
         next: next.map(|next| next.encode()),
         fraction,
     })
@@ -105,14 +105,14 @@ pub(crate) fn export<C: EntryIterator, R: GroupCursor>(
 
 /// The state of one step.
 struct Step<'a> {
-    spec: &'a ExportSpec<'a>,
+    spec: &'a EntrySpec<'a>,
     schema: Option<&'a TableSchema>,
     should_continue: CancelCheck<'a>,
     /// The keys of `spec.rows`.
     start: Vec<u8>,
     end: Vec<u8>,
-    builder: ChunkBuilder,
-    /// The total [`cell_load`] of the chunk.
+    builder: EntryBatchBuilder,
+    /// The total [`cell_load`] of the entry batch.
     load: usize,
     visited: usize,
     row_prefix: Vec<u8>,
@@ -124,7 +124,7 @@ struct Step<'a> {
 }
 
 impl<'a> Step<'a> {
-    fn new(spec: &'a ExportSpec<'a>, schema: Option<&'a TableSchema>, should_continue: CancelCheck<'a>) -> Step<'a> {
+    fn new(spec: &'a EntrySpec<'a>, schema: Option<&'a TableSchema>, should_continue: CancelCheck<'a>) -> Step<'a> {
         let (start, end) = key::bounds(&spec.rows);
         Step {
             spec,
@@ -132,7 +132,7 @@ impl<'a> Step<'a> {
             should_continue,
             start,
             end,
-            builder: ChunkBuilder::default(),
+            builder: EntryBatchBuilder::default(),
             load: 0,
             visited: 0,
             row_prefix: Vec::new(),
@@ -163,7 +163,7 @@ impl<'a> Step<'a> {
         self.schema.is_some_and(|schema| schema.is_dropped(family))
     }
 
-    /// Adds the range entries from the key `from` on. Returns a cursor if the chunk is full before the last.
+    /// Adds the range entries from the key `from` on. Returns a cursor if the entry batch is full before the last.
     fn range_entries(&mut self, ranges: &RangeEntries, from: &[u8]) -> Option<Cursor> {
         let tombstones = ranges.tombstones.iter().map(|t| (0, t.key(), Some(t), None));
         let limits = ranges.limits().iter().map(|l| (1, limit_key(l), None, Some(l)));
@@ -192,24 +192,27 @@ impl<'a> Step<'a> {
     fn rows(
         &mut self,
         cells: &mut impl EntryIterator,
-        groups: &mut impl GroupCursor,
+        row_families: &mut impl RowFamilyCursor,
         from: &[u8],
         mut inside: Option<Position>,
     ) -> Result<Option<Cursor>, EngineError> {
         let start = from.max(&self.start);
-        let first_group = group_len(start).map_or(start, |length| &start[..length]).to_vec();
-        // Within its group, a cell key precedes all time blocks.
+        let first_row_family = row_family_len(start).map_or(start, |length| &start[..length]).to_vec();
+        // Within its row family, a cell key precedes all time blocks.
         let resumed = RecordKey::parse(start).ok().map(|record| record.start);
         cells.seek(start);
         check(cells)?;
-        groups.seek(&first_group)?;
+        row_families.seek(&first_row_family)?;
         loop {
             if !(self.should_continue)() {
                 return Err(EngineError::Cancelled);
             }
             let cell = cells.entry().filter(|(key, _)| **key < self.end[..]);
-            let group = groups.group().filter(|group| **group < self.end[..]);
-            let is_first = |key: &[u8]| group.is_none_or(|group| key < group || key.starts_with(group));
+            let row_family = row_families
+                .row_family()
+                .filter(|row_family| **row_family < self.end[..]);
+            let is_first =
+                |key: &[u8]| row_family.is_none_or(|row_family| key < row_family || key.starts_with(row_family));
             if let Some((key, value)) = cell.filter(|(key, _)| is_first(key)) {
                 let corrupt = |e| cells.corruption(format!("{e}: {key:02x?}"));
                 if self.ends_before(key) || !self.entry(key, value).map_err(corrupt)? {
@@ -219,49 +222,49 @@ impl<'a> Step<'a> {
                 check(cells)?;
                 continue;
             }
-            let Some(group) = group.map(<[u8]>::to_vec) else {
+            let Some(row_family) = row_family.map(<[u8]>::to_vec) else {
                 return Ok(None);
             };
-            let resumed = resumed.filter(|_| group == first_group);
+            let resumed = resumed.filter(|_| row_family == first_row_family);
             let inside = inside.take().filter(|_| resumed.is_some());
-            if let Some(next) = self.group(groups, &group, resumed.unwrap_or(i64::MAX), inside)? {
+            if let Some(next) = self.row_family(row_families, &row_family, resumed.unwrap_or(i64::MAX), inside)? {
                 return Ok(Some(next));
             }
-            groups.next_group()?;
+            row_families.next_row_family()?;
         }
     }
 
-    /// Adds the time blocks of the current group from the one at `last` on. Returns a cursor if any remain.
-    fn group(
+    /// Adds the time blocks of the current row family from the one at `last` on. Returns a cursor if any remain.
+    fn row_family(
         &mut self,
-        groups: &mut impl GroupCursor,
-        group: &[u8],
+        row_families: &mut impl RowFamilyCursor,
+        row_family: &[u8],
         mut last: i64,
         mut inside: Option<Position>,
     ) -> Result<Option<Cursor>, EngineError> {
         let key_of = |start: i64| {
-            let mut key = group.to_vec();
+            let mut key = row_family.to_vec();
             push_start(&mut key, start);
             key
         };
-        let family = group_family(group);
+        let family = family_of(row_family);
         let layout = self.schema.and_then(|schema| schema.family(family)).map(|f| f.layout);
         let length = layout.and_then(|layout| layout.block_micros());
         let first = length.map_or(i64::MIN, |length| self.spec.times.from.saturating_sub(length - 1));
         // A step that selects nothing must still end.
-        if inside.is_none() && self.ends_before(group) {
+        if inside.is_none() && self.ends_before(row_family) {
             return Ok(Some(Cursor::Rows(key_of(last), None)));
         }
-        self.enter_row(group)
-            .map_err(|e| groups.corruption(format!("{e}: {group:02x?}")))?;
-        self.visited += group.len();
-        groups.skip_below(self.selection.least_hlc)?;
+        self.enter_row(row_family)
+            .map_err(|e| row_families.corruption(format!("{e}: {row_family:02x?}")))?;
+        self.visited += row_family.len();
+        row_families.skip_below(self.selection.least_hlc)?;
         while !self.is_dropped(family) {
             if !(self.should_continue)() {
                 return Err(EngineError::Cancelled);
             }
             let (starts, mut parts) = (first..=last.min(self.spec.times.to), Vec::new());
-            let Some(start) = groups.time_block(starts, Tier::All, &mut |part| parts.push(part.to_vec()))? else {
+            let Some(start) = row_families.time_block(starts, Tier::All, &mut |part| parts.push(part.to_vec()))? else {
                 break;
             };
             let key = key_of(start);
@@ -269,12 +272,12 @@ impl<'a> Step<'a> {
                 Some(inside) => self.slice(&parts, &key, family, Some(inside)),
                 None => self.time_block(&parts, &key, family),
             };
-            let next = next.map_err(|e| groups.corruption(format!("{e}: series records at {key:02x?}")))?;
+            let next = next.map_err(|e| row_families.corruption(format!("{e}: series records at {key:02x?}")))?;
             let (None, Some(before)) = (&next, start.checked_sub(1)) else {
                 return Ok(next);
             };
             last = before;
-            if self.ends_before(group) {
+            if self.ends_before(row_family) {
                 return Ok(Some(Cursor::Rows(key_of(last), None)));
             }
         }
@@ -295,7 +298,7 @@ impl<'a> Step<'a> {
         Ok(())
     }
 
-    /// Adds a tombstone or a cell record if it is selected. Returns false if the chunk has no space for it.
+    /// Adds a tombstone or a cell record if it is selected. Returns false if the entry batch has no space for it.
     fn entry(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Malformed> {
         self.enter_row(key)?;
         self.visited += key.len() + value.len();
@@ -365,7 +368,7 @@ impl<'a> Step<'a> {
         Ok(None)
     }
 
-    /// Fills the empty chunk with the cells of an oversized time block from `from` on.
+    /// Fills the empty entry batch with the cells of an oversized time block from `from` on.
     fn slice(
         &mut self,
         parts: &[Vec<u8>],

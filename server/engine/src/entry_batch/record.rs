@@ -1,7 +1,7 @@
-//! The records of a chunk, and their decoding.
+//! The records of an entry batch, and their decoding.
 //!
 //! ```text
-//! chunk   := empty | 0x01 | greatest hlc u64 | record+ | crc32c u32 over all bytes before it
+//! batch   := empty | 0x01 | greatest hlc u64 | record+ | crc32c u32 over all bytes before it
 //! record  := kind u8 | row name | family u32 | body slice
 //! name    := bytes shared with the previous name varint | rest slice
 //!
@@ -25,7 +25,7 @@ use tidemark_base::{
     CellRef, CommitTs, FamilyId, RegionId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit,
 };
 
-/// First byte of a chunk.
+/// First byte of an entry batch.
 pub(super) const FORMAT: u8 = 1;
 pub(super) const HEADER_BYTES: usize = 9;
 pub(super) const CHECKSUM_BYTES: usize = 4;
@@ -76,9 +76,9 @@ pub(super) fn for_each(
             (5, 1..) => Kind::ColumnTombstone,
             (6, _) => Kind::RangeTombstone,
             (7, 1..) => Kind::Limit,
-            _ => return Err(Malformed("invalid kind or family in chunk record")),
+            _ => return Err(Malformed("invalid kind or family in entry batch record")),
         };
-        let body = r.slice(records.len(), "chunk record too long")?;
+        let body = r.slice(records.len(), "entry batch record too long")?;
         each(Record {
             kind,
             row: &row,
@@ -123,7 +123,7 @@ impl<'a> Record<'a> {
         loop {
             let flags = r.u8()?;
             if flags > NEW_QUALIFIER | NEW_ORIGIN {
-                return Err(Malformed("unknown cell flags in chunk"));
+                return Err(Malformed("unknown cell flags in entry batch"));
             }
             if flags & NEW_QUALIFIER != 0 {
                 read_name(&mut r, &mut qualifier)?;

@@ -1,19 +1,19 @@
-//! Batch tokens: the key intervals of recent client batches that this tablet holds, so that a retry does not write
-//! their rows again with a later commit timestamp (INV-23, ADR 20).
+//! The request IDs of batches: the key intervals of recent client batches that this tablet holds, so that a retry does
+//! not write their rows again with a later commit timestamp (INV-23, ADR 20).
 //!
 //! ```text
 //! state key   := 'b' | order u64 be
-//! state value := 0x01 | token(16) | expiry_ms u64 | first key slice | last key slice | fingerprint
+//! state value := 0x01 | id(16) | expiry_ms u64 | first key slice | last key slice | fingerprint
 //! ```
-//! A token alone would not do, because regions split a table differently: a tablet may have received only some of the
-//! rows of a retry. Every request with a token holds all outstanding rows of its batch between its smallest and its
+//! A request ID alone would not do, because regions split a table differently: a tablet may have received only some of
+//! the rows of a retry. Every request with an ID holds all outstanding rows of its batch between its smallest and its
 //! greatest key, so that interval identifies the rows. Their [`Fingerprint`] exposes a different batch under the same
-//! token. Intervals are evicted oldest first.
+//! request ID. Intervals are evicted oldest first.
 //!
 //! The limits are constants because they decide what apply does, which must be the same on every replica (INV-21).
 
 use crate::apply::fingerprint::Fingerprint;
-use crate::apply::idempotency::Token;
+use crate::apply::idempotency::RequestId;
 use crate::command::codec::expect_end;
 use std::collections::{BTreeMap, VecDeque};
 use tidemark_base::codec::{Malformed, Reader, put_slice};
@@ -26,8 +26,8 @@ pub(crate) const RETENTION_MS: u64 = 120_000;
 const BYTES_MAX: usize = 8 << 20;
 /// The memory charged for an interval in addition to its keys.
 const OVERHEAD_BYTES: usize = 192;
-/// Maximum number of intervals per token. Each row of a retry is compared with all of them.
-const INTERVALS_PER_TOKEN_MAX: usize = 64;
+/// Maximum number of intervals per request ID. Each row of a retry is compared with all of them.
+const INTERVALS_PER_REQUEST_ID_MAX: usize = 64;
 /// Maximum number of expired intervals evicted at a time, which bounds the work per entry.
 const EXPIRE_STEP: usize = 256;
 
@@ -75,7 +75,7 @@ impl KeyInterval {
 /// The record that a tablet holds every row of a batch within an interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WrittenInterval {
-    pub(crate) token: Token,
+    pub(crate) request_id: RequestId,
     /// In milliseconds since the Unix epoch, by log time.
     pub(crate) expiry_ms: u64,
     pub(crate) keys: KeyInterval,
@@ -86,7 +86,7 @@ impl WrittenInterval {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64 + self.keys.first.len() + self.keys.last.len());
         out.push(1);
-        out.extend_from_slice(&self.token);
+        out.extend_from_slice(&self.request_id);
         out.extend_from_slice(&self.expiry_ms.to_le_bytes());
         put_slice(&mut out, &self.keys.first);
         put_slice(&mut out, &self.keys.last);
@@ -97,10 +97,10 @@ impl WrittenInterval {
     pub(crate) fn decode(value: &[u8]) -> Result<WrittenInterval, Malformed> {
         let mut r = Reader::new(value);
         if r.u8()? != 1 {
-            return Err(Malformed("not a batch token record of format 1"));
+            return Err(Malformed("not a batch request ID record of format 1"));
         }
         let written = WrittenInterval {
-            token: r.array()?,
+            request_id: r.array()?,
             expiry_ms: r.u64()?,
             keys: KeyInterval {
                 first: r.slice(limits::ROW_BYTES_MAX, "row key too long")?.into(),
@@ -119,47 +119,48 @@ pub(crate) fn key(order: u64) -> Vec<u8> {
 
 /// The in-memory copy of a tablet's intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BatchTokens {
-    by_token: BTreeMap<(Token, u64), (KeyInterval, Fingerprint)>,
-    /// Order, token and expiry, oldest first.
-    queue: VecDeque<(u64, Token, u64)>,
+pub(crate) struct BatchRequestIds {
+    by_request_id: BTreeMap<(RequestId, u64), (KeyInterval, Fingerprint)>,
+    /// Order, request ID and expiry, oldest first.
+    queue: VecDeque<(u64, RequestId, u64)>,
     bytes: usize,
 }
 
-impl BatchTokens {
-    /// The intervals in which the tablet holds the rows of the token's batch.
-    pub(crate) fn intervals(&self, token: Token) -> impl Iterator<Item = &(KeyInterval, Fingerprint)> {
-        let of_token = self.by_token.range((token, 0)..=(token, u64::MAX));
-        of_token.map(|(_, written)| written)
+impl BatchRequestIds {
+    /// The intervals in which the tablet holds the rows of the request ID's batch.
+    pub(crate) fn intervals(&self, request_id: RequestId) -> impl Iterator<Item = &(KeyInterval, Fingerprint)> {
+        let of_request_id = self.by_request_id.range((request_id, 0)..=(request_id, u64::MAX));
+        of_request_id.map(|(_, written)| written)
     }
 
-    /// The order under which to store the interval. `None` if it adds nothing, or if its token has too many.
+    /// The order under which to store the interval. `None` if it adds nothing, or if its request ID has too many.
     pub(crate) fn order_for(&self, written: &WrittenInterval) -> Option<u64> {
-        let mut known = self.intervals(written.token).enumerate();
-        let needless = known.any(|(at, (keys, _))| at + 1 >= INTERVALS_PER_TOKEN_MAX || keys.includes(&written.keys));
+        let mut known = self.intervals(written.request_id).enumerate();
+        let needless =
+            known.any(|(at, (keys, _))| at + 1 >= INTERVALS_PER_REQUEST_ID_MAX || keys.includes(&written.keys));
         (!needless).then(|| self.queue.back().map_or(1, |(order, ..)| order + 1))
     }
 
     /// Adds an interval whose order is above all others.
     pub(crate) fn insert(&mut self, order: u64, written: WrittenInterval) {
         self.bytes += written.keys.charge();
-        self.queue.push_back((order, written.token, written.expiry_ms));
-        self.by_token
-            .insert((written.token, order), (written.keys, written.fingerprint));
+        self.queue.push_back((order, written.request_id, written.expiry_ms));
+        self.by_request_id
+            .insert((written.request_id, order), (written.keys, written.fingerprint));
     }
 
     /// Removes the oldest intervals while they are expired or exceed the memory limit, and returns their orders.
     pub(crate) fn evict(&mut self, now_ms: u64) -> Vec<u64> {
         let mut evicted = Vec::new();
-        while let Some(&(order, token, expiry_ms)) = self.queue.front() {
+        while let Some(&(order, request_id, expiry_ms)) = self.queue.front() {
             let expired = expiry_ms <= now_ms && evicted.len() < EXPIRE_STEP;
             if !expired && self.bytes <= BYTES_MAX {
                 break;
             }
             self.queue.pop_front();
             self.bytes -= self
-                .by_token
-                .remove(&(token, order))
+                .by_request_id
+                .remove(&(request_id, order))
                 .map_or(0, |(keys, _)| keys.charge());
             evicted.push(order);
         }
@@ -171,9 +172,9 @@ impl BatchTokens {
 mod tests {
     use super::*;
 
-    fn written(token: u128, first: &[u8], last: &[u8]) -> WrittenInterval {
+    fn written(request_id: u128, first: &[u8], last: &[u8]) -> WrittenInterval {
         WrittenInterval {
-            token: token.to_le_bytes(),
+            request_id: request_id.to_le_bytes(),
             expiry_ms: 4,
             keys: KeyInterval {
                 first: first.into(),
@@ -183,9 +184,9 @@ mod tests {
         }
     }
 
-    fn add(tokens: &mut BatchTokens, written: WrittenInterval) -> bool {
-        let order = tokens.order_for(&written);
-        order.map(|order| tokens.insert(order, written)).is_some()
+    fn add(request_ids: &mut BatchRequestIds, written: WrittenInterval) -> bool {
+        let order = request_ids.order_for(&written);
+        order.map(|order| request_ids.insert(order, written)).is_some()
     }
 
     #[test]
@@ -206,25 +207,25 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_the_oldest_interval_goes_first() {
-        let mut tokens = BatchTokens::default();
+        let mut request_ids = BatchRequestIds::default();
         let long = [7; limits::ROW_BYTES_MAX];
-        for token in 0..2_000 {
-            assert!(add(&mut tokens, written(token, &long, &long)));
-            tokens.evict(0);
-            assert!(tokens.bytes <= BYTES_MAX);
+        for request_id in 0..2_000 {
+            assert!(add(&mut request_ids, written(request_id, &long, &long)));
+            request_ids.evict(0);
+            assert!(request_ids.bytes <= BYTES_MAX);
         }
-        let known = |token: u128| tokens.intervals(token.to_le_bytes()).count();
+        let known = |request_id: u128| request_ids.intervals(request_id.to_le_bytes()).count();
         assert_eq!((known(0), known(1_999)), (0, 1));
-        while !tokens.evict(4).is_empty() {}
-        assert_eq!(tokens, BatchTokens::default());
+        while !request_ids.evict(4).is_empty() {}
+        assert_eq!(request_ids, BatchRequestIds::default());
     }
 
     #[test]
-    fn a_token_has_a_bounded_number_of_distinct_intervals() {
-        let mut tokens = BatchTokens::default();
-        assert!(add(&mut tokens, written(1, b"a", b"c")));
-        assert!(!add(&mut tokens, written(1, b"b", b"c")));
-        let added = (0..=255).filter(|n| add(&mut tokens, written(2, &[*n], &[*n])));
-        assert_eq!(added.count(), INTERVALS_PER_TOKEN_MAX);
+    fn a_request_id_has_a_bounded_number_of_distinct_intervals() {
+        let mut request_ids = BatchRequestIds::default();
+        assert!(add(&mut request_ids, written(1, b"a", b"c")));
+        assert!(!add(&mut request_ids, written(1, b"b", b"c")));
+        let added = (0..=255).filter(|n| add(&mut request_ids, written(2, &[*n], &[*n])));
+        assert_eq!(added.count(), INTERVALS_PER_REQUEST_ID_MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! A tablet's data directory: numbered generations of engine files, and a `CURRENT` file that names the live one.
+//! A tablet's data directory: numbered slots of engine files, and a `CURRENT` file that names the live one.
 //!
 //! ```text
 //! <root>/tablet-9.removed/   left by an interrupted removal of tablet 9; deleted on open
@@ -10,8 +10,8 @@
 //!     data-3/     the live engine's files
 //!     data-2/     left by an interrupted or finished snapshot install; deleted
 //! ```
-//! A generation is complete before `CURRENT` names it, so after a crash `CURRENT` names either the old state or the new
-//! one. A crash during initial creation leaves an empty generation and no `CURRENT`. A non-empty generation without
+//! A slot is complete before `CURRENT` names it, so after a crash `CURRENT` names either the old state or the new
+//! one. A crash during initial creation leaves an empty slot and no `CURRENT`. A non-empty slot without
 //! `CURRENT` is corruption, and nothing is deleted in that case. Directories have mode 0700, files 0600.
 
 use super::Note;
@@ -37,27 +37,27 @@ const PROBE: &str = "PROBE.tmp";
 /// Size of the probe file.
 const PROBE_BYTES: usize = 4 << 20;
 
-/// The generations of one tablet.
+/// The slots of one tablet.
 #[derive(Clone, Debug)]
-pub(crate) struct Generations {
+pub(crate) struct Slots {
     dir: PathBuf,
 }
 
-impl Generations {
-    /// The generations in `dir`, which need not exist yet.
-    pub(crate) fn of(dir: PathBuf) -> Generations {
-        Generations { dir }
+impl Slots {
+    /// The slots in `dir`, which need not exist yet.
+    pub(crate) fn of(dir: PathBuf) -> Slots {
+        Slots { dir }
     }
 
-    /// Returns the directory of the live generation, creating an empty one for a new tablet. Deletes the other
-    /// generations, except those for which `keep` returns true because they are still being read.
+    /// Returns the directory of the live slot, creating an empty one for a new tablet. Deletes the other
+    /// slots, except those for which `keep` returns true because they are still being read.
     pub(crate) fn open(&self, keep: impl Fn(&Path) -> bool) -> Result<PathBuf, EngineError> {
         remove(&self.dir.with_extension(REMOVED));
         remove(&self.dir.with_extension(CLONING));
         make_dir(&self.dir)?;
         let live = match self.current()? {
-            Some(generation) => {
-                let live = self.path(generation);
+            Some(slot) => {
+                let live = self.path(slot);
                 if !live.is_dir() {
                     let text = format!(
                         "{} names {}, which does not exist",
@@ -86,12 +86,12 @@ impl Generations {
         self.dir.try_exists().unwrap_or(true)
     }
 
-    /// Creates the tablet's directory in one rename, with a first generation that `checkpoint` writes.
+    /// Creates the tablet's directory in one rename, with a first slot that `checkpoint` writes.
     pub(crate) fn create_from(
         &self,
         checkpoint: impl FnOnce(&Path) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let staged = Generations::of(self.dir.with_extension(CLONING));
+        let staged = Slots::of(self.dir.with_extension(CLONING));
         remove(&staged.dir);
         let create = || {
             make_dir(&staged.dir)?;
@@ -103,20 +103,20 @@ impl Generations {
         create().inspect_err(|_| remove(&staged.dir))
     }
 
-    /// Moves a checkpoint in as the next generation, without making it live. Returns its number and directory.
+    /// Moves a checkpoint in as the next slot, without making it live. Returns its number and directory.
     pub(crate) fn adopt(&self, checkpoint: &Path) -> Result<(u64, PathBuf), EngineError> {
         make_dir(&self.dir)?;
-        let next = self.generations()?.into_iter().max().unwrap_or(0) + 1;
+        let next = self.slots()?.into_iter().max().unwrap_or(0) + 1;
         let path = self.path(next);
         fs::rename(checkpoint, &path).map_err(|e| failed("move", checkpoint, &e))?;
         sync_dir(&self.dir)?;
         Ok((next, path))
     }
 
-    /// Undoes [`Generations::adopt`].
-    pub(crate) fn undo_adopt(&self, generation: &Path, checkpoint: &Path) -> Result<(), EngineError> {
-        let moved = fs::rename(generation, checkpoint);
-        moved.map_err(|e| uncertain("move", generation, &e))
+    /// Undoes [`Slots::adopt`].
+    pub(crate) fn undo_adopt(&self, slot: &Path, checkpoint: &Path) -> Result<(), EngineError> {
+        let moved = fs::rename(slot, checkpoint);
+        moved.map_err(|e| uncertain("move", slot, &e))
     }
 
     /// Probes for free space by writing a file.
@@ -137,11 +137,11 @@ impl Generations {
         fs::remove_file(&path).is_ok() && written
     }
 
-    /// Makes a generation the live one, durably. With [`EngineError::NoSpace`] the old one is still live.
-    pub(crate) fn switch(&self, generation: u64) -> Result<(), EngineError> {
-        // Sync the generation's directory entry before `CURRENT` refers to it.
+    /// Makes a slot the live one, durably. With [`EngineError::NoSpace`] the old one is still live.
+    pub(crate) fn switch(&self, slot: u64) -> Result<(), EngineError> {
+        // Sync the slot's directory entry before `CURRENT` refers to it.
         sync_dir(&self.dir)?;
-        let content = format!("{PREFIX}{generation}\n");
+        let content = format!("{PREFIX}{slot}\n");
         replace_file(&self.file(), content.as_bytes()).map_err(|error| match error {
             ReplaceError::NotReplaced(error) => failed("write", &self.file(), &error),
             ReplaceError::Uncertain(error) => uncertain("replace", &self.file(), &error),
@@ -219,8 +219,8 @@ impl Generations {
         self.dir.join(CURRENT)
     }
 
-    fn path(&self, generation: u64) -> PathBuf {
-        self.dir.join(format!("{PREFIX}{generation}"))
+    fn path(&self, slot: u64) -> PathBuf {
+        self.dir.join(format!("{PREFIX}{slot}"))
     }
 
     fn current(&self) -> Result<Option<u64>, EngineError> {
@@ -230,22 +230,22 @@ impl Generations {
             Err(e) => return Err(failed("read", &self.file(), &e)),
         };
         match parse(text.trim_end_matches('\n')) {
-            Some(generation) if text.ends_with('\n') => Ok(Some(generation)),
+            Some(slot) if text.ends_with('\n') => Ok(Some(slot)),
             _ => Err(EngineError::Corruption(format!(
-                "{} does not name a generation",
+                "{} does not name a slot",
                 self.file().display()
             ))),
         }
     }
 
-    /// Without `CURRENT`, only empty generations are valid: a crash during initial creation leaves those.
+    /// Without `CURRENT`, only empty slots are valid: a crash during initial creation leaves those.
     fn check_never_used(&self) -> Result<(), EngineError> {
-        for generation in self.generations()? {
-            let path = self.path(generation);
+        for slot in self.slots()? {
+            let path = self.path(slot);
             let mut entries = fs::read_dir(&path).map_err(|e| failed("list", &path, &e))?;
             if entries.next().is_some() {
                 return Err(EngineError::Corruption(format!(
-                    "{} is missing, but {} holds data: the live generation is unknown",
+                    "{} is missing, but {} holds data: the live slot is unknown",
                     self.file().display(),
                     path.display()
                 )));
@@ -254,16 +254,16 @@ impl Generations {
         Ok(())
     }
 
-    fn generations(&self) -> Result<Vec<u64>, EngineError> {
+    fn slots(&self) -> Result<Vec<u64>, EngineError> {
         let entries = fs::read_dir(&self.dir).map_err(|e| failed("list", &self.dir, &e))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         Ok(names.filter_map(|name| parse(&name)).collect())
     }
 
-    /// Removes generations that are not live. A failure costs space, not correctness, and the next open tries again.
+    /// Removes slots that are not live. A failure costs space, not correctness, and the next open tries again.
     fn sweep(&self, live: &[&Path], keep: impl Fn(&Path) -> bool) {
-        for generation in self.generations().unwrap_or_default() {
-            let path = self.path(generation);
+        for slot in self.slots().unwrap_or_default() {
+            let path = self.path(slot);
             if !live.contains(&&*path) && !keep(&path) {
                 remove(&path);
             }
@@ -283,17 +283,17 @@ pub(crate) fn tablets_in(root: &Path) -> Result<BTreeSet<TabletId>, EngineError>
 
 fn parse(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?;
-    let generation = digits.parse().ok()?;
+    let slot = digits.parse().ok()?;
     // Accept only the canonical spelling, not "data-01".
-    (format!("{generation}") == digits).then_some(generation)
+    (format!("{slot}") == digits).then_some(slot)
 }
 
-/// Deletes an unused generation, logging any failure.
+/// Deletes an unused slot, logging any failure.
 pub(crate) fn remove(path: &Path) {
     if let Err(error) = fs::remove_dir_all(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "cannot delete an old tablet generation until restart");
+        tracing::warn!(path = %path.display(), %error, "cannot delete an old tablet slot until restart");
     }
 }
 
@@ -353,36 +353,36 @@ mod tests {
     #[test]
     fn a_replacement_is_seen_only_once_it_is_switched_to() {
         let root = tempfile::tempdir().unwrap();
-        let generations = Generations::of(root.path().join("tablet-7"));
-        let first = generations.open(|_| false).unwrap();
+        let slots = Slots::of(root.path().join("tablet-7"));
+        let first = slots.open(|_| false).unwrap();
         mark(&first, "old");
-        assert_eq!(generations.open(|_| false).unwrap(), first);
+        assert_eq!(slots.open(|_| false).unwrap(), first);
 
         let checkpoint = root.path().join("checkpoint");
         fs::create_dir(&checkpoint).unwrap();
         mark(&checkpoint, "new");
-        let (number, path) = generations.adopt(&checkpoint).unwrap();
+        let (number, path) = slots.adopt(&checkpoint).unwrap();
         // Simulate a crash before the switch: the old state opens.
-        assert_eq!(marked(&generations.open(|p| p == path).unwrap()), "old");
+        assert_eq!(marked(&slots.open(|p| p == path).unwrap()), "old");
         assert!(path.exists());
-        generations.switch(number).unwrap();
-        assert_eq!(marked(&generations.open(|_| false).unwrap()), "new");
+        slots.switch(number).unwrap();
+        assert_eq!(marked(&slots.open(|_| false).unwrap()), "new");
         assert!(!first.exists());
-        generations.destroy().unwrap();
-        generations.destroy().unwrap();
+        slots.destroy().unwrap();
+        slots.destroy().unwrap();
     }
 
     #[test]
     fn a_corrupt_or_dangling_current_is_reported() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("tablet-7");
-        let generations = Generations::of(dir.clone());
-        let live = generations.open(|_| false).unwrap();
+        let slots = Slots::of(dir.clone());
+        let live = slots.open(|_| false).unwrap();
         fs::remove_dir_all(&live).unwrap();
-        let error = generations.open(|_| false).unwrap_err().to_string();
+        let error = slots.open(|_| false).unwrap_err().to_string();
         assert!(error.contains("CURRENT") && error.contains("data-1"), "{error}");
         fs::write(dir.join(CURRENT), "data-x\n").unwrap();
-        let error = generations.open(|_| false).unwrap_err();
+        let error = slots.open(|_| false).unwrap_err();
         assert!(matches!(error, EngineError::Corruption(_)), "{error}");
     }
 
@@ -390,14 +390,14 @@ mod tests {
     fn a_lost_current_is_corruption_and_an_interrupted_creation_is_not() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("tablet-7");
-        let generations = Generations::of(dir.clone());
+        let slots = Slots::of(dir.clone());
         // A crash before the first CURRENT.
         fs::create_dir_all(dir.join("data-1")).unwrap();
-        let live = generations.open(|_| false).unwrap();
+        let live = slots.open(|_| false).unwrap();
         mark(&live, "acknowledged");
         fs::remove_file(dir.join(CURRENT)).unwrap();
         for _ in 0..2 {
-            let error = generations.open(|_| false).unwrap_err();
+            let error = slots.open(|_| false).unwrap_err();
             assert!(matches!(error, EngineError::Corruption(_)), "{error}");
             let text = error.to_string();
             assert!(
@@ -411,38 +411,38 @@ mod tests {
     #[test]
     fn adopting_a_checkpoint_can_be_undone() {
         let root = tempfile::tempdir().unwrap();
-        let generations = Generations::of(root.path().join("tablet-7"));
-        let live = generations.open(|_| false).unwrap();
+        let slots = Slots::of(root.path().join("tablet-7"));
+        let live = slots.open(|_| false).unwrap();
         let checkpoint = root.path().join("checkpoint");
         fs::create_dir(&checkpoint).unwrap();
         mark(&checkpoint, "new");
         for _ in 0..2 {
-            let (_, path) = generations.adopt(&checkpoint).unwrap();
-            generations.undo_adopt(&path, &checkpoint).unwrap();
+            let (_, path) = slots.adopt(&checkpoint).unwrap();
+            slots.undo_adopt(&path, &checkpoint).unwrap();
             assert_eq!(marked(&checkpoint), "new");
         }
-        assert_eq!(generations.open(|_| false).unwrap(), live);
-        assert!(generations.has_free_space());
+        assert_eq!(slots.open(|_| false).unwrap(), live);
+        assert!(slots.has_free_space());
         assert_eq!(fs::read_dir(root.path().join("tablet-7")).unwrap().count(), 2);
     }
 
     #[test]
     fn a_clone_appears_whole_or_not_at_all() {
         let root = tempfile::tempdir().unwrap();
-        let generations = Generations::of(root.path().join("tablet-8"));
+        let slots = Slots::of(root.path().join("tablet-8"));
         let write = |dir: &Path| {
             fs::create_dir(dir).unwrap();
             mark(dir, "parent");
-            assert!(!generations.exists(), "a crash now would leave a part");
+            assert!(!slots.exists(), "a crash now would leave a part");
             Ok(())
         };
         let failing = |dir: &Path| write(dir).and(Err(EngineError::NoSpace("full".to_owned())));
-        generations.create_from(failing).unwrap_err();
+        slots.create_from(failing).unwrap_err();
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
         // Left by a crash.
         fs::create_dir_all(root.path().join("tablet-8.cloning/data-1")).unwrap();
-        generations.create_from(write).unwrap();
-        assert_eq!(marked(&generations.open(|_| false).unwrap()), "parent");
+        slots.create_from(write).unwrap();
+        assert_eq!(marked(&slots.open(|_| false).unwrap()), "parent");
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_spelling_names_a_generation() {
+    fn only_one_spelling_names_a_slot() {
         assert_eq!(parse("data-12"), Some(12));
         for name in ["data-", "data-01", "data--1", "data-1x", "date-1"] {
             assert_eq!(parse(name), None, "{name}");

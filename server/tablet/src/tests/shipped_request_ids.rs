@@ -3,10 +3,10 @@
 use super::remote_support::*;
 use super::split::{increment, open, split};
 use super::support::*;
-use crate::apply::idempotency::TokenParams;
-use crate::command::operation::seal;
-use crate::peer::write_token;
-use crate::{ConditionalToken, FeedEntry, RmwChange, RmwRule, WriteToken};
+use crate::apply::idempotency::RequestIdParams;
+use crate::command::operation::retire;
+use crate::peer::write_request_id;
+use crate::{ConditionalRequestId, FeedEntry, RmwChange, RmwRule, WriteRequestId};
 use tidemark_base::codec::Reader;
 use tidemark_base::{Reason, RowRange};
 use tidemark_engine::Engine;
@@ -20,11 +20,14 @@ fn ship(from: &Replica, to: &mut Replica) {
     for (seq, record) in from.content().feed {
         let record = FeedEntry::clip(&record, &from.state.range).map_or(record, |(clipped, _)| clipped);
         if let FeedEntry::Write {
-            first, token, batch, ..
+            first,
+            request_id,
+            batch,
+            ..
         } = FeedEntry::decode(&record).unwrap()
         {
             let mut shipped = message(seq, batch);
-            (shipped.parts[0].first, shipped.parts[0].token) = (first, token);
+            (shipped.parts[0].first, shipped.parts[0].request_id) = (first, request_id);
             deliver_batch(to, &shipped).unwrap();
         }
     }
@@ -60,25 +63,25 @@ fn a_retry_in_the_next_owner_returns_the_stored_response() {
 }
 
 #[test]
-fn a_child_ships_the_inherited_tokens_of_its_own_rows() {
+fn a_child_ships_the_inherited_request_ids_of_its_own_rows() {
     let mut parent = linked();
     parent.apply(increment(1, 1, "a")).unwrap();
     let response = parent.apply(increment(2, 2, "x")).unwrap();
-    parent.apply(seal::encode(&split("m"))).unwrap();
+    parent.apply(retire::encode(&split("m"))).unwrap();
     parent.engine.flush().unwrap();
     let mut new = linked();
     ship(&open(parent.engine.fork(), false), &mut new);
-    assert_eq!(new.state.tokens.len(), 1);
+    assert_eq!(new.state.request_ids.len(), 1);
     assert_eq!(new.apply(increment(10, 2, "x")).unwrap(), response);
 
     let mut other = Replica::of(RowRange::row(b"a"));
     other.set_schema(schema(1, &[REMOTE], &["f"]));
     ship(&parent, &mut other);
-    assert!(other.state.tokens.contains(&token(1)) && !other.state.tokens.contains(&token(2)));
+    assert!(other.state.request_ids.contains(&request_id(1)) && !other.state.request_ids.contains(&request_id(2)));
 }
 
 #[test]
-fn the_token_of_a_quarantined_row_counts() {
+fn the_request_id_of_a_quarantined_row_counts() {
     let mut old = linked();
     let response = old.apply(increment(1, 1, "a")).unwrap();
     let mut new = Replica::with(&[REMOTE], &["g"]);
@@ -91,7 +94,7 @@ fn the_token_of_a_quarantined_row_counts() {
 
 /// After a forced failover, the old owner's record arrives when the retry has already run.
 #[test]
-fn a_known_token_keeps_its_response() {
+fn a_known_request_id_keeps_its_response() {
     let (mut old, mut new) = (linked(), linked());
     old.apply(increment(1, 1, "a")).unwrap();
     let response = new.apply(increment(10, 1, "a")).unwrap();
@@ -100,14 +103,14 @@ fn a_known_token_keeps_its_response() {
 }
 
 #[test]
-fn a_conditional_token_has_the_documented_bytes() {
+fn a_conditional_request_id_has_the_documented_bytes() {
     for (matched, outcome) in [(Some(false), 0), (Some(true), 1), (None, 2)] {
-        let params = TokenParams {
-            token: [0xAB; 16],
+        let params = RequestIdParams {
+            request_id: [0xAB; 16],
             expiry_ms: 9,
-            tokens_max: 3,
+            request_ids_max: 3,
         };
-        let token = Some(WriteToken::Conditional(ConditionalToken {
+        let request_id = Some(WriteRequestId::Conditional(ConditionalRequestId {
             params,
             request: 7,
             matched,
@@ -121,9 +124,9 @@ fn a_conditional_token_has_the_documented_bytes() {
         ]
         .concat();
         let mut bytes = Vec::new();
-        write_token::put(&mut bytes, token);
-        assert_eq!((write_token::kind(token), &bytes), (2, &golden));
-        assert_eq!(write_token::get(2, &mut Reader::new(&golden)).unwrap(), token);
-        assert!(write_token::get(3, &mut Reader::new(&golden)).is_err());
+        write_request_id::put(&mut bytes, request_id);
+        assert_eq!((write_request_id::kind(request_id), &bytes), (2, &golden));
+        assert_eq!(write_request_id::get(2, &mut Reader::new(&golden)).unwrap(), request_id);
+        assert!(write_request_id::get(3, &mut Reader::new(&golden)).is_err());
     }
 }

@@ -1,15 +1,15 @@
-//! The drain command: applies a bounded number of quarantined rows whose families are now known (live or dropped). It
-//! also evicts expired idempotency tokens, which a tablet without conditional writes would otherwise keep.
+//! The replay command: applies a bounded number of quarantined rows whose families are now known (live or dropped). It
+//! also evicts expired request IDs, which a tablet without conditional writes would otherwise keep.
 //!
 //! ```text
-//! drain := 0x08 | now_ms u64
+//! replay := 0x08 | now_ms u64
 //! ```
-//! A schema change runs the first drain step itself. The leader proposes further steps while the state has a resume
-//! key. Tokens expire by the minimum of `now_ms` and the log time (the greatest applied hlc), so a leader whose clock
-//! runs ahead cannot evict a token that a retry still needs (O11).
+//! A schema change runs the first replay step itself. The leader proposes further steps while the state has a resume
+//! key. Request IDs expire by the minimum of `now_ms` and the log time (the greatest applied hlc), so a leader whose
+//! clock runs ahead cannot evict a request ID that a retry still needs (O11).
 
 use crate::apply::context::ApplyContext;
-use crate::apply::state::{KEY_DRAIN, cursor_key, fault};
+use crate::apply::state::{KEY_REPLAY, cursor_key, fault};
 use crate::command::response;
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::at_offset;
@@ -30,7 +30,7 @@ const PAGE: usize = 8;
 
 /// The decoded command.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Drain {
+pub(crate) struct Replay {
     pub(crate) now_ms: u64,
 }
 
@@ -40,30 +40,30 @@ pub(crate) fn encode(now_ms: u64) -> Bytes {
     out.into()
 }
 
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Drain, Malformed> {
-    Ok(Drain { now_ms: r.u64()? })
+pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Replay, Malformed> {
+    Ok(Replay { now_ms: r.u64()? })
 }
 
-pub(crate) fn apply(command: Drain, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+pub(crate) fn apply(command: Replay, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.commit()?;
-    // The leader's clock may be wrong, and token expiry was computed from log time.
+    // The leader's clock may be wrong, and request ID expiry was computed from log time.
     let log_ms = ctx.state.apply_state.hlc_max >> 16;
-    ctx.evict_tokens(command.now_ms.min(log_ms), usize::MAX);
-    if let Some(from) = ctx.state.drain_from.clone() {
-        drain_from(ctx, &from)?;
+    ctx.evict_request_ids(command.now_ms.min(log_ms), usize::MAX);
+    if let Some(from) = ctx.state.replay_from.clone() {
+        replay_from(ctx, &from)?;
     }
     Ok(response::ok(&[]))
 }
 
-/// Starts draining after a schema change. The caller must have called `commit` first.
+/// Starts replaying after a schema change. The caller must have called `commit` first.
 pub(crate) fn begin(ctx: &mut ApplyContext<'_>) -> Result<(), StateMachineFault> {
     if ctx.state.pins.is_empty() {
         return Ok(());
     }
-    drain_from(ctx, &[])
+    replay_from(ctx, &[])
 }
 
-fn drain_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachineFault> {
+fn replay_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachineFault> {
     let Some(schema) = ctx.state.schema.clone() else {
         return Ok(());
     };
@@ -80,27 +80,27 @@ fn drain_from(ctx: &mut ApplyContext<'_>, from: &[u8]) -> Result<(), StateMachin
             // engine.
             if ctx.state.pins.has(stream, seq) {
                 let entry = Entry::decode(value).map_err(fault)?;
-                bytes += drain_entry(ctx, &schema, stream, seq, entry) / 4;
+                bytes += replay_entry(ctx, &schema, stream, seq, entry) / 4;
             }
             bytes += value.len();
             entries += 1;
             from = [&key[..], &[0]].concat();
         }
         if page.len() < PAGE {
-            ctx.state.drain_from = None;
-            ctx.batch().delete_state(KEY_DRAIN);
+            ctx.state.replay_from = None;
+            ctx.batch().delete_state(KEY_REPLAY);
             lineage::drop_ancestor_cursors(ctx);
             return Ok(());
         }
     }
-    ctx.batch().put_state(KEY_DRAIN, &from);
-    ctx.state.drain_from = Some(from.into());
+    ctx.batch().put_state(KEY_REPLAY, &from);
+    ctx.state.replay_from = Some(from.into());
     Ok(())
 }
 
 /// Applies the rows of an entry whose families are all known now. The other rows stay in quarantine. Returns an
 /// upper bound on the expanded size of the applied rows.
-fn drain_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: StreamId, seq: u64, entry: Entry) -> usize {
+fn replay_entry(ctx: &mut ApplyContext<'_>, schema: &TableSchema, stream: StreamId, seq: u64, entry: Entry) -> usize {
     let EntryContent::Rows { first, offsets, batch } = entry.content else {
         return 0;
     };

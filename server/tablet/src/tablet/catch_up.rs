@@ -11,7 +11,7 @@ impl Tablet {
     /// fenced. Leader only. It has no timeout, so the caller must bound it.
     ///
     /// Fails with `NOT_LEADER`, `TABLET_SPLIT` or `REPLICA_STOPPED`; continue at the next leader or at the children.
-    pub async fn wait_drained(&self, peer: RegionId, revision: u64) -> Result<()> {
+    pub async fn wait_caught_up(&self, peer: RegionId, revision: u64) -> Result<()> {
         let shared = &self.inner.shared;
         let (mut states, mut leader) = (shared.watch_replication(), self.inner.group.watch_leader());
         let stopped = || error::stopped("the tablet is no longer running on this node");
@@ -19,7 +19,7 @@ impl Tablet {
         loop {
             let state = states.borrow_and_update().clone();
             drop(leader.borrow_and_update());
-            shared.check_not_sealed()?;
+            shared.check_not_retired()?;
             let leadership = self.inner.group.leadership();
             if !leadership.is_leader() {
                 return Err(error::not_leader(&shared.descriptor, leadership.leader));

@@ -1,9 +1,9 @@
-//! INV-23: a retry with a batch token writes exactly the rows that the tablet does not hold yet.
+//! INV-23: a retry with a request ID writes exactly the rows that the tablet does not hold yet.
 
 use super::remote_support::*;
 use super::support::*;
-use crate::WriteToken;
-use crate::apply::batch_tokens::{PREFIX, RETENTION_MS};
+use crate::WriteRequestId;
+use crate::apply::batch_request_ids::{PREFIX, RETENTION_MS};
 use crate::command::operation::write::{self, ClientBatch};
 use crate::command::response::{self, Failures};
 use crate::peer::feed::FeedEntry;
@@ -23,7 +23,7 @@ fn attempt(replica: &mut Replica, step: u64, n: u8, batch: PackedBatch) -> Failu
 fn attempt_with(replica: &mut Replica, step: u64, n: u8, partial: bool, batch: PackedBatch) -> Failures {
     let batch = ClientBatch {
         first: commit_ts(step),
-        token: Some(token(n)),
+        request_id: Some(request_id(n)),
         server_timestamps: false,
         partial,
         batch,
@@ -34,7 +34,7 @@ fn attempt_with(replica: &mut Replica, step: u64, n: u8, partial: bool, batch: P
 
 fn receive(replica: &mut Replica, seq: u64, n: u8, batch: PackedBatch) {
     let mut message = message(seq, batch);
-    message.parts[0].token = Some(WriteToken::Batch(token(n)));
+    message.parts[0].request_id = Some(WriteRequestId::Batch(request_id(n)));
     deliver_batch(replica, &message).unwrap();
 }
 
@@ -74,23 +74,31 @@ fn a_retry_writes_only_the_rows_that_have_not_arrived_from_the_peer() {
     assert_eq!(attempt(&mut replica, 4, 1, rows("abcde", "1")), []);
     assert_eq!(values(&replica), "12112");
     let FeedEntry::Write {
-        offsets, token: fed, ..
+        offsets,
+        request_id: fed,
+        ..
     } = last_record(&replica)
     else {
         panic!("the written rows are not in the feed");
     };
-    assert_eq!((offsets, fed), (Some(vec![2, 3]), Some(WriteToken::Batch(token(1)))));
+    assert_eq!(
+        (offsets, fed),
+        (Some(vec![2, 3]), Some(WriteRequestId::Batch(request_id(1))))
+    );
     attempt(&mut replica, 5, 1, rows("abcde", "1"));
     assert!(matches!(last_record(&replica), FeedEntry::ClosedTimestamp { .. }));
 }
 
 /// A third region could otherwise acknowledge row `b` without having received it.
 #[test]
-fn a_feed_record_with_a_gap_in_its_interval_has_no_token() {
+fn a_feed_record_with_a_gap_in_its_interval_has_no_request_id() {
     let mut replica = Replica::with(&[REMOTE], &["f"]);
     receive(&mut replica, 1, 1, rows("b", "1"));
     attempt(&mut replica, 2, 1, rows("abc", "1"));
-    assert!(matches!(last_record(&replica), FeedEntry::Write { token: None, .. }));
+    assert!(matches!(
+        last_record(&replica),
+        FeedEntry::Write { request_id: None, .. }
+    ));
 }
 
 #[test]
@@ -102,7 +110,10 @@ fn a_rejected_or_quarantined_row_is_written_by_the_retry() {
             receive(&mut replica, 1, 1, batch());
         } else {
             assert_eq!(attempt(&mut replica, 1, 1, batch()).len(), 1);
-            assert!(matches!(last_record(&replica), FeedEntry::Write { token: None, .. }));
+            assert!(matches!(
+                last_record(&replica),
+                FeedEntry::Write { request_id: None, .. }
+            ));
         }
         assert_eq!(stored(&replica), 0);
         replica.set_schema(schema(2, &[REMOTE], &["f", "g"]));
@@ -120,11 +131,11 @@ fn intervals_expire_by_log_time() {
     replica.close(RETENTION_MS + 1);
     assert_eq!(stored(&replica), 0);
     receive(&mut replica, 1, 2, rows("b", "1"));
-    assert_eq!(stored(&replica), 0, "a backlog must not displace recent tokens");
+    assert_eq!(stored(&replica), 0, "a backlog must not displace recent request IDs");
 }
 
 #[test]
-fn a_smaller_batch_under_a_known_token_is_rejected_unless_retries_may_be_partial() {
+fn a_smaller_batch_under_a_known_request_id_is_rejected_unless_retries_may_be_partial() {
     let mut replica = Replica::with(&[], &["f"]);
     attempt_with(&mut replica, 1, 1, false, rows("abd", "1"));
     let failures = attempt_with(&mut replica, 2, 1, false, rows("c", "2"));
@@ -134,7 +145,7 @@ fn a_smaller_batch_under_a_known_token_is_rejected_unless_retries_may_be_partial
 }
 
 #[test]
-fn a_different_batch_under_a_known_token_is_rejected() {
+fn a_different_batch_under_a_known_request_id_is_rejected() {
     let at = |timestamp| {
         let mut builder = tidemark_base::BatchBuilder::new();
         builder.begin_row(b"b").unwrap();
@@ -169,7 +180,7 @@ fn a_different_batch_under_a_known_token_is_rejected() {
     assert_eq!(attempt(&mut replica, 2, 1, at(NOW - 1)).len(), 1);
     let retry = ClientBatch {
         first: commit_ts(3),
-        token: Some(token(1)),
+        request_id: Some(request_id(1)),
         server_timestamps: true,
         partial: false,
         batch: at(NOW + 1),

@@ -1,10 +1,10 @@
-//! Tests of how much a read loads from a group (INV-75), and of errors while it does.
+//! Tests of how much a read loads from a row family (INV-75), and of errors while it does.
 
 use super::*;
 use crate::api::CellCursor;
 use crate::range_entry::{RangeEntries, RangeTombstone};
 use crate::read::scanner::Scanner;
-use crate::series::cursor::MapGroups;
+use crate::series::cursor::MapRowFamilies;
 use crate::series::directory::DirectoryEntry;
 use crate::series::iterator::SeriesIterator;
 use crate::series::record_key::{push_record_key, time_block};
@@ -18,7 +18,7 @@ const LENGTH: i64 = 10;
 /// A cursor that records the time blocks that it returns, and can fail once.
 #[derive(Default)]
 struct Store {
-    groups: MapGroups,
+    row_families: MapRowFamilies,
     ranges: RangeEntries,
     ttl_micros: Option<i64>,
     loaded: Vec<i64>,
@@ -27,11 +27,11 @@ struct Store {
 }
 
 impl Store {
-    fn call(&mut self) -> Result<&mut MapGroups, EngineError> {
+    fn call(&mut self) -> Result<&mut MapRowFamilies, EngineError> {
         self.calls += 1;
         match self.failing_call == Some(self.calls) {
             true => Err(EngineError::NotInMemory("cold".to_owned())),
-            false => Ok(&mut self.groups),
+            false => Ok(&mut self.row_families),
         }
     }
 
@@ -44,7 +44,7 @@ impl Store {
         }
         let mut key = Vec::new();
         push_record_key(&mut key, row.as_bytes(), family(of), time_block(timestamp, LENGTH));
-        self.groups.insert(tier, key, part);
+        self.row_families.insert(tier, key, part);
     }
 
     /// Row `r` has columns `a` and `b` in 100 sealed time blocks, the last at 990.
@@ -78,7 +78,7 @@ impl Store {
     }
 }
 
-impl GroupCursor for &mut Store {
+impl RowFamilyCursor for &mut Store {
     fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
         self.call()?.seek(key)
     }
@@ -87,12 +87,12 @@ impl GroupCursor for &mut Store {
         self.call()?.seek_before(key)
     }
 
-    fn next_group(&mut self) -> Result<(), EngineError> {
-        self.call()?.next_group()
+    fn next_row_family(&mut self) -> Result<(), EngineError> {
+        self.call()?.next_row_family()
     }
 
-    fn group(&self) -> Option<&[u8]> {
-        self.groups.group()
+    fn row_family(&self) -> Option<&[u8]> {
+        self.row_families.row_family()
     }
 
     fn directory(&mut self) -> Result<&DirectoryEntry, EngineError> {
@@ -111,7 +111,7 @@ impl GroupCursor for &mut Store {
     }
 
     fn corruption(&self, message: String) -> EngineError {
-        self.groups.corruption(message)
+        self.row_families.corruption(message)
     }
 }
 
@@ -191,7 +191,7 @@ fn other_rows_families_and_columns_are_not_loaded() {
 }
 
 #[test]
-fn a_group_too_wide_for_the_directory_is_listed_from_its_blocks() {
+fn a_row_family_too_wide_for_the_directory_is_listed_from_its_blocks() {
     let mut store = Store::with_history();
     let names: Vec<String> = (0..5_000).map(|n| format!("q{n:04}")).collect();
     store.put(

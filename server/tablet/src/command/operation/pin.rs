@@ -1,10 +1,10 @@
-//! The hold command: stops the purge horizon for a while, so that reads as of a later cut are exact (R25). It also
+//! The pin command: stops the purge horizon for a while, so that reads as of a later cut are exact (R25). It also
 //! closes a timestamp.
 //!
 //! ```text
-//! hold := 0x0d | commit_ts(14) | until_hlc u64
+//! pin := 0x0d | commit_ts(14) | until_hlc u64
 //! ```
-//! The hold ends by itself when the GC safe point passes `until_hlc`.
+//! The pin ends by itself when the GC safe point passes `until_hlc`.
 
 use crate::apply::context::ApplyContext;
 use crate::command::codec::{get_commit_ts, put_commit_ts};
@@ -16,36 +16,34 @@ use tidemark_consensus::StateMachineFault;
 
 pub(crate) const KIND: u8 = 13;
 /// A caller with a wrong clock must not stop garbage collection for longer than a day.
-const HOLD_HLC_MAX: u64 = (24 * 3_600 * 1_000) << 16;
+const PIN_HLC_MAX: u64 = (24 * 3_600 * 1_000) << 16;
 
 /// The decoded command.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Hold {
+pub(crate) struct Pin {
     pub(crate) commit_ts: CommitTs,
     pub(crate) until_hlc: u64,
 }
 
-pub(crate) fn encode(command: Hold) -> Bytes {
+pub(crate) fn encode(command: Pin) -> Bytes {
     let mut out = vec![KIND];
     put_commit_ts(&mut out, command.commit_ts);
     out.extend_from_slice(&command.until_hlc.to_le_bytes());
     out.into()
 }
 
-pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Hold, Malformed> {
-    Ok(Hold {
+pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Pin, Malformed> {
+    Ok(Pin {
         commit_ts: get_commit_ts(r)?,
         until_hlc: r.u64()?,
     })
 }
 
 /// The response is the closed hlc.
-pub(crate) fn apply(command: Hold, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
+pub(crate) fn apply(command: Pin, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.record_local_commit_ts(command.commit_ts, 1)?;
     ctx.feed_closed_timestamp(command.commit_ts);
-    let until_hlc = command
-        .until_hlc
-        .min(command.commit_ts.hlc.saturating_add(HOLD_HLC_MAX));
-    ctx.update_sync(|sync| sync.hold_until_hlc = sync.hold_until_hlc.max(until_hlc));
+    let until_hlc = command.until_hlc.min(command.commit_ts.hlc.saturating_add(PIN_HLC_MAX));
+    ctx.update_sync(|sync| sync.pinned_until_hlc = sync.pinned_until_hlc.max(until_hlc));
     Ok(response::ok(&command.commit_ts.hlc.to_le_bytes()))
 }

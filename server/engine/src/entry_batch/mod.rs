@@ -1,33 +1,34 @@
-//! Chunks: checksummed sets of row entries that are copied between tablets. See docs/internals/formats/chunk.md.
+//! Entry batches: checksummed sets of row entries that are copied between tablets. See
+//! docs/internals/formats/entry-batch.md.
 //!
 //! ```text
-//! Engine::export -> Chunk -> bytes -> decode, validate -> clip -> WriteBatch::import
+//! Engine::read_entries -> EntryBatch -> bytes -> decode, validate -> clip -> WriteBatch::import
 //!
 //! record    the encoding of tombstones, limit entries, cells and series blocks
-//! builder   writes a chunk
+//! builder   writes an entry batch
 //! backup    checks what a restore loads
-//! cursor    the position at which an export continues
-//! export    the scan behind Engine::export, for both engines
+//! cursor    the position at which a read of entries continues
+//! read      the scan behind Engine::read_entries, for both engines
 //! ```
-//! A chunk holds logical entries and self-contained series blocks, so it does not depend on storage keys, on the
+//! An entry batch holds logical entries and self-contained series blocks, so it does not depend on storage keys, on the
 //! receiver's layouts or on its time block lengths. It is not compressed.
 
 mod backup;
 mod builder;
 mod cursor;
-pub(crate) mod export;
+pub(crate) mod read;
 mod record;
 #[cfg(test)]
 mod tests;
 
 pub use cursor::narrowed_cursor;
-pub use export::{ExportSpec, Exported};
+pub use read::{EntryPage, EntrySpec};
 pub(crate) use record::Record;
 
 use crate::api::WriteBatch;
 use crate::range_entry::RangeTombstone;
 use crate::series::transfer::BlockReader;
-use builder::ChunkBuilder;
+use builder::EntryBatchBuilder;
 use bytes::Bytes;
 use record::{CHECKSUM_BYTES, FORMAT, HEADER_BYTES, Kind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,47 +41,47 @@ use tidemark_base::{
 
 /// An encoded set of row entries. Everything but the contents of its series blocks is known to be well formed.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Chunk {
+pub struct EntryBatch {
     bytes: Bytes,
 }
 
-impl std::fmt::Debug for Chunk {
+impl std::fmt::Debug for EntryBatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Chunk({} bytes)", self.bytes.len())
+        write!(f, "EntryBatch({} bytes)", self.bytes.len())
     }
 }
 
-impl Chunk {
+impl EntryBatch {
     /// Verifies the checksum and the framing. Series blocks stay encoded, so this is cheap.
-    pub fn decode(bytes: Bytes) -> Result<Chunk, Malformed> {
-        let chunk = Chunk { bytes };
-        if chunk.is_empty() {
-            return Ok(chunk);
+    pub fn decode(bytes: Bytes) -> Result<EntryBatch, Malformed> {
+        let entry_batch = EntryBatch { bytes };
+        if entry_batch.is_empty() {
+            return Ok(entry_batch);
         }
-        let parts = chunk.bytes.split_last_chunk::<CHECKSUM_BYTES>();
+        let parts = entry_batch.bytes.split_last_chunk::<CHECKSUM_BYTES>();
         let (content, sum) = parts
             .filter(|(content, _)| content.len() > HEADER_BYTES)
-            .ok_or(Malformed("chunk has no records"))?;
+            .ok_or(Malformed("entry batch has no records"))?;
         if crc32c::crc32c(content).to_le_bytes() != *sum {
-            return Err(Malformed("chunk checksum mismatch"));
+            return Err(Malformed("entry batch checksum mismatch"));
         }
         if content[0] != FORMAT {
-            return Err(Malformed("unknown chunk format"));
+            return Err(Malformed("unknown entry batch format"));
         }
         let mut greatest = 0;
         let mut note = |commit_ts: CommitTs| greatest = commit_ts.hlc.max(greatest);
-        chunk.try_records(|record| match record.kind {
+        entry_batch.try_records(|record| match record.kind {
             Kind::Block => Ok(()),
             Kind::Cells => record.plain_cells(|cell| note(cell.commit_ts)),
             Kind::Limit => record.limit().map(|limit| note(limit.commit_ts)),
             _ => record.tombstone().map(|tombstone| note(tombstone.commit_ts)),
         })?;
-        chunk.check_hlc(greatest)?;
-        Ok(chunk)
+        entry_batch.check_hlc(greatest)?;
+        Ok(entry_batch)
     }
 
-    /// Decodes every cell and checks it against the header and the size limits. Call this once on a chunk from another
-    /// region: an import stores blocks without decoding their values.
+    /// Decodes every cell and checks it against the header and the size limits. Call this once on an entry batch from
+    /// another region: an import stores blocks without decoding their values.
     pub fn validate(&self) -> Result<(), Malformed> {
         let (mut greatest, mut fits) = (0, true);
         self.visit_cells(
@@ -93,7 +94,7 @@ impl Chunk {
             },
         )?;
         if !fits {
-            return Err(Malformed("a cell in the chunk exceeds the size limits"));
+            return Err(Malformed("a cell in the entry batch exceeds the size limits"));
         }
         self.check_hlc(greatest)
     }
@@ -119,30 +120,30 @@ impl Chunk {
     fn check_hlc(&self, hlc: u64) -> Result<(), Malformed> {
         match hlc <= self.greatest_hlc() {
             true => Ok(()),
-            false => Err(Malformed("an entry is newer than the chunk header states")),
+            false => Err(Malformed("an entry is newer than the entry batch header states")),
         }
     }
 
-    /// The encoded chunk.
+    /// The encoded entry batch.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// True if the chunk has no entries.
+    /// True if the entry batch has no entries.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
     /// Encodes entries that are given in any order.
-    pub fn from_entries(entries: &[RowEntry]) -> Chunk {
-        let mut builder = ChunkBuilder::default();
+    pub fn from_entries(entries: &[RowEntry]) -> EntryBatch {
+        let mut builder = EntryBatchBuilder::default();
         for entry in entries.iter().collect::<BTreeSet<_>>() {
             builder.push_entry(entry);
         }
         builder.finish()
     }
 
-    /// All entries, in unspecified order. Use it on small chunks only.
+    /// All entries, in unspecified order. Use it on small entry batches only.
     pub fn entries(&self) -> Result<Vec<RowEntry>, Malformed> {
         let mut entries: Vec<RowEntry> = self.limits().into_iter().map(RowEntry::Limit).collect();
         self.visit_tombstones(|tombstone| {
@@ -168,7 +169,7 @@ impl Chunk {
     }
 
     /// The entries within `rows`. Range tombstones and limit entries are intersected with it.
-    pub fn clip(&self, rows: &RowRange) -> Chunk {
+    pub fn clip(&self, rows: &RowRange) -> EntryBatch {
         let mut is_inside = true;
         self.records(|record| {
             is_inside &= match record.kind {
@@ -181,7 +182,7 @@ impl Chunk {
         if is_inside {
             return self.clone();
         }
-        let mut builder = ChunkBuilder::default();
+        let mut builder = EntryBatchBuilder::default();
         self.records(|record| {
             match record.kind {
                 Kind::Limit => builder.push_limit_within(&record.limit()?, rows),
@@ -204,7 +205,8 @@ impl Chunk {
         families.into_iter().filter(|family| family.0 != 0).collect()
     }
 
-    /// The greatest HLC of any commit timestamp; 0 if the chunk is empty. An upper bound after [`Chunk::clip`].
+    /// The greatest HLC of any commit timestamp; 0 if the entry batch is empty. An upper bound after
+    /// [`EntryBatch::clip`].
     pub fn greatest_hlc(&self) -> u64 {
         Reader::new(self.bytes.get(1..).unwrap_or_default()).u64().unwrap_or(0)
     }
@@ -282,10 +284,10 @@ impl Chunk {
         record::for_each(self.bytes.get(HEADER_BYTES..end).unwrap_or_default(), each)
     }
 
-    /// For visitors that decode no block, and therefore repeat only what [`Chunk::decode`] has checked.
+    /// For visitors that decode no block, and therefore repeat only what [`EntryBatch::decode`] has checked.
     fn records(&self, each: impl FnMut(Record<'_>) -> Result<(), Malformed>) {
         let visited = self.try_records(each);
-        debug_assert_eq!(visited, Ok(()), "a chunk is well formed");
+        debug_assert_eq!(visited, Ok(()), "an entry batch is well formed");
     }
 }
 

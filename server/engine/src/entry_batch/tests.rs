@@ -1,4 +1,4 @@
-//! Tests of the chunk format: golden bytes, clipping, and decoding of damaged input.
+//! Tests of the entry batch format: golden bytes, clipping, and decoding of damaged input.
 
 use super::cursor::Cursor;
 use super::*;
@@ -70,8 +70,8 @@ fn block() -> Vec<u8> {
     Merger::new().merge([&point.finish()[..]]).unwrap()
 }
 
-/// A chunk with every kind of record, and its entries.
-fn every_kind() -> (Chunk, BTreeSet<RowEntry>) {
+/// An entry batch with every kind of record, and its entries.
+fn every_kind() -> (EntryBatch, BTreeSet<RowEntry>) {
     let qualifier = "q".into();
     let mut entries = BTreeSet::from([
         cell("a", "", i64::MAX, 3),
@@ -87,15 +87,15 @@ fn every_kind() -> (Chunk, BTreeSet<RowEntry>) {
         ),
     ]);
     entries.extend(range_entries(rows("a", None)));
-    let mut builder = ChunkBuilder::default();
+    let mut builder = EntryBatchBuilder::default();
     entries.iter().for_each(|entry| builder.push_entry(entry));
     builder.push_block(b"c", FAMILY, &block(), 20);
     entries.insert(cell("c", "q", 5, 20));
     (builder.finish(), entries)
 }
 
-fn entries_of(chunk: &Chunk) -> BTreeSet<RowEntry> {
-    let decoded = Chunk::decode(chunk.bytes().clone()).unwrap();
+fn entries_of(entry_batch: &EntryBatch) -> BTreeSet<RowEntry> {
+    let decoded = EntryBatch::decode(entry_batch.bytes().clone()).unwrap();
     decoded.validate().unwrap();
     decoded.entries().unwrap().into_iter().collect()
 }
@@ -104,7 +104,7 @@ fn with_checksum(content: &[u8]) -> Bytes {
     [content, &crc32c::crc32c(content).to_le_bytes()].concat().into()
 }
 
-/// The example in docs/internals/formats/chunk.md.
+/// The example in docs/internals/formats/entry-batch.md.
 #[test]
 fn golden() {
     let entries = [
@@ -115,60 +115,66 @@ fn golden() {
     let expected = "01 0900000000000000 \
         01 00 02 7231 07000000 13  03 00 01 71 00000000 0100 0a 06 01 76  00 02 01 01 76 \
         03 01 01 32 00000000 1e  00000000 0000000000000009 0001 0100000000000000 0200000000000000";
-    let chunk = Chunk::from_entries(&entries);
-    let content = &chunk.bytes()[..chunk.bytes().len() - CHECKSUM_BYTES];
+    let entry_batch = EntryBatch::from_entries(&entries);
+    let content = &entry_batch.bytes()[..entry_batch.bytes().len() - CHECKSUM_BYTES];
     let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, expected.replace(' ', ""));
-    assert_eq!(*chunk.bytes(), with_checksum(content));
+    assert_eq!(*entry_batch.bytes(), with_checksum(content));
 }
 
 #[test]
-fn a_chunk_reports_its_contents() {
-    let (chunk, entries) = every_kind();
-    assert_eq!(entries_of(&chunk), entries);
+fn an_entry_batch_reports_its_contents() {
+    let (entry_batch, entries) = every_kind();
+    assert_eq!(entries_of(&entry_batch), entries);
     assert_eq!(
-        (chunk.families(), chunk.greatest_hlc()),
+        (entry_batch.families(), entry_batch.greatest_hlc()),
         (vec![FAMILY, FamilyId(8)], 20)
     );
     let mut seen = Vec::new();
-    chunk
+    entry_batch
         .visit_cells(|row| row == b"c", |cell| seen.push(cell.timestamp))
         .unwrap();
     assert_eq!(seen, [5]);
 
-    let empty = Chunk::from_entries(&[]);
-    assert_eq!(empty, Chunk::default());
+    let empty = EntryBatch::from_entries(&[]);
+    assert_eq!(empty, EntryBatch::default());
     assert!(empty.is_empty() && empty.greatest_hlc() == 0 && entries_of(&empty).is_empty());
 }
 
 #[test]
 fn clipping_selects_rows_and_intersects_ranges() {
-    let (chunk, _) = every_kind();
-    assert_eq!(chunk.clip(&rows("a", None)).bytes().as_ptr(), chunk.bytes().as_ptr());
-    assert!(chunk.clip(&rows("", Some("a"))).is_empty());
+    let (entry_batch, _) = every_kind();
+    assert_eq!(
+        entry_batch.clip(&rows("a", None)).bytes().as_ptr(),
+        entry_batch.bytes().as_ptr()
+    );
+    assert!(entry_batch.clip(&rows("", Some("a"))).is_empty());
     let middle = rows("b", Some("c"));
     let mut expected = BTreeSet::from(range_entries(middle.clone()));
     expected.insert(tombstone("b", OwnedScope::Family { family: FAMILY }));
-    assert_eq!(entries_of(&chunk.clip(&middle)), expected);
-    assert!(entries_of(&chunk.clip(&rows("c", None))).contains(&cell("c", "q", 5, 20)));
+    assert_eq!(entries_of(&entry_batch.clip(&middle)), expected);
+    assert!(entries_of(&entry_batch.clip(&rows("c", None))).contains(&cell("c", "q", 5, 20)));
 }
 
 #[test]
 fn blocks_are_checked_by_validate_and_by_an_import() {
     use crate::{Engine, EngineError, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
-    let chunk_of = |block: &[u8], claimed_hlc| {
-        let mut builder = ChunkBuilder::default();
+    let entry_batch_of = |block: &[u8], claimed_hlc| {
+        let mut builder = EntryBatchBuilder::default();
         builder.push_block(b"r", tidemark_base::FamilyId::derive("f", 0), block, claimed_hlc);
-        Chunk::decode(builder.finish().bytes().clone()).unwrap()
+        EntryBatch::decode(builder.finish().bytes().clone()).unwrap()
     };
     assert!(
-        chunk_of(&block(), 19).validate().is_err(),
+        entry_batch_of(&block(), 19).validate().is_err(),
         "newer than the header states"
     );
-    assert!(chunk_of(&with_checksum(&[2]), 20).validate().is_err(), "no segments");
+    assert!(
+        entry_batch_of(&with_checksum(&[2]), 20).validate().is_err(),
+        "no segments"
+    );
     let mut damaged = block();
     damaged[3] ^= 1;
-    let damaged = chunk_of(&damaged, 20);
+    let damaged = entry_batch_of(&damaged, 20);
     assert!(damaged.validate().is_err());
 
     let dir = tempfile::tempdir().unwrap();
@@ -194,7 +200,7 @@ fn every_flipped_bit_is_detected() {
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(Chunk::decode(damaged.into()).is_err(), "bit {bit}");
+        assert!(EntryBatch::decode(damaged.into()).is_err(), "bit {bit}");
     }
 }
 
@@ -211,20 +217,20 @@ proptest! {
 
     /// The checksums are valid, so the damage reaches the parsers of the records and of the block.
     #[test]
-    fn damaged_chunks_never_panic(
+    fn damaged_entry_batches_never_panic(
         edits in proptest::collection::vec((any::<usize>(), prop_oneof![0u8..8, any::<u8>()]), 1..4),
         cut in prop_oneof![4 => Just(0), 1 => 0usize..300],
     ) {
-        let mut builder = ChunkBuilder::default();
+        let mut builder = EntryBatchBuilder::default();
         builder.push_block(b"b", FAMILY, &damage(&block(), &edits, cut), u64::MAX);
         for bytes in [damage(every_kind().0.bytes(), &edits, cut), builder.finish().bytes().clone()] {
             let _ = Cursor::decode(&bytes);
-            let Ok(chunk) = Chunk::decode(bytes) else { continue };
-            let clipped = chunk.clip(&rows("b", Some("d")));
-            prop_assert!(Chunk::decode(clipped.bytes().clone()).is_ok());
-            let _ = chunk.families();
-            let entries = chunk.entries();
-            prop_assert!(chunk.validate().is_err() || entries.is_ok());
+            let Ok(entry_batch) = EntryBatch::decode(bytes) else { continue };
+            let clipped = entry_batch.clip(&rows("b", Some("d")));
+            prop_assert!(EntryBatch::decode(clipped.bytes().clone()).is_ok());
+            let _ = entry_batch.families();
+            let entries = entry_batch.entries();
+            prop_assert!(entry_batch.validate().is_err() || entries.is_ok());
         }
     }
 }
