@@ -36,9 +36,10 @@ pub fn query(store: &mut dyn Store, env: &StoreEnv, source: &mut Source, trials:
         let outcome = |trial: &Trial| {
             // A connection per query, so that a failed response cannot affect the next query.
             let outcome = trial.run(store.reader()?.context("the store has no queries")?.as_mut());
-            Ok(match writes.is_finished() {
-                true => Outcome::Failed("the five minutes of writes ended first; use fewer --devices".to_owned()),
-                false => outcome,
+            Ok(if writes.is_finished() {
+                Outcome::Failed("the five minutes of writes ended first; use fewer --devices".to_owned())
+            } else {
+                outcome
             })
         };
         let outcomes: Result<Vec<Outcome>> = trials.iter().map(outcome).collect();

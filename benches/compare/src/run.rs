@@ -101,13 +101,15 @@ fn measure(store: &mut dyn Store, env: &StoreEnv, options: &Options, trials: &[T
         .make_visible(points * dataset.metrics)
         .context("waiting for the data to be visible")?;
     let idle = meters.cost_when_idle()?;
-    let rss = match pids.is_empty() {
-        true => usage(std::process::id())?.rss_bytes_max,
-        false => idle.server_rss_bytes_max,
+    let rss = if pids.is_empty() {
+        usage(std::process::id())?.rss_bytes_max
+    } else {
+        idle.server_rss_bytes_max
     };
-    let queries = match is_queried {
-        true => live::query(store, env, &mut source, trials)?,
-        false => vec![query::Outcome::Unsupported; trials.len()],
+    let queries = if is_queried {
+        live::query(store, env, &mut source, trials)?
+    } else {
+        vec![query::Outcome::Unsupported; trials.len()]
     };
     store.settle().context("flushing and compacting")?;
     if let Some(found) = store.samples().context("counting its samples")? {

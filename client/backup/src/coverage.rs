@@ -28,12 +28,13 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Asks the region of `admin`. Fails with `COPY_INCOMPLETE` if there is a gap, unless that is allowed.
     pub(crate) async fn check(admin: &Admin, info: &TableInfo, region: &str, allow_gap: bool) -> Result<Coverage> {
-        let links = match info.peers.is_empty() {
-            true => Vec::new(),
-            false => match admin.replication_status(Some(&info.name), false).await {
+        let links = if info.peers.is_empty() {
+            Vec::new()
+        } else {
+            match admin.replication_status(Some(&info.name), false).await {
                 Err(error) if error.reason() == Reason::NotReplicated => Vec::new(),
                 links => links?,
-            },
+            }
         };
         let gap = (!info.state.allows(CopyUse::Backup)).then(|| format!("it {}", info.state.describe()));
         if gap.is_some() && !allow_gap {

@@ -442,12 +442,13 @@ fn encode(page: BackupPage, full: bool) -> Result<Option<(Vec<u8>, u64)>> {
     }
     let mut cells = writer.cells;
     for_each_block(&page.blocks, |block| cells += block.cells).map_err(|error| failed(error.to_string()))?;
-    let replaced = match full {
-        true => Replaced::default(),
-        false => Replaced {
+    let replaced = if full {
+        Replaced::default()
+    } else {
+        Replaced {
             ranges: page.replaced_ranges,
             buckets: page.replaced_buckets,
-        },
+        }
     };
     if cells == 0 && replaced.is_empty() {
         return Ok(None);

@@ -228,9 +228,10 @@ impl Manifest {
     pub(crate) async fn index(&self, store: &Store, part: &Part) -> Result<Index> {
         let bytes = store.read(&self.id, &part.index).await?;
         let index: Index = open(&bytes).map_err(|problem| store.damaged(&self.id, &part.index.name, problem))?;
-        match part.rows.is_covered_by(index.newest().iter().map(|piece| &piece.rows)) {
-            true => Ok(index),
-            false => Err(store.damaged(&self.id, &part.index.name, "does not cover all rows of its tablet")),
+        if part.rows.is_covered_by(index.newest().iter().map(|piece| &piece.rows)) {
+            Ok(index)
+        } else {
+            Err(store.damaged(&self.id, &part.index.name, "does not cover all rows of its tablet"))
         }
     }
 
@@ -275,10 +276,13 @@ pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, 
     let split = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
     let (header, json) = split.unwrap_or_default();
     match header.split(' ').collect::<Vec<_>>()[..] {
-        ["tidemark-backup", format, sum] if sum == checksum(json.as_bytes()) => match format == FORMAT.to_string() {
-            true => serde_json::from_str(json).map_err(|error| format!("is malformed: {error}")),
-            false => Err(format!("has format {format}, which this release cannot read")),
-        },
+        ["tidemark-backup", format, sum] if sum == checksum(json.as_bytes()) => {
+            if format == FORMAT.to_string() {
+                serde_json::from_str(json).map_err(|error| format!("is malformed: {error}"))
+            } else {
+                Err(format!("has format {format}, which this release cannot read"))
+            }
+        }
         _ => Err("does not match its checksum".to_owned()),
     }
 }

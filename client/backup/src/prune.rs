@@ -152,9 +152,10 @@ pub async fn prune(
     let is_doomed = |backup: &&Backup| allowed.contains(&backup.id) && plan.remove.contains(&backup.id);
     let (mut removed, mut needed) = (Vec::new(), Vec::new());
     for backup in all.iter().rev().filter(is_doomed) {
-        match !needed.contains(&&backup.id) && withdraw(store, &backup.id, now_ms).await? {
-            true => removed.push(backup.id.clone()),
-            false => needed.extend(&backup.chain),
+        if !needed.contains(&&backup.id) && withdraw(store, &backup.id, now_ms).await? {
+            removed.push(backup.id.clone())
+        } else {
+            needed.extend(&backup.chain)
         }
     }
     for id in &removed {

@@ -127,9 +127,10 @@ async fn restore_leased(
         manifest,
         options,
     };
-    let info = match resumed {
-        true => job.admin.get_table(&job.spec.name).await?,
-        false => job.create_table().await?,
+    let info = if resumed {
+        job.admin.get_table(&job.spec.name).await?
+    } else {
+        job.create_table().await?
     };
     let loaded = tokio::select! {
         loaded = job.load(&info) => loaded,

@@ -130,9 +130,10 @@ impl Settings {
 
     /// The regions, in order of preference.
     pub(crate) fn regions(&self) -> Vec<RegionEndpoints> {
-        let first = match self.address.is_empty() {
-            true => vec![DEFAULT_ADDRESS.to_owned()],
-            false => self.address.clone(),
+        let first = if self.address.is_empty() {
+            vec![DEFAULT_ADDRESS.to_owned()]
+        } else {
+            self.address.clone()
         };
         let lists = [first, self.region_addresses.clone()].into_iter().enumerate();
         let regions = lists.map(|(at, addresses)| RegionEndpoints::new(self.expect_region.get(at).cloned(), addresses));

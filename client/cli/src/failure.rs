@@ -67,9 +67,10 @@ impl Failure {
 
     /// Adds to the location.
     pub(crate) fn at(mut self, place: &str) -> Failure {
-        self.location = match self.location.is_empty() {
-            true => place.to_owned(),
-            false => format!("{place}, {}", self.location),
+        self.location = if self.location.is_empty() {
+            place.to_owned()
+        } else {
+            format!("{place}, {}", self.location)
         };
         self
     }

@@ -173,15 +173,17 @@ impl<W: Write> SeriesTable<W> {
         let mut columns = WideColumns::default();
         lines.iter().for_each(|line| columns.add(&line.cells));
         let is_wide = columns.len() <= PAGE_COLUMNS_MAX;
-        let header = match is_wide {
-            true => columns.header(),
-            false => CELL_COLUMNS.map(str::to_owned).to_vec(),
+        let header = if is_wide {
+            columns.header()
+        } else {
+            CELL_COLUMNS.map(str::to_owned).to_vec()
         };
         let mut printer = Printer::new(OutputFormat::Table, header, &mut self.out)?;
         for line in &lines {
-            match is_wide {
-                true => printer.push(columns.record(&line.key, &line.cells).0)?,
-                false => push_row(&mut printer, line)?,
+            if is_wide {
+                printer.push(columns.record(&line.key, &line.cells).0)?
+            } else {
+                push_row(&mut printer, line)?
             }
         }
         printer.finish()

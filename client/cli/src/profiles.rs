@@ -51,9 +51,10 @@ impl Profiles {
     pub(crate) fn get(&self, name: &str) -> Result<Settings> {
         let Some(mut settings) = self.profiles.get(name).cloned() else {
             let names: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
-            let hint = match names.is_empty() {
-                true => format!("create it: tidemark profile set {name} --address HOST:PORT"),
-                false => format!("use one of: {}", names.join(", ")),
+            let hint = if names.is_empty() {
+                format!("create it: tidemark profile set {name} --address HOST:PORT")
+            } else {
+                format!("use one of: {}", names.join(", "))
             };
             return Err(Failure::usage(format!("there is no profile {name} in {}", self.path.display())).hint(hint));
         };

@@ -54,9 +54,10 @@ impl WideScan {
             self.long_row(table, &long, each).await?;
             rows += 1;
             let row = RowRange::row(&long.row.key);
-            match self.reverse {
-                true => self.range.end = Some(row.start),
-                false => self.range.start = row.end.unwrap_or_default(),
+            if self.reverse {
+                self.range.end = Some(row.start);
+            } else {
+                self.range.start = row.end.unwrap_or_default();
             }
             if rows == limit || self.range.is_empty() {
                 break;

@@ -77,9 +77,10 @@ pub fn is_parquet(argument: &Path) -> bool {
         // The fifth byte starts a Thrift structure, which tells the file from text that starts with these letters.
         read.is_ok() && head.starts_with(b"PAR1") && !matches!(head[4], b' '..=b'~' | b'\t' | b'\n' | b'\r')
     };
-    match argument.is_file() {
-        true => argument.extension().is_some_and(|extension| extension == "parquet") || has_magic(),
-        false => argument.is_dir() || argument.to_string_lossy().contains("://"),
+    if argument.is_file() {
+        argument.extension().is_some_and(|extension| extension == "parquet") || has_magic()
+    } else {
+        argument.is_dir() || argument.to_string_lossy().contains("://")
     }
 }
 

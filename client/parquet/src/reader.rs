@@ -185,12 +185,13 @@ impl Reader {
     /// Reads the next batch, and returns its number of records: 0 at the end of the file.
     pub fn next_batch(&mut self) -> Result<usize> {
         let Some(batch) = self.batches.next().transpose()? else {
-            return match self.read == self.records {
-                true => Ok(0),
-                false => Err(ParquetError::unreadable(format!(
+            return if self.read == self.records {
+                Ok(0)
+            } else {
+                Err(ParquetError::unreadable(format!(
                     "it has {} of {} records",
                     self.read, self.records
-                ))),
+                )))
             };
         };
         self.read += batch.num_rows() as u64;
@@ -285,9 +286,10 @@ fn batch_records(group: &RowGroupMetaData) -> i64 {
     };
     let record_bytes = group.columns().iter().map(value_bytes).fold(1, i64::saturating_add);
     let mut encodings = group.columns().iter().flat_map(ColumnChunkMetaData::encodings);
-    let limit = match encodings.any(|encoding| encoding == Encoding::DELTA_BYTE_ARRAY) {
-        true => BATCH_RECORDS_MAX_PREFIXED,
-        false => BATCH_RECORDS_MAX,
+    let limit = if encodings.any(|encoding| encoding == Encoding::DELTA_BYTE_ARRAY) {
+        BATCH_RECORDS_MAX_PREFIXED
+    } else {
+        BATCH_RECORDS_MAX
     };
     (BATCH_BYTES / record_bytes).clamp(1, limit)
 }

@@ -60,9 +60,10 @@ impl ClientError {
 
     pub(crate) fn from_wire(error: v1::Error) -> ClientError {
         let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Internal);
-        let message = match error.message.is_empty() {
-            true => "the server omitted the details, because many rows of the batch failed".to_owned(),
-            false => error.message,
+        let message = if error.message.is_empty() {
+            "the server omitted the details, because many rows of the batch failed".to_owned()
+        } else {
+            error.message
         };
         let mut this = ClientError::new(kind, Reason::from_name(&error.reason), message);
         this.0.object = error.object;
@@ -347,11 +348,12 @@ impl From<Status> for Failure {
             let error = ClientError::new(ErrorKind::FailedPrecondition, reason, message);
             return Failure::unsent(error.with_action(cause.next_step()));
         }
-        let mut error = match is_timeout(&status) {
-            true => ClientError::new(ErrorKind::DeadlineExceeded, Reason::RpcTimeout, "the request timed out")
-                .with_action(TIMEOUT_ACTION),
-            false => ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
-                .with_action("check that the region's servers are running and that the address is correct"),
+        let mut error = if is_timeout(&status) {
+            ClientError::new(ErrorKind::DeadlineExceeded, Reason::RpcTimeout, "the request timed out")
+                .with_action(TIMEOUT_ACTION)
+        } else {
+            ClientError::new(ErrorKind::Unavailable, Reason::NodeUnreachable, describe(&status))
+                .with_action("check that the region's servers are running and that the address is correct")
         };
         error.0.retry_after = retry_after;
         let delivery = delivery_of(&status);

@@ -37,9 +37,10 @@ pub fn exported_column(name: &str, is_escaped: bool) -> Result<(&str, Vec<u8>)> 
 
 /// The qualifier of an exported cell.
 pub fn exported_name(qualifier: &str, is_escaped: bool) -> Result<Vec<u8>> {
-    match is_escaped {
-        true => unescape_field(qualifier),
-        false => Ok(qualifier.as_bytes().to_vec()),
+    if is_escaped {
+        unescape_field(qualifier)
+    } else {
+        Ok(qualifier.as_bytes().to_vec())
     }
 }
 

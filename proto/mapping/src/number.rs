@@ -94,9 +94,12 @@ impl Numbers {
     }
 
     fn ungrouped<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        let fits = |separator: &char| match self.is_given {
-            true => is_grouped(text, *separator, self.decimal),
-            false => is_grouped(text, *separator, '.') || is_grouped(text, *separator, ','),
+        let fits = |separator: &char| {
+            if self.is_given {
+                is_grouped(text, *separator, self.decimal)
+            } else {
+                is_grouped(text, *separator, '.') || is_grouped(text, *separator, ',')
+            }
         };
         match self.thousands.filter(fits) {
             Some(separator) => Cow::Owned(text.replace(separator, "")),

@@ -251,12 +251,13 @@ impl Options {
     /// # Errors
     /// As described.
     pub fn check_is_flat(&self) -> Result<()> {
-        match self.records.is_none() && self.column.is_none() && self.values.is_empty() && self.decode.is_empty() {
-            true => Ok(()),
-            false => Err(
+        if self.records.is_none() && self.column.is_none() && self.values.is_empty() && self.decode.is_empty() {
+            Ok(())
+        } else {
+            Err(
                 MappingError::usage("--records, --values, --column and --decode apply only to JSON")
                     .hint("omit them, or choose columns with --columns"),
-            ),
+            )
         }
     }
 }

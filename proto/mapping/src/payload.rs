@@ -97,9 +97,10 @@ fn syntax_error(text: &str) -> MappingError {
 
 /// Fails unless the text is a well-formed array. `serde_json` is faster at that, but does not know `NaN`.
 fn check_array(text: &str) -> Result<&str> {
-    match serde_json::from_str::<IgnoredAny>(text).is_ok() || Document::parse(text).is_ok() {
-        true => Ok(text),
-        false => Err(syntax_error(text)),
+    if serde_json::from_str::<IgnoredAny>(text).is_ok() || Document::parse(text).is_ok() {
+        Ok(text)
+    } else {
+        Err(syntax_error(text))
     }
 }
 

@@ -120,9 +120,10 @@ impl Tls {
             .credentials
             .as_ref()
             .map_or(i64::MAX, |own| own.certificate.not_after);
-        match now.as_secs() as i64 > own.min(material.ca_not_after) {
-            true => material.check_node(now),
-            false => Ok(()),
+        if now.as_secs() as i64 > own.min(material.ca_not_after) {
+            material.check_node(now)
+        } else {
+            Ok(())
         }
     }
 

@@ -53,9 +53,10 @@ impl AccessControl {
     pub fn enforcing(options: AccessOptions) -> AccessControl {
         let refresher = Refresher::new();
         let view = options.catalog.view();
-        let importing_until = match view.peers.keys().any(|peer| view.access.is_shared_with(peer)) {
-            true => options.clock.monotonic() + FIRST_IMPORT_TIME,
-            false => Duration::ZERO,
+        let importing_until = if view.peers.keys().any(|peer| view.access.is_shared_with(peer)) {
+            options.clock.monotonic() + FIRST_IMPORT_TIME
+        } else {
+            Duration::ZERO
         };
         AccessControl(Some(Arc::new(Enforcer {
             options,
@@ -167,9 +168,10 @@ impl AccessControl {
         if let Some(caller) = &caller.0 {
             enforcer.check_credential(&policy, caller)?;
         }
-        match caller.meets(&policy, need, table) {
-            true => Ok(()),
-            false => Err(caller.denial(&enforcer.options.region, need, table)),
+        if caller.meets(&policy, need, table) {
+            Ok(())
+        } else {
+            Err(caller.denial(&enforcer.options.region, need, table))
         }
     }
 

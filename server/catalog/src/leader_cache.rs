@@ -35,9 +35,12 @@ impl LeaderCache {
             leadership: (term, node),
             invalidated: false,
         };
-        let supersedes_report = |entry: &CachedLeader| match entry.invalidated {
-            true => entry.leadership > new.leadership,
-            false => entry.leadership >= new.leadership,
+        let supersedes_report = |entry: &CachedLeader| {
+            if entry.invalidated {
+                entry.leadership > new.leadership
+            } else {
+                entry.leadership >= new.leadership
+            }
         };
         if self.entries.read().get(&group).is_some_and(supersedes_report) {
             return;

@@ -145,12 +145,13 @@ impl Ownership {
             ReplicationMode::ActiveActive => self.commit_epoch <= self.epoch,
             ReplicationMode::ActivePassive => self.commit_epoch == self.epoch,
         };
-        match is_consistent {
-            true => Ok(()),
-            false => Err(Error::invalid(
+        if is_consistent {
+            Ok(())
+        } else {
+            Err(Error::invalid(
                 Reason::Unsupported,
                 "the epochs of a table's owner are inconsistent",
-            )),
+            ))
         }
     }
 

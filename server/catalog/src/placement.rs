@@ -179,9 +179,12 @@ mod tests {
 
     fn count(plan: &[Vec<NodeId>], candidates: &[Candidate], only_leaders: bool) -> Vec<usize> {
         let holds = |node: NodeId| {
-            let counted = plan.iter().filter(|replicas| match only_leaders {
-                true => replicas.first() == Some(&node),
-                false => replicas.contains(&node),
+            let counted = plan.iter().filter(|replicas| {
+                if only_leaders {
+                    replicas.first() == Some(&node)
+                } else {
+                    replicas.contains(&node)
+                }
             });
             counted.count()
         };

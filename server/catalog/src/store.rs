@@ -55,9 +55,10 @@ pub(crate) fn load(dir: &Path) -> Result<Option<Stored>> {
 /// Fails if the file is missing. Once the log has been purged, it cannot rebuild the state (INV-05).
 pub(crate) fn check_present(dir: &Path) -> Result<()> {
     let path = path(dir);
-    match path.try_exists().map_err(|error| io_error(&path, "stat", &error))? {
-        true => Ok(()),
-        false => Err(corrupt(&path, "it is missing".to_owned())),
+    if path.try_exists().map_err(|error| io_error(&path, "stat", &error))? {
+        Ok(())
+    } else {
+        Err(corrupt(&path, "it is missing".to_owned()))
     }
 }
 

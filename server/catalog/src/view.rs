@@ -80,12 +80,13 @@ impl CatalogView {
     pub fn table_or_error(&self, name: &str) -> Result<&TableRecord> {
         self.table(name).ok_or_else(|| {
             let similar = similar(name, self.names.keys());
-            let hint = match similar.is_empty() {
-                true => "list the tables: tidemark table list".to_owned(),
-                false => format!(
+            let hint = if similar.is_empty() {
+                "list the tables: tidemark table list".to_owned()
+            } else {
+                format!(
                     "did you mean {}? list the tables: tidemark table list",
                     similar.join(", ")
-                ),
+                )
             };
             Error::new(
                 ErrorKind::NotFound,
@@ -263,9 +264,12 @@ fn similar<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Vec<&'a s
         return Vec::new();
     }
     let mut found: Vec<(usize, &str)> = names
-        .map(|candidate| match candidate.starts_with(name) {
-            true => (0, candidate.as_str()),
-            false => (distance(name.as_bytes(), candidate.as_bytes()), candidate.as_str()),
+        .map(|candidate| {
+            if candidate.starts_with(name) {
+                (0, candidate.as_str())
+            } else {
+                (distance(name.as_bytes(), candidate.as_bytes()), candidate.as_str())
+            }
         })
         .filter(|(distance, _)| *distance <= 2)
         .collect();

@@ -68,9 +68,10 @@ pub(crate) fn read_position_if(reader: &mut Reader, present: bool) -> Result<Opt
 
 /// Rejects trailing bytes, which no encoder writes.
 pub(crate) fn finish(reader: Reader) -> Result<(), Malformed> {
-    match reader.is_empty() {
-        true => Ok(()),
-        false => Err(Malformed("trailing bytes")),
+    if reader.is_empty() {
+        Ok(())
+    } else {
+        Err(Malformed("trailing bytes"))
     }
 }
 

@@ -2,8 +2,9 @@
 
 /// `TornTailTrusted`: treats a truncated record body as complete and recomputes its length and checksum.
 pub(crate) fn trust_short_body(available: &[u8], len: usize, crc: u32) -> (usize, u32) {
-    match available.len() < len {
-        true => (available.len(), crc32c::crc32c(available)),
-        false => (len, crc),
+    if available.len() < len {
+        (available.len(), crc32c::crc32c(available))
+    } else {
+        (len, crc)
     }
 }

@@ -225,9 +225,10 @@ fn weigh(wall: ClockAnchor, safe: ClockAnchor, witnesses: &Witnesses) -> Evidenc
     if let Some((time, _)) = nodes.find(|(time, state)| *state == ClockState::CONFIRMED && contradicts(*time)) {
         return describe("another node of the region", *time);
     }
-    match peers().any(|(_, peer)| agree(peer.time, wall)) {
-        true => Evidence::Supports(Holdback::default()),
-        false => adopted.map_or(Evidence::None, Evidence::Supports),
+    if peers().any(|(_, peer)| agree(peer.time, wall)) {
+        Evidence::Supports(Holdback::default())
+    } else {
+        adopted.map_or(Evidence::None, Evidence::Supports)
     }
 }
 

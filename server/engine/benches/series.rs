@@ -57,18 +57,20 @@ impl Load {
             for t in 0..self.points {
                 let jitter = noise.below(self.jitter_micros.max(1)) as i64;
                 let timestamp = 1_760_000_000_000_000 + device * 7_919 + t * INTERVAL + jitter;
-                let hlc = match self.live {
-                    true => ((timestamp as u64 / 1_000 + 5 + noise.below(20)) << 16) + device as u64 % 1_000,
-                    false => ((1_770_000_000_000 + t as u64 / 1_000 * 37) << 16) + t as u64 % 1_000,
+                let hlc = if self.live {
+                    ((timestamp as u64 / 1_000 + 5 + noise.below(20)) << 16) + device as u64 % 1_000
+                } else {
+                    ((1_770_000_000_000 + t as u64 / 1_000 * 37) << 16) + t as u64 % 1_000
                 };
                 let mut point = PointBuilder::new(timestamp, commit_ts(hlc));
                 for (m, name) in names.iter().enumerate() {
                     let scale = [10.0, 100.0, 1_000.0][m % 3];
                     levels[m] += noise.normal() * [1.0, 2.0, 4.0, 8.0][m % 4] / scale + (50.0 - levels[m]) * 0.001;
                     let value = (levels[m] * scale).round() / scale;
-                    match self.text {
-                        true => point.push(name.as_bytes(), value.to_string().as_bytes()),
-                        false => point.push(name.as_bytes(), &value.to_be_bytes()),
+                    if self.text {
+                        point.push(name.as_bytes(), value.to_string().as_bytes())
+                    } else {
+                        point.push(name.as_bytes(), &value.to_be_bytes())
                     }
                 }
                 let block = timestamp.div_euclid(self.block_micros);
@@ -199,9 +201,10 @@ fn files(dir: &Path, text: bool) {
                 timestamp,
                 commit_ts: commit_ts((1_770_000_000_000 << 16) + at as u64 % 1_000),
             };
-            match text {
-                true => column_set.push(b"value", point, value.as_bytes()),
-                false => column_set.push(b"value", point, &number.to_be_bytes()),
+            if text {
+                column_set.push(b"value", point, value.as_bytes())
+            } else {
+                column_set.push(b"value", point, &number.to_be_bytes())
             }
         }
         column_set.normalize();

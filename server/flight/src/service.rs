@@ -82,9 +82,10 @@ impl FlightService for Service {
         };
         let response = handle(context, DO_GET, &metadata, QUERY_TIMEOUT, work).await;
         // The node that has forwarded the request explains the error.
-        match metadata.contains_key(FORWARDED) {
-            true => Ok(response?.map(StreamExt::boxed)),
-            false => explained(response),
+        if metadata.contains_key(FORWARDED) {
+            Ok(response?.map(StreamExt::boxed))
+        } else {
+            explained(response)
         }
     }
 

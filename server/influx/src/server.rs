@@ -107,13 +107,14 @@ impl Influx {
             }
             "/ping" if is_read => no_content(),
             "/health" if is_read => {
-                let (code, status, message) = match (self.is_ready)() {
-                    true => (StatusCode::OK, "pass", "ready for writes"),
-                    false => (
+                let (code, status, message) = if (self.is_ready)() {
+                    (StatusCode::OK, "pass", "ready for writes")
+                } else {
+                    (
                         StatusCode::SERVICE_UNAVAILABLE,
                         "fail",
                         "not ready; see: tidemark health",
-                    ),
+                    )
                 };
                 json_response(code, &json!({"name": "tidemark", "status": status, "message": message}))
             }

@@ -106,9 +106,10 @@ pub(crate) async fn write(
     let (mappings, headers) = (mappings.clone(), head.headers.clone());
     let mapping = spawn_blocking(move || {
         let mut reserve = |bytes: usize| memory.reserve(bytes);
-        let payload = match parameters.is_gzip && !payload.is_empty() {
-            true => body::expand(&payload, bytes_max, &mut reserve)?,
-            false => payload,
+        let payload = if parameters.is_gzip && !payload.is_empty() {
+            body::expand(&payload, bytes_max, &mut reserve)?
+        } else {
+            payload
         };
         let mut mapper = mapper(&parameters.mapping(&mappings, &payload)?, &schema)?;
         // A mapping must not be able to store the caller's secret.
@@ -195,9 +196,10 @@ fn mapper(options: &Options, schema: &TableSchema) -> Result<Mapper, HttpError> 
 
 /// Removes the names of similar tables, which the caller may not be allowed to see.
 fn redact(error: Error) -> Error {
-    match error.reason() == Reason::TableNotFound {
-        true => error.action("use a table's name as the bucket; see: tidemark table list"),
-        false => error,
+    if error.reason() == Reason::TableNotFound {
+        error.action("use a table's name as the bucket; see: tidemark table list")
+    } else {
+        error
     }
 }
 

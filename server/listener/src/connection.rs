@@ -195,9 +195,10 @@ impl Connection {
     /// Accounts for memory that is already in use. Closes the connection if it holds too much.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         let (budget, used) = (&self.budget, self.add(bytes));
-        let is_excessive = match self.is_trusted() {
-            true => used > budget.limit && self.pinned() > budget.small_share() && !self.has_rank(Rank::Node),
-            false => used > budget.limit / 4 && self.held.load(Relaxed) > ANONYMOUS_BYTES,
+        let is_excessive = if self.is_trusted() {
+            used > budget.limit && self.pinned() > budget.small_share() && !self.has_rank(Rank::Node)
+        } else {
+            used > budget.limit / 4 && self.held.load(Relaxed) > ANONYMOUS_BYTES
         };
         if is_excessive {
             self.abort(CloseReason::Memory);

@@ -58,9 +58,10 @@ pub(crate) fn make_room(open: &[Candidate], cap: usize) -> Option<Eviction> {
         return abort_anonymous();
     }
     // Even a peer must not take every connection.
-    let member = match of(Standing::Member).count() > cap / 2 {
-        true => first_of_largest_source(of(Standing::Member).rev()),
-        false => None,
+    let member = if of(Standing::Member).count() > cap / 2 {
+        first_of_largest_source(of(Standing::Member).rev())
+    } else {
+        None
     };
     let drained = member
         .or_else(|| first_of_largest_source(of(Standing::Idle)))

@@ -115,9 +115,10 @@ impl Report {
     pub(crate) fn handshake_failed(&self, remote: Option<SocketAddr>, cause: &std::io::Error) {
         self.handshake_failures.inc();
         let (listener, remote) = (self.listener, remote.map(tracing::field::display));
-        match self.handshake_warning.allows() {
-            true => tracing::warn!(listener, remote, %cause, "a TLS handshake failed"),
-            false => tracing::debug!(listener, remote, %cause, "a TLS handshake failed"),
+        if self.handshake_warning.allows() {
+            tracing::warn!(listener, remote, %cause, "a TLS handshake failed")
+        } else {
+            tracing::debug!(listener, remote, %cause, "a TLS handshake failed")
         }
     }
 

@@ -117,9 +117,10 @@ async fn timed_out(connection: &Connection, limits: &Limits) -> CloseReason {
     while idle_samples < IDLE_SAMPLES {
         let before = connection.idle_after();
         sleep(limits.idle_timeout / IDLE_SAMPLES).await;
-        idle_samples = match before.is_some() && before == connection.idle_after() {
-            true => idle_samples + 1,
-            false => 0,
+        idle_samples = if before.is_some() && before == connection.idle_after() {
+            idle_samples + 1
+        } else {
+            0
         };
     }
     CloseReason::Idle

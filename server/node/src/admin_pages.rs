@@ -20,9 +20,10 @@ pub(crate) fn build(
     context: ServiceContext,
     console: Console,
 ) -> Ops {
-    let hosts = match !context.access.is_enforced() && settings.admin.ip().is_loopback() {
-        true => Hosts::Local,
-        false => Hosts::Any,
+    let hosts = if !context.access.is_enforced() && settings.admin.ip().is_loopback() {
+        Hosts::Local
+    } else {
+        Hosts::Any
     };
     let backend = Arc::new(NodeBackend { context, console });
     let page = status.clone();

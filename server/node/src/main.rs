@@ -22,9 +22,10 @@ fn main() -> ExitCode {
         Err(error) => {
             // Logging may not be set up yet, so print settings and startup errors directly.
             eprintln!("tidemarkd: {error:#}");
-            match error.is::<serve::Excluded>() {
-                true => ExitCode::from(serve::Excluded::EXIT_STATUS),
-                false => ExitCode::FAILURE,
+            if error.is::<serve::Excluded>() {
+                ExitCode::from(serve::Excluded::EXIT_STATUS)
+            } else {
+                ExitCode::FAILURE
             }
         }
     }

@@ -200,9 +200,10 @@ impl Node {
             clock: clock_verdict.clock(TimeKind::Current),
             clock_verdict,
             rng_source,
-            probe: match storage.is_probed() {
-                true => Probe::start(&settings.raw.node.data_dir)?,
-                false => Arc::default(),
+            probe: if storage.is_probed() {
+                Probe::start(&settings.raw.node.data_dir)?
+            } else {
+                Arc::default()
             },
             storage,
             layer_settings,

@@ -50,9 +50,10 @@ impl Grants {
     /// Wraps the only way to the peers, so that no feature can forget the check.
     pub(crate) fn guard(&self, peers: Arc<dyn PeerConnector>) -> Arc<dyn PeerConnector> {
         let grants = self.clone();
-        match self.are_enforced() {
-            true => Arc::new(GuardedPeers { peers, grants }),
-            false => peers,
+        if self.are_enforced() {
+            Arc::new(GuardedPeers { peers, grants })
+        } else {
+            peers
         }
     }
 }

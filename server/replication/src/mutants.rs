@@ -7,8 +7,9 @@ use tidemark_base::Result;
 /// `QueueStuckOnBadRecord`: rejects the whole batch instead of quarantining its unreadable records.
 pub(crate) fn reject_unreadable(batch: &ShipBatch) -> Result<()> {
     let unreadable = |record: &Decoded| matches!(record, Decoded::Unreadable(_));
-    match batch.decoded.records.iter().any(unreadable) {
-        true => Err(corrupt("one of its records is unreadable")),
-        false => Ok(()),
+    if batch.decoded.records.iter().any(unreadable) {
+        Err(corrupt("one of its records is unreadable"))
+    } else {
+        Ok(())
     }
 }

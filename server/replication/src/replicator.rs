@@ -416,9 +416,10 @@ impl Inner {
             salvage: salvage::reports(&*self.tablets),
             backlogs: self.backlogs.reports(),
             led: leaders.led(),
-            writable: match self.can_write.load(Ordering::Relaxed) {
-                true => leaders.writable(),
-                false => Vec::new(),
+            writable: if self.can_write.load(Ordering::Relaxed) {
+                leaders.writable()
+            } else {
+                Vec::new()
             },
         }
     }

@@ -113,9 +113,10 @@ impl ServiceContext {
         failure: Failure,
     ) -> std::result::Result<TableView, Failure> {
         let view = self.catalog.view();
-        match failure.error.reason() == Reason::TabletSplit && !call.forwarded && has_split(&view, table.id, tablet) {
-            true => Ok(TableView { view, ..table.clone() }),
-            false => Err(failure),
+        if failure.error.reason() == Reason::TabletSplit && !call.forwarded && has_split(&view, table.id, tablet) {
+            Ok(TableView { view, ..table.clone() })
+        } else {
+            Err(failure)
         }
     }
 

@@ -49,9 +49,10 @@ impl Tablet {
         }
         let drop_expired = move || {
             let now_micros = now_micros.min(durable_micros(&*engine));
-            match engine.next_expiry_micros().is_none_or(|due| due <= now_micros) {
-                true => engine.drop_expired(now_micros),
-                false => Ok(0),
+            if engine.next_expiry_micros().is_none_or(|due| due <= now_micros) {
+                engine.drop_expired(now_micros)
+            } else {
+                Ok(0)
             }
         };
         let descriptor = &self.shared().descriptor;

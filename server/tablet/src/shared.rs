@@ -212,11 +212,12 @@ impl Shared {
     pub(crate) fn check_settled(&self, least: tidemark_base::CommitTs) -> tidemark_base::Result<()> {
         let owed = self.sync().0.owed_sweep(self.replication().purge_horizon);
         let engine = self.engine().map_err(crate::error::engine_error)?;
-        match owed.is_some_and(|sweep| least <= sweep.horizon && !engine.is_settled(sweep.id)) {
-            true => Err(crate::error::sync_pending(
+        if owed.is_some_and(|sweep| least <= sweep.horizon && !engine.is_settled(sweep.id)) {
+            Err(crate::error::sync_pending(
                 "the tablet is purging deleted cells before the copy",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -226,9 +227,10 @@ impl Shared {
 
     /// Fails with `TABLET_SPLIT` once this replica has applied the retirement.
     pub(crate) fn check_not_retired(&self) -> tidemark_base::Result<()> {
-        match self.is_retired() {
-            true => Err(crate::error::retired().object(self.descriptor.to_string())),
-            false => Ok(()),
+        if self.is_retired() {
+            Err(crate::error::retired().object(self.descriptor.to_string()))
+        } else {
+            Ok(())
         }
     }
 

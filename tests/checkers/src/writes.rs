@@ -262,9 +262,10 @@ impl<'a> Writes<'a> {
 
     /// Like [`Writes::before`], but decided by call and return times alone.
     pub fn ended_before(&self, a: &Operation, b: &Operation) -> bool {
-        let margin = match a.region == b.region {
-            true => 0,
-            false => self.margins.at(a.end().max(b.end())),
+        let margin = if a.region == b.region {
+            0
+        } else {
+            self.margins.at(a.end().max(b.end()))
         };
         a.end().saturating_add(margin) < b.call
     }

@@ -83,9 +83,10 @@ fn message<M: Message + Default>(bytes: &[u8], take: fn(M) -> Result<()>) -> boo
 
 /// Every row of a write must be routed or rejected.
 fn write(request: v1::WriteRequest) -> Result<()> {
-    let split = match request.packed.is_empty() {
-        true => partition_rows(&request.rows, &SCHEMA, TABLE, &TABLETS),
-        false => partition_packed(PackedBatch::parse(request.packed)?, &TABLETS)?,
+    let split = if request.packed.is_empty() {
+        partition_rows(&request.rows, &SCHEMA, TABLE, &TABLETS)
+    } else {
+        partition_packed(PackedBatch::parse(request.packed)?, &TABLETS)?
     };
     let placed = split.tablets.values().flatten().flat_map(SubBatch::request_rows);
     let rows: BTreeSet<u32> = placed.chain(split.failures.keys().copied()).collect();

@@ -99,12 +99,13 @@ impl NodeProcess {
         let mut out = format!("[node]\nzone = {zone:?}\ndata_dir = {data_dir:?}\nbootstrap_delay = \"0s\"\n");
         // Many nodes share this machine.
         out += "memory = \"1GiB\"\n";
-        out += &match s.join.is_empty() {
-            true => format!(
+        out += &if s.join.is_empty() {
+            format!(
                 "id = {}\n\n[region]\nname = {:?}\nid = {}\n\n",
                 s.id, s.region, s.region_id
-            ),
-            false => format!("join = {:?}\n\n", s.join),
+            )
+        } else {
+            format!("join = {:?}\n\n", s.join)
         };
         out += &format!("[listen]\ngrpc = {:?}\nadmin = {:?}\n\n", s.grpc, s.admin);
         if let Some(TlsFiles {

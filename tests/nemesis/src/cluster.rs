@@ -263,9 +263,10 @@ impl Cluster {
 
     /// Records whether a machine runs a node.
     pub fn set_member(&self, at: NodeRef, is_member: bool) {
-        match is_member {
-            true => self.members.lock().insert(at),
-            false => self.members.lock().remove(&at),
+        if is_member {
+            self.members.lock().insert(at)
+        } else {
+            self.members.lock().remove(&at)
         };
     }
 
@@ -371,9 +372,10 @@ impl Requirements {
             shim: mix || profile == Profile::Fsync,
             clocks: (mix || profile == Profile::Clock).then_some(plan.offsets_ms),
             small: true,
-            machines: match plan.faults().any(Fault::moves_replicas) {
-                true => MACHINES,
-                false => NODES,
+            machines: if plan.faults().any(Fault::moves_replicas) {
+                MACHINES
+            } else {
+                NODES
             },
         }
     }

@@ -79,9 +79,10 @@ fn execute(options: &Options, plan: &dyn Display, run: impl FnOnce(&Path) -> Res
 /// Enters the clients' network namespace and runs the plan. The runtime's threads inherit the namespace.
 fn run_in_namespace(options: &Options, plan: &Plan, dir: &Path) -> Result<Report> {
     let progress = Progress::new();
-    let network = match options.without_root {
-        true => None,
-        false => Some(network::Network::build_for(options, &run_name(std::process::id()))?),
+    let network = if options.without_root {
+        None
+    } else {
+        Some(network::Network::build_for(options, &run_name(std::process::id()))?)
     };
     let namespace = network.as_ref().map(|n| n.client_namespace()).transpose()?;
     if let Some(namespace) = &namespace {

@@ -434,12 +434,11 @@ impl Faults {
 
     /// Kills the process, with a power loss half of the time.
     fn end(&mut self, sim: &mut Sim<'_>, site: &str) {
-        match self.power.random_bool(0.5) {
-            true => self.crash(sim, site),
-            false => {
-                self.kill(sim, site);
-                self.sites[site].storage.disk.exit_process();
-            }
+        if self.power.random_bool(0.5) {
+            self.crash(sim, site)
+        } else {
+            self.kill(sim, site);
+            self.sites[site].storage.disk.exit_process();
         }
     }
 

@@ -143,9 +143,10 @@ pub fn run(options: &Options) -> Outcome {
     let trace = Trace::new();
     let control = Control::new(Recorder::new(buffer.clone()), trace.clone());
     let shape = Shape::of(options.seed);
-    let mut plan = match options.calm {
-        true => Vec::new(),
-        false => plan::plan(options.seed, options.faults),
+    let mut plan = if options.calm {
+        Vec::new()
+    } else {
+        plan::plan(options.seed, options.faults)
     };
     let topology = Topology::of(options.seed, &plan);
     plan.extend(topology.faults.iter().filter(|_| !options.calm).cloned());
@@ -397,9 +398,10 @@ pub(crate) fn step_hosts(sim: &mut Sim<'_>) -> Result<()> {
 /// affect these files and real syncs would only cost time.
 fn files() -> PathBuf {
     let memory = Path::new("/dev/shm");
-    match memory.is_dir() {
-        true => memory.to_owned(),
-        false => std::env::temp_dir(),
+    if memory.is_dir() {
+        memory.to_owned()
+    } else {
+        std::env::temp_dir()
     }
 }
 

@@ -159,9 +159,10 @@ impl Shape {
 
 /// How many regions a seed has.
 pub fn regions(seed: u64) -> usize {
-    match rng::stream(seed, "regions").random_ratio(1, THREE_REGIONS_EVERY) {
-        true => REGIONS.len(),
-        false => REGIONS.len() - 1,
+    if rng::stream(seed, "regions").random_ratio(1, THREE_REGIONS_EVERY) {
+        REGIONS.len()
+    } else {
+        REGIONS.len() - 1
     }
 }
 

@@ -198,13 +198,12 @@ impl Worker {
         };
         let row = format!("r-{:02}", self.rng.random_range(0..ROWS));
         if self.rng.random_ratio(1, 4) {
-            return match is_shared {
-                true => self.step_retention(&table).await,
+            return if is_shared {
+                self.step_retention(&table).await
+            } else {
                 // Few rows, so that their columns fill up.
-                false => {
-                    let row = format!("r-{:02}", self.rng.random_range(0..2));
-                    self.step_versions(&table, &row).await;
-                }
+                let row = format!("r-{:02}", self.rng.random_range(0..2));
+                self.step_versions(&table, &row).await;
             };
         }
         match self.rng.random_range(0..100) {

@@ -34,9 +34,10 @@ fn sql(query: &Query) -> Result<String> {
     if let Kind::Above(threshold) = query.kind {
         conditions.push(format!("{} > {threshold:?}", metrics[0]));
     }
-    let from = match conditions.is_empty() {
-        true => "FROM m".to_owned(),
-        false => format!("FROM m WHERE {}", conditions.join(" AND ")),
+    let from = if conditions.is_empty() {
+        "FROM m".to_owned()
+    } else {
+        format!("FROM m WHERE {}", conditions.join(" AND "))
     };
     let sampled = |keys: &str, function: &str, bucket: i64| {
         let columns: Vec<String> = metrics.iter().map(|m| format!("{function}({m}) {m}")).collect();

@@ -79,9 +79,10 @@ async fn aggregate(table: &Table, query: &Query, bucket: i64) -> Result<Vec<Read
     let mut groups = table.aggregate(if is_mean { request.by_row() } else { request });
     let mut readings = Vec::new();
     while let Some(group) = groups.try_next().await? {
-        let (host, value) = match is_mean {
-            true => (device_of(&group.row), group.stats.mean()),
-            false => (None, group.stats.max.map(Number::to_f64)),
+        let (host, value) = if is_mean {
+            (device_of(&group.row), group.stats.mean())
+        } else {
+            (None, group.stats.max.map(Number::to_f64))
         };
         readings.push(Reading {
             host,

@@ -105,9 +105,10 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Revoke(command) => revoke(command, context).await,
         Command::List { revoked_certs } => {
             let list = context.admin().await?.list_access().await?;
-            match revoked_certs {
-                true => print_certificates(&list, context)?,
-                false => print_grants(&list, context)?,
+            if revoked_certs {
+                print_certificates(&list, context)?
+            } else {
+                print_grants(&list, context)?
             }
             warn(&list.warnings);
             Ok(())

@@ -123,9 +123,10 @@ async fn delete_range(delete: Delete, timestamps: TimestampRange, context: &Cont
     let table = context.table(&delete.table).await?;
     let all_rows = delete.all_rows;
     let write = delete.peer_wait.run(table, |table| async move {
-        match all_rows {
-            true => table.delete_all_rows(timestamps).await,
-            false => table.delete_range(range, timestamps).await,
+        if all_rows {
+            table.delete_all_rows(timestamps).await
+        } else {
+            table.delete_range(range, timestamps).await
         }
     });
     Ok(write.await?.peer?)

@@ -65,9 +65,10 @@ pub(crate) async fn run(mut get: Get, context: &Context) -> Result<()> {
     }
     let message = format!("row {} of table {} has no matching cells", get.row, get.table);
     Err(
-        Failure::new(ExitStatus::Rejected, message).hint(match is_default && get.cells.filters_values() {
-            true => "only the latest values were compared; add --all-versions or --since".to_owned(),
-            false => format!("tidemark scan {} --latest 1 --limit 10", get.table),
+        Failure::new(ExitStatus::Rejected, message).hint(if is_default && get.cells.filters_values() {
+            "only the latest values were compared; add --all-versions or --since".to_owned()
+        } else {
+            format!("tidemark scan {} --latest 1 --limit 10", get.table)
         }),
     )
 }

@@ -134,9 +134,10 @@ fn progress(list: &NodeList, id: u64, goal: NodeState) -> Progress {
     }
     let (replicas, size, awaited) = (node.replicas, format_size(node.replica_bytes), &node.waiting_for);
     let line = format!("n{id}: {replicas} replicas ({size}) left; waiting for {awaited}");
-    match awaited.starts_with("a leader of") {
-        true => Progress::Stalled(line),
-        false => Progress::Running(line),
+    if awaited.starts_with("a leader of") {
+        Progress::Stalled(line)
+    } else {
+        Progress::Running(line)
     }
 }
 

@@ -62,9 +62,10 @@ pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
         true => eprintln!("recovered; every tablet has a leader. Next:"),
         false => eprintln!("recovered, except for the tablets that cannot start. Next:"),
     }
-    match command.lost.is_empty() {
-        true => eprintln!("  - wait for the new replicas: tidemark cluster health --wait 30m"),
-        false => eprintln!("  - replace the lost nodes: tidemarkd --data-dir DIR --zone ZONE --join ADDRESS"),
+    if command.lost.is_empty() {
+        eprintln!("  - wait for the new replicas: tidemark cluster health --wait 30m")
+    } else {
+        eprintln!("  - replace the lost nodes: tidemarkd --data-dir DIR --zone ZONE --join ADDRESS")
     }
     let region = admin.cluster_status(false).await.map(|status| status.region);
     let region = region.unwrap_or_else(|_| "THIS_REGION".to_owned());

@@ -108,13 +108,14 @@ pub(crate) fn parse_change(text: &str, current: &Family) -> Result<FamilyChange>
         .column_types(columns);
     change.ttl = names("ttl").then_some(given.ttl);
     change.max_versions = names("max-versions").then_some(given.max_versions);
-    match change == FamilyChange::new(&current.name) {
-        true => Err(
+    if change == FamilyChange::new(&current.name) {
+        Err(
             Failure::usage(format!("--set-family {text} names no setting that can change")).hint(
                 "give ttl, max-versions, compression, type.NAME, auto-types or default; ttl=none removes the TTL",
             ),
-        ),
-        false => Ok(change),
+        )
+    } else {
+        Ok(change)
     }
 }
 

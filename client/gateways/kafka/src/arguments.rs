@@ -179,9 +179,10 @@ impl Connection {
 /// librdkafka would take a pattern too, which could match the dead-letter topic.
 fn topic_name(text: &str) -> Result<String, &'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    match !text.is_empty() && text.chars().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err("give the name of one topic, which consists of letters, digits, '.', '_' and '-'"),
+    if !text.is_empty() && text.chars().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err("give the name of one topic, which consists of letters, digits, '.', '_' and '-'")
     }
 }
 

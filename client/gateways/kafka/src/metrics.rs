@@ -114,9 +114,10 @@ async fn respond(mut stream: TcpStream, metrics: Arc<Metrics>) -> io::Result<()>
     let mut lines = BufReader::new(reader.take(REQUEST_BYTES_MAX)).lines();
     let request = lines.next_line().await?.unwrap_or_default();
     while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
-    let (status, content_type, body) = match request.split([' ', '?']).take(2).eq(["GET", "/metrics"]) {
-        true => ("200 OK", CONTENT_TYPE, metrics.encode().map_err(io::Error::other)?),
-        false => ("404 Not Found", "text/plain", "use GET /metrics\n".to_owned()),
+    let (status, content_type, body) = if request.split([' ', '?']).take(2).eq(["GET", "/metrics"]) {
+        ("200 OK", CONTENT_TYPE, metrics.encode().map_err(io::Error::other)?)
+    } else {
+        ("404 Not Found", "text/plain", "use GET /metrics\n".to_owned())
     };
     let length = body.len();
     let headers = format!("Content-Type: {content_type}\r\nContent-Length: {length}\r\nConnection: close\r\n");

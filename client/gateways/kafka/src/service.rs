@@ -254,9 +254,10 @@ impl Service {
         let mut has_subscribed = false;
         let outcome = || {
             has_subscribed = true;
-            match change.is_finished() {
-                true => Some(Err(self.runtime.block_on(&mut change).unwrap_or_else(panicked))),
-                false => (*self.stop.borrow()).then_some(Ok(())),
+            if change.is_finished() {
+                Some(Err(self.runtime.block_on(&mut change).unwrap_or_else(panicked)))
+            } else {
+                (*self.stop.borrow()).then_some(Ok(()))
             }
         };
         let topics = (&self.arguments.topics[..], self.corrupt.clone());

@@ -181,9 +181,10 @@ impl Admin {
             dry_run: options.dry_run,
             force: options.force,
         };
-        let idempotency = match options.dry_run {
-            true => Idempotency::ReadOnly,
-            false => Idempotency::Idempotent,
+        let idempotency = if options.dry_run {
+            Idempotency::ReadOnly
+        } else {
+            Idempotency::Idempotent
         };
         let promote = |t: Target, r| async move { Ok(t.dr().failover(t.request(r)).await?.into_inner()) };
         let response = self.pinned().execute(idempotency, request, promote).await?;

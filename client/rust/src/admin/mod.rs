@@ -472,9 +472,12 @@ impl Admin {
             deadline: self.shared.deadline() + longer,
         };
         let response = self.shared.call(call, |target| rpc(target, request.clone())).await;
-        response.map_err(|error| match error.reason() == Reason::UnknownOutcome {
-            true => error.with_action("check whether the change was applied, and retry if it was not"),
-            false => error,
+        response.map_err(|error| {
+            if error.reason() == Reason::UnknownOutcome {
+                error.with_action("check whether the change was applied, and retry if it was not")
+            } else {
+                error
+            }
         })
     }
 }

@@ -67,9 +67,10 @@ impl Admin {
             addresses: seeds.iter().map(ToString::to_string).collect(),
         };
         let recover = |t: Target, r| async move { Ok(t.cluster().recover(t.request(r)).await?.into_inner()) };
-        let idempotency = match accept_loss {
-            true => Idempotency::Idempotent,
-            false => Idempotency::ReadOnly,
+        let idempotency = if accept_loss {
+            Idempotency::Idempotent
+        } else {
+            Idempotency::ReadOnly
         };
         let response = self.pinned().execute(idempotency, request, recover).await?;
         let tablet = |tablet: v1::RecoveredTablet| {

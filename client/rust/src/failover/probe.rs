@@ -82,9 +82,10 @@ pub(crate) async fn run(client: Weak<Shared>, region: usize) {
             Err(health) => Report::of(health, &shared.tables_in_use()),
         };
         shared.record_probe(region, Event::Probed { started, report });
-        let soon = match shared.read_failover(|failover, _| failover.is_refused(region)) {
-            true => started + REFUSED_INTERVAL,
-            false => started + suspect_interval(&shared),
+        let soon = if shared.read_failover(|failover, _| failover.is_refused(region)) {
+            started + REFUSED_INTERVAL
+        } else {
+            started + suspect_interval(&shared)
         };
         let suspect = shared.read_failover(|failover, now| failover.is_suspect(region, now));
         let state = &shared.regions[region];

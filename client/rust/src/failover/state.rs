@@ -374,9 +374,10 @@ impl Failover {
                 .report(now)
                 .and_then(|report| report.lineages.get(table));
             let is_new = lineage.is_some_and(|lineage| lineage.known.is_empty());
-            return match is_new && self.standbys().any(|at| !self.has_probed(at, table)) {
-                true => Err(Refusal::Leaving),
-                false => Ok(()),
+            return if is_new && self.standbys().any(|at| !self.has_probed(at, table)) {
+                Err(Refusal::Leaving)
+            } else {
+                Ok(())
             };
         };
         if self

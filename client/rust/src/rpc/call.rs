@@ -230,9 +230,12 @@ impl Shared {
             () = lost, if route.via != Via::Pinned => Err(Failure::failed_over()),
             () = replaced, if target.is_leader => Err(Failure::leader_replaced()),
         };
-        let outcome = outcome.map_err(|failure| match has_alternative {
-            true => self.retry_full_disk(failure),
-            false => failure,
+        let outcome = outcome.map_err(|failure| {
+            if has_alternative {
+                self.retry_full_disk(failure)
+            } else {
+                failure
+            }
         });
         // Record first, so that a failover proceeds during the wait (INV-22).
         let outcome = self.record_outcome(target, idempotency, outcome);

@@ -35,9 +35,10 @@ impl Probed {
 impl Shared {
     /// Makes first contact, unless the request's headers already single out the region.
     pub(crate) async fn ensure_identified(&self, region: usize, deadline: Instant) -> Result<(), Failure> {
-        match self.regions[region].connections.expectation.is_specific() {
-            true => Ok(()),
-            false => self.identify(region, deadline).await,
+        if self.regions[region].connections.expectation.is_specific() {
+            Ok(())
+        } else {
+            self.identify(region, deadline).await
         }
     }
 

@@ -115,9 +115,10 @@ pub(crate) fn check_token_is_protected(options: &ClientOptions, address: &str) -
 fn read_bearer(path: &Path) -> Result<AsciiMetadataValue> {
     // Someone may have given the token itself in place of its file.
     let shown = path.display().to_string();
-    let what = match shown.starts_with("tmk_") || shown.starts_with("eyJ") {
-        true => "the token file, whose name looks like a token".to_owned(),
-        false => format!("the token file {shown}"),
+    let what = if shown.starts_with("tmk_") || shown.starts_with("eyJ") {
+        "the token file, whose name looks like a token".to_owned()
+    } else {
+        format!("the token file {shown}")
     };
     let mut text = String::new();
     std::fs::File::open(path)

@@ -36,9 +36,12 @@ impl Identity {
 
     /// Adds the fields that only `other` has. Returns `None` if the two contradict each other.
     fn merge(&self, other: &Identity) -> Option<Identity> {
-        let merge = |a: &Arc<str>, b: &Arc<str>| match a.is_empty() {
-            true => Some(b.clone()),
-            false => (b.is_empty() || a == b).then(|| a.clone()),
+        let merge = |a: &Arc<str>, b: &Arc<str>| {
+            if a.is_empty() {
+                Some(b.clone())
+            } else {
+                (b.is_empty() || a == b).then(|| a.clone())
+            }
         };
         Some(Identity {
             cluster: merge(&self.cluster, &other.cluster)?,

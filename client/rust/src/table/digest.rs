@@ -84,9 +84,10 @@ impl Table {
             ..self.clone()
         };
         let now_micros = now.unwrap_or_else(Timestamp::now).as_micros();
-        let whole = match ranges.is_empty() {
-            true => ScanRequest::all(),
-            false => ScanRequest::ranges(ranges),
+        let whole = if ranges.is_empty() {
+            ScanRequest::all()
+        } else {
+            ScanRequest::ranges(ranges)
         };
         whole.check_ranges()?;
         let mut total = Digest::default();

@@ -144,10 +144,11 @@ impl<R: QueryRequest> Query<R> {
         }
         let route = self.region.map_or(route, |pinned| shared.default_route(Some(pinned)));
         self.complete = self.request.advance(&message);
-        match self.complete {
+        if self.complete {
             // Dropping an open stream would reset it, and servers limit resets.
-            true => drop(within(timeout, stream.message()).await),
-            false => self.open = Some((route, target, stream)),
+            drop(within(timeout, stream.message()).await)
+        } else {
+            self.open = Some((route, target, stream));
         }
         Ok(message)
     }

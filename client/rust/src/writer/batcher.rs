@@ -327,9 +327,10 @@ impl Batcher {
         let queues = tablets.iter().map(|tablet| self.rows.ready(*tablet));
         let since = queues.clone().filter_map(|ready| ready.since).min()?;
         // Send while the other half of the buffer can still take writes.
-        let at = match queues.map(|ready| ready.bytes).sum::<usize>() >= self.options.buffer_bytes_max / 2 {
-            true => since,
-            false => self.linger.due_at(since, tablets.len()),
+        let at = if queues.map(|ready| ready.bytes).sum::<usize>() >= self.options.buffer_bytes_max / 2 {
+            since
+        } else {
+            self.linger.due_at(since, tablets.len())
         };
         Some((tablets, at))
     }
@@ -454,9 +455,12 @@ impl Batcher {
             all
         }));
         for (pending, result) in writes {
-            let result = result.map_err(|error| match pending.uncertain {
-                true => error.into_unknown_outcome(),
-                false => error,
+            let result = result.map_err(|error| {
+                if pending.uncertain {
+                    error.into_unknown_outcome()
+                } else {
+                    error
+                }
             });
             let error = result.as_ref().err().cloned();
             // The caller may have dropped the ticket.

@@ -190,9 +190,10 @@ fn is_text(field: &Field) -> bool {
 }
 
 fn check_text(field: &Field) -> Result<()> {
-    match is_text(field) {
-        true => Ok(()),
-        false => Err(unusable(field, "a string or binary")),
+    if is_text(field) {
+        Ok(())
+    } else {
+        Err(unusable(field, "a string or binary"))
     }
 }
 

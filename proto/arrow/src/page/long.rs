@@ -75,9 +75,10 @@ impl<'a> Labels<'a> {
         ];
         out.arrays.iter_mut().zip(keys).for_each(|(array, key)| array.push(key));
         for (array, (_, value_type)) in out.arrays[KEY_FIELDS..].iter_mut().zip(VALUE_FIELDS) {
-            match value_type == self.value_type {
-                true => array.push(stored),
-                false => array.push_nulls(1),
+            if value_type == self.value_type {
+                array.push(stored)
+            } else {
+                array.push_nulls(1)
             }
         }
         Ok(())

@@ -225,9 +225,10 @@ impl PageBuilder {
 
     fn finish_row(&mut self) {
         if self.end.is_none() && self.extent.bytes > 0 {
-            let rest = match self.is_measuring() {
-                true => self.first_window().map(Some),
-                false => self.collector.write(&self.row, &mut self.out),
+            let rest = if self.is_measuring() {
+                self.first_window().map(Some)
+            } else {
+                self.collector.write(&self.row, &mut self.out)
             };
             self.end = rest.transpose().map(|rest| Ok(rest?.continuing(&self.start)));
         }
@@ -340,9 +341,10 @@ impl Accumulator for PageBuilder {
         let (value_type, value) = column.read(value, &mut buffer);
         let value_bytes = if value_type.is_numeric() { 0 } else { value.len() };
         if self.admit(cell_bytes + value_bytes, timestamp, timestamp) {
-            let outcome = match value_type == column.current && value_type.accepts(value) {
-                true => self.collector.add(timestamp, value),
-                false => Err(self.other_type(column.current, value_type, timestamp)),
+            let outcome = if value_type == column.current && value_type.accepts(value) {
+                self.collector.add(timestamp, value)
+            } else {
+                Err(self.other_type(column.current, value_type, timestamp))
             };
             self.record(outcome);
         }

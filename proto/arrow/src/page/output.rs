@@ -38,9 +38,10 @@ impl Words {
 
     #[inline]
     pub(super) fn with_stored<T>(&self, value_type: ValueType, word: u64, read: impl FnOnce(&[u8]) -> T) -> T {
-        match value_type.is_numeric() {
-            true => read(&word.to_be_bytes()),
-            false => read(self.bytes(word)),
+        if value_type.is_numeric() {
+            read(&word.to_be_bytes())
+        } else {
+            read(self.bytes(word))
         }
     }
 
@@ -102,9 +103,10 @@ impl ArrayBuilder {
             return;
         }
         self.nulls.append_n_nulls(count);
-        match self.is_bytewise {
-            true => (self.offsets).resize(self.offsets.len() + count, self.bytes.len() as i32),
-            false => self.words.resize(self.words.len() + count, 0),
+        if self.is_bytewise {
+            (self.offsets).resize(self.offsets.len() + count, self.bytes.len() as i32)
+        } else {
+            self.words.resize(self.words.len() + count, 0)
         }
     }
 

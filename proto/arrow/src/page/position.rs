@@ -67,12 +67,13 @@ impl Position {
 
     /// The rows that the page may read.
     pub(super) fn rows(&self) -> RowRange {
-        match self.is_within_row() {
-            true => RowRange::row(&self.row),
-            false => RowRange {
+        if self.is_within_row() {
+            RowRange::row(&self.row)
+        } else {
+            RowRange {
                 start: self.row.clone(),
                 end: None,
-            },
+            }
         }
     }
 

@@ -237,9 +237,10 @@ impl Selection {
         let column = |source: &Source| (self.families[source.family].id, source.qualifier.clone());
         let filter = ReadFilter {
             families: Some(self.family_ids()),
-            qualifier: match self.sources.is_empty() {
-                true => QualifierFilter::Any,
-                false => QualifierFilter::Columns(self.sources.iter().map(column).collect()),
+            qualifier: if self.sources.is_empty() {
+                QualifierFilter::Any
+            } else {
+                QualifierFilter::Columns(self.sources.iter().map(column).collect())
             },
             timestamps: start.window(self.timestamps),
             value: self.engine_filter(),

@@ -35,9 +35,10 @@ pub enum Interval {
 pub fn time_zone(name: &str) -> Result<TimeZone> {
     let database = TimeZoneDatabase::bundled();
     // The parser would also accept `UTC+2`, which POSIX defines as two hours west.
-    let zone = match name.starts_with(['+', '-']) {
-        true => DateTimeParser::new().parse_time_zone_with(&database, name),
-        false => database.get(name),
+    let zone = if name.starts_with(['+', '-']) {
+        DateTimeParser::new().parse_time_zone_with(&database, name)
+    } else {
+        database.get(name)
     };
     zone.ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         let shown: String = name.chars().take(64).collect();

@@ -207,16 +207,20 @@ impl Aggregates {
 
     /// The rows that can contribute to the window.
     pub fn rows(&self) -> RowRange {
-        let end = |end: &GroupKey| match *end == GroupKey::before(end.row.clone(), i64::MIN) {
-            true => Some(end.row.clone()),
-            false => RowRange::row(&end.row).end,
+        let end = |end: &GroupKey| {
+            if *end == GroupKey::before(end.row.clone(), i64::MIN) {
+                Some(end.row.clone())
+            } else {
+                RowRange::row(&end.row).end
+            }
         };
-        match self.spec.by_row {
-            true => RowRange {
+        if self.spec.by_row {
+            RowRange {
                 start: self.window.start.row.clone(),
                 end: self.window.end.as_ref().and_then(end),
-            },
-            false => RowRange::all(),
+            }
+        } else {
+            RowRange::all()
         }
     }
 
@@ -242,9 +246,10 @@ impl Aggregates {
                 groups.truncate(groups.partition_point(|(key, _)| key < end));
             }
         }
-        match self.sorted.is_empty() {
-            true => self.sorted = part.groups,
-            false => self.merge_sorted(part.groups.into_iter()),
+        if self.sorted.is_empty() {
+            self.sorted = part.groups;
+        } else {
+            self.merge_sorted(part.groups.into_iter())
         }
         self.trim();
     }

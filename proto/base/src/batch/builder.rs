@@ -342,9 +342,10 @@ impl BatchBuilder {
     }
 
     fn open_row(&mut self) -> Result<&mut OpenRow> {
-        match self.is_open {
-            true => Ok(&mut self.row),
-            false => Err(no_open_row()),
+        if self.is_open {
+            Ok(&mut self.row)
+        } else {
+            Err(no_open_row())
         }
     }
 

@@ -59,12 +59,13 @@ impl From<ValueType> for AddedType {
 impl AddedType {
     /// The type on which two regions converge (INV-53). Every value has a text form, so a tie gives `string`.
     pub fn merge(self, other: AddedType) -> AddedType {
-        match self.changes == other.changes && self != other {
-            true => AddedType {
+        if self.changes == other.changes && self != other {
+            AddedType {
                 value_type: ValueType::String,
                 ..self
-            },
-            false => std::cmp::max_by_key(self, other, |added| added.changes),
+            }
+        } else {
+            std::cmp::max_by_key(self, other, |added| added.changes)
         }
     }
 }

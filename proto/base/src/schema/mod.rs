@@ -325,9 +325,10 @@ fn decode_family(r: &mut Reader<'_>) -> Result<FamilySettings, Malformed> {
     }
     let ttl_micros = if flags & 1 != 0 { Some(r.i64()?) } else { None };
     let max_versions = if flags & 2 != 0 { Some(r.u32()?) } else { None };
-    let layout = match flags & 4 != 0 {
-        true => Layout::Series { block_micros: r.i64()? },
-        false => Layout::Cells,
+    let layout = if flags & 4 != 0 {
+        Layout::Series { block_micros: r.i64()? }
+    } else {
+        Layout::Cells
     };
     if layout.block_micros().is_some_and(|block| block < 1) {
         return Err(Malformed("the time block length is not positive"));

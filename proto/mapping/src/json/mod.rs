@@ -174,9 +174,10 @@ impl JsonReader {
         let mut records = Vec::new();
         for id in resolver.all(reference, 0)?.iter().copied() {
             let is_object = |id: NodeId| document[id].kind == Kind::Object;
-            match document[id].kind == Kind::Array && document.children(id).all(is_object) {
-                true => records.extend(document.children(id)),
-                false => records.push(id),
+            if document[id].kind == Kind::Array && document.children(id).all(is_object) {
+                records.extend(document.children(id))
+            } else {
+                records.push(id)
             }
             if records.len() > document.len() {
                 return Err(invalid(format!(
@@ -208,12 +209,13 @@ impl JsonReader {
         if self.allowance == 0 {
             return Continue(());
         }
-        let mut result = match node.kind != Kind::Object && self.reader.needs_objects() {
-            true => Err(invalid(format!(
+        let mut result = if node.kind != Kind::Object && self.reader.needs_objects() {
+            Err(invalid(format!(
                 "the record is not a JSON object: {}",
                 excerpt(&node.text)
-            ))),
-            false => self.reader.fill(resolver, id, times, &mut self.record),
+            )))
+        } else {
+            self.reader.fill(resolver, id, times, &mut self.record)
         };
         self.allowance = self.allowance.saturating_sub(self.record.size_hint());
         if self.allowance == 0 {

@@ -170,9 +170,10 @@ impl TimeReader {
 
     fn new(options: &Options, defaults_to_nanos: bool) -> TimeReader {
         TimeReader {
-            patterns: match options.time_format.is_empty() {
-                true => Patterns::iso(),
-                false => Patterns::given(&options.time_format),
+            patterns: if options.time_format.is_empty() {
+                Patterns::iso()
+            } else {
+                Patterns::given(&options.time_format)
             },
             unit: options.time_unit,
             defaults_to_nanos,

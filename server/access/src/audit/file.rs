@@ -90,9 +90,10 @@ fn append(path: &Path, bytes: &[u8], is_durable: bool) -> io::Result<()> {
         file.write_all(b"\n")?;
     }
     file.write_all(bytes)?;
-    match is_durable && metadata.is_file() {
-        true => file.sync_data(),
-        false => Ok(()),
+    if is_durable && metadata.is_file() {
+        file.sync_data()
+    } else {
+        Ok(())
     }
 }
 

@@ -32,13 +32,15 @@ pub(super) fn read(path: &Path) -> Result<Vec<Key>, String> {
 }
 
 pub(super) fn parse(text: &str) -> Result<Vec<Key>, &'static str> {
-    let keys = match text.trim_start().starts_with('{') {
-        true => parse_set(text)?,
-        false => parse_pem(text)?,
+    let keys = if text.trim_start().starts_with('{') {
+        parse_set(text)?
+    } else {
+        parse_pem(text)?
     };
-    match keys.len() <= KEYS_MAX {
-        true => Ok(keys),
-        false => Err("has more than 32 keys"),
+    if keys.len() <= KEYS_MAX {
+        Ok(keys)
+    } else {
+        Err("has more than 32 keys")
     }
 }
 
@@ -52,9 +54,10 @@ fn parse_set(text: &str) -> Result<Vec<Key>, &'static str> {
         return Err("contains a private key or a shared secret; it must have only public keys");
     }
     let keys: Vec<Key> = members.iter().filter_map(from_jwk).collect();
-    match keys.is_empty() && !members.is_empty() {
-        true => Err("has no RSA, P-256, P-384 or Ed25519 key for signatures"),
-        false => Ok(keys),
+    if keys.is_empty() && !members.is_empty() {
+        Err("has no RSA, P-256, P-384 or Ed25519 key for signatures")
+    } else {
+        Ok(keys)
     }
 }
 

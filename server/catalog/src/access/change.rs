@@ -244,9 +244,10 @@ impl AccessPolicy {
     fn no_grant(&self, principal: &Principal) -> Error {
         let held = self.grants().filter(|(grant, _)| grant.principal == *principal);
         let held: BTreeSet<String> = held.take(8).map(|(grant, _)| grant.privilege.to_string()).collect();
-        let held = match held.is_empty() {
-            true => "none".to_owned(),
-            false => Vec::from_iter(held).join(", "),
+        let held = if held.is_empty() {
+            "none".to_owned()
+        } else {
+            Vec::from_iter(held).join(", ")
         };
         let message = format!("{} has no such grant; it has {held}", self.label(principal));
         Error::new(ErrorKind::NotFound, Reason::ObjectNotFound, message)

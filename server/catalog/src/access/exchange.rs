@@ -137,9 +137,10 @@ impl AccessPolicy {
             }
         }
         for (token, provenance) in tokens.into_iter().filter_map(|id| self.records.tokens.get(id)) {
-            match provenance.revoked || provenance.revoked_by.contains(peer) {
-                true => add(SharedEntry::RevokedToken(token.clone()), provenance),
-                false => add(SharedEntry::Token(token.clone()), provenance),
+            if provenance.revoked || provenance.revoked_by.contains(peer) {
+                add(SharedEntry::RevokedToken(token.clone()), provenance)
+            } else {
+                add(SharedEntry::Token(token.clone()), provenance)
             }
         }
         for (revoked, provenance) in self.revoked_certificates() {
@@ -309,8 +310,9 @@ fn observe(provenance: &mut Provenance, peer: &str, revoked: Revoked, is_changed
         Revoked::InPart => !provenance.revoked && provenance.revoked_by.insert(peer.to_owned()),
         Revoked::Entirely => !std::mem::replace(&mut provenance.revoked, true),
     };
-    match is_changed || is_new_source || is_newly_revoked {
-        true => Merged::Changed,
-        false => Merged::Unchanged,
+    if is_changed || is_new_source || is_newly_revoked {
+        Merged::Changed
+    } else {
+        Merged::Unchanged
     }
 }

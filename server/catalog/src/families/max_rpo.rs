@@ -21,9 +21,10 @@ pub struct MaxRpo {
 
 impl MaxRpo {
     pub(crate) fn check(self) -> Result<MaxRpo> {
-        match (MS_MIN..=MS_MAX).contains(&self.ms) {
-            true => Ok(self),
-            false => Err(invalid("max-rpo must be between 1 second and 30 days")),
+        if (MS_MIN..=MS_MAX).contains(&self.ms) {
+            Ok(self)
+        } else {
+            Err(invalid("max-rpo must be between 1 second and 30 days"))
         }
     }
 }

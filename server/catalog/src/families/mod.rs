@@ -206,9 +206,10 @@ impl TableFamilies {
             generation.checked_add(1) == Some(self.next_generation(&settings.name))
                 && settings.id == FamilyId::derive_typed(&settings.name, *generation, &settings.types)
         };
-        match self.live.iter().all(is_consistent) {
-            true => Ok(()),
-            false => Err(malformed("a family's ID or generation is inconsistent")),
+        if self.live.iter().all(is_consistent) {
+            Ok(())
+        } else {
+            Err(malformed("a family's ID or generation is inconsistent"))
         }
     }
 }

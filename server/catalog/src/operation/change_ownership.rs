@@ -52,9 +52,12 @@ fn changed(
     change: &OwnershipChange,
     now_ms: u64,
 ) -> Result<Ownership> {
-    let expect = |epoch: u32, as_owner: bool| match ours.epoch == epoch && (!as_owner || ours.owner == here.0) {
-        true => Ok(()),
-        false => Err(conflict(table, "its owner or mode has changed meanwhile")),
+    let expect = |epoch: u32, as_owner: bool| {
+        if ours.epoch == epoch && (!as_owner || ours.owner == here.0) {
+            Ok(())
+        } else {
+            Err(conflict(table, "its owner or mode has changed meanwhile"))
+        }
     };
     let busy = |running: &Switchover| conflict(table, &format!("a switchover to {} is in progress", running.to));
     let with_switchover = |switchover| Ownership {

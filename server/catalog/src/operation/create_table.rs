@@ -165,9 +165,10 @@ fn check_capacity(state: &CatalogState, request: &Request<'_>) -> Result<()> {
     if missing.is_empty() && !state.view.nodes.is_empty() {
         return Ok(());
     }
-    let message = match missing.is_empty() {
-        true => "no node has registered yet".to_owned(),
-        false => format!("these seeds have not registered yet: {}", missing.join(", ")),
+    let message = if missing.is_empty() {
+        "no node has registered yet".to_owned()
+    } else {
+        format!("these seeds have not registered yet: {}", missing.join(", "))
     };
     Err(
         Error::unavailable(Reason::CatalogNotReady, message, Duration::from_millis(500))
@@ -206,9 +207,10 @@ fn eligible_nodes(state: &CatalogState) -> Vec<&NodeRecord> {
     for needs_zone in [true, false] {
         for node in &silent {
             let ids: Vec<_> = chosen.iter().map(|other| other.id).collect();
-            let is_needed = match needs_zone {
-                true => state.view.zones(&ids) < REPLICAS && chosen.iter().all(|other| other.zone != node.zone),
-                false => ids.len() < REPLICAS && !ids.contains(&node.id),
+            let is_needed = if needs_zone {
+                state.view.zones(&ids) < REPLICAS && chosen.iter().all(|other| other.zone != node.zone)
+            } else {
+                ids.len() < REPLICAS && !ids.contains(&node.id)
             };
             chosen.extend(is_needed.then_some(*node));
         }

@@ -38,9 +38,10 @@ pub(crate) fn join(state: &mut CatalogState, mut record: NodeRecord) -> Result<O
         }
         let id = record.id;
         if used().any(|used| *used == id) {
-            let reason = match view.removed.contains(&id) {
-                true => Reason::NodeRemoved,
-                false => Reason::NodeIdInUse,
+            let reason = if view.removed.contains(&id) {
+                Reason::NodeRemoved
+            } else {
+                Reason::NodeIdInUse
             };
             let message = format!("the ID of {id} has been used in this region, and IDs are never reused");
             return Err(Error::new(ErrorKind::FailedPrecondition, reason, message)

@@ -76,10 +76,11 @@ fn remove(table: &mut TableRecord, here: RegionId, peer: &str, is_agreed: bool) 
     if is_given_up {
         table.gaps.remove(peer);
     }
-    match link.expired && !is_given_up {
+    if link.expired && !is_given_up {
         // An expired link has kept the home region in force.
-        true => table.revision += u64::from(table.owner().is_none()),
-        false => on_link_ended(table, peer),
+        table.revision += u64::from(table.owner().is_none());
+    } else {
+        on_link_ended(table, peer)
     }
     true
 }

@@ -141,9 +141,10 @@ impl RaftNetworkV2<Types> for Connection {
         let body = wire::encode_append(&rpc);
         // openraft allows one heartbeat interval for any append. That suits heartbeats, but entries wait for the
         // follower's disk. Timing out on a slow sync would resend the same entries and slow the disk further.
-        let timeout = match rpc.entries.is_empty() {
-            true => option.soft_ttl(),
-            false => Duration::from_millis(self.network.settings.append_timeout_ms),
+        let timeout = if rpc.entries.is_empty() {
+            option.soft_ttl()
+        } else {
+            Duration::from_millis(self.network.settings.append_timeout_ms)
         };
         let acknowledged = &self.network.acknowledged;
         let was_acked = acknowledged.has_acked(self.target, &rpc);

@@ -280,12 +280,13 @@ impl MachineShared {
             return Err(VerifyError::Failed("a snapshot without files".to_owned()));
         };
         let found = (self.verifier)(dir.path(), &|| !self.closing.load(Ordering::Acquire))?;
-        match found == files.state {
-            true => Ok(()),
-            false => Err(VerifyError::Corrupt(format!(
+        if found == files.state {
+            Ok(())
+        } else {
+            Err(VerifyError::Corrupt(format!(
                 "the files are at {:?}, but their sender declared {:?}",
                 found.position, files.state.position
-            ))),
+            )))
         }
     }
 
@@ -415,9 +416,10 @@ impl Machine {
     /// stall the heartbeats of all others. INV-100: a large batch first waits for its share of the node's budget.
     async fn apply_inline_or_blocking(&self, entries: &[Entry]) -> io::Result<(Vec<Bytes>, Option<String>)> {
         let bytes: usize = entries.iter().map(|entry| self.shared.expanded_bytes(entry)).sum();
-        let _reserved = match bytes > UNBUDGETED_BYTES_MAX {
-            true => self.budget.acquire(bytes.min(self.budget.capacity())).await.ok(),
-            false => None,
+        let _reserved = if bytes > UNBUDGETED_BYTES_MAX {
+            self.budget.acquire(bytes.min(self.budget.capacity())).await.ok()
+        } else {
+            None
         };
         if entries.is_empty() || (!self.shared.may_block(entries) && bytes <= APPLY_BYTES_MAX) {
             return self.shared.apply(entries).map_err(io::Error::other);

@@ -53,9 +53,10 @@ impl AckedIndexes {
 
     /// Records whether the follower is behind.
     pub(crate) fn set_behind(&self, follower: NodeId, is_behind: bool) {
-        match is_behind {
-            true => self.behind.lock().insert(follower),
-            false => self.behind.lock().remove(&follower),
+        if is_behind {
+            self.behind.lock().insert(follower)
+        } else {
+            self.behind.lock().remove(&follower)
         };
     }
 

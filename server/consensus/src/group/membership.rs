@@ -124,9 +124,10 @@ impl Group {
                     .map(types::position);
                 (state.vote_ref().leader_id.term, position)
             });
-            match read.await.map_err(|fatal| self.stopped_error(&fatal))? == (members.term, members.position) {
-                true => Ok(()),
-                false => Err(ConsensusError::Rejected("the membership has changed".to_owned())),
+            if read.await.map_err(|fatal| self.stopped_error(&fatal))? == (members.term, members.position) {
+                Ok(())
+            } else {
+                Err(ConsensusError::Rejected("the membership has changed".to_owned()))
             }
         })
     }

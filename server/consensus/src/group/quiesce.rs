@@ -70,9 +70,10 @@ fn read_request(body: Bytes) -> Result<(NodeEpoch, AppendEntriesRequest<Types>),
     let mut reader = Reader::new(&body);
     let sender = NodeEpoch::read(&mut reader)?;
     let heartbeat = wire::decode_append(body.slice(reader.position()..))?;
-    match heartbeat.entries.is_empty() {
-        true => Ok((sender, heartbeat)),
-        false => Err(Malformed("heartbeat with entries")),
+    if heartbeat.entries.is_empty() {
+        Ok((sender, heartbeat))
+    } else {
+        Err(Malformed("heartbeat with entries"))
     }
 }
 
@@ -299,10 +300,13 @@ impl GroupInner {
         let state = self.quiescence.state.lock();
         match &*state {
             State::Awake => TickOutcome::Nothing,
-            State::Quiescing { followers } | State::Leading { followers } => match self.leads() {
-                true => TickOutcome::SendHeartbeats(followers.clone()),
-                false => TickOutcome::LeadershipLost,
-            },
+            State::Quiescing { followers } | State::Leading { followers } => {
+                if self.leads() {
+                    TickOutcome::SendHeartbeats(followers.clone())
+                } else {
+                    TickOutcome::LeadershipLost
+                }
+            }
             State::Following(following) => match self.liveness.last_heard(following.leader.node) {
                 Some(heard) if heard.epoch != following.leader.epoch => TickOutcome::EpochChanged,
                 Some(heard) if self.liveness.now() - heard.at < timeout_ticks => TickOutcome::Nothing,
@@ -415,9 +419,10 @@ impl Group {
     pub(crate) async fn wake_for_proposal(&self) -> Result<(), ReadError> {
         self.reject_if_following()?;
         self.inner.touch();
-        match self.inner.quiescence.is_confirmed() {
-            true => Ok(()),
-            false => self.read_index().await,
+        if self.inner.quiescence.is_confirmed() {
+            Ok(())
+        } else {
+            self.read_index().await
         }
     }
 

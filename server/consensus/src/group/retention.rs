@@ -26,17 +26,16 @@ impl Group {
         let status = self.status();
         let purged = status.purged_index.unwrap_or(0);
         let leads = status.role == Role::Leader;
-        let needs = match leads {
-            true => self.needs_as_leader(&status, upto),
-            false => {
-                let is_outdated = upto > purged.max(inner.needs.lock().replicated());
-                if is_outdated && let Some(index) = self.ask_leader(status.leader).await {
-                    inner.needs.lock().set_replicated(index);
-                }
-                let mut needs = inner.needs.lock();
-                needs.record_purge(purged);
-                Vec::from_iter(needs.as_follower())
+        let needs = if leads {
+            self.needs_as_leader(&status, upto)
+        } else {
+            let is_outdated = upto > purged.max(inner.needs.lock().replicated());
+            if is_outdated && let Some(index) = self.ask_leader(status.leader).await {
+                inner.needs.lock().set_replicated(index);
             }
+            let mut needs = inner.needs.lock();
+            needs.record_purge(purged);
+            Vec::from_iter(needs.as_follower())
         };
         for need in needs {
             // The first entries are never retained, so that an empty replica gets a snapshot and not the whole history.

@@ -213,10 +213,7 @@ impl Leadership {
 
     /// A faulty replica is never the leader, regardless of its last metrics.
     pub(super) fn of(node: NodeId, metrics: &RaftMetrics<Types>, faulty: bool, lease: Duration) -> Leadership {
-        let state = match faulty {
-            true => ServerState::Shutdown,
-            false => metrics.state,
-        };
+        let state = if faulty { ServerState::Shutdown } else { metrics.state };
         let own = types::LeaderId::new(metrics.current_term, node.0);
         let leader = metrics.current_leader.map(NodeId);
         Leadership {
@@ -318,13 +315,14 @@ pub(crate) async fn publish_metrics(
         seen_term = current.term;
         // The full metrics change about ten times per entry, so they are followed only while that is needed.
         let is_settled = is_latest && (current.role != Role::Leader || current.leader_ready);
-        let changed = match is_settled && publisher.status.receiver_count() == 0 {
-            true => tokio::select! {
+        let changed = if is_settled && publisher.status.receiver_count() == 0 {
+            tokio::select! {
                 biased;
                 changed = server.changed() => changed.is_ok(),
                 () = publisher.subscribed.notified() => true,
-            },
-            false => metrics.changed().await.is_ok(),
+            }
+        } else {
+            metrics.changed().await.is_ok()
         };
         if !changed {
             break;

@@ -130,9 +130,10 @@ fn a_few_unwritten_bytes_at_the_frame_end_are_a_torn_write() {
             fs::write(&segment, &bytes).unwrap();
             let opened = FileLog::open(dir.path(), FileLogOptions::default());
             // Sixteen or more zeros count as an unwritten sector, even if something else is corrupt.
-            match corrupt_before && in_last_sector < 16 {
-                true => assert!(matches!(opened, Err(LogError::Corrupt { .. })), "{in_last_sector}"),
-                false => assert_eq!(opened.unwrap().state(G).last, Some(at(1, 2)), "{in_last_sector}"),
+            if corrupt_before && in_last_sector < 16 {
+                assert!(matches!(opened, Err(LogError::Corrupt { .. })), "{in_last_sector}")
+            } else {
+                assert_eq!(opened.unwrap().state(G).last, Some(at(1, 2)), "{in_last_sector}")
             }
         }
     }
@@ -555,9 +556,10 @@ impl LogFile for UnreadableFile {
         self.file.write_all_at(bytes, offset)
     }
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        match offset > 0 && self.reads.fetch_add(1, Ordering::Relaxed) == self.fails {
-            true => Err(io::Error::other("injected read failure")),
-            false => self.file.read_exact_at(bytes, offset),
+        if offset > 0 && self.reads.fetch_add(1, Ordering::Relaxed) == self.fails {
+            Err(io::Error::other("injected read failure"))
+        } else {
+            self.file.read_exact_at(bytes, offset)
         }
     }
     fn sync_data(&self) -> io::Result<()> {

@@ -162,15 +162,14 @@ impl VoteChecker {
         let (failed, start) = {
             let mut queues = self.queues.lock();
             let queue = queues.entry(node).or_default();
-            match queue.backing_off {
-                true => (Some(tally.clone()), false),
-                false => {
-                    let replaced = queue.waiting.insert(claim.group, (claim, tally.clone()));
-                    (
-                        replaced.map(|(_, tally)| tally),
-                        !std::mem::replace(&mut queue.busy, true),
-                    )
-                }
+            if queue.backing_off {
+                (Some(tally.clone()), false)
+            } else {
+                let replaced = queue.waiting.insert(claim.group, (claim, tally.clone()));
+                (
+                    replaced.map(|(_, tally)| tally),
+                    !std::mem::replace(&mut queue.busy, true),
+                )
             }
         };
         if let Some(tally) = failed {

@@ -189,9 +189,10 @@ pub(crate) fn write_chunk(receiver: &Mutex<Receiver>, body: Bytes) -> Result<(),
     let write = || {
         let file = File::options().write(true).open(&path)?;
         file.write_all_at(&chunk.data, chunk.offset)?;
-        match start / SYNC_BYTES == (start + len) / SYNC_BYTES {
-            true => Ok(()),
-            false => file.sync_data(),
+        if start / SYNC_BYTES == (start + len) / SYNC_BYTES {
+            Ok(())
+        } else {
+            file.sync_data()
         }
     };
     let written = write().map_err(|error| io_error(&path, error));

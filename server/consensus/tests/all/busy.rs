@@ -49,9 +49,10 @@ async fn a_busy_group_sends_one_message_per_entry_and_follower() {
 async fn rare_and_announced_commits_are_applied_without_a_heartbeat() {
     let (cluster, leader) = start().await;
     for number in 0..10 {
-        match number < 5 {
-            true => sleep(Duration::from_secs(2)).await,
-            false => leader.announce_commits(),
+        if number < 5 {
+            sleep(Duration::from_secs(2)).await
+        } else {
+            leader.announce_commits()
         }
         submit(&leader, number).await;
         for node in cluster.nodes() {

@@ -72,9 +72,10 @@ impl Marks {
 
     /// The stage that a failed read of the replica justifies.
     pub(crate) fn stage_after_failure(&self, id: TabletId, now: Duration) -> Stage {
-        match self.retried_at.get(&id).is_some_and(|at| now < *at + RECURRENCE) {
-            true => Stage::Confirmed,
-            false => Stage::Suspected,
+        if self.retried_at.get(&id).is_some_and(|at| now < *at + RECURRENCE) {
+            Stage::Confirmed
+        } else {
+            Stage::Suspected
         }
     }
 

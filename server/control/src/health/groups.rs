@@ -72,9 +72,10 @@ impl GroupHealth {
         let faults = self.faults.iter().map(|(node, fault)| fault.describe(*node));
         let missing = (self.voters.len() < self.wanted).then(|| "the others have not been added yet".to_owned());
         let causes: Vec<String> = faults.chain(missing).collect();
-        match causes.is_empty() {
-            true => counts,
-            false => format!("{counts}: {}", causes.join(", ")),
+        if causes.is_empty() {
+            counts
+        } else {
+            format!("{counts}: {}", causes.join(", "))
         }
     }
 
@@ -166,9 +167,10 @@ fn judge(
     let claim = claim.filter(|(leader, led)| !led.caught_up.is_empty() && !is_leaderless(*leader));
     let as_follower = |node: NodeId| {
         let (leader, led) = claim?;
-        match observed.pong(leader)?.health.unreachable.contains(&node) {
-            true => Some(Fault::Partitioned),
-            false => (is_leaderless(node) || !led.caught_up.contains(&node)).then_some(Fault::Behind),
+        if observed.pong(leader)?.health.unreachable.contains(&node) {
+            Some(Fault::Partitioned)
+        } else {
+            (is_leaderless(node) || !led.caught_up.contains(&node)).then_some(Fault::Behind)
         }
     };
     let fault = |node: &NodeId| Some((*node, own_fault(observed, group, *node).or_else(|| as_follower(*node))?));

@@ -33,13 +33,12 @@ pub(super) fn check(inputs: &Inputs<'_>, groups: &Groups) -> Vec<Finding> {
     let describe = |((kind, is_stuck), mut tablets): ((Kind, bool), Vec<TabletId>)| {
         tablets.sort_unstable();
         let (noun, named) = (kind.name().to_lowercase(), name_tablets(&tablets));
-        let finding = match is_stuck {
-            false => Finding::new(kind, format!("{noun}s"), format!("{named}: a {noun} is in progress")),
-            true => {
-                let message = format!("{named}: a {noun} is taking far longer than expected");
-                let action = "find the leader, and check its log: tidemark cluster status --tablets";
-                Finding::new(Kind::OperationStuck, format!("{noun}s"), message).action(action)
-            }
+        let finding = if is_stuck {
+            let message = format!("{named}: a {noun} is taking far longer than expected");
+            let action = "find the leader, and check its log: tidemark cluster status --tablets";
+            Finding::new(Kind::OperationStuck, format!("{noun}s"), message).action(action)
+        } else {
+            Finding::new(kind, format!("{noun}s"), format!("{named}: a {noun} is in progress"))
         };
         finding.tablets(tablets)
     };

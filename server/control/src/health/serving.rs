@@ -56,11 +56,12 @@ pub fn check_serving(
     let tablets = view.tablets.values().map(|tablet| &tablet.replicas[..]);
     let without_quorum = tablets.chain([catalog_voters]).filter(|voters| !has_quorum(voters));
     let (count, groups) = (without_quorum.count(), view.tablets.len() + 1);
-    match count * 2 > groups {
-        true => Err(format!(
+    if count * 2 > groups {
+        Err(format!(
             "{count} of {groups} Raft groups have no quorum without {}: tidemark cluster health",
             list(lost)
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

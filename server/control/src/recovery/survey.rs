@@ -57,9 +57,12 @@ pub(super) async fn survey(
             Err(_) => {}
         }
     }
-    let ask = async |node: NodeId| match lost.contains(&node) {
-        true => (node, rpc.responds(node).await.then(|| Err(not_lost(node)))),
-        false => (node, Some(rpc.inspect(node).await.map_err(|error| silent(node, error)))),
+    let ask = async |node: NodeId| {
+        if lost.contains(&node) {
+            (node, rpc.responds(node).await.then(|| Err(not_lost(node))))
+        } else {
+            (node, Some(rpc.inspect(node).await.map_err(|error| silent(node, error))))
+        }
     };
     // Each pass asks at least one more node, and no node twice.
     while let Some(pending) = survey.pending() {

@@ -159,9 +159,10 @@ impl Scrubber {
 
     /// Runs a step on any node's replica.
     pub fn call(&self, node: NodeId, id: TabletId, call: ScrubCall) -> BoxFuture<'_, Result<ScrubReply>> {
-        match node == self.node {
-            true => Box::pin(self.serve(id, call)),
-            false => self.transport.scrub(node, id, call),
+        if node == self.node {
+            Box::pin(self.serve(id, call))
+        } else {
+            self.transport.scrub(node, id, call)
         }
     }
 

@@ -118,9 +118,10 @@ impl EntryBatch {
     }
 
     fn check_hlc(&self, hlc: u64) -> Result<(), Malformed> {
-        match hlc <= self.greatest_hlc() {
-            true => Ok(()),
-            false => Err(Malformed("an entry is newer than the entry batch header states")),
+        if hlc <= self.greatest_hlc() {
+            Ok(())
+        } else {
+            Err(Malformed("an entry is newer than the entry batch header states"))
         }
     }
 
@@ -257,9 +258,12 @@ impl EntryBatch {
         mut each: impl FnMut(CellRef<'_>),
     ) -> Result<(), Malformed> {
         let mut reader = BlockReader::default();
-        self.try_records(|record| match record.has_cells() && wants_row(record.row) {
-            true => record.cells(&mut reader, &mut each),
-            false => Ok(()),
+        self.try_records(|record| {
+            if record.has_cells() && wants_row(record.row) {
+                record.cells(&mut reader, &mut each)
+            } else {
+                Ok(())
+            }
         })
     }
 

@@ -290,9 +290,10 @@ impl<'a> Step<'a> {
             self.row_prefix.extend_from_slice(&key[..key::escaped_len(key)?]);
             key::unescape(&self.row_prefix, &mut self.row);
             let is_whole = self.spec.after_hlc == 0 || (self.spec.whole_row)(&self.row);
-            self.selection.least_hlc = match is_whole {
-                true => 0,
-                false => self.spec.after_hlc.saturating_add(1),
+            self.selection.least_hlc = if is_whole {
+                0
+            } else {
+                self.spec.after_hlc.saturating_add(1)
             };
         }
         Ok(())
@@ -354,9 +355,10 @@ impl<'a> Step<'a> {
                 load += summary.cells * cell_load(key.len());
                 blocks.push((block, summary));
                 if !self.fits(bytes, load) {
-                    return match self.builder.is_empty() {
-                        true => self.slice(parts, key, family, None),
-                        false => Ok(Some(Cursor::Rows(key.to_vec(), None))),
+                    return if self.builder.is_empty() {
+                        self.slice(parts, key, family, None)
+                    } else {
+                        Ok(Some(Cursor::Rows(key.to_vec(), None)))
                     };
                 }
             }

@@ -127,9 +127,10 @@ impl PlanInput<'_> {
             return None;
         }
         // The last time blocks are sealed some time after the end.
-        Some(match self.has_waited(end, length / 4) {
-            true => bytes.saturating_add(bytes / 4),
-            false => bytes.saturating_mul(8),
+        Some(if self.has_waited(end, length / 4) {
+            bytes.saturating_add(bytes / 4)
+        } else {
+            bytes.saturating_mul(8)
         })
     }
 }

@@ -140,9 +140,10 @@ impl<S: EntryIterator> EntryIterator for Cancellable<'_, S> {
     }
 
     fn status(&self) -> Result<(), EngineError> {
-        match self.cancelled {
-            true => Err(EngineError::Cancelled),
-            false => self.iter.status(),
+        if self.cancelled {
+            Err(EngineError::Cancelled)
+        } else {
+            self.iter.status()
         }
     }
 

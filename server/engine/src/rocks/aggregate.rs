@@ -112,9 +112,10 @@ impl RocksEngine {
         }
         let plan = Plan::new(&spec.filter, self.schema.load().as_deref())?;
         if !plan.families.iter().any(is_series) || !supports_pushdown(spec) {
-            return match in_memory {
-                true => Err(not_in_memory()),
-                false => aggregate_cursor(&mut self.bulk_scanner(spec, now_micros, should_continue)?, out),
+            return if in_memory {
+                Err(not_in_memory())
+            } else {
+                aggregate_cursor(&mut self.bulk_scanner(spec, now_micros, should_continue)?, out)
             };
         }
         let scope = WalkScope {
@@ -169,9 +170,10 @@ impl Visitor for Aggregation<'_> {
     }
 
     fn cells(&mut self, cursor: &mut dyn CellCursor, _window: Option<TimeWindow>) -> Result<bool, EngineError> {
-        match self.in_memory {
-            true => Err(not_in_memory()),
-            false => aggregate_cursor(cursor, self.out).map(|()| true),
+        if self.in_memory {
+            Err(not_in_memory())
+        } else {
+            aggregate_cursor(cursor, self.out).map(|()| true)
         }
     }
 }

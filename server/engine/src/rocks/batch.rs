@@ -129,9 +129,12 @@ impl<'a> RocksBatch<'a> {
                 return Ok(());
             }
         }
-        record.cells(reader, |cell| match RecordBuilder::fits(&cell) {
-            true => packer.push(&cell, block_micros),
-            false => self.put_cell(cell),
+        record.cells(reader, |cell| {
+            if RecordBuilder::fits(&cell) {
+                packer.push(&cell, block_micros)
+            } else {
+                self.put_cell(cell)
+            }
         })?;
         packer.emit(|start, block, cells| self.put_block(record, start, (block, cells), false));
         Ok(())

@@ -72,9 +72,10 @@ impl RocksEngine {
         let undo_values = std::mem::take(&mut writer.flushing);
         match flushed {
             Ok(()) => {
-                state.purge_horizon = match self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
-                    true => writer.purge_horizon.unwrap_or(CommitTs::MIN),
-                    false => writer.flushing_horizon,
+                state.purge_horizon = if self.unflushed_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
+                    writer.purge_horizon.unwrap_or(CommitTs::MIN)
+                } else {
+                    writer.flushing_horizon
                 };
                 self.filter.set_flushed(state);
                 self.filter.set_schemas(schema, self.schema.load().as_deref());

@@ -77,9 +77,10 @@ impl RocksEngine {
         options.set_iterate_lower_bound(meter.floor.to_be_bytes());
         let mut feed = self.db.raw_iterator_cf_opt(self.feed_cf(), options);
         for is_first in [true, false] {
-            match is_first {
-                true => feed.seek_to_first(),
-                false => feed.seek_to_last(),
+            if is_first {
+                feed.seek_to_first()
+            } else {
+                feed.seek_to_last()
             }
             feed.status().map_err(|e| self.error(&e))?;
             if let Some((key, value)) = feed.item() {

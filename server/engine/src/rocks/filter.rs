@@ -117,9 +117,10 @@ impl FilterState {
             schema,
             now_micros,
             ranges: flushed.ranges,
-            purge_horizon: match self.ignores_horizon.load(Ordering::SeqCst) {
-                true => CommitTs::MIN,
-                false => flushed.purge_horizon,
+            purge_horizon: if self.ignores_horizon.load(Ordering::SeqCst) {
+                CommitTs::MIN
+            } else {
+                flushed.purge_horizon
             },
             pass: Pass::Compaction {
                 newest_tombstone: flushed.newest_tombstone,

@@ -293,9 +293,10 @@ impl RocksEngine {
 
     /// Implements [`crate::Maintenance::settle`].
     pub(super) fn run_settle(&self, id: u64, horizon: CommitTs) -> Result<(), EngineError> {
-        match self.is_settled(id) {
-            true => Ok(()),
-            false => self.shared.in_turn(|| self.sweep_to_settle(id, horizon)),
+        if self.is_settled(id) {
+            Ok(())
+        } else {
+            self.shared.in_turn(|| self.sweep_to_settle(id, horizon))
         }
     }
 

@@ -27,9 +27,10 @@ fn check_current(dir: &Path) -> Result<(), EngineError> {
         return Ok(());
     }
     let mut files = std::fs::read_dir(dir).map_err(|e| io(dir, &e))?.flatten();
-    match files.any(|file| file.path().extension().is_some_and(|extension| extension == "sst")) {
-        true => Err(EngineError::Corruption(format!("{} is missing", current.display()))),
-        false => Ok(()),
+    if files.any(|file| file.path().extension().is_some_and(|extension| extension == "sst")) {
+        Err(EngineError::Corruption(format!("{} is missing", current.display())))
+    } else {
+        Ok(())
     }
 }
 

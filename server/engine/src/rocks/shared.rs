@@ -211,9 +211,10 @@ impl RocksShared {
     pub(super) fn claim(self: &Arc<Self>, dir: &Path) -> Result<Claim, EngineError> {
         let (mut claimed, released) = (self.claimed.0.lock(), &self.claimed.1);
         released.wait_while_for(&mut claimed, |claimed| claimed.contains(dir), CLOSE_WAIT);
-        match claimed.insert(dir.to_owned()) {
-            true => Ok(Claim(self.clone(), dir.to_owned())),
-            false => Err(EngineError::Io(format!("{} is still in use", dir.display()))),
+        if claimed.insert(dir.to_owned()) {
+            Ok(Claim(self.clone(), dir.to_owned()))
+        } else {
+            Err(EngineError::Io(format!("{} is still in use", dir.display())))
         }
     }
 

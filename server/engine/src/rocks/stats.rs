@@ -87,9 +87,12 @@ impl RocksEngine {
     /// See [`crate::Maintenance::memtable_bytes`].
     pub(super) fn measure_memtables(&self) -> (u64, u64) {
         // RocksDB leaves out the unused part of the last arena block, which adds up over many tablets.
-        let allocated = |bytes: u64| match bytes > EMPTY_MEMTABLE_BYTES {
-            true => bytes.next_multiple_of(super::shared::MEMTABLE_BLOCK_BYTES_MAX as u64),
-            false => 0,
+        let allocated = |bytes: u64| {
+            if bytes > EMPTY_MEMTABLE_BYTES {
+                bytes.next_multiple_of(super::shared::MEMTABLE_BLOCK_BYTES_MAX as u64)
+            } else {
+                0
+            }
         };
         let (mut active, mut unflushed) = self.measure_heads();
         for family in self.all_cfs() {

@@ -133,9 +133,10 @@ impl<'a> Sweeper<'a> {
     fn sweep_deleted(&mut self, target: &Target, pass: Pass) -> Result<(), EngineError> {
         let before = self.totals.series_bytes;
         self.sweep_target(target, pass)?;
-        match self.totals.series_bytes > before {
-            true => self.engine.prune_directory(&target.rows),
-            false => Ok(()),
+        if self.totals.series_bytes > before {
+            self.engine.prune_directory(&target.rows)
+        } else {
+            Ok(())
         }
     }
 
@@ -244,9 +245,10 @@ impl RocksEngine {
     /// Fails after poisoning or shutdown. Long scans stop then, because reopening the directory waits for them.
     pub(super) fn check_running(&self) -> Result<(), EngineError> {
         self.check()?;
-        match self.cancelled.load(Ordering::Relaxed) {
-            true => Err(EngineError::Cancelled),
-            false => Ok(()),
+        if self.cancelled.load(Ordering::Relaxed) {
+            Err(EngineError::Cancelled)
+        } else {
+            Ok(())
         }
     }
 }

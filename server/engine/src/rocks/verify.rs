@@ -124,18 +124,20 @@ fn verify_file(
             return Err(EngineError::Cancelled);
         }
     }
-    match crc == expected.crc32c {
-        true => Ok(()),
-        false => Err(corruption(path, "file checksum mismatch")),
+    if crc == expected.crc32c {
+        Ok(())
+    } else {
+        Err(corruption(path, "file checksum mismatch"))
     }
 }
 
 /// A missing file and an unreadable sector are damage. Other errors, such as too many open files, are not.
 fn unreadable(path: &Path, error: &std::io::Error) -> EngineError {
     let bad_sector = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
-    match bad_sector || error.kind() == ErrorKind::NotFound {
-        true => corruption(path, &error.to_string()),
-        false => io(path, error),
+    if bad_sector || error.kind() == ErrorKind::NotFound {
+        corruption(path, &error.to_string())
+    } else {
+        io(path, error)
     }
 }
 

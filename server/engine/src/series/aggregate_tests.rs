@@ -145,9 +145,10 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
     (value, timestamps, any::<bool>()).prop_map(|(value, timestamps, only_a)| ReadFilter {
         value: value.map_or(ValueFilter::Any, |(op, operand)| ValueFilter::Number(op, operand)),
         timestamps: timestamps.map_or(TimestampRange::ALL, |(from, n)| TimestampRange { from, to: from + n }),
-        qualifier: match only_a {
-            true => QualifierFilter::Exact(vec!["a".into()]),
-            false => QualifierFilter::Any,
+        qualifier: if only_a {
+            QualifierFilter::Exact(vec!["a".into()])
+        } else {
+            QualifierFilter::Any
         },
         ..ReadFilter::default()
     })
@@ -169,10 +170,11 @@ proptest! {
         });
         let (main, late): (_, Vec<Reading>) = (regular(seed), late.collect());
         let mut parts = vec![block(&main, value_type); 1 + usize::from(repeat_main)];
-        match pack_late {
-            true => parts.push(block(&late, value_type)),
-            false => parts.extend(late.iter().map(|reading| reading.encode(value_type))),
-        }
+        if pack_late {
+parts.push(block(&late, value_type))
+} else {
+parts.extend(late.iter().map(|reading| reading.encode(value_type)))
+}
         let query = Query::new(value_type, filter, bucket_micros);
         prop_assert_eq!(query.of_parts(&parts).unwrap(), query.of_cells([main, late].concat()));
     }

@@ -72,9 +72,10 @@ fn pack(joined: Vec<u8>) -> Result<Vec<u8>, Malformed> {
         Ok(())
     })?;
     let packed = MERGER.with_borrow_mut(|merger| merger.merge(points))?;
-    match blocks.is_empty() {
-        true => Ok(packed),
-        false => join(blocks.into_iter().chain([&packed[..]])),
+    if blocks.is_empty() {
+        Ok(packed)
+    } else {
+        join(blocks.into_iter().chain([&packed[..]]))
     }
 }
 
@@ -124,12 +125,15 @@ pub(crate) fn raw_points(value: &[u8]) -> Result<usize, Malformed> {
 /// The number of points in a value. It decodes none.
 pub(crate) fn count_points(value: &[u8]) -> Result<u64, Malformed> {
     let mut count = raw_points(value)?;
-    for_each_value(value, |value| match is_points(value) {
-        true => Ok(()),
-        false => super::for_each_segment(value, |segment| {
-            count += segment.points_len();
+    for_each_value(value, |value| {
+        if is_points(value) {
             Ok(())
-        }),
+        } else {
+            super::for_each_segment(value, |segment| {
+                count += segment.points_len();
+                Ok(())
+            })
+        }
     })?;
     Ok(count as u64)
 }

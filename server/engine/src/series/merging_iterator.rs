@@ -214,9 +214,10 @@ impl<A: EntryIterator, B: EntryIterator> EntryIterator for MergingIterator<A, B>
         let row_family = self.b.entry().and_then(|(key, _)| key.get(..row_family_len(key).ok()?));
         let is_alone =
             row_family.is_some_and(|row_family| !self.a.entry().is_some_and(|(key, _)| key.starts_with(row_family)));
-        match self.at == At::B && is_alone && !self.needs_reseek {
-            true => self.b.versions_max(),
-            false => u64::MAX,
+        if self.at == At::B && is_alone && !self.needs_reseek {
+            self.b.versions_max()
+        } else {
+            u64::MAX
         }
     }
 

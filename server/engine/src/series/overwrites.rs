@@ -29,13 +29,16 @@ impl OverwriteDetector {
             self.parts.extend_from_slice(part);
             self.ends.push(self.parts.len());
         }
-        for_each_value(part, |value| match is_block(value) {
-            true => for_each_segment(value, |segment| {
-                segment.timestamps(&mut self.segment_timestamps)?;
-                self.timestamps.extend_from_slice(&self.segment_timestamps);
-                Ok(())
-            }),
-            false => Points::parse(value).map(|points| self.timestamps.extend(points.iter().map(RawPoint::timestamp))),
+        for_each_value(part, |value| {
+            if is_block(value) {
+                for_each_segment(value, |segment| {
+                    segment.timestamps(&mut self.segment_timestamps)?;
+                    self.timestamps.extend_from_slice(&self.segment_timestamps);
+                    Ok(())
+                })
+            } else {
+                Points::parse(value).map(|points| self.timestamps.extend(points.iter().map(RawPoint::timestamp)))
+            }
         })
     }
 

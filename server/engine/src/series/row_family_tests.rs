@@ -29,9 +29,10 @@ struct Store {
 impl Store {
     fn call(&mut self) -> Result<&mut MapRowFamilies, EngineError> {
         self.calls += 1;
-        match self.failing_call == Some(self.calls) {
-            true => Err(EngineError::NotInMemory("cold".to_owned())),
-            false => Ok(&mut self.row_families),
+        if self.failing_call == Some(self.calls) {
+            Err(EngineError::NotInMemory("cold".to_owned()))
+        } else {
+            Ok(&mut self.row_families)
         }
     }
 

@@ -184,9 +184,10 @@ impl HeadLoad {
     /// The bytes that should have been sealed by now. Zero unless a seal is due, so that a seal always removes it.
     pub(crate) fn backlog_bytes(&self) -> u64 {
         let volume = self.volume();
-        let overdue = match volume.is_due() {
-            true => (volume.finished + volume.unfinished).saturating_sub(TIMELY_BLOCKS_MAX * volume.full_block),
-            false => 0,
+        let overdue = if volume.is_due() {
+            (volume.finished + volume.unfinished).saturating_sub(TIMELY_BLOCKS_MAX * volume.full_block)
+        } else {
+            0
         };
         overdue.max(self.bytes.saturating_sub(CYCLE_BYTES_MAX))
     }

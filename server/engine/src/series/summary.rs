@@ -130,9 +130,12 @@ impl StoredSummary {
             (Coding::Integers(ByteOrder::Big), Decoding::Integer) => false,
             _ => return None,
         };
-        let number = |integer: i128| match is_float {
-            true => Number::Float(integer as i64 as f64 / self.power),
-            false => Number::Integer(integer),
+        let number = |integer: i128| {
+            if is_float {
+                Number::Float(integer as i64 as f64 / self.power)
+            } else {
+                Number::Integer(integer)
+            }
         };
         let min = i128::from(self.min);
         let [max, first, last] = self.distances.map(|distance| number(min + i128::from(distance)));

@@ -177,10 +177,11 @@ proptest! {
                     seen.insert((column.qualifier().to_vec(), timestamps[*position as usize], float.to_bits()));
                 }
                 for (q, v, _, value) in union(&all).iter().filter(|entry| entry.0 == column.qualifier()) {
-                    let float = match eight {
-                        true => f64::from_be_bytes(value[..].try_into().unwrap()),
-                        false => Number::from_decimal(value).map_or(f64::NAN, Number::to_f64),
-                    };
+                    let float = if eight {
+f64::from_be_bytes(value[..].try_into().unwrap())
+} else {
+Number::from_decimal(value).map_or(f64::NAN, Number::to_f64)
+};
                     expected.insert((q.clone(), *v, float.to_bits()));
                 }
             }

@@ -271,9 +271,10 @@ impl BlockCutter {
     }
 
     fn pack<'a>(&mut self, value: &'a [u8]) -> Result<Cow<'a, [u8]>, Malformed> {
-        match is_block(value) {
-            true => Ok(value.into()),
-            false => self.merger.merge([value]).map(Cow::from),
+        if is_block(value) {
+            Ok(value.into())
+        } else {
+            self.merger.merge([value]).map(Cow::from)
         }
     }
 
@@ -296,9 +297,10 @@ impl BlockCutter {
                 }
             })?;
         cells.normalize();
-        match cells.is_plain() {
-            true => Ok((!cells.is_empty()).then(|| self.merger.encode(&cells))),
-            false => Err(Malformed("a block has two values at one coordinate")),
+        if cells.is_plain() {
+            Ok((!cells.is_empty()).then(|| self.merger.encode(&cells)))
+        } else {
+            Err(Malformed("a block has two values at one coordinate"))
         }
     }
 

@@ -487,16 +487,15 @@ fn compaction_and_gc_purge_dropped_families_but_not_unknown_ones() {
             world.set_schema(schema.clone());
             assert_eq!(values(world.engine()), ["new", "alone"], "only `a` lives");
             world.engine().flush().unwrap();
-            match collect {
-                true => {
-                    let keep_tombstones = GcSafePoint {
-                        purge_horizon: CommitTs::MIN,
-                        now_micros: LATEST_NOW,
-                    };
-                    let report = world.engine().collect_garbage(keep_tombstones).unwrap();
-                    assert!(report.cells_dropped + report.tombstones_dropped >= 5, "{report:?}");
-                }
-                false => world.compact(),
+            if collect {
+                let keep_tombstones = GcSafePoint {
+                    purge_horizon: CommitTs::MIN,
+                    now_micros: LATEST_NOW,
+                };
+                let report = world.engine().collect_garbage(keep_tombstones).unwrap();
+                assert!(report.cells_dropped + report.tombstones_dropped >= 5, "{report:?}");
+            } else {
+                world.compact()
             }
             let held = [0, 1, 2].map(|f| world.engine().has_family_entries(family(f)).unwrap());
             assert_eq!(held, [true, false, true], "living, dropped, unknown");
@@ -571,9 +570,10 @@ fn a_scan_resumes_after_its_last_row_in_both_directions() {
                 let Some(last) = cells.last() else {
                     break;
                 };
-                match reverse {
-                    true => range.end = Some(last.row.clone()),
-                    false => range.start = RowRange::row(&last.row).end.unwrap(),
+                if reverse {
+                    range.end = Some(last.row.clone());
+                } else {
+                    range.start = RowRange::row(&last.row).end.unwrap();
                 }
                 rows.extend(cells.into_iter().map(|c| c.row));
             }

@@ -101,9 +101,10 @@ pub(crate) async fn do_get(
     }
     let run = move |query, out| async move {
         let scan = scan(query);
-        match scan.command.reverse {
-            true => scan.run_reversed(is_resumed.then_some(start), &out).await,
-            false => scan.run(start, &out).await,
+        if scan.command.reverse {
+            scan.run_reversed(is_resumed.then_some(start), &out).await
+        } else {
+            scan.run(start, &out).await
         }
     };
     Ok(stream::respond(query, schema, after, run).await)
@@ -234,9 +235,10 @@ impl Scan {
     fn first_selected(&self, start: Position) -> Option<Position> {
         let has_ended = |range: &RowRange| range.end.as_ref().is_some_and(|end| *end <= start.row);
         let range = self.ranges.get(self.ranges.partition_point(has_ended))?;
-        Some(match range.start <= start.row {
-            true => start,
-            false => Position::row_start(&range.start),
+        Some(if range.start <= start.row {
+            start
+        } else {
+            Position::row_start(&range.start)
         })
     }
 

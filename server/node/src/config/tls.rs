@@ -70,9 +70,10 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
             "a CA expired at {expiry}; browsers, Prometheus and other clients reject what it signed"
         ));
     }
-    let key = match raw.tls.key.as_os_str().is_empty() {
-        true => raw.tls.cert.with_extension("key"),
-        false => raw.tls.key.clone(),
+    let key = if raw.tls.key.as_os_str().is_empty() {
+        raw.tls.cert.with_extension("key")
+    } else {
+        raw.tls.key.clone()
     };
     if key.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
         warnings.push(format!(

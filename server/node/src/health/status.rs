@@ -172,9 +172,10 @@ impl NodeStatus {
                 let s = tablet.group().status();
                 // The children of a retired tablet report its rows.
                 let is_retired = self.catalog.view().retired.contains_key(&tablet.descriptor().tablet);
-                let (rows_local, rows_from) = match is_retired {
-                    true => Default::default(),
-                    false => rows(&tablet.replication_state()),
+                let (rows_local, rows_from) = if is_retired {
+                    Default::default()
+                } else {
+                    rows(&tablet.replication_state())
                 };
                 serde_json::json!({
                     "tablet": tablet.descriptor().tablet.0,
@@ -320,12 +321,13 @@ fn describe_backlog(bytes_by_peer: &BTreeMap<String, u64>, tablet_bytes: u64) ->
     let parts: Vec<String> = large
         .map(|(peer, bytes)| format!("{bytes} bytes for peer {peer}"))
         .collect();
-    match parts.is_empty() {
-        true => String::new(),
-        false => format!(
+    if parts.is_empty() {
+        String::new()
+    } else {
+        format!(
             "; the replication backlog holds {} (see tidemark replication status)",
             parts.join(" and ")
-        ),
+        )
     }
 }
 

@@ -99,9 +99,12 @@ fn probe_once(file: &File) -> io::Result<()> {
             let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
             file.read_exact_at(&mut page, 0)
         });
-    probed.or_else(|error| match is_no_space(&error) || lacks_descriptors(&error) {
-        true => Ok(()),
-        false => Err(error),
+    probed.or_else(|error| {
+        if is_no_space(&error) || lacks_descriptors(&error) {
+            Ok(())
+        } else {
+            Err(error)
+        }
     })
 }
 

@@ -148,10 +148,11 @@ impl Setback {
 
     /// The delay before jitter, after `failures` attempts without progress that took `stuck_for` together.
     pub(super) fn retry_delay(&self, failures: u32, stuck_for: Duration, settings: &ReplicationSettings) -> Duration {
-        match self.is_wait() {
+        if self.is_wait() {
             // A short wait is noticed at once, and a long one costs few requests.
-            true => (stuck_for / 4).clamp(WAIT_DELAY_MIN, WAIT_DELAY_MAX),
-            false => settings.retry_delay(failures),
+            (stuck_for / 4).clamp(WAIT_DELAY_MIN, WAIT_DELAY_MAX)
+        } else {
+            settings.retry_delay(failures)
         }
     }
 

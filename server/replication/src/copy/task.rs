@@ -153,9 +153,10 @@ impl CopyTask {
     }
 
     async fn send_all(&self, scope: &CopyScope) -> Result<(), Setback> {
-        let slots = match self.had_rows {
-            true => &self.share.slots,
-            false => &self.share.empty_slots,
+        let slots = if self.had_rows {
+            &self.share.slots
+        } else {
+            &self.share.empty_slots
         };
         // A copy that is queued behind others is not failing, whatever ended its last attempt.
         let _slot = match slots.try_acquire() {
@@ -299,9 +300,10 @@ impl CopyTask {
 
 /// The tablet's share of the work, in stored bytes. What an empty tablet has imported since the freeze does not count.
 pub(super) fn weight(tablet: &Tablet, had_rows: bool) -> u64 {
-    match had_rows {
-        true => (tablet.disk_bytes() + tablet.unflushed_bytes()).max(u64::from(WHOLE_PPM)),
-        false => 1,
+    if had_rows {
+        (tablet.disk_bytes() + tablet.unflushed_bytes()).max(u64::from(WHOLE_PPM))
+    } else {
+        1
     }
 }
 

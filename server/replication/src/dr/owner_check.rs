@@ -137,9 +137,10 @@ impl Owners {
             .reported
             .newer(table)
             .is_some_and(|newer| newer.mode.restricts(kind));
-        match is_outdated || (is_owner && self.owner_check.is_pending(&self.admin.clock)) {
-            true => Err(check_pending(table)),
-            false => Ok(()),
+        if is_outdated || (is_owner && self.owner_check.is_pending(&self.admin.clock)) {
+            Err(check_pending(table))
+        } else {
+            Ok(())
         }
     }
 
@@ -154,9 +155,10 @@ impl Owners {
             .owner()
             .is_some_and(|ours| ours.mode.restricts(kind) && ours.owner != view.region);
         // If the tablet disagrees, either it or this node's view is behind.
-        match is_foreign && tablet.schema().is_some_and(|schema| schema.allows(kind)) {
-            true => Err(check_pending(table)),
-            false => Ok(()),
+        if is_foreign && tablet.schema().is_some_and(|schema| schema.allows(kind)) {
+            Err(check_pending(table))
+        } else {
+            Ok(())
         }
     }
 

@@ -174,13 +174,14 @@ impl Owners {
             let id = self.admin.catalog.view().table_or_error(table)?.id;
             let _ = self.push(id).await;
         }
-        result.map_err(|error| match super::is_transient(&error) {
-            true => {
+        result.map_err(|error| {
+            if super::is_transient(&error) {
                 let message = format!("the owner {owner} has not reported the result: {}", error.message());
                 Error::new(ErrorKind::UnknownOutcome, error.reason(), message)
                     .action(format!("run the command again, or check: tidemark dr status {table}"))
+            } else {
+                error
             }
-            false => error,
         })
     }
 }

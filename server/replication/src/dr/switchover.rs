@@ -43,9 +43,10 @@ pub struct SwitchoverOutcome {
 
 /// The catch-up timeout to use for a requested one.
 pub(super) fn clamp(timeout: Duration) -> Duration {
-    match timeout.is_zero() {
-        true => CATCH_UP_TIMEOUT_DEFAULT,
-        false => timeout.min(CATCH_UP_TIMEOUT_MAX),
+    if timeout.is_zero() {
+        CATCH_UP_TIMEOUT_DEFAULT
+    } else {
+        timeout.min(CATCH_UP_TIMEOUT_MAX)
     }
 }
 
@@ -104,18 +105,18 @@ impl Owners {
         // Another driver may have decided, so the catalog counts and not this attempt.
         if ownership.owner_name != to {
             attempt?;
-            return Err(match ownership.owner == view.region {
-                true => aborted(table, "was rolled back", &lagging(table, to, timeout)),
-                false => conflict(table, format!("{} has taken over the table", ownership.owner_name)),
+            return Err(if ownership.owner == view.region {
+                aborted(table, "was rolled back", &lagging(table, to, timeout))
+            } else {
+                conflict(table, format!("{} has taken over the table", ownership.owner_name))
             });
         }
-        let confirmed = match ownership.owner == view.region {
-            true => {
-                let usage = CopyUse::Write(ownership.mode, WriteKind::Conditional);
-                view.table_or_error(table)?.check((view.region, to), usage)?;
-                self.push(record.id).await
-            }
-            false => self.confirm(record, &ownership).await,
+        let confirmed = if ownership.owner == view.region {
+            let usage = CopyUse::Write(ownership.mode, WriteKind::Conditional);
+            view.table_or_error(table)?.check((view.region, to), usage)?;
+            self.push(record.id).await
+        } else {
+            self.confirm(record, &ownership).await
         };
         confirmed.map_err(|error| pending(table, to, &error))?;
         let paused = fenced_at.map_or(Duration::ZERO, |at| self.admin.clock.monotonic().saturating_sub(at));
@@ -166,12 +167,13 @@ impl Owners {
         let record = view.table_or_error(table)?;
         let link = link_with(record, to)?;
         check_link(table, &view.region_name, to, link)?;
-        match self
+        if self
             .await_shipped(record.id, link.peer, record.revision, timeout)
             .await?
         {
-            true => Ok(()),
-            false => Err(lagging(table, to, timeout)),
+            Ok(())
+        } else {
+            Err(lagging(table, to, timeout))
         }
     }
 
@@ -228,12 +230,13 @@ impl Owners {
         let elapsed_ms = self.admin.clock.now_ms().saturating_sub(running.started_ms);
         let left = Duration::from_millis(running.timeout_ms.saturating_sub(elapsed_ms));
         let caught_up = async {
-            match self
+            if self
                 .await_shipped(id, link_with(table, to)?.peer, revision, left)
                 .await?
             {
-                true => Ok(()),
-                false => Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms))),
+                Ok(())
+            } else {
+                Err(lagging(&table.name, to, Duration::from_millis(running.timeout_ms)))
             }
         };
         // An idle table is caught up without a message, and must not be given to a region that has just died.
@@ -359,10 +362,11 @@ fn check_copy(target: &MemberState, ours: &TableRecord, here: &str) -> Result<()
         let message = format!("{name} may lack writes that {here} has received from {departed}");
         return Err(stale(message).action(resync_action(table, here, name)));
     }
-    match target.link(here).is_some_and(LinkRecord::carries_schema) {
-        true => Ok(()),
-        false => Err(stale(format!("the copy in {name} is incomplete"))
-            .action(format!("see in region {name}: tidemark replication status {table}"))),
+    if target.link(here).is_some_and(LinkRecord::carries_schema) {
+        Ok(())
+    } else {
+        Err(stale(format!("the copy in {name} is incomplete"))
+            .action(format!("see in region {name}: tidemark replication status {table}")))
     }
 }
 

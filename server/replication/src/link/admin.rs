@@ -94,9 +94,10 @@ impl LinkAdmin {
         options: LinkOptions,
     ) -> Result<ResyncPlan> {
         let view = self.catalog.view();
-        let mut plan = match dry_run {
-            true => self.propose(table, peer, true, None).await?.resync,
-            false => self.start(table, peer, true, request, None).await?.resync,
+        let mut plan = if dry_run {
+            self.propose(table, peer, true, None).await?.resync
+        } else {
+            self.start(table, peer, true, request, None).await?.resync
         };
         let is_linked = |other: &&TableRecord| other.name != table && other.links.contains_key(peer);
         if plan.new_cluster {

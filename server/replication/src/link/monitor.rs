@@ -215,9 +215,10 @@ impl Monitor {
         let peers = peers.into_iter().filter_map(|name| view.peers.get(name));
         let requests = peers.map(|peer| async move {
             let responded = tokio::time::timeout(timeout, self.ask(view, peer, linearizable)).await;
-            match responded == Ok(true) {
-                true => self.responding.lock().insert(peer.name.clone(), self.clock.monotonic()),
-                false => self.responding.lock().remove(&peer.name),
+            if responded == Ok(true) {
+                self.responding.lock().insert(peer.name.clone(), self.clock.monotonic())
+            } else {
+                self.responding.lock().remove(&peer.name)
             };
             (responded == Ok(true)).then(|| peer.name.clone())
         });

@@ -88,9 +88,10 @@ impl LinkAdmin {
             return Err(refusal(Reason::PeerUnreachable, message).action(action));
         }
         let peers = table.live_links().map(|(peer, link)| async move {
-            let state = match link.carries_schema() {
-                true => within(CHECK_TIMEOUT, self.sync_retention(peer, request)).await,
-                false => Err(refusal(Reason::LinkBroken, "the link is not established".to_owned())),
+            let state = if link.carries_schema() {
+                within(CHECK_TIMEOUT, self.sync_retention(peer, request)).await
+            } else {
+                Err(refusal(Reason::LinkBroken, "the link is not established".to_owned()))
             };
             state.map_err(|error| absent(name, peer, &error))
         });
@@ -117,12 +118,13 @@ impl LinkAdmin {
         let theirs = families_of(&within(APPLY_TIMEOUT, attempts).await?)?;
         let ours = TableFamilies::of(self.catalog.view().table_or_error(&request.table)?);
         let lacking = ours.retention_lacking_in(&theirs);
-        match lacking.iter().any(|change| scope.covers(change)) {
-            true => Err(refusal(
+        if lacking.iter().any(|change| scope.covers(change)) {
+            Err(refusal(
                 Reason::TableMismatch,
                 "another command has changed the same setting".to_owned(),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -335,9 +335,10 @@ fn validate(view: &CatalogView, ship: &Ship) -> Result<(LinkKey, Vec<(TabletId, 
         .into_iter()
         .map(|tablet| (tablet.id, tablet.range.clone()))
         .collect();
-    match tablets.is_empty() {
-        true => Err(Error::internal("a table's tablets do not cover every row")),
-        false => Ok(((table.id, ship.from.name.clone(), link.link), tablets)),
+    if tablets.is_empty() {
+        Err(Error::internal("a table's tablets do not cover every row"))
+    } else {
+        Ok(((table.id, ship.from.name.clone(), link.link), tablets))
     }
 }
 
@@ -404,11 +405,12 @@ async fn unpack(ship: &Ship, link: u64) -> Result<ShipBatch> {
         let bounds = bounds.filter(|(first, last)| last - first < records.len() as u64);
         Ok::<_, Error>((decode_records(records), bounds))
     };
-    let (decoded, bounds) = match ship.records_bytes > SHIP_COST_BYTES_MIN {
-        true => tidemark_runtime::spawn_blocking(job)
+    let (decoded, bounds) = if ship.records_bytes > SHIP_COST_BYTES_MIN {
+        tidemark_runtime::spawn_blocking(job)
             .await
-            .map_err(|error| Error::internal(format!("decoding task failed: {error}")))??,
-        false => job()?,
+            .map_err(|error| Error::internal(format!("decoding task failed: {error}")))??
+    } else {
+        job()?
     };
     if decoded.coalescible_len() < decoded.records.len() {
         let message = "the records of a ship batch expand to more than can be applied at once";

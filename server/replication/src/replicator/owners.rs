@@ -189,9 +189,10 @@ fn objections(
         ));
     }
     if assessment.owner_reachable && owner != here {
-        let advice = match assessment.can_switch_over && !is_incomplete {
-            true => format!("move it without loss: tidemark dr switchover {table} --to {here}"),
-            false => format!("to lose nothing, first restore the link; see: tidemark replication status {table}"),
+        let advice = if assessment.can_switch_over && !is_incomplete {
+            format!("move it without loss: tidemark dr switchover {table} --to {here}")
+        } else {
+            format!("to lose nothing, first restore the link; see: tidemark replication status {table}")
         };
         objections.push((format!("{owner}, the owner of table {table}, still responds"), advice));
     }

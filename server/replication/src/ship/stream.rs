@@ -385,9 +385,10 @@ fn leads_in(tablet: &Tablet, term: u64) -> bool {
 
 fn send(deps: &StreamDeps, core: &StreamCore, running: &Running, mut ship: Ship) {
     let leadership = deps.tablet.group().leadership();
-    let unconfirmed = match leadership.is_leader() && !deps.tablet.is_retired() {
-        true => leadership.unconfirmed,
-        false => Duration::MAX,
+    let unconfirmed = if leadership.is_leader() && !deps.tablet.is_retired() {
+        leadership.unconfirmed
+    } else {
+        Duration::MAX
     };
     core.bound_lag_if_unconfirmed(&mut ship, unconfirmed, deps.clock.now_ms());
     let sends = core.window().message(ship.first_seq).map_or(1, |(_, sends)| sends);

@@ -48,12 +48,13 @@ impl Lag {
     /// Turns the lag into an upper bound if a quorum has not confirmed the leader for `unconfirmed` (zero if it has).
     /// Writes committed by a newer leader are no older than that, and no older than the link.
     pub fn confirmed(self, unconfirmed: Duration, link_age_ms: u64) -> Lag {
-        match unconfirmed.is_zero() {
-            true => self,
-            false => Lag {
+        if unconfirmed.is_zero() {
+            self
+        } else {
+            Lag {
                 ms: self.ms.max(millis_up(unconfirmed).min(link_age_ms)),
                 exact: false,
-            },
+            }
         }
     }
 }

@@ -116,9 +116,10 @@ impl Leaders {
         let doubtful = sample.leaders.values_mut().filter(|one| !one.unconfirmed.is_zero());
         let (at, clock) = (sample.at, &self.clock);
         join_all(doubtful.map(|leader| async move {
-            leader.unconfirmed = match leader.tablet.group().confirm_without_waking(leader.term).await {
-                true => Duration::ZERO,
-                false => leader.unconfirmed.saturating_add(clock.monotonic().saturating_sub(at)),
+            leader.unconfirmed = if leader.tablet.group().confirm_without_waking(leader.term).await {
+                Duration::ZERO
+            } else {
+                leader.unconfirmed.saturating_add(clock.monotonic().saturating_sub(at))
             };
         }))
         .await;

@@ -74,9 +74,10 @@ impl Cursor {
 
     /// Compares the regions' responses to the scan that this cursor describes.
     pub(super) fn compare<'a>(&self, here: &'a Scanned, peer: &'a Scanned) -> Compared<'a> {
-        match self.lists {
-            true => self.compare_lists(here, peer),
-            false => self.compare_pieces(here, peer),
+        if self.lists {
+            self.compare_lists(here, peer)
+        } else {
+            self.compare_pieces(here, peer)
         }
     }
 
@@ -87,9 +88,10 @@ impl Cursor {
         let contradicts = |side: &Scanned, other| side.unreadable.is_some() || (has_more(other) && side.is_last);
         let differs = (has_more(here) && has_more(peer)) || contradicts(here, peer) || contradicts(peer, here);
         let equal = &here.pieces[..equal];
-        let bytes = match differs {
-            true => self.bytes / PIECES,
-            false => self.bytes.saturating_mul(PIECES),
+        let bytes = if differs {
+            self.bytes / PIECES
+        } else {
+            self.bytes.saturating_mul(PIECES)
         };
         Compared {
             next: Cursor {
@@ -129,9 +131,10 @@ impl Cursor {
         let lists = !out.mismatches.is_empty();
         out.next = Cursor {
             after: last.or(self.after.as_ref()).cloned(),
-            bytes: match lists {
-                true => self.bytes.saturating_mul(2).clamp(PIECE_BYTES_MIN, LIST_BYTES_MAX),
-                false => PIECE_BYTES_MIN,
+            bytes: if lists {
+                self.bytes.saturating_mul(2).clamp(PIECE_BYTES_MIN, LIST_BYTES_MAX)
+            } else {
+                PIECE_BYTES_MIN
             },
             lists,
             is_done: out.unreadable.is_some() || (here.is_last && peer.is_last),

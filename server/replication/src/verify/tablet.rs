@@ -165,12 +165,13 @@ async fn read(tablet: &Tablet, task: &Task, schema: Arc<TableSchema>, scan: &Sca
     let scanned = scanned.await?;
     tablet.read_index().await?;
     schema_at(tablet, task.revision)?;
-    match is_intact(&tablet.replication_state(), cut) {
-        true => Ok(scanned),
-        false => Err(stale_cut(
+    if is_intact(&tablet.replication_state(), cut) {
+        Ok(scanned)
+    } else {
+        Err(stale_cut(
             tablet,
             "garbage collection or a change of owner may have passed the cut",
-        )),
+        ))
     }
 }
 

@@ -63,11 +63,12 @@ pub fn authorize_later<S>(request: Request<S>) -> (MetadataMap, Authorization, S
 
 /// Fails if a handler has forgotten [`authorize`].
 pub(crate) fn check_authorized(metadata: &MetadataMap) -> Result<()> {
-    match metadata.contains_key(UNCHECKED) {
-        true => Err(Error::internal(
+    if metadata.contains_key(UNCHECKED) {
+        Err(Error::internal(
             "the request was not run, because it has not been authorized",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -201,9 +202,10 @@ impl Authorization {
     pub(crate) fn redact(&self, error: Error) -> Error {
         let sees_all =
             |call: &Arc<Checked>| !call.caller.is_node() && call.access.meets(&call.caller, Need::Describe, None);
-        match error.reason() != Reason::TableNotFound || self.0.as_ref().is_none_or(sees_all) {
-            true => error,
-            false => error.action("list the tables: tidemark table list"),
+        if error.reason() != Reason::TableNotFound || self.0.as_ref().is_none_or(sees_all) {
+            error
+        } else {
+            error.action("list the tables: tidemark table list")
         }
     }
 

@@ -47,9 +47,10 @@ async fn serve(
     };
     head.extensions.insert(authorization.clone());
     let request = Request::from_parts(head, body);
-    let Ok(mut response) = match is_watched {
-        true => Ok(serve_until_revoked(authorization.clone(), inner, request).await),
-        false => inner.oneshot(request).await,
+    let Ok(mut response) = if is_watched {
+        Ok(serve_until_revoked(authorization.clone(), inner, request).await)
+    } else {
+        inner.oneshot(request).await
     };
     redact(&authorization, response.headers_mut());
     let failure = response.headers().contains_key(Status::GRPC_STATUS);

@@ -11,9 +11,10 @@ pub(crate) async fn respond(context: &ServiceContext, caller: &Caller) -> v1::Wh
     // Operators run this right after a grant. It must also work without a quorum, so a failure is ignored.
     let _ = context.access.refresh().await;
     let (policy, principals) = (context.catalog.view().access.clone(), caller.principals());
-    let privileges: BTreeSet<Privilege> = match context.access.allows(caller, Permission::Admin, None) {
-        true => [Privilege::new(Permission::Admin, None)].into(),
-        false => principals.iter().flat_map(|held| policy.privileges(held)).collect(),
+    let privileges: BTreeSet<Privilege> = if context.access.allows(caller, Permission::Admin, None) {
+        [Privilege::new(Permission::Admin, None)].into()
+    } else {
+        principals.iter().flat_map(|held| policy.privileges(held)).collect()
     };
     v1::WhoAmIResponse {
         caller: caller.to_string(),

@@ -25,12 +25,15 @@ pub(super) fn respond(
     };
     // Repeated names must not multiply the size of the response.
     let names: BTreeSet<&String> = tables.iter().collect();
-    let tables = names.into_iter().filter_map(|name| match may_see(name) {
-        true => view.table(name).map(|table| table_probe(&view, table, is_writable)),
-        false => Some(v1::TableProbe {
-            name: name.clone(),
-            ..v1::TableProbe::default()
-        }),
+    let tables = names.into_iter().filter_map(|name| {
+        if may_see(name) {
+            view.table(name).map(|table| table_probe(&view, table, is_writable))
+        } else {
+            Some(v1::TableProbe {
+                name: name.clone(),
+                ..v1::TableProbe::default()
+            })
+        }
     });
     // A client expects a majority of these to respond, and dead nodes stay listed until they are decommissioned.
     let nodes = view.nodes.values().filter(|node| node.liveness != NodeLiveness::Dead);

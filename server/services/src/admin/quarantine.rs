@@ -278,15 +278,16 @@ fn wire_entry(
     let oldest_ms = entry.oldest_hlc >> 16;
     let discard_command =
         format!("tidemark replication quarantine discard {table} --peer {peer} --entry {id} --accept-loss");
-    let action = match entry.unreadable {
-        true => format!(
+    let action = if entry.unreadable {
+        format!(
             "the record can never be applied; the log of {peer} describes the corruption. To discard it: \
              {discard_command}"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "the rows are applied automatically when their family arrives from {peer}; if that takes long, see \
              tidemark replication status {table}. To discard them: {discard_command}"
-        ),
+        )
     };
     v1::QuarantineEntry {
         peer: peer.to_owned(),

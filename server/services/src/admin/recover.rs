@@ -82,9 +82,10 @@ fn check_confirmed(plan: &v1::RecoverResponse, confirmed: &v1::RecoverResponse) 
         format!("the catalog would continue from n{}", plan.catalog_node)
     } else if let Some(tablet) = plan.tablets.iter().find(|tablet| !is_confirmed(tablet)) {
         let (id, table) = (TabletId(tablet.tablet), &tablet.table);
-        match tablet.empty {
-            true => format!("{id} of table {table} would lose all rows"),
-            false => format!("{id} of table {table} would continue from n{}", tablet.node),
+        if tablet.empty {
+            format!("{id} of table {table} would lose all rows")
+        } else {
+            format!("{id} of table {table} would continue from n{}", tablet.node)
         }
     } else if let Some(link) = plan.links.iter().find(|link| !confirmed.links.contains(link)) {
         format!("the link of table {} with {} would be blocked", link.table, link.peer)

@@ -254,9 +254,10 @@ impl Replication for ReplicationService {
             }
             let table = (!message.table.is_empty()).then_some(message.table.as_str());
             let replicator = &self.context.replicator;
-            let links = match message.confirm {
-                true => replicator.confirmed_status(table, message.tablets).await?,
-                false => replicator.status(table, message.tablets).await?,
+            let links = if message.confirm {
+                replicator.confirmed_status(table, message.tablets).await?
+            } else {
+                replicator.status(table, message.tablets).await?
             };
             if let (Some(table), true) = (table, links.is_empty()) {
                 return Err(not_replicated(table).into());

@@ -22,9 +22,10 @@ pub fn check(context: &ServiceContext, table: &str, kind: WriteKind) -> Result<(
     let mut schemas = replicas
         .filter(|tablet| tablet.is_leader())
         .map(|tablet| tablet.schema());
-    match schemas.all(|schema| schema.is_some_and(|schema| schema.allows(kind))) {
-        true => Ok(()),
-        false => refuse(Reason::WritesFenced, "the tablets do not take these writes yet"),
+    if schemas.all(|schema| schema.is_some_and(|schema| schema.allows(kind))) {
+        Ok(())
+    } else {
+        refuse(Reason::WritesFenced, "the tablets do not take these writes yet")
     }
 }
 
@@ -36,9 +37,10 @@ fn check_role(table: &TableRecord, view: &CatalogView, kind: WriteKind) -> Resul
     let Some(ownership) = table.owner() else { return Ok(()) };
     let (owner, is_owner) = (&ownership.owner_name, ownership.owner == view.region);
     // A load balancer's clients read where they write, so it avoids a copy that would only tolerate their puts.
-    let is_suitable = match is_owner {
-        true => state.allows(CopyUse::Write(ownership.mode, WriteKind::Conditional)),
-        false => state.allows(CopyUse::Read) || ownership.mode.restricts(kind),
+    let is_suitable = if is_owner {
+        state.allows(CopyUse::Write(ownership.mode, WriteKind::Conditional))
+    } else {
+        state.allows(CopyUse::Read) || ownership.mode.restricts(kind)
     };
     if !is_suitable {
         return refuse(Reason::SyncPending, "this region's copy is incomplete");

@@ -14,9 +14,10 @@ impl Reports {
     pub(super) async fn collect(context: &ServiceContext) -> Reports {
         let nodes: Vec<NodeId> = context.catalog.view().nodes.keys().copied().collect();
         let ask = |node: NodeId| async move {
-            match node == context.identity.node {
-                true => Some(crate::data::activity::report(context)),
-                false => context.nodes.activity(node).await.ok(),
+            if node == context.identity.node {
+                Some(crate::data::activity::report(context))
+            } else {
+                context.nodes.activity(node).await.ok()
             }
         };
         Reports(join_all(nodes.into_iter().map(ask)).await)

@@ -142,9 +142,12 @@ fn bucket_micros(time: &Range<i64>) -> Result<i64> {
 /// Values are text, because JSON numbers hold neither every int64 nor NaN.
 fn cell(cell: &v1::Cell) -> Value {
     use v1::cell::Data;
-    let excerpt = |bytes: &[u8]| match bytes.len() > VALUE_BYTES_MAX {
-        true => format!("{}… ({} bytes)", escape(&bytes[..VALUE_BYTES_MAX]), bytes.len()),
-        false => escape(bytes),
+    let excerpt = |bytes: &[u8]| {
+        if bytes.len() > VALUE_BYTES_MAX {
+            format!("{}… ({} bytes)", escape(&bytes[..VALUE_BYTES_MAX]), bytes.len())
+        } else {
+            escape(bytes)
+        }
     };
     let (value_type, value) = match &cell.data {
         Some(Data::Float64Value(number)) => ("float64", format!("{number:?}")),

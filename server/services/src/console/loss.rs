@@ -99,20 +99,21 @@ pub(super) fn aged(mut link: v1::LinkStatus, waited: Duration) -> v1::LinkStatus
 pub(super) fn summarize(region: &str, tables: &[TableLinks], links: &[v1::LinkStatus], is_stale: bool) -> Summary {
     let mut tables: Vec<TableLoss> = tables.iter().map(|table| of_table(table, links, is_stale)).collect();
     tables.sort_by(|a, b| (b.level, &a.table).cmp(&(a.level, &b.table)));
-    let (level, sentence) = match is_stale {
+    let (level, sentence) = if is_stale {
         // The view may lack whole tables.
-        true => (
+        (
             Level::Unknown,
             format!("Unknown: this node reaches no quorum of the catalog of {region}."),
-        ),
-        false => (
+        )
+    } else {
+        (
             tables.first().map_or(Level::Ok, |worst| worst.level),
             format!(
                 "If {region} died now, you would lose {}.{}",
                 describe(&tables),
                 caveat(&tables)
             ),
-        ),
+        )
     };
     Summary {
         level,

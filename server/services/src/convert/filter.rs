@@ -35,9 +35,10 @@ pub fn filter(filter: Option<&v1::Filter>, schema: &TableSchema, table: &str) ->
         let family = schema.family_named(name);
         families.push(family.ok_or_else(|| family_not_found(schema, table, name))?.id);
     }
-    let qualifier = match filter.columns.is_empty() {
-        true => qualifier(filter.qualifier.as_ref())?,
-        false => columns(filter, &mut families, schema, table)?,
+    let qualifier = if filter.columns.is_empty() {
+        qualifier(filter.qualifier.as_ref())?
+    } else {
+        columns(filter, &mut families, schema, table)?
     };
     if !filter.row_regex.is_empty() {
         regex("row", &filter.row_regex)?;

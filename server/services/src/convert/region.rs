@@ -87,9 +87,10 @@ fn wire_owner(ownership: Ownership) -> wire::TableOwner {
 
 fn owner(owner: wire::TableOwner) -> Result<Ownership> {
     let ownership = Ownership {
-        mode: match owner.active_passive {
-            true => ReplicationMode::ActivePassive,
-            false => ReplicationMode::ActiveActive,
+        mode: if owner.active_passive {
+            ReplicationMode::ActivePassive
+        } else {
+            ReplicationMode::ActiveActive
         },
         owner: region_id(owner.region)?,
         owner_name: owner.name,

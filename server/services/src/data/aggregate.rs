@@ -70,12 +70,13 @@ struct Aggregation {
 impl Aggregation {
     async fn run(&self, window: Window) -> Result<(), Failure> {
         if let Some(single) = &self.request.single_pass {
-            let (bytes_max, _reserved) = match self.query.call.forwarded {
-                true => (
+            let (bytes_max, _reserved) = if self.query.call.forwarded {
+                (
                     (single.bytes_max as usize).clamp(PASS_BYTES_MIN, AGGREGATE_PASS_BYTES_MAX),
                     None,
-                ),
-                false => self.reserve(),
+                )
+            } else {
+                self.reserve()
             };
             return self.send(self.pass(window, bytes_max).await?, true).await;
         }
@@ -104,9 +105,10 @@ impl Aggregation {
     /// Merges the tablets' results for a window. Later tablets get the window as far as it has shrunk by then.
     async fn pass(&self, window: Window, bytes_max: usize) -> Result<PassResult, Failure> {
         // By row, the tablets' groups are disjoint. Dropping some would only make the next pass compute them again.
-        let tablets = match self.spec.by_row {
-            true => AGGREGATE_TABLET_CONCURRENCY,
-            false => 1,
+        let tablets = if self.spec.by_row {
+            AGGREGATE_TABLET_CONCURRENCY
+        } else {
+            1
         };
         let all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
         let mut all = all.with_budget(tablets * bytes_max);
@@ -187,9 +189,10 @@ impl Aggregation {
                 complete: done && is_last,
                 ..v1::AggregateResponse::default()
             };
-            match self.request.packed {
-                true => message.packed = pack_groups(batch),
-                false => message.groups.extend(batch.iter().cloned().map(wire_group)),
+            if self.request.packed {
+                message.packed = pack_groups(batch);
+            } else {
+                message.groups.extend(batch.iter().cloned().map(wire_group))
             }
             self.out.send(message).await?;
             if done {

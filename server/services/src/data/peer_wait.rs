@@ -94,13 +94,14 @@ async fn status(context: &ServiceContext, call: &Call, wait: PeerWait) -> (v1::P
         };
         return (nothing, false);
     }
-    let pending = match timeout.is_zero() {
-        true => Some(PeerPending {
+    let pending = if timeout.is_zero() {
+        Some(PeerPending {
             cause: "the request left no time to wait".to_owned(),
             permanent: false,
             may_be_lost: false,
-        }),
-        false => context.replicator.wait_for_peers(&receipt, timeout).await,
+        })
+    } else {
+        context.replicator.wait_for_peers(&receipt, timeout).await
     };
     let Some(pending) = pending else {
         let confirmed = v1::PeerStatus {

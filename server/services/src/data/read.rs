@@ -164,9 +164,10 @@ impl<'a> Part<'a> {
             response.rows.extend(part.rows);
             response.packed.extend(part.packed);
             response.redirect = redirect.or(response.redirect.take());
-            match bytes > self.bytes_max {
-                true => Err(too_large()),
-                false => Ok(()),
+            if bytes > self.bytes_max {
+                Err(too_large())
+            } else {
+                Ok(())
             }
         };
         // Fast path for a single tablet: a one-element stream would move the multi-kilobyte future several times.
@@ -299,9 +300,10 @@ impl LocalRead {
     }
 
     fn builder(&self) -> ResultBuilder {
-        match self.packed {
-            true => ResultBuilder::Packed(CellsBuilder::new()),
-            false => ResultBuilder::Rows(RowsBuilder::default()),
+        if self.packed {
+            ResultBuilder::Packed(CellsBuilder::new())
+        } else {
+            ResultBuilder::Rows(RowsBuilder::default())
         }
     }
 

@@ -204,9 +204,10 @@ impl Scan {
     /// is acquired only afterwards.
     async fn open(&self, segment: &Part, read: TabletRead, call: &Call) -> std::result::Result<OpenSegment, Failure> {
         // A local read would choose the damaged replica again, until the node has reported it.
-        let replicas = match self.damaged.contains(&(segment.tablet.id, self.context.identity.node)) {
-            true => ReplicaChoice::Leader,
-            false => self.replicas,
+        let replicas = if self.damaged.contains(&(segment.tablet.id, self.context.identity.node)) {
+            ReplicaChoice::Leader
+        } else {
+            self.replicas
         };
         let read_index_waiters = &self.context.read_index_waiters;
         let local = |replica: Tablet| async move {
@@ -298,9 +299,10 @@ fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Resul
         .filter(|tablet| only == 0 || tablet.id.0 == only)
     {
         known = true;
-        let ranges = match spec.ranges.is_empty() {
-            true => vec![tablet.range.clone()],
-            false => clip(&spec.ranges, &tablet.range),
+        let ranges = if spec.ranges.is_empty() {
+            vec![tablet.range.clone()]
+        } else {
+            clip(&spec.ranges, &tablet.range)
         };
         if !ranges.is_empty() {
             segments.push(Part {

@@ -54,9 +54,10 @@ impl Assembler {
     pub fn new(packed: bool, names: FamilyNames, request: u64, read: &TabletRead) -> Assembler {
         let resumed = read.spec.resume_after.as_ref();
         Assembler {
-            builder: match packed {
-                true => Builder::Packed(CellsBuilder::new()),
-                false => Builder::Rows(RowsBuilder::default()),
+            builder: if packed {
+                Builder::Packed(CellsBuilder::new())
+            } else {
+                Builder::Rows(RowsBuilder::default())
             },
             names,
             request,

@@ -63,9 +63,10 @@ impl ClientSink {
             self.slot = Some(self.admission.large_scan(&self.principal).await?);
         }
         self.row_continues = message.row_continues;
-        match message.resume_token.is_empty() {
-            true => message.resume_token.clone_from(&self.token),
-            false => self.token.clone_from(&message.resume_token),
+        if message.resume_token.is_empty() {
+            message.resume_token.clone_from(&self.token)
+        } else {
+            self.token.clone_from(&message.resume_token)
         }
         // A larger message waits for the room of several.
         let room = self

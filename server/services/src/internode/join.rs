@@ -44,22 +44,23 @@ pub(super) async fn serve(context: &ServiceContext, request: JoinRequest) -> Res
         incarnation,
         ..
     } = request;
-    let command = match is_restart {
-        true => Command::RegisterNode {
+    let command = if is_restart {
+        Command::RegisterNode {
             id,
             address,
             zone,
             version,
             now_ms: context.clock.now_ms(),
             incarnation,
-        },
-        false => Command::JoinNode {
+        }
+    } else {
+        Command::JoinNode {
             id,
             address,
             zone,
             version,
             incarnation,
-        },
+        }
     };
     if let CommandOutput::Node(node) = context.catalog.execute(command).await? {
         tracing::info!(%node, "a node has joined");

@@ -355,9 +355,10 @@ fn message_kind(request: &wire::RaftRequest) -> Option<MessageKind> {
 /// The sender's timeout, capped unless the message belongs to a snapshot, which may take minutes to install.
 fn raft_timeout(request: &wire::RaftRequest) -> Duration {
     let timeout = Duration::from_millis(u64::from(request.timeout_ms));
-    match message_kind(request).is_some_and(is_snapshot) {
-        true => timeout,
-        false => timeout.min(RAFT_TIMEOUT_MAX),
+    if message_kind(request).is_some_and(is_snapshot) {
+        timeout
+    } else {
+        timeout.min(RAFT_TIMEOUT_MAX)
     }
 }
 

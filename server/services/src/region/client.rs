@@ -391,9 +391,10 @@ impl RegionLink {
         // Sorted, so that the message does not depend on which address was tried first.
         failures.sort();
         failures.truncate(FAILURES_SHOWN);
-        let cause = match failures.is_empty() {
-            true => "no address is registered".to_owned(),
-            false => failures.join("; "),
+        let cause = if failures.is_empty() {
+            "no address is registered".to_owned()
+        } else {
+            failures.join("; ")
         };
         let message = format!("no node of region {} is reachable; {cause}", self.peer);
         let (reason, action) = match &tls_action {

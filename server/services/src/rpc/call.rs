@@ -46,9 +46,10 @@ const MARGIN_MAX: Duration = Duration::from_millis(20);
 /// The timeout limit of a request that may read a whole table. The caller's deadline applies, up to an hour, because
 /// the request is cancelled when the caller disconnects. Without a deadline the administrative timeout applies.
 pub fn full_scan_timeout(metadata: &MetadataMap) -> Duration {
-    match metadata.contains_key("grpc-timeout") {
-        true => FULL_SCAN_TIMEOUT_MAX,
-        false => ADMIN_TIMEOUT,
+    if metadata.contains_key("grpc-timeout") {
+        FULL_SCAN_TIMEOUT_MAX
+    } else {
+        ADMIN_TIMEOUT
     }
 }
 
@@ -160,9 +161,10 @@ where
         if let Err(error) = check_authorized(metadata).and_then(|()| check_cluster(context, metadata)) {
             return Ok(Err(error.into()));
         }
-        match remaining.is_zero() {
-            true => Ok(Err(deadline_exceeded(remaining).into())),
-            false => work.await,
+        if remaining.is_zero() {
+            Ok(Err(deadline_exceeded(remaining).into()))
+        } else {
+            work.await
         }
     };
     let outcome = match tokio::time::timeout(remaining, running).await {

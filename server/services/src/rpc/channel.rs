@@ -102,9 +102,10 @@ mod tests {
                     ..ServerReflectionResponse::default()
                 })
             });
-            let responses: Self::ServerReflectionInfoStream = match first.host == ENDLESS {
-                true => responses.boxed(),
-                false => responses.take(1).boxed(),
+            let responses: Self::ServerReflectionInfoStream = if first.host == ENDLESS {
+                responses.boxed()
+            } else {
+                responses.take(1).boxed()
             };
             Ok(Response::new(responses))
         }

@@ -342,9 +342,10 @@ where
     let is_any = policy.replicas == ReplicaChoice::Any;
     let may_follow = is_any && !attempts.has_met_damage && !damage::avoids_local(context, tablet);
     if let Some(replica) = here.filter(|replica| may_follow || leads(context, replica)) {
-        let checked = match is_any {
-            true => Box::pin(replica.check_local_read()).await,
-            false => Ok(()),
+        let checked = if is_any {
+            Box::pin(replica.check_local_read()).await
+        } else {
+            Ok(())
         };
         let served = match checked {
             Ok(()) => unless_disk_hangs(context, &replica, policy.idempotency, local(replica.clone())).await,

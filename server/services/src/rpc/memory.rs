@@ -57,9 +57,10 @@ pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService
             return Either::Left(inner.clone().oneshot(request));
         }
         let open = connection.begin_request();
-        Either::Right(match open.try_reserve(head_bytes(&request)) {
-            true => Either::Left(serve(inner.clone(), request, open, OffThread::new(turns.clone()))),
-            false => Either::Right(ready(Ok(to_status(&busy(), None).into_http()))),
+        Either::Right(if open.try_reserve(head_bytes(&request)) {
+            Either::Left(serve(inner.clone(), request, open, OffThread::new(turns.clone())))
+        } else {
+            Either::Right(ready(Ok(to_status(&busy(), None).into_http())))
         })
     }))
 }

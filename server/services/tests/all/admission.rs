@@ -87,11 +87,14 @@ fn an_abandoned_aggregate_or_digest_holds_its_permit_until_it_ends() {
                 table: "t".into(),
                 ..v1::DigestRequest::default()
             };
-            let full_scan = || match aggregates {
-                true => aggregate(context, &call, aggregated.clone())
-                    .then(|stream| stream.unwrap().for_each(|_| async {}))
-                    .boxed_local(),
-                false => digest(context, &call, digested.clone()).map(drop).boxed_local(),
+            let full_scan = || {
+                if aggregates {
+                    aggregate(context, &call, aggregated.clone())
+                        .then(|stream| stream.unwrap().for_each(|_| async {}))
+                        .boxed_local()
+                } else {
+                    digest(context, &call, digested.clone()).map(drop).boxed_local()
+                }
             };
             // Occupy the only blocking thread, so that the scan cannot finish.
             let (free, busy) = std::sync::mpsc::sync_channel::<()>(0);

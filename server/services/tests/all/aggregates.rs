@@ -71,9 +71,10 @@ async fn a_result_larger_than_a_pass_is_streamed_and_can_be_resumed() {
         let messages = aggregate(node, request.clone()).await.unwrap();
         assert!(messages.iter().all(|message| message.encoded_len() < 2 << 20));
         assert_eq!(messages.iter().position(|m| m.complete), Some(messages.len() - 1));
-        let sums = match by_row {
-            true => &["9223372036854775807", "2"][..],
-            false => &["9223372036854775809"][..],
+        let sums = if by_row {
+            &["9223372036854775807", "2"][..]
+        } else {
+            &["9223372036854775809"][..]
         };
         let expected = sums.iter().flat_map(|sum| (0..POINTS).map(move |at| (at, *sum)));
         let groups = groups_of(&messages);

@@ -150,9 +150,10 @@ async fn an_unknown_outcome_overrides_later_failures() {
         let local = |_| async { Ok(()) };
         let remote = |_, _| {
             let first = attempts.fetch_add(1, Ordering::Relaxed) == 0;
-            let status = match first {
-                true => Status::unavailable("connection reset"),
-                false => to_status(&rejection, None),
+            let status = if first {
+                Status::unavailable("connection reset")
+            } else {
+                to_status(&rejection, None)
             };
             async move { Err(status) }
         };

@@ -57,9 +57,10 @@ impl TabletState {
     /// that epoch: otherwise it would either stay fenced or order new writes below those entries.
     pub(crate) fn epoch_under(&self, schema: &TableSchema) -> u32 {
         let epoch = schema.epoch.max(self.epoch());
-        match schema.peers.is_empty() {
-            true => epoch.max(self.apply_state.entries.epoch),
-            false => epoch,
+        if schema.peers.is_empty() {
+            epoch.max(self.apply_state.entries.epoch)
+        } else {
+            epoch
         }
     }
 }

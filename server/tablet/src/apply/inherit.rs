@@ -37,9 +37,12 @@ pub(crate) fn run(engine: &dyn Engine, descriptor: &TabletDescriptor) -> Result<
     };
     let mut state = loaded.map_err(unreadable)?;
     let mut ctx = ApplyContext::new(&mut state, engine);
-    rewrite(&mut ctx, retirement, is_left).map_err(|fault| match ctx.no_space() {
-        true => EngineError::NoSpace(fault.0),
-        false => unreadable(fault),
+    rewrite(&mut ctx, retirement, is_left).map_err(|fault| {
+        if ctx.no_space() {
+            EngineError::NoSpace(fault.0)
+        } else {
+            unreadable(fault)
+        }
     })?;
     engine.flush()
 }

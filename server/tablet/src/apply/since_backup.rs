@@ -104,12 +104,13 @@ impl TabletState {
             if commit_ts.hlc <= common_hlc && last.0 != row {
                 last = (row.to_vec(), purged.has_row_delete_above(row, common_hlc));
             }
-            match commit_ts.hlc <= common_hlc && last.1 {
-                true => self.note_delete(CommitTs {
+            if commit_ts.hlc <= common_hlc && last.1 {
+                self.note_delete(CommitTs {
                     hlc: common_hlc,
                     ..commit_ts
-                }),
-                false => self.note_cells(commit_ts),
+                })
+            } else {
+                self.note_cells(commit_ts)
             }
         })
     }

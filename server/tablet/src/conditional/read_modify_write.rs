@@ -146,9 +146,10 @@ fn changed(rule: &RmwRule, family: &FamilySettings, old: Option<&[u8]>) -> Resul
         RmwChange::Append(tail) => appended(old.unwrap_or_default(), tail, column.current)?,
         RmwChange::Increment(amount) => incremented(old, *amount, column.current)?,
     };
-    Ok(match column.is_plain() {
-        true => value,
-        false => Bytes::copy_from_slice(column.tag(column.current, &value, &mut buffer)),
+    Ok(if column.is_plain() {
+        value
+    } else {
+        Bytes::copy_from_slice(column.tag(column.current, &value, &mut buffer))
     })
 }
 

@@ -79,9 +79,10 @@ fn narrow_entry(ctx: &ApplyContext<'_>, stream: StreamId, entry: Entry, is_left:
     let child = &ctx.state.range;
     let EntryContent::Rows { first, offsets, batch } = &entry.content else {
         let rows = ctx.state.cursors.get(&stream).map_or(child, |cursor| &cursor.range);
-        let content = match sibling_keeps(rows, child, is_left) {
-            true => EntryContent::Elsewhere,
-            false => entry.content,
+        let content = if sibling_keeps(rows, child, is_left) {
+            EntryContent::Elsewhere
+        } else {
+            entry.content
         };
         return rows.overlaps(child).then_some(Entry { content, ..entry });
     };

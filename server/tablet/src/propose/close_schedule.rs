@@ -93,9 +93,10 @@ impl CloseSchedule {
         }
         let since_tick_ms = inputs.now_ms.wrapping_add(self.phase_ms) % self.idle_interval_ms;
         // Half an interval covers the rounding of the two clocks.
-        match inputs.since_assigned >= Duration::from_millis(since_tick_ms) + self.interval / 2 {
-            true => Duration::ZERO,
-            false => Duration::from_millis(self.idle_interval_ms - since_tick_ms),
+        if inputs.since_assigned >= Duration::from_millis(since_tick_ms) + self.interval / 2 {
+            Duration::ZERO
+        } else {
+            Duration::from_millis(self.idle_interval_ms - since_tick_ms)
         }
     }
 }

@@ -162,9 +162,10 @@ impl Proposer {
 
     /// Fails the writes that were held when the leadership ended, and frees their slot.
     fn reject_held(&mut self) {
-        let error = match self.shutdown.is_cancelled() {
-            true => error::stopped("the tablet is stopping on this node"),
-            false => error::not_leader(&self.shared.descriptor, self.status.borrow().leader),
+        let error = if self.shutdown.is_cancelled() {
+            error::stopped("the tablet is stopping on this node")
+        } else {
+            error::not_leader(&self.shared.descriptor, self.status.borrow().leader)
         };
         for (_, responder, _) in std::mem::take(&mut self.batcher).take() {
             reply(responder, Err(error.clone()));

@@ -85,9 +85,10 @@ impl TimestampAllocator {
 
     /// Assigns server timestamps and normalises the batch (R5). A batch without any was normalised during validation.
     pub(crate) fn with_timestamps(&mut self, batch: PackedBatch) -> Result<PackedBatch> {
-        match batch.has_server_timestamps() {
-            true => normalize(&batch, self.next_timestamp()?),
-            false => Ok(batch),
+        if batch.has_server_timestamps() {
+            normalize(&batch, self.next_timestamp()?)
+        } else {
+            Ok(batch)
         }
     }
 

@@ -171,9 +171,10 @@ impl Judge<'_> {
     /// This tablet has had every cell of `writer` through this hlc that the sender can hold.
     fn shared_through_hlc(&self, writer: RegionId) -> u64 {
         let is_relayed = writer != self.origin.region && writer != self.schema.region;
-        let sources = match is_relayed {
-            true => &self.schema.peers[..],
-            false => &[self.origin.region],
+        let sources = if is_relayed {
+            &self.schema.peers[..]
+        } else {
+            &[self.origin.region]
         };
         let common = sources.iter().map(|peer| self.sync.peer(*peer).common.hlc());
         // While all links are intact, a sender whose purge horizon is behind ours has nothing below ours that we never

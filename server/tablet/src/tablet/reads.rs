@@ -35,9 +35,10 @@ impl Tablet {
             now_micros: self.now_micros(),
             in_memory,
         };
-        let end = match is_cacheable_read(spec) {
-            true => reader.read_latest(spec, should_continue, &mut each),
-            false => reader.read_all(spec, should_continue, &mut each),
+        let end = if is_cacheable_read(spec) {
+            reader.read_latest(spec, should_continue, &mut each)
+        } else {
+            reader.read_all(spec, should_continue, &mut each)
         };
         match end {
             Err(EngineError::NotInMemory(_)) if in_memory => Ok(ReadEnd::NotInMemory),

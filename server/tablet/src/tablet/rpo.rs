@@ -144,13 +144,14 @@ impl Tablet {
         let seq = state.last_rows_seq;
         // The caller's catalog may have been ahead of this tablet, which then wrote in an earlier epoch.
         let epoch = epoch.min(
-            match schema
+            if schema
                 .writer
                 .as_ref()
                 .is_none_or(|writer| writer.owner == schema.region)
             {
-                true => schema.epoch,
-                false => state.last_commit_ts.epoch,
+                schema.epoch
+            } else {
+                state.last_commit_ts.epoch
             },
         );
         self.expedite(seq);

@@ -233,11 +233,12 @@ impl Tablet {
                 bytes += expanded.map_err(|error| malformed(error.0))?;
             }
         }
-        match bytes <= BYTES_MAX {
-            true => Ok(bytes),
-            false => Err(malformed(&format!(
+        if bytes <= BYTES_MAX {
+            Ok(bytes)
+        } else {
+            Err(malformed(&format!(
                 "the peer's entries expand to more than {BYTES_MAX} bytes"
-            ))),
+            )))
         }
     }
 

@@ -198,14 +198,15 @@ impl Model {
             }
         }
         let rows: Vec<_> = rows.iter().map(|(row, family)| (&row[..], *family, "v")).collect();
-        let entry = match rows.is_empty() {
-            true => FeedEntry::ClosedTimestamp { commit_ts: first },
-            false => FeedEntry::Write {
+        let entry = if rows.is_empty() {
+            FeedEntry::ClosedTimestamp { commit_ts: first }
+        } else {
+            FeedEntry::Write {
                 first,
                 offsets: None,
                 request_id: None,
                 batch: puts(&rows),
-            },
+            }
         };
         self.origins[origin].feed.push(entry.encode());
     }

@@ -56,9 +56,10 @@ fn parent() -> Replica {
 }
 
 fn descriptor(is_left: bool) -> TabletDescriptor {
-    let (tablet, start, end) = match is_left {
-        true => (8, "", Some("m".into())),
-        false => (9, "m", None),
+    let (tablet, start, end) = if is_left {
+        (8, "", Some("m".into()))
+    } else {
+        (9, "m", None)
     };
     TabletDescriptor {
         tablet: TabletId(tablet),

@@ -81,9 +81,10 @@ fn a_lost_or_damaged_current_or_manifest_is_corruption_and_deletes_no_data() {
         let (path, sst) = (find(name), find(".sst"));
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[10] ^= 1;
-        match is_deleted {
-            true => std::fs::remove_file(&path).unwrap(),
-            false => std::fs::write(&path, bytes).unwrap(),
+        if is_deleted {
+            std::fs::remove_file(&path).unwrap()
+        } else {
+            std::fs::write(&path, bytes).unwrap()
         }
         let opened = factory.open(TABLET).map(drop);
         assert!(matches!(opened, Err(EngineError::Corruption(_))), "{name}: {opened:?}");

@@ -27,9 +27,12 @@ fn messages(fleet: &Fleet, format: &str) -> impl Iterator<Item = Record> {
     std::iter::from_fn(move || {
         let point = generator.point()?;
         let (row, micros) = (fleet::row(point.device), point.timestamp);
-        let field = |(name, value): (&String, &f64)| match is_json {
-            true => format!("\"{name}\":{value:?}"),
-            false => format!("{name}={value:?}"),
+        let field = |(name, value): (&String, &f64)| {
+            if is_json {
+                format!("\"{name}\":{value:?}")
+            } else {
+                format!("{name}={value:?}")
+            }
         };
         let fields = names.iter().zip(point.values).map(field).collect::<Vec<_>>().join(",");
         let value = match is_json {

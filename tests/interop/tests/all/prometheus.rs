@@ -197,9 +197,10 @@ fn selectors(text: &str) -> BTreeSet<&str> {
         let name = rest
             .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
             .unwrap_or(rest.len());
-        match rest[name..].starts_with('{') {
-            true => &rest[..=rest.find('}').unwrap()],
-            false => &rest[..name],
+        if rest[name..].starts_with('{') {
+            &rest[..=rest.find('}').unwrap()]
+        } else {
+            &rest[..name]
         }
     };
     starts.map(selector).collect()

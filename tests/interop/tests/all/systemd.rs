@@ -37,9 +37,10 @@ fn expand(set: &str) -> Result<BTreeSet<String>> {
     let mut calls = BTreeSet::new();
     let listing = run(analyze().args(["syscall-filter", set]))?;
     for name in listing.lines().filter_map(|line| line.strip_prefix("    ")) {
-        match name.starts_with('@') {
-            true => calls.extend(expand(name)?),
-            false => calls.extend([name.to_owned()]),
+        if name.starts_with('@') {
+            calls.extend(expand(name)?)
+        } else {
+            calls.extend([name.to_owned()])
         }
     }
     Ok(calls)

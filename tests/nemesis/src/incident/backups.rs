@@ -17,9 +17,10 @@ pub(super) struct Backup {
 impl Run<'_> {
     pub(super) async fn back_up(&mut self, region: usize) -> Result<Output> {
         let is_damaged = self.incident.damaged == Some(region);
-        let readings = match is_damaged {
-            true => Vec::new(),
-            false => self.shared.ledger.lock().stored_in(region),
+        let readings = if is_damaged {
+            Vec::new()
+        } else {
+            self.shared.ledger.lock().stored_in(region)
         };
         let output = self
             .expect(region, &format!("backup create {TABLE} --to {LOCATION}"))
@@ -64,9 +65,10 @@ impl Run<'_> {
         self.record_damage(region);
         self.incident.is_replaced = true;
         let output = self.set_aside(region).await?;
-        match output.is_ok() {
-            true => self.restore(region, TABLE).await,
-            false => Ok(output),
+        if output.is_ok() {
+            self.restore(region, TABLE).await
+        } else {
+            Ok(output)
         }
     }
 

@@ -169,9 +169,10 @@ impl Writer {
         let extra = self.shared.extra_family.lock().clone();
         let family = extra.filter(|_| rng.random_ratio(1, 5));
         let is_lasting = family.is_some() || rng.random_ratio(1, 2);
-        let offset = match is_lasting {
-            true => LASTING.as_micros() as i64,
-            false => -rng.random_range(0..SHORT_TTL.as_micros() as i64 * 3 / 4),
+        let offset = if is_lasting {
+            LASTING.as_micros() as i64
+        } else {
+            -rng.random_range(0..SHORT_TTL.as_micros() as i64 * 3 / 4)
         };
         let row = format!("device-{:02}", rng.random_range(0..DEVICES));
         let (id, reading) = {
@@ -224,12 +225,13 @@ impl Writer {
                 is_confirmed: false,
             });
             let mutation = RowMutation::new(&reading.row);
-            match is_delete {
-                true => (
+            if is_delete {
+                (
                     id,
                     mutation.delete_cell(FAMILY, READING, Timestamp::from_micros(reading.timestamp)),
-                ),
-                false => (
+                )
+            } else {
+                (
                     id,
                     mutation.put(
                         FAMILY,
@@ -237,7 +239,7 @@ impl Writer {
                         Timestamp::from_micros(reading.timestamp),
                         corrected(id),
                     ),
-                ),
+                )
             }
         };
         table.mutate_row(mutation).await?;

@@ -228,9 +228,10 @@ impl<'a> Run<'a> {
     /// The region that the operator trusts: the owner as far as the operator knows, unless that is damaged.
     fn survivor(&self) -> usize {
         let owner = self.incident.promoted.unwrap_or(self.incident.first_owner);
-        match self.incident.damaged == Some(owner) {
-            true => self.peers_of(owner)[0],
-            false => owner,
+        if self.incident.damaged == Some(owner) {
+            self.peers_of(owner)[0]
+        } else {
+            owner
         }
     }
 

@@ -55,9 +55,10 @@ impl Run<'_> {
             };
         }
         let output = self.shell.run(region, &line).await?;
-        match output.code == 2 && output.stderr.contains("--yes") && !line.contains("--yes") {
-            true => self.shell.run(region, &(line + " --yes")).await,
-            false => Ok(output),
+        if output.code == 2 && output.stderr.contains("--yes") && !line.contains("--yes") {
+            self.shell.run(region, &(line + " --yes")).await
+        } else {
+            Ok(output)
         }
     }
 
@@ -203,9 +204,10 @@ impl Run<'_> {
             if let Some(peer) = self.peers_of(region).into_iter().find(|peer| !linked.contains(peer)) {
                 problem = Some(format!("{} has no link with {}", REGIONS[region], REGIONS[peer]));
                 if self.incident.is_unlinked {
-                    let (here, peer) = match self.incident.damaged == Some(region) {
-                        true => (peer, region),
-                        false => (region, peer),
+                    let (here, peer) = if self.incident.damaged == Some(region) {
+                        (peer, region)
+                    } else {
+                        (region, peer)
                     };
                     let enable = format!("replication enable {TABLE} --peer {}", REGIONS[peer]);
                     let output = self.advised(here, &enable).await?;

@@ -114,18 +114,20 @@ impl Run<'_> {
 
     async fn cut(&mut self, from: usize, to: usize) -> Result<()> {
         self.cuts.insert((from, to));
-        match self.is_up(from) {
-            true => self.register_peers(from).await,
-            false => Ok(()),
+        if self.is_up(from) {
+            self.register_peers(from).await
+        } else {
+            Ok(())
         }
     }
 
     pub(super) async fn heal(&mut self) -> Result<()> {
         self.cuts.clear();
         for region in self.regions() {
-            match self.is_up(region) {
-                true => self.register_peers(region).await?,
-                false => self.start(region).await?,
+            if self.is_up(region) {
+                self.register_peers(region).await?
+            } else {
+                self.start(region).await?
             }
         }
         Ok(())
@@ -260,9 +262,10 @@ impl Run<'_> {
             line += " --catch-up-timeout 1s";
         }
         let was_owner = self.describe(region).await?.field("owner").as_deref() == Some(REGIONS[to]);
-        let output = match was_owner {
-            true => self.command(region, &line).await?,
-            false => self.expect(region, &line).await?,
+        let output = if was_owner {
+            self.command(region, &line).await?
+        } else {
+            self.expect(region, &line).await?
         };
         if !was_owner && self.is_up(to) && self.incident.promoted.is_none() {
             self.check_owner(to, &output).await?;
@@ -302,9 +305,10 @@ impl Run<'_> {
         self.record_unlink();
         let line = format!("replication disable {TABLE} --peer {} --yes", REGIONS[peer]);
         let output = self.command(region, &line).await?;
-        match output.advice().iter().any(|text| text.contains("--local-only")) {
-            true => self.command(region, &(line + " --local-only")).await,
-            false => Ok(output),
+        if output.advice().iter().any(|text| text.contains("--local-only")) {
+            self.command(region, &(line + " --local-only")).await
+        } else {
+            Ok(output)
         }
     }
 

@@ -127,9 +127,10 @@ async fn set_paused(client: &Client, paused: bool) {
         if let Ok(table) = admin.get_table(TELEMETRY).await
             && let Some(peer) = table.peers.first()
         {
-            let result = match paused {
-                true => admin.pause_replication(TELEMETRY, peer).await,
-                false => admin.resume_replication(TELEMETRY, peer).await,
+            let result = if paused {
+                admin.pause_replication(TELEMETRY, peer).await
+            } else {
+                admin.resume_replication(TELEMETRY, peer).await
             };
             if result.is_ok() {
                 return;

@@ -51,9 +51,10 @@ impl<'a> Operator<'a> {
             ledger,
             control,
             sites,
-            failover: Cell::new(match ledger.story.forces_a_failover() {
-                true => Failover::Pending,
-                false => Failover::Untracked,
+            failover: Cell::new(if ledger.story.forces_a_failover() {
+                Failover::Pending
+            } else {
+                Failover::Untracked
             }),
         }
     }
@@ -135,9 +136,10 @@ impl<'a> Operator<'a> {
             let (region, epoch) = (REGIONS[region], outcome.ownership.epoch);
             self.ledger.note_promotion(Promotion { region, epoch });
         }
-        self.failover.set(match is_tracked {
-            true => Failover::Done(outcome.ownership.epoch),
-            false => Failover::Untracked,
+        self.failover.set(if is_tracked {
+            Failover::Done(outcome.ownership.epoch)
+        } else {
+            Failover::Untracked
         });
         Ok(())
     }

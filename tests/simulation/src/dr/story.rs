@@ -77,9 +77,10 @@ impl Story {
         let mut story = Story {
             name: NAMES[0],
             owner: rng.random_range(0..regions),
-            mode: match rng.random_ratio(2, 3) {
-                true => ReplicationMode::ActivePassive,
-                false => ReplicationMode::ActiveActive,
+            mode: if rng.random_ratio(2, 3) {
+                ReplicationMode::ActivePassive
+            } else {
+                ReplicationMode::ActiveActive
             },
             steps: Vec::new(),
             partition: None,
@@ -93,14 +94,15 @@ impl Story {
         }
         for _ in 0..STEPS {
             let via = rng.random_range(0..regions);
-            let step = match rng.random_ratio(1, 5) {
-                true => Step::ChangeMode(via),
-                false => Step::Switchover {
+            let step = if rng.random_ratio(1, 5) {
+                Step::ChangeMode(via)
+            } else {
+                Step::Switchover {
                     via,
                     by: rng.random_range(1..regions),
                     catch_up_timeout: millis(rng, 200..1_500),
                     timeout: millis(rng, 300..2_500),
-                },
+                }
             };
             story.steps.extend([Step::Wait(millis(rng, 50..700)), step]);
         }

@@ -47,9 +47,10 @@ impl Faults {
 
     /// The nodes that the fault needs now.
     pub(super) fn targets(&self, kind: &Kind) -> Vec<String> {
-        match kind.is_regional() {
-            true => self.in_service(kind.needs()),
-            false => kind.needs(),
+        if kind.is_regional() {
+            self.in_service(kind.needs())
+        } else {
+            kind.needs()
         }
     }
 

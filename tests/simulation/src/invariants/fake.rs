@@ -95,9 +95,10 @@ impl Replica {
     pub(super) fn follow(&mut self, term: u64, leader: u64) {
         self.status.term = term;
         self.status.leader = Some(NodeId(leader));
-        self.status.role = match NodeId(leader) == self.status.node {
-            true => Role::Leader,
-            false => Role::Follower,
+        self.status.role = if NodeId(leader) == self.status.node {
+            Role::Leader
+        } else {
+            Role::Follower
         };
     }
 }

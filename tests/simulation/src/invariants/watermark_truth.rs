@@ -107,9 +107,10 @@ impl WatermarkTruth {
         let shows_all = |(tablet, furthest): (&StreamId, &Option<u64>)| {
             origins.get(tablet).is_some_and(|n| all[*n].applied >= *furthest)
         };
-        let compared = match self.furthest.iter().all(shows_all) {
-            true => self.compare(&all, &origins)?,
-            false => 0,
+        let compared = if self.furthest.iter().all(shows_all) {
+            self.compare(&all, &origins)?
+        } else {
+            0
         };
         let origins: BTreeSet<usize> = origins.into_values().collect();
         let kept = all.into_iter().enumerate().filter(|(n, _)| origins.contains(n));

@@ -57,9 +57,10 @@ impl Worker {
     /// Usually a current row, and sometimes an earlier one, which GC may have swept.
     fn retention_row(&mut self) -> String {
         let current = time::elapsed().as_secs() / ROW_SECONDS;
-        let period = match self.rng.random_ratio(1, 4) {
-            true => self.rng.random_range(0..=current),
-            false => current,
+        let period = if self.rng.random_ratio(1, 4) {
+            self.rng.random_range(0..=current)
+        } else {
+            current
         };
         format!(
             "{}/{period:03}",

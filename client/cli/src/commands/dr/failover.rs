@@ -69,9 +69,10 @@ pub(super) async fn run(failover: Failover, context: &Context) -> Result<()> {
             .collect();
         let skipped = failures.iter();
         consequences.extend(skipped.map(|(table, failure)| format!("{table} is left out: {failure}")));
-        match failover.dry_run {
-            true => confirm(&format!("{action} (dry run)"), &consequences, true)?,
-            false => confirm(&action, &consequences, failover.yes)?,
+        if failover.dry_run {
+            confirm(&format!("{action} (dry run)"), &consequences, true)?
+        } else {
+            confirm(&action, &consequences, failover.yes)?
         }
     }
     if !failover.dry_run {
@@ -122,9 +123,10 @@ async fn request(
 fn describe(table: &str, plan: &FailoverOutcome) -> Vec<String> {
     let (from, candidate) = (&plan.from, &plan.candidate);
     if *from == candidate.region {
-        let effect = match plan.notes.is_empty() {
-            true => format!("{from} is the owner already, so nothing changes"),
-            false => format!("{from} is promoted again, with the data that it has"),
+        let effect = if plan.notes.is_empty() {
+            format!("{from} is the owner already, so nothing changes")
+        } else {
+            format!("{from} is promoted again, with the data that it has")
         };
         let lines = [effect].into_iter().chain(plan.notes.iter().cloned());
         return lines.map(|line| format!("{table}: {line}")).collect();

@@ -28,9 +28,10 @@ impl Tables {
             let selected = tables.filter(|table| table.ownership.is_some() && applies(table));
             names.extend(selected.map(|table| table.name));
         }
-        match names.is_empty() {
-            true => Err(none_replicated()),
-            false => Ok(names.into_iter().collect()),
+        if names.is_empty() {
+            Err(none_replicated())
+        } else {
+            Ok(names.into_iter().collect())
         }
     }
 }

@@ -39,9 +39,10 @@ pub(super) async fn run(export: Export, context: &Context) -> Result<()> {
         .with_consistency(export.consistency.announce());
     let selection = without_hidden(export.selection, &families)?;
 
-    let shape = match export.wide {
-        true => wide_shape(&table, &selection, timestamps, &families).await?,
-        false => Shape::Long,
+    let shape = if export.wide {
+        wide_shape(&table, &selection, timestamps, &families).await?
+    } else {
+        Shape::Long
     };
     let windows = match export.partition_by {
         Some(_) => days(&table, &selection, timestamps).await?,

@@ -161,9 +161,10 @@ impl Evidence {
                     examples.join(", ")
                 );
                 let markers: Vec<&str> = self.examples.iter().flat_map(|word| ["--missing", word]).collect();
-                return Err(match self.examples.len() <= MARKERS_MAX {
-                    true => ask(message, &markers),
-                    false => ask(message, &["--type", &as_text]),
+                return Err(if self.examples.len() <= MARKERS_MAX {
+                    ask(message, &markers)
+                } else {
+                    ask(message, &["--type", &as_text])
                 });
             }
             None if self.words > 0 => ValueType::String,

@@ -268,13 +268,15 @@ fn show(bar: &ProgressBar, inputs: &[Input]) {
 
 /// The error of an import that ended early.
 fn stopped(failure: Failure, totals: &Totals, inputs: &[Input]) -> Failure {
-    let again = match inputs.iter().all(|input| input.checkpoint().is_some()) {
-        true => "rerun with --resume",
-        false => "rerun the import",
+    let again = if inputs.iter().all(|input| input.checkpoint().is_some()) {
+        "rerun with --resume"
+    } else {
+        "rerun the import"
     };
-    let next = match failure.is_rejection() {
-        true => format!("fix the record and {again}, or skip invalid records with --on-error skip"),
-        false => again.to_owned(),
+    let next = if failure.is_rejection() {
+        format!("fix the record and {again}, or skip invalid records with --on-error skip")
+    } else {
+        again.to_owned()
     };
     if failure.code() == ExitStatus::PeerPending {
         eprintln!(

@@ -87,9 +87,10 @@ impl ReadOptions {
 
 impl From<MappingError> for Failure {
     fn from(error: MappingError) -> Failure {
-        let failure = match error.is_usage {
-            true => Failure::usage(error.message),
-            false => invalid(error.message),
+        let failure = if error.is_usage {
+            Failure::usage(error.message)
+        } else {
+            invalid(error.message)
         };
         match error.next {
             None => failure,

@@ -74,9 +74,12 @@ impl Source {
             Parser::Parquet(file) => file.next(times, record),
         };
         self.columns.apply(record);
-        result.map_err(|error| match error.is_rejection() {
-            true => self.locate(error, record.line),
-            false => error.context(&self.name),
+        result.map_err(|error| {
+            if error.is_rejection() {
+                self.locate(error, record.line)
+            } else {
+                error.context(&self.name)
+            }
         })
     }
 

@@ -38,11 +38,14 @@ pub(super) async fn run(disable: Disable, context: &Context) -> Result<()> {
     };
     confirm(&format!("disabling replication of {table} with {peer}"), &losses, yes)?;
     let disabled = admin.disable_replication(table, &peer, local_only).await;
-    disabled.map_err(|error| match error.is_unknown_outcome() && !local_only {
-        true => Failure::from(error).replace_hint(format!(
-            "if {peer} is unreachable: tidemark replication disable {table} --peer {peer} --local-only"
-        )),
-        false => error.into(),
+    disabled.map_err(|error| {
+        if error.is_unknown_outcome() && !local_only {
+            Failure::from(error).replace_hint(format!(
+                "if {peer} is unreachable: tidemark replication disable {table} --peer {peer} --local-only"
+            ))
+        } else {
+            error.into()
+        }
     })?;
     eprintln!("disabled replication of {table} with {peer}");
     Ok(())

@@ -411,9 +411,10 @@ async fn wait_for(admin: &Admin, table: &str, wait: &Wait, started: Instant, con
     loop {
         let waited = started.elapsed();
         let status = async {
-            match confirm {
-                true => admin.confirmed_replication_status(table).await,
-                false => admin.replication_status(Some(table), false).await,
+            if confirm {
+                admin.confirmed_replication_status(table).await
+            } else {
+                admin.replication_status(Some(table), false).await
             }
         };
         let mut links = match tokio::time::timeout(timeout.saturating_sub(waited).max(LAST_POLL), status).await {

@@ -135,9 +135,10 @@ async fn discard_entries(discard: Discard, context: &Context) -> Result<()> {
         accept_loss,
     } = discard;
     if !accept_loss {
-        let message = match all {
-            true => format!("all quarantined rows from {peer} in {table}"),
-            false => format!("{} entries from {peer} in {table}", entries.len()),
+        let message = if all {
+            format!("all quarantined rows from {peer} in {table}")
+        } else {
+            format!("{} entries from {peer} in {table}", entries.len())
         };
         return Err(Failure::usage(format!(
             "this region would permanently lose {message}: the peer does not resend them, so the regions would diverge"

@@ -347,9 +347,10 @@ fn record(difference: &Difference, here: &str, peer: &str) -> Vec<Value> {
         difference.cells.into(),
         time(difference.oldest_micros),
         time(difference.newest_micros),
-        match difference.after_repair {
-            true => format!("after the repair: {detail}").into(),
-            false => detail.into(),
+        if difference.after_repair {
+            format!("after the repair: {detail}").into()
+        } else {
+            detail.into()
         },
     ]
 }

@@ -133,9 +133,10 @@ fn losses(table: &TableInfo, change: &TableChange) -> Result<Vec<String>> {
             ));
         }
     }
-    let regions = match table.peers.is_empty() {
-        true => String::new(),
-        false => format!(", in this region and in {}", table.peers.join(", ")),
+    let regions = if table.peers.is_empty() {
+        String::new()
+    } else {
+        format!(", in this region and in {}", table.peers.join(", "))
     };
     Ok(losses
         .iter()

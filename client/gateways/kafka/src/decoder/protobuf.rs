@@ -24,16 +24,15 @@ pub(crate) struct Protobuf {
 impl Protobuf {
     /// Imports are found in the file's directory and its parents. In a descriptor set, the last file is the schema.
     pub(super) fn load(path: &Path, message_type: Option<&str>) -> Result<Protobuf> {
-        let pool = match path.extension().is_some_and(|extension| extension == "proto") {
-            true => {
-                let path = path.canonicalize()?;
-                let mut compiler = protox::Compiler::new(path.ancestors().skip(1))?;
-                compiler
-                    .open_file(&path)
-                    .map_err(|error| anyhow!("{error:?}"))?
-                    .descriptor_pool()
-            }
-            false => DescriptorPool::decode(&std::fs::read(path)?[..])?,
+        let pool = if path.extension().is_some_and(|extension| extension == "proto") {
+            let path = path.canonicalize()?;
+            let mut compiler = protox::Compiler::new(path.ancestors().skip(1))?;
+            compiler
+                .open_file(&path)
+                .map_err(|error| anyhow!("{error:?}"))?
+                .descriptor_pool()
+        } else {
+            DescriptorPool::decode(&std::fs::read(path)?[..])?
         };
         let find = |name: &str| {
             let found = pool

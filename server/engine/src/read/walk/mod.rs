@@ -309,9 +309,10 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
             self.source.row_families.seek(&row_family)?;
         }
         let scanned = self.find_exceptions(&row_family, window)?;
-        match self.source.row_families.row_family() == Some(&row_family[..]) {
-            true => self.visit_row_family(at, (window, needs.least_hlc), scanned, visitor),
-            false => self.scan(window, scanned, None, visitor),
+        if self.source.row_families.row_family() == Some(&row_family[..]) {
+            self.visit_row_family(at, (window, needs.least_hlc), scanned, visitor)
+        } else {
+            self.scan(window, scanned, None, visitor)
         }
     }
 

@@ -144,11 +144,12 @@ impl<'a> BlockWriter<'a> {
             batch.put_cf(self.engine.blocks_cf(), &key, part);
             key.truncate(key.len() - size_of::<u32>());
         };
-        match value.len() <= BLOCK_BYTES_TARGET || !is_block(value) {
-            true => put(first_part, value),
-            false => (first_part..)
+        if value.len() <= BLOCK_BYTES_TARGET || !is_block(value) {
+            put(first_part, value)
+        } else {
+            (first_part..)
                 .zip(segments_as_blocks(value)?)
-                .for_each(|(n, part)| put(n, &part)),
+                .for_each(|(n, part)| put(n, &part))
         }
         Ok(())
     }

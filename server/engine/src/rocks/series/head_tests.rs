@@ -129,9 +129,10 @@ fn a_point_is_stored_like_its_cells() {
                 unreachable!()
             };
             let point = mutations.as_point().unwrap();
-            match by_point {
-                true => batch.put_point(row, commit_ts(n), point),
-                false => point.cells(row, commit_ts(n)).for_each(|cell| batch.put_cell(cell)),
+            if by_point {
+                batch.put_point(row, commit_ts(n), point)
+            } else {
+                point.cells(row, commit_ts(n)).for_each(|cell| batch.put_cell(cell))
             }
         }
         let entries = batch.size().entries;

@@ -88,9 +88,10 @@ impl<'a> Keys<'a> {
 
     /// An error must not pass for the end of the keys, also not in a later call.
     fn check(&mut self, has_floor: bool) -> Result<(), EngineError> {
-        let status = match self.iterator.valid() {
-            true => Ok(()),
-            false => self.iterator.status().map_err(|e| self.engine.error(&e)),
+        let status = if self.iterator.valid() {
+            Ok(())
+        } else {
+            self.iterator.status().map_err(|e| self.engine.error(&e))
         };
         self.has_floor = has_floor && status.is_ok();
         status

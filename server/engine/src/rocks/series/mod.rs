@@ -192,9 +192,10 @@ impl RocksEngine {
         };
         let size = |(cf, prefix): (&ColumnFamily, Vec<u8>)| {
             let bytes = self.bytes_in(cf, &[&prefix, from].concat(), &[&prefix, to].concat());
-            match std::ptr::eq(cf, self.blocks_cf()) {
-                true => (bytes as f64 * scale) as u64,
-                false => bytes,
+            if std::ptr::eq(cf, self.blocks_cf()) {
+                (bytes as f64 * scale) as u64
+            } else {
+                bytes
             }
         };
         self.row_ordered_ranges(&partitions).into_iter().map(size).sum()

@@ -186,9 +186,10 @@ impl RocksRowFamilies<'_> {
 
     fn iterator_for(&mut self, family: FamilyId, partition: i64) -> usize {
         let next = self.assigned.len();
-        match next + 1 < self.blocks.len() {
-            true => *self.assigned.entry((family, partition)).or_insert(next),
-            false => self.assigned.get(&(family, partition)).copied().unwrap_or(next),
+        if next + 1 < self.blocks.len() {
+            *self.assigned.entry((family, partition)).or_insert(next)
+        } else {
+            self.assigned.get(&(family, partition)).copied().unwrap_or(next)
         }
     }
 

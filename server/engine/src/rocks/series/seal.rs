@@ -69,9 +69,10 @@ impl RocksEngine {
     /// The plan for the next seal, if one is due. An unfinished seal is always due.
     fn due_seal(&self, now: Duration) -> Option<SealPlan> {
         let (oldest, open) = self.series.cycles().into_inner();
-        match oldest < open || self.filter.oversized_below.load(Ordering::Relaxed) > open {
-            true => Some(SealPlan::default()),
-            false => self.series.load.lock().due(now),
+        if oldest < open || self.filter.oversized_below.load(Ordering::Relaxed) > open {
+            Some(SealPlan::default())
+        } else {
+            self.series.load.lock().due(now)
         }
     }
 

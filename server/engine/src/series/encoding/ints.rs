@@ -173,9 +173,10 @@ impl Sample {
     #[inline]
     fn take(&mut self, n: usize, from: usize, term: impl Fn(usize) -> i64) -> &Sample {
         let third = SAMPLE / 3;
-        let stretches = match n <= SAMPLE {
-            true => [from..n, 0..0, 0..0],
-            false => [from..third, n / 2..n / 2 + third, n - third..n],
+        let stretches = if n <= SAMPLE {
+            [from..n, 0..0, 0..0]
+        } else {
+            [from..third, n / 2..n / 2 + third, n - third..n]
         };
         self.len = 0;
         for stretch in stretches {

@@ -231,11 +231,12 @@ fn encode_dictionary(out: &mut Vec<u8>, values: &[InlineValue], arena: &Arena, n
     let mut known: HashMap<Vec<u8>, i64> = HashMap::new();
     numbers.clear();
     for value in values {
-        let index = match hashed {
-            true => value.with_bytes(arena, |bytes| known.get(bytes).copied()),
-            false => (0..)
+        let index = if hashed {
+            value.with_bytes(arena, |bytes| known.get(bytes).copied())
+        } else {
+            (0..)
                 .zip(&entries)
-                .find_map(|(at, entry)| entry.compare(*value, arena).is_eq().then_some(at)),
+                .find_map(|(at, entry)| entry.compare(*value, arena).is_eq().then_some(at))
         };
         let index = index.unwrap_or_else(|| {
             let next = entries.len() as i64;

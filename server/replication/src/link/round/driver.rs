@@ -90,9 +90,10 @@ impl Driver {
                 self.failures.lock().remove(&table);
                 return table;
             };
-            delay = match last.replace((round.id, round.phase)) == Some((round.id, round.phase)) {
-                true => (delay * 3 / 2).min(POLL_INTERVAL_MAX),
-                false => POLL_INTERVAL_MIN,
+            delay = if last.replace((round.id, round.phase)) == Some((round.id, round.phase)) {
+                (delay * 3 / 2).min(POLL_INTERVAL_MAX)
+            } else {
+                POLL_INTERVAL_MIN
             };
             if self.location.check(&view).is_err() {
                 continue;

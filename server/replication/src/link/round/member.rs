@@ -125,9 +125,10 @@ impl LinkAdmin {
                 continue;
             }
             let (link, here) = (self.peers.link(peer), RegionIdentity::of(view));
-            let found = match member.name == from.name {
-                true => from.clone(),
-                false => link.identify(here, FamilyQuery::default()).await?.region,
+            let found = if member.name == from.name {
+                from.clone()
+            } else {
+                link.identify(here, FamilyQuery::default()).await?.region
             };
             if (found.region, &found.cluster_id) != (member.region, &member.cluster_id) {
                 let (here, name) = (&view.region_name, &member.name);

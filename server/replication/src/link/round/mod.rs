@@ -126,9 +126,10 @@ impl MemberState {
 
     /// The command that registers this region in another.
     pub(crate) fn peer_add_command(&self) -> String {
-        let addresses = match self.addresses.is_empty() {
-            true => "HOST:PORT".to_owned(),
-            false => self.addresses.join(","),
+        let addresses = if self.addresses.is_empty() {
+            "HOST:PORT".to_owned()
+        } else {
+            self.addresses.join(",")
         };
         let (name, id) = (&self.name, self.region);
         format!("tidemark peer add {name} --region-id {id} --addresses {addresses}")

@@ -43,10 +43,11 @@ impl Survey {
         let mode = mode
             .or(current.as_ref().map(|current| current.mode))
             .unwrap_or_default();
-        match (latest.mode, latest.owner, &latest.owner_name[..]) == (mode, owner.0, owner.1) {
-            true => Ok(latest),
+        if (latest.mode, latest.owner, &latest.owner_name[..]) == (mode, owner.0, owner.1) {
+            Ok(latest)
+        } else {
             // Tables with separate histories continue above both.
-            false => Ok(latest.next(by, mode, owner, false)?.shared()),
+            Ok(latest.next(by, mode, owner, false)?.shared())
         }
     }
 

@@ -140,9 +140,10 @@ impl Survey {
         };
         let what = if link.expired { "has expired" } else { "was rolled back" };
         let message = format!("the link between {} and {} {what}", one.name, other.name);
-        let (good, behind) = match self.lacks_data(one, other) && !(link.expired && self.is_primary(one)) {
-            true => (other, one),
-            false => (one, other),
+        let (good, behind) = if self.lacks_data(one, other) && !(link.expired && self.is_primary(one)) {
+            (other, one)
+        } else {
+            (one, other)
         };
         let action = resync_action(&self.table, &good.name, &behind.name);
         Err(self.rejection(Reason::LinkBroken, message).action(action))

@@ -38,9 +38,10 @@ impl StreamCore {
 
     /// How far the clock may have been set back since the oldest unacknowledged row was written.
     fn set_back_ms(&self) -> u64 {
-        match self.window.acked_seq() < self.set_back.through_seq {
-            true => self.set_back.ms,
-            false => 0,
+        if self.window.acked_seq() < self.set_back.through_seq {
+            self.set_back.ms
+        } else {
+            0
         }
     }
 
@@ -197,9 +198,10 @@ impl StreamCore {
         } else if reported.rows > 0 {
             let first = self.quarantine.rows == 0;
             self.quarantine.rows = self.quarantine.rows.max(reported.rows);
-            self.quarantine.complete_hlc = match first {
-                true => reported.complete_hlc,
-                false => self.quarantine.complete_hlc.min(reported.complete_hlc),
+            self.quarantine.complete_hlc = if first {
+                reported.complete_hlc
+            } else {
+                self.quarantine.complete_hlc.min(reported.complete_hlc)
             };
         }
         if reported.rows > 0 {

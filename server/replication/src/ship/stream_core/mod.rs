@@ -412,9 +412,10 @@ impl StreamCore {
             return;
         }
         let bytes_max = self.settings.ship_bytes_max;
-        match self.batch_bytes < bytes_max {
-            true => self.batch_bytes = (self.batch_bytes * 2).min(bytes_max),
-            false => self.window.widen(),
+        if self.batch_bytes < bytes_max {
+            self.batch_bytes = (self.batch_bytes * 2).min(bytes_max);
+        } else {
+            self.window.widen()
         }
     }
 

@@ -262,9 +262,10 @@ impl PeerLink for TestLink {
         let mut entry_batches = wire.entry_batches.lock();
         entry_batches.push(entry_batch);
         let each = wire.drop_every_nth_response.load(Ordering::Relaxed);
-        match each > 0 && (entry_batches.len() as u64).is_multiple_of(each) {
-            true => Err(unreachable()),
-            false => Ok(()),
+        if each > 0 && (entry_batches.len() as u64).is_multiple_of(each) {
+            Err(unreachable())
+        } else {
+            Ok(())
         }
     }
 

@@ -132,9 +132,10 @@ impl NodeClients {
         let (registered, succeeded) = (self.registered(node), advertised.is_ok());
         let mut address_states = self.address_states.lock();
         let state = address_states.entry(node).or_default();
-        state.missed = match succeeded || alternative.is_some() {
-            true => 0,
-            false => state.missed + 1,
+        state.missed = if succeeded || alternative.is_some() {
+            0
+        } else {
+            state.missed + 1
         };
         match advertised {
             Ok(address) => state.live_at = Some(address.to_owned()),

@@ -64,44 +64,45 @@ impl Sender {
         let (mut body, mut acknowledged, mut response) = (Some(body), false, None);
         loop {
             tokio::select! {
-                biased;
-                reply = replies.next(), if acknowledged || !outstanding.is_empty() => {
-                    // Read to the end, because dropping an open stream resets it.
-                    let Some(reply) = reply else {
-                        return response.ok_or_else(|| protocol_error("ended the stream without a response"));
-                    };
-                    match (reply.map_err(|status| self.on_status(&status))?.response, outstanding.pop_front()) {
-                        (None, Some(slot)) => slot.acknowledge(),
-                        (Some(last), None) if body.is_none() && response.is_none() => response = Some(last),
-                        _ => return Err(protocol_error("sent an unexpected reply")),
-                    }
-                    acknowledged = true;
-                    silence.set(sleep(timeout));
-                }
-                _ = failure.changed(), if !acknowledged => {
-                    if let Some(error) = failure.borrow().clone() {
-                        return Err(error);
-                    }
-                }
-                chunk = chunks.next(), if body.is_some() => match (chunk, &body) {
-                    (Some((chunk, slot)), Some(body)) => {
-                        if outstanding.is_empty() {
-                            silence.set(sleep(timeout));
+                            biased;
+                            reply = replies.next(), if acknowledged || !outstanding.is_empty() => {
+                                // Read to the end, because dropping an open stream resets it.
+                                let Some(reply) = reply else {
+                                    return response.ok_or_else(|| protocol_error("ended the stream without a response"));
+                                };
+                                match (reply.map_err(|status| self.on_status(&status))?.response, outstanding.pop_front()) {
+                                    (None, Some(slot)) => slot.acknowledge(),
+                                    (Some(last), None) if body.is_none() && response.is_none() => response = Some(last),
+                                    _ => return Err(protocol_error("sent an unexpected reply")),
+                                }
+                                acknowledged = true;
+                                silence.set(sleep(timeout));
+                            }
+                            _ = failure.changed(), if !acknowledged => {
+                                if let Some(error) = failure.borrow().clone() {
+                                    return Err(error);
+                                }
+                            }
+                            chunk = chunks.next(), if body.is_some() => match (chunk, &body) {
+                                (Some((chunk, slot)), Some(body)) => {
+                                    if outstanding.is_empty() {
+                                        silence.set(sleep(timeout));
+                                    }
+                                    outstanding.push_back(slot);
+                                    // If the call has ended, `replies` yields the reason.
+                                    drop(body.try_send(chunk));
+                                }
+                                _ => body = None,
+                            },
+                            () = &mut silence, if !outstanding.is_empty() || body.is_none() => {
+                                return Err(if outstanding.is_empty() {
+            // One slow tablet at the peer says nothing about the connection.
+            timed_out("the peer received the batch but did not respond", timeout)
+            } else {
+            self.fail_connection(timed_out("the peer acknowledged no data", timeout))
+            });
+                            }
                         }
-                        outstanding.push_back(slot);
-                        // If the call has ended, `replies` yields the reason.
-                        drop(body.try_send(chunk));
-                    }
-                    _ => body = None,
-                },
-                () = &mut silence, if !outstanding.is_empty() || body.is_none() => {
-                    return Err(match outstanding.is_empty() {
-                        // One slow tablet at the peer says nothing about the connection.
-                        true => timed_out("the peer received the batch but did not respond", timeout),
-                        false => self.fail_connection(timed_out("the peer acknowledged no data", timeout)),
-                    });
-                }
-            }
         }
     }
 
@@ -143,9 +144,10 @@ impl Sender {
 
     fn on_status(&self, status: &Status) -> Error {
         let error = from_status(status).error;
-        match is_ours(status) {
-            true => error,
-            false => self.fail_connection(error),
+        if is_ours(status) {
+            error
+        } else {
+            self.fail_connection(error)
         }
     }
 

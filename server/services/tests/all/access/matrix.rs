@@ -266,9 +266,10 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
         for rpcs in [&first, &last] {
             results.extend(join_all(rpcs.iter().map(|rpc| client.call_raw(&rpc.path, request(rpc)))).await);
         }
-        let denial = match UNAUTHENTICATED.contains(&role) {
-            true => ErrorKind::Unauthenticated,
-            false => ErrorKind::PermissionDenied,
+        let denial = if UNAUTHENTICATED.contains(&role) {
+            ErrorKind::Unauthenticated
+        } else {
+            ErrorKind::PermissionDenied
         };
         for (rpc, result) in first.iter().chain(&last).zip(results) {
             // An allowed request is mostly invalid. A handler that forgets its check fails with `Internal`.
@@ -282,9 +283,10 @@ async fn every_rpc_allows_exactly_the_expected_callers() {
             let has_run = result
                 .as_ref()
                 .is_err_and(|error| error.message() == "this node has no scrubber");
-            let is_right = match rpc.allowed.contains(&role) {
-                true => has_run || kind.is_none_or(|kind| !refusals.contains(&kind)),
-                false => kind == Some(denial),
+            let is_right = if rpc.allowed.contains(&role) {
+                has_run || kind.is_none_or(|kind| !refusals.contains(&kind))
+            } else {
+                kind == Some(denial)
             };
             if !is_right {
                 mistakes.push(format!("{role:?} calling {}: {:?}", rpc.path, result.err()));

@@ -71,9 +71,10 @@ impl Client {
         settled(|| async {
             let mut responses = self.open(method, futures::stream::iter([message.clone()])).await?;
             let first = responses.message().await.map_err(error)?.unwrap_or_default();
-            match method.ends_with("/WriteStream") {
-                true => write_outcome(first.clone()).map(|()| first),
-                false => Ok(first),
+            if method.ends_with("/WriteStream") {
+                write_outcome(first.clone()).map(|()| first)
+            } else {
+                Ok(first)
             }
         })
         .await

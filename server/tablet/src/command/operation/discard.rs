@@ -53,9 +53,10 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Discard, Malformed> {
 }
 
 pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
-    let entry_ids = match command.entry_ids.is_empty() {
-        true => ctx.state.pins.of_region(command.region),
-        false => command.entry_ids,
+    let entry_ids = if command.entry_ids.is_empty() {
+        ctx.state.pins.of_region(command.region)
+    } else {
+        command.entry_ids
     };
     let mut discarded = Discarded::default();
     for (stream, seq) in entry_ids

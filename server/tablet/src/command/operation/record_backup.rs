@@ -104,8 +104,9 @@ pub(crate) fn apply(command: RecordBackup, ctx: &mut ApplyContext<'_>) -> Result
     let arrived = std::mem::replace(&mut ctx.state.apply_state.since_backup, SinceBackup::NONE);
     let has_place = backups.add(command, index, arrived);
     ctx.batch().put_state(KEY_BACKUPS, &backups.encode());
-    Ok(match has_place {
-        true => response::ok(&index.to_le_bytes()),
-        false => response::failed(&Error::internal("too many other backups have begun")),
+    Ok(if has_place {
+        response::ok(&index.to_le_bytes())
+    } else {
+        response::failed(&Error::internal("too many other backups have begun"))
     })
 }

@@ -111,9 +111,10 @@ impl Proposer {
             && let Some((write, responder, _)) = self.conditionals.get(attempts.len())
         {
             // If the caller has given up, committing the write could only surprise it.
-            let timed = match responder.is_closed() {
-                true => Err(error::stopped("the caller has left")),
-                false => self.with_times((**write).clone()),
+            let timed = if responder.is_closed() {
+                Err(error::stopped("the caller has left"))
+            } else {
+                self.with_times((**write).clone())
             };
             match timed {
                 Ok(write) => attempts.push(write),
@@ -129,9 +130,10 @@ impl Proposer {
 
     fn with_times(&mut self, mut write: QueuedConditional) -> Result<QueuedConditional> {
         let attempt = &mut write.attempt;
-        attempt.now_micros = match attempt.needs_timestamp() {
-            true => self.timestamps.next_timestamp()?,
-            false => self.shared.clock.now_micros(),
+        attempt.now_micros = if attempt.needs_timestamp() {
+            self.timestamps.next_timestamp()?
+        } else {
+            self.shared.clock.now_micros()
         };
         attempt.commit_ts = commit_ts_by(write.commit_deadline_ms, 1, &mut self.timestamps, &self.shared)?;
         attempt.request_id_params.expiry_ms = attempt

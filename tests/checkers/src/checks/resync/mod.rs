@@ -116,9 +116,10 @@ impl<'a, 'e> Checker<'a, 'e> {
         let known = |write: &Write<'a>| {
             let operation = write.operation;
             write.certain
-                && match operation.region == *here {
-                    true => operation.end() < call && !self.is_lost_between(here, operation.call, returned),
-                    false => promises.iter().any(|promise| self.covers(promise, operation)),
+                && if operation.region == *here {
+                    operation.end() < call && !self.is_lost_between(here, operation.call, returned)
+                } else {
+                    promises.iter().any(|promise| self.covers(promise, operation))
                 }
         };
         let view = View {
@@ -329,9 +330,10 @@ impl<'a, 'e> Checker<'a, 'e> {
 
     /// Whether `a` certainly has the lower commit timestamp.
     fn precedes(&self, a: &Operation, b: &Operation) -> bool {
-        let margin = match self.share_a_log(a, b) {
-            true => 0,
-            false => self.evidence.plan.clock_margin,
+        let margin = if self.share_a_log(a, b) {
+            0
+        } else {
+            self.evidence.plan.clock_margin
         };
         a.end().saturating_add(margin) < b.call
     }

@@ -269,11 +269,12 @@ async fn check_unchanged(admin: &Admin, table: &str, switched: &SwitchoverOutcom
     let now = admin.get_table(table).await?.ownership;
     // The target owned the table already if another drill or switchover came first.
     let was_ours = switched.from != switched.ownership.owner;
-    match was_ours && now.is_some_and(|now| now.epoch <= switched.ownership.epoch) {
-        true => Ok(()),
-        false => Err(failed(
+    if was_ours && now.is_some_and(|now| now.epoch <= switched.ownership.epoch) {
+        Ok(())
+    } else {
+        Err(failed(
             "another command changed the table's owner during the drill".to_owned(),
-        )),
+        ))
     }
 }
 

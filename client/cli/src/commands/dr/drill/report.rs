@@ -148,12 +148,13 @@ impl Report {
             return Ok(());
         };
         let failure = failed(format!("the drill failed at step \"{}\": {}", step.step, step.detail));
-        Err(failure.hint(match self.returned {
-            true => format!("the drill left {table} with {from}; see: tidemark dr status {table}"),
-            false => format!(
+        Err(failure.hint(if self.returned {
+            format!("the drill left {table} with {from}; see: tidemark dr status {table}")
+        } else {
+            format!(
                 "{to} may still be the owner. If it is running: tidemark dr failback {table}. If it is lost, run in \
                  {from}: tidemark dr failover {table}"
-            ),
+            )
         }))
     }
 }

@@ -138,9 +138,10 @@ fn check_owner(task: &Task, view: &View) -> Result<()> {
 
 fn absent(task: &Task, region: &str, why: &str) -> Obstacle {
     let Task { table, owner, .. } = task;
-    let otherwise = match region == owner {
-        true => format!("run in another region: tidemark dr failover {table}"),
-        false => format!("run in the other regions: tidemark replication disable {table} --peer {region} --local-only"),
+    let otherwise = if region == owner {
+        format!("run in another region: tidemark dr failover {table}")
+    } else {
+        format!("run in the other regions: tidemark replication disable {table} --peer {region} --local-only")
     };
     let next = format!(
         "start or redeploy {region}, and run again: {}; if it is lost for good, {otherwise}",
@@ -184,9 +185,10 @@ fn behind(task: &Task, links: &[Link<'_>], views: &Views, lag_max: Duration) -> 
     let lagging = links.iter().filter(|(_, link)| !link.has_caught_up(lag_max));
     let link @ (region, status) = *lagging.max_by_key(|(_, link)| (!link.action.is_empty(), link.lag_ms))?;
     let (table, peer) = (&task.table, &status.peer);
-    let next = match views.contains_key(peer) {
-        true => action(link),
-        false => format!("run in region {region}: tidemark replication disable {table} --peer {peer} --local-only"),
+    let next = if views.contains_key(peer) {
+        action(link)
+    } else {
+        format!("run in region {region}: tidemark replication disable {table} --peer {peer} --local-only")
     };
     let sum =
         |measure: fn(&LinkStatus) -> u64| links.iter().map(|(_, link)| measure(link)).fold(0, u64::saturating_add);

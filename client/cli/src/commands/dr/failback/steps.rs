@@ -145,9 +145,10 @@ impl<'a> Job<'a> {
                 .and_then(|record| record.throttle)
                 .map(|limit| format!("let max-rpo {limit:?} throttle again")),
         );
-        steps.push(match to == owner {
-            true => format!("leave the table with {owner}"),
-            false => format!("switch over from {owner} to {to}"),
+        steps.push(if to == owner {
+            format!("leave the table with {owner}")
+        } else {
+            format!("switch over from {owner} to {to}")
         });
         steps.join("; ")
     }
@@ -189,9 +190,10 @@ impl<'a> Job<'a> {
             self.say("max-rpo throttles again");
             self.settle(None).await?;
         }
-        let ownership = match to == owner {
-            true => self.owned()?.1.clone(),
-            false => self.switch_over().await?,
+        let ownership = if to == owner {
+            self.owned()?.1.clone()
+        } else {
+            self.switch_over().await?
         };
         if ownership.failback.is_some() {
             self.regions
@@ -281,9 +283,10 @@ impl<'a> Job<'a> {
 
     fn grace(&self) -> Duration {
         let mut links = self.views.values().flatten().flat_map(|view| &view.links);
-        match self.outcome.resyncs > 0 || links.any(|link| link.sync.is_some()) {
-            true => ROUND_GRACE,
-            false => DAMAGE_GRACE,
+        if self.outcome.resyncs > 0 || links.any(|link| link.sync.is_some()) {
+            ROUND_GRACE
+        } else {
+            DAMAGE_GRACE
         }
     }
 
@@ -315,14 +318,15 @@ impl<'a> Job<'a> {
         let (now, known) = (regions.describe(region).await?, regions.peer(region));
         // The registered addresses may be a gateway that the operator has chosen, so they are not replaced unasked.
         let has_moved = known.is_some_and(|known| known.addresses.iter().all(|old| !now.addresses.contains(old)));
-        Err(match is_unreachable && has_moved {
-            true => failure.replace_hint(format!(
+        Err(if is_unreachable && has_moved {
+            failure.replace_hint(format!(
                 "if {region} has new addresses, run in the other regions: tidemark peer add {region} --region-id {} \
                  --addresses {}",
                 now.region_id,
                 now.addresses.join(",")
-            )),
-            false => failure,
+            ))
+        } else {
+            failure
         })
     }
 

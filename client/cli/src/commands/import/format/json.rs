@@ -97,9 +97,10 @@ impl Splitter {
                 return Ok(Some(format!("[{elements}]")));
             }
         }
-        match std::mem::take(&mut self.is_in_array) {
-            true => Err(fatal("the file ends before its JSON array is closed").hint("check whether it is truncated")),
-            false => Ok(None),
+        if std::mem::take(&mut self.is_in_array) {
+            Err(fatal("the file ends before its JSON array is closed").hint("check whether it is truncated"))
+        } else {
+            Ok(None)
         }
     }
 }

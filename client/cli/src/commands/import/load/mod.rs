@@ -273,9 +273,10 @@ fn describe(collision: &Collision, inputs: &[Input]) -> String {
     } else {
         format!("{}, ", name(by))
     };
-    let difference = match collision.is_sub_microsecond {
-        true => "the same row and column, and a time in the same microsecond",
-        false => "another value for the same row, column and time",
+    let difference = if collision.is_sub_microsecond {
+        "the same row and column, and a time in the same microsecond"
+    } else {
+        "another value for the same row, column and time"
     };
     format!(
         "{}, line {}: {other}line {} has {difference}",

@@ -168,9 +168,10 @@ fn any_action(rng: &mut SeededRng, row: &Row, id: u64, with_counters: bool) -> A
 }
 
 fn deletion(rng: &mut SeededRng, column: Column, all_timestamps: bool) -> Mutation {
-    let timestamps = match all_timestamps || rng.one_in(2) {
-        true => Timestamps::ALL,
-        false => Timestamps { from: 1, to: 2 },
+    let timestamps = if all_timestamps || rng.one_in(2) {
+        Timestamps::ALL
+    } else {
+        Timestamps { from: 1, to: 2 }
     };
     let Column { family, qualifier } = column;
     match rng.below(4) {

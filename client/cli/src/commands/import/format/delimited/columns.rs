@@ -42,9 +42,10 @@ impl Columns {
         if options.mapping.columns.is_empty() {
             check_unique(&names, 0..names.len())?;
         }
-        let time = match options.mapping.time_column.is_empty() {
-            true => find_time_columns(&names, |set| joined(sample, set))?,
-            false => find_all(&names, &options.mapping.time_column)?,
+        let time = if options.mapping.time_column.is_empty() {
+            find_time_columns(&names, |set| joined(sample, set))?
+        } else {
+            find_all(&names, &options.mapping.time_column)?
         };
         let default = match &names[..] {
             _ if names.iter().any(|name| name == "row") => "{row}",
@@ -63,9 +64,10 @@ impl Columns {
         };
         check_unique(&names, positions.iter().copied())?;
         let column = |at: usize| {
-            let (family, name) = match is_export {
-                true => exported_column(&names[at], !options.literal)?,
-                false => ("", names[at].clone().into_bytes()),
+            let (family, name) = if is_export {
+                exported_column(&names[at], !options.literal)?
+            } else {
+                ("", names[at].clone().into_bytes())
             };
             let family = family.to_owned();
             Ok(ValueColumn { at, family, name })
@@ -112,9 +114,12 @@ fn find(names: &[String], name: &str) -> Result<usize> {
 
 /// Finds the columns of comma-separated lists. A name that itself contains a comma is not split.
 fn find_all(names: &[String], lists: &[String]) -> Result<Vec<usize>> {
-    let wanted = lists.iter().flat_map(|list| match names.contains(list) {
-        true => vec![list.as_str()],
-        false => list.split(',').collect(),
+    let wanted = lists.iter().flat_map(|list| {
+        if names.contains(list) {
+            vec![list.as_str()]
+        } else {
+            list.split(',').collect()
+        }
     });
     wanted.map(|name| find(names, name)).collect()
 }
@@ -125,9 +130,12 @@ fn check_unique(names: &[String], mut positions: impl Iterator<Item = usize>) ->
         return Ok(());
     };
     let mut seen = HashSet::new();
-    let renamed = names.iter().enumerate().map(|(at, name)| match seen.insert(name) {
-        true => name.replace(',', " "),
-        false => format!("{}_{}", name.replace(',', " "), at + 1),
+    let renamed = names.iter().enumerate().map(|(at, name)| {
+        if seen.insert(name) {
+            name.replace(',', " ")
+        } else {
+            format!("{}_{}", name.replace(',', " "), at + 1)
+        }
     });
     let message = format!(
         "two columns are named {}; rename them with --names",
