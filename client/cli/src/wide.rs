@@ -130,8 +130,8 @@ impl WideScan {
 /// Sorts cells by timestamp and visits each timestamp's cells.
 pub(crate) fn visit_lines(key: &[u8], mut cells: Vec<Cell>, each: EachLine<'_>) -> Result<()> {
     // The sort is stable, so the columns keep their order.
-    cells.sort_by_key(|cell| cell.timestamp.as_micros());
-    let mut lines = cells.chunk_by(|a, b| a.timestamp.as_micros() == b.timestamp.as_micros());
+    cells.sort_by_key(|cell| cell.timestamp);
+    let mut lines = cells.chunk_by(|a, b| a.timestamp == b.timestamp);
     lines.try_for_each(|line| each(key, line))
 }
 

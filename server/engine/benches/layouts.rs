@@ -12,7 +12,7 @@ use tidemark_base::read::ReadFilter;
 use tidemark_base::schema::Layout;
 use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, TableSchema, TimestampRange};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointBuilder, for_each_segment};
-use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared};
+use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared, RowReader};
 use tidemark_runtime::ManualClock;
 
 const HOUR_MICROS: i64 = 3_600_000_000;

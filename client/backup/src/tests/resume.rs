@@ -70,8 +70,8 @@ fn a_restore_continues_only_with_the_same_content() {
         name(|options| options.without_ttl = true),
         name(|options| options.rows.start = "a".into()),
         name(|options| options.rows.end = Some("a".into())),
-        name(|options| options.timestamps.start = Some(1)),
-        name(|options| options.timestamps.end = Some(1)),
+        name(|options| options.timestamps.start = Some(tidemark_client::Timestamp::from_micros(1))),
+        name(|options| options.timestamps.end = Some(tidemark_client::Timestamp::from_micros(1))),
         name(|options| options.table = "n".repeat(64)),
         temporary_name(&manifest(2, &[]), &restore_options()).1,
     ]);

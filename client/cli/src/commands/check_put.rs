@@ -78,7 +78,7 @@ pub(crate) async fn run(check: CheckPut, context: &Context) -> Result<()> {
 
 /// Uses server timestamps. Only those are certain to make the new cells the newest of their columns.
 fn new_cells(row: &[u8], cells: &[Assignment], types: &TableTypes) -> Result<RowMutation> {
-    mutation(row, cells, types, SERVER_TIMESTAMP.as_micros())
+    mutation(row, cells, types, SERVER_TIMESTAMP)
 }
 
 #[cfg(test)]

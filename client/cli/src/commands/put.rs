@@ -32,11 +32,11 @@ pub(crate) struct Put {
 }
 
 pub(crate) async fn run(put: Put, context: &Context) -> Result<()> {
-    let now = Timestamp::now().as_micros();
+    let now = Timestamp::now();
     let timestamp = match put.timestamp.as_deref() {
         None => now,
-        Some("server") => SERVER_TIMESTAMP.as_micros(),
-        Some(text) => time::timestamp(text, now)?,
+        Some("server") => SERVER_TIMESTAMP,
+        Some(text) => Timestamp::from_micros(time::timestamp(text, now.as_micros())?),
     };
     let (row, cells) = (unescape(&put.row)?, assignments(&put.cells)?);
     let table = context.table(&put.table).await?;
@@ -57,15 +57,15 @@ pub(crate) fn assignments(cells: &[String]) -> Result<Vec<Assignment>> {
 }
 
 /// Builds a mutation that writes the cells in the types of their columns.
-pub(crate) fn mutation(row: &[u8], cells: &[Assignment], types: &TableTypes, timestamp: i64) -> Result<RowMutation> {
+pub(crate) fn mutation(
+    row: &[u8],
+    cells: &[Assignment],
+    types: &TableTypes,
+    timestamp: Timestamp,
+) -> Result<RowMutation> {
     let mut mutation = RowMutation::new(row);
     for cell in cells {
-        mutation = mutation.put(
-            &cell.family,
-            &cell.qualifier,
-            Timestamp::from_micros(timestamp),
-            cell.value(types)?,
-        );
+        mutation = mutation.put(&cell.family, &cell.qualifier, timestamp, cell.value(types)?);
     }
     Ok(mutation)
 }

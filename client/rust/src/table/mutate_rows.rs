@@ -43,8 +43,8 @@ impl RowResults {
 
 impl Table {
     /// Writes a batch of rows with about one request per node, and returns a result for each. Each row mutation is
-    /// atomic, and mutations of the same row are applied in order. Concurrent calls are not ordered. To batch individual
-    /// writes automatically, use a [`Writer`](crate::Writer).
+    /// atomic, and mutations of the same row are applied in order. Concurrent calls are not ordered. To batch
+    /// individual writes automatically, use a [`Writer`](crate::Writer).
     ///
     /// Every mutation must be [idempotent](RowMutation::is_idempotent), because a retry resends all of a tablet's rows.
     /// Otherwise all rows fail with `REQUEST_INVALID`.

@@ -81,12 +81,8 @@ async fn a_moved_row_waits_for_its_write_in_the_old_region() {
     let (east, west, table) = halves().await;
     table.set_region_weights(&[("east", 1)]).unwrap();
     let writer = table.writer(WriterOptions::default());
-    let write = async |row: &str| {
-        writer
-            .write(RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v"))
-            .await
-            .unwrap()
-    };
+    let put = |row: &str| RowMutation::new(row).put("m", "q", Timestamp::from_micros(7), "v");
+    let write = async |row: &str| writer.write(put(row)).await.unwrap();
     east.gate.send_replace(false);
     let first = write("a").await;
     eventually("the write is in flight", || east.state.lock().bytes_in_flight > 0).await;

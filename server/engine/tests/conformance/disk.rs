@@ -12,7 +12,8 @@ use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Compression;
 use tidemark_base::{CellRef, CommitTs, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::{
-    Engine, EngineError, GcSafePoint, MemoryEngine, RangeDigest, RocksEngine, RocksSettings, RocksShared,
+    Engine, EngineError, Feed, GcSafePoint, Maintenance, MemoryEngine, RangeDigest, RocksEngine, RocksSettings,
+    RocksShared, RowReader,
 };
 use tidemark_runtime::ManualClock;
 

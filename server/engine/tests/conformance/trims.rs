@@ -1,6 +1,6 @@
 //! Tests frequent small feed trims, as caused by a peer's acknowledgements, and one large trim.
 
-use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared};
+use tidemark_engine::{Engine, Feed, RocksEngine, RocksSettings, RocksShared};
 use tidemark_runtime::SystemClock;
 
 /// Each commit appends a feed record. Even commits also trim, and odd ones are followed by a read of the feed's tail.

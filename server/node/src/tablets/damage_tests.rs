@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidemark_base::{BatchBuilder, CellRef, CommitTs, FamilyId, NodeId, ReadSpec, Reason, RowRange, TabletId};
 use tidemark_catalog::{Command, FamilySpec, RequestId};
 use tidemark_consensus::{FileLogOptions, LogDisk};
-use tidemark_engine::{Engine, MemoryEngine};
+use tidemark_engine::{Engine, Feed, MemoryEngine};
 use tidemark_runtime::{RngSource, SharedClock};
 use tidemark_tablet::{EngineFactory, MemoryFactory, Note, Tablet};
 

@@ -54,12 +54,12 @@ impl TabletRouter {
 
     /// Awaits a request to `node` until another node leads, instead of waiting for a hanging leader's timeout. The
     /// request must be safe to retry at the new leader.
-    async fn while_leading(
+    async fn while_leading<T>(
         &self,
         tablet: TabletId,
         node: NodeId,
-        request: impl Future<Output = Result<Bytes>>,
-    ) -> Result<Bytes> {
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         tokio::select! {
             response = request => response,
             () = self.leader_moves(tablet, node) => Err(Error::unavailable(

@@ -8,7 +8,7 @@ use crate::peer::quarantine::{self, Discarded};
 use tidemark_base::{
     BatchBuilder, CommitTs, FamilySettings, PackedBatch, Reason, RegionId, RowRange, Scope, TableSchema, TimestampRange,
 };
-use tidemark_engine::Engine;
+use tidemark_engine::RowReader;
 
 /// Like [`schema`], with generation 0 of each family in `dropped` dropped.
 fn schema_without(revision: u64, families: &[&str], dropped: &[&str]) -> TableSchema {

@@ -12,7 +12,7 @@ use tidemark_base::{
     BatchBuilder, CommitTs, ErrorKind, Reason, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange,
     WriteKind, Writer,
 };
-use tidemark_engine::{Engine, GcSafePoint};
+use tidemark_engine::{Engine, GcSafePoint, Maintenance};
 
 const FIRST: u32 = 0x1_0001;
 const SECOND: u32 = 0x3_0002;

@@ -10,7 +10,7 @@ use crate::peer::cursor::StreamId;
 use crate::peer::feed::FeedEntry;
 use crate::propose::expiry::ExpiryCheck;
 use tidemark_base::{BatchBuilder, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
-use tidemark_engine::{Engine, GcSafePoint};
+use tidemark_engine::{Engine, GcSafePoint, Maintenance};
 use tidemark_runtime::Holdback;
 
 const SECOND: i64 = 1_000_000;

@@ -7,7 +7,7 @@ use crate::peer::feed::FeedEntry;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
 use tidemark_base::{BatchBuilder, CommitTs, ReadFilter, Reason, RegionId, TimestampRange};
-use tidemark_engine::Engine;
+use tidemark_engine::{Engine, Feed};
 
 fn rule(name: &str, qualifier: &str, change: RmwChange) -> RmwRule {
     RmwRule {

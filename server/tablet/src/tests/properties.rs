@@ -12,7 +12,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, RowRange, Scope, TimestampRange};
 use tidemark_consensus::ApplyError;
-use tidemark_engine::{Engine, GcSafePoint};
+use tidemark_engine::{Engine, GcSafePoint, Maintenance};
 
 const FAMILIES: [&str; 3] = ["f", "g", "late"];
 const STREAM: StreamId = StreamId {

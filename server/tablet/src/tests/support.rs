@@ -17,7 +17,7 @@ use tidemark_base::{
     RowRange, TableSchema,
 };
 use tidemark_consensus::{ApplyError, Entry, LogPosition, Payload};
-use tidemark_engine::{Engine, MemoryEngine};
+use tidemark_engine::{Engine, Feed, MemoryEngine, RowReader};
 
 pub const LOCAL: RegionId = RegionId(1);
 pub const REMOTE: RegionId = RegionId(2);

@@ -25,7 +25,7 @@ use tidemark_base::{
     BatchBuilder, CommitTs, Reason, RegionId, RowRange, Scope, SyncRound, TableSchema, TimestampRange,
 };
 use tidemark_engine::entry_batch::EntryBatch;
-use tidemark_engine::{Engine, EntrySpec, GcSafePoint};
+use tidemark_engine::{Engine, EntrySpec, Feed, GcSafePoint, Maintenance, RowReader};
 
 const EAST: usize = 0;
 const WEST: usize = 1;

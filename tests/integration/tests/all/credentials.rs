@@ -11,7 +11,8 @@ use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
 
 fn sign(key: &rcgen::KeyPair) -> Result<String> {
-    let claims = json!({"iss": "idp", "aud": "db", "sub": "ada", "roles": ["bi"], "exp": Timestamp::now().as_micros() / 1_000_000 + 3_600});
+    let expiry = Timestamp::now().as_micros() / 1_000_000 + 3_600;
+    let claims = json!({"iss": "idp", "aud": "db", "sub": "ada", "roles": ["bi"], "exp": expiry});
     let key = EncodingKey::from_ec_der(&key.serialize_der());
     Ok(jsonwebtoken::encode(&Header::new(Algorithm::ES256), &claims, &key)?)
 }

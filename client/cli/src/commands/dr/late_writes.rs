@@ -161,7 +161,7 @@ mod tests {
             row: "a".into(),
             change: LateChange::DeleteRange {
                 end: Some("m".into()),
-                timestamps: (..1_000_000).into(),
+                timestamps: TimestampRange::from_micros(..1_000_000),
             },
         };
         let (start, scope) = ("1970-01-01T00:00:00Z", "rows before m, until 1970-01-01T00:00:01Z");

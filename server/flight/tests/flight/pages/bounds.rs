@@ -8,7 +8,7 @@ use tidemark_arrow::layout::{Families, Form};
 use tidemark_arrow::page::{Limits, Page, Position, Request, Selection};
 use tidemark_base::aggregate::Counter;
 use tidemark_base::{ColumnTypes, Reason, Result, RowRange, ValueType};
-use tidemark_engine::Engine;
+use tidemark_engine::RowReader;
 
 const SECOND: i64 = 1_000_000;
 const SMALL: Limits = Limits {

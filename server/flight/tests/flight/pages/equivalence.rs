@@ -17,7 +17,7 @@ use tidemark_base::value::Number;
 use tidemark_base::{
     ColumnTypes, FamilySettings, ReadSpec, RowRange, Scope, TimestampRange, TombstoneRef, ValueType, VersionLimit,
 };
-use tidemark_engine::Engine;
+use tidemark_engine::{Engine, RowReader};
 
 const ROWS: [&[u8]; 4] = [b"a", b"a\0", b"b", b"c\xff"];
 /// In name order, which is not the order of their IDs.

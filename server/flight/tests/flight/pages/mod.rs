@@ -10,7 +10,7 @@ use tidemark_base::schema::Layout;
 use tidemark_base::{
     CellRef, ColumnTypes, CommitTs, FamilySettings, RegionId, Result, RowRange, TableSchema, TimestampRange,
 };
-use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared};
+use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared, RowReader};
 use tidemark_runtime::ManualClock;
 
 /// The time at which TTLs are evaluated.
