@@ -6,8 +6,8 @@ use tidemark_proto::v1;
 
 /// The timestamps in `[start, end)`. Rust ranges of [`Timestamp`] convert into it.
 ///
-/// A request with an inverted range fails with `REQUEST_INVALID`. If `start == end`, a read returns nothing and a delete
-/// fails with `REQUEST_INVALID`.
+/// A request with an inverted range fails with `REQUEST_INVALID`. If `start == end`, a read returns nothing and a
+/// delete fails with `REQUEST_INVALID`.
 ///
 /// ```
 /// use tidemark_client::{Filter, RowMutation, Timestamp};

@@ -62,7 +62,7 @@ pub enum EngineError {
     /// Any other I/O failure while reading or opening.
     #[error("I/O: {0}")]
     Io(String),
-    /// [`Access::InMemory`](crate::Access::InMemory) would have to block or do too much work. Not a fault: retry with [`crate::RowReader::read`].
+    /// [`Access::InMemory`] would have to block or do too much work. Not a fault: retry with [`Access::Blocking`].
     #[error("not in memory: {0}")]
     NotInMemory(String),
     /// The operation was cancelled by its [`CancelCheck`] or by [`Engine::cancel_background_work`].

@@ -99,8 +99,8 @@ impl RocksEngine {
         }
     }
 
-    /// Implements [`crate::Maintenance::disk_bytes`]. Measuring reads index blocks, so it is repeated only when the files
-    /// have changed, and not at all once compaction has dropped the other rows.
+    /// Implements [`crate::Maintenance::disk_bytes`]. Measuring reads index blocks, so it is repeated only when the
+    /// files have changed, and not at all once compaction has dropped the other rows.
     pub(super) fn measure_disk(&self) -> u64 {
         let size = |cf| self.property(cf, TOTAL_SST_FILES_SIZE.as_c_str());
         let total = self.all_cfs().into_iter().map(size).sum();

@@ -119,7 +119,8 @@ proptest! {
             for step in [|_: &World, _| {}, compact, collect] {
                 step(&world, horizon.min(cut));
                 let mut cells = Vec::new();
-                walk(&mut *engine.read_with(&spec, NOW, Access::AsOf(commit_ts(cut), &|| true)).unwrap(), &mut cells).unwrap();
+                let access = Access::AsOf(commit_ts(cut), &|| true);
+                walk(&mut *engine.read_with(&spec, NOW, access).unwrap(), &mut cells).unwrap();
                 prop_assert_eq!(&cells, &expected);
                 let digest = engine.digest(&RowRange::all(), times, commit_ts(cut), NOW, &|| true).unwrap();
                 prop_assert_eq!((digest.cells, digest.commit_ts_hash), (expected.len() as u64, hash));
