@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tidemark_base::TabletId;
 use tidemark_consensus::{FileLogOptions, LogDisk, LogWriter};
-use tidemark_engine::{Engine, EngineError, MemoryEngine, OnVerified};
+use tidemark_engine::{Engine, EngineError, Maintenance, MemoryEngine, OnVerified};
 use tidemark_node::env::{Space, Storage};
 use tidemark_node::identity::DataDir;
 use tidemark_node::settings::Settings;

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tidemark_base::read::{QualifierFilter, ReadFilter};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{CommitTs, ReadSpec, RowRange, TableSchema};
-use tidemark_engine::{Engine, GcSafePoint, Maintenance, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
+use tidemark_engine::{Engine, GcSafePoint, Maintenance as _, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use tidemark_oracle::{Oracle, VisibleCell};
 use tidemark_runtime::ManualClock;
 
