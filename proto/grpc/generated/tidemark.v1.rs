@@ -392,7 +392,7 @@ pub struct Ownership {
     /// Increases with every change of owner or mode. The upper 16 bits count the changes.
     #[prost(uint32, tag = "3")]
     pub epoch: u32,
-    /// The target of a switchover that is draining. Only the owner reports it.
+    /// The target of a switchover that is catching up. Only the owner reports it.
     #[prost(string, tag = "4")]
     pub switching_to: ::prost::alloc::string::String,
     /// Absent unless a failover or a drill has left something to undo.
@@ -1487,7 +1487,7 @@ pub struct ClusterHealthResponse {
 /// A problem or a running operation. Tablets with the same cause share one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Finding {
-    /// A stable name, such as NODE_DOWN; see docs/operations/check-health.md.
+    /// A stable name, such as NODE_DOWN; see docs/operations/monitoring.md#problems.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// What it concerns, such as "n3", "catalog" or "tablets on n3".
@@ -2684,8 +2684,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("tidemark.v1.Cluster", "ListNodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Starts or cancels the drain or decommissioning of a node, and returns without waiting for it. Fails with LIMIT_REACHED
-        /// or NO_QUORUM if the node's replicas cannot move. Decommissioning a removed node succeeds.
+        /// Starts or cancels the drain or decommissioning of a node, and returns without waiting for it. Fails with
+        /// LIMIT_REACHED or NO_QUORUM if the node's replicas cannot move. Decommissioning a removed node succeeds.
         pub async fn set_node_state(
             &mut self,
             request: impl tonic::IntoRequest<super::SetNodeStateRequest>,
@@ -2907,7 +2907,7 @@ pub mod cluster_client {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportRequest {
+pub struct ReadBackupPageRequest {
     #[prost(string, tag = "1")]
     pub table: ::prost::alloc::string::String,
     /// Table.id. If the name now belongs to another table, the request fails with TABLE_NOT_FOUND.
@@ -2919,26 +2919,26 @@ pub struct ExportRequest {
     /// The page starts at the start of this range, and ends within it and within one tablet.
     #[prost(message, optional, tag = "4")]
     pub range: ::core::option::Option<RowRange>,
-    /// The mark that an earlier export got for all of `range`. Absent = all cells.
+    /// The mark that an earlier backup got for all of `range`. Absent = all cells.
     #[prost(message, optional, tag = "5")]
-    pub since: ::core::option::Option<ExportMark>,
+    pub since: ::core::option::Option<BackupMark>,
     /// The previous page's `inside`. `range` then starts with that row.
     #[prost(message, optional, tag = "6")]
-    pub inside: ::core::option::Option<ExportPosition>,
+    pub inside: ::core::option::Option<BackupPosition>,
     /// The previous page's `mark`, if its `mark_range` contains the start of `range`.
     #[prost(message, optional, tag = "7")]
-    pub previous: ::core::option::Option<ExportMark>,
+    pub previous: ::core::option::Option<BackupMark>,
     /// Return all cells, and use `since` only for `diverged`.
     #[prost(bool, tag = "8")]
     pub full: bool,
 }
 /// One page, read from one snapshot of a tablet.
 ///
-/// To bring an earlier export up to date: drop the replaced rows, add `cells` and `blocks` (which overwrite cells with
+/// To bring an earlier backup up to date: drop the replaced rows, add `cells` and `blocks` (which overwrite cells with
 /// the same coordinates), and apply `families`: drop the cells of other family IDs, expired cells and excess versions.
 /// A page has each coordinate at most once. It may repeat unchanged cells, because a block is sent whole.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ExportResponse {
+pub struct ReadBackupPageResponse {
     /// The families when the page was read.
     #[prost(message, repeated, tag = "1")]
     pub families: ::prost::alloc::vec::Vec<Family>,
@@ -2957,15 +2957,15 @@ pub struct ExportResponse {
     /// So are the rows of `range` for which the key's XXH3-64 modulo 16,384 is in this ascending list.
     #[prost(uint32, repeated, tag = "6")]
     pub replaced_buckets: ::prost::alloc::vec::Vec<u32>,
-    /// The `since` for the next export of this page's rows. It also holds for the preceding pages that have the same
-    /// `mark.export` and `mark_range`. Absent if the next export of the rows must be a full one.
+    /// The `since` for the next backup of this page's rows. It also holds for the preceding pages that have the same
+    /// `mark.backup` and `mark_range`. Absent if the next backup of the rows must be a full one.
     #[prost(message, optional, tag = "7")]
-    pub mark: ::core::option::Option<ExportMark>,
+    pub mark: ::core::option::Option<BackupMark>,
     /// The rows of the tablet that was read.
     #[prost(message, optional, tag = "8")]
     pub mark_range: ::core::option::Option<RowRange>,
     #[prost(message, optional, tag = "9")]
-    pub inside: ::core::option::Option<ExportPosition>,
+    pub inside: ::core::option::Option<BackupPosition>,
     /// How many cells the rows have at or after `counted_from`, including those that the page leaves out as unchanged.
     #[prost(uint64, tag = "10")]
     pub visible_cells: u64,
@@ -2979,11 +2979,11 @@ pub struct ExportResponse {
     #[prost(int64, tag = "13")]
     pub counted_from: i64,
 }
-/// Identifies the writes that an export has seen. Opaque to clients, except that they compare `export`.
+/// Identifies the writes that a backup has seen. Opaque to clients, except that they compare `backup`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportMark {
+pub struct BackupMark {
     #[prost(fixed64, tag = "1")]
-    pub export: u64,
+    pub backup: u64,
     #[prost(uint64, tag = "2")]
     pub index: u64,
     #[prost(int64, tag = "3")]
@@ -2992,7 +2992,7 @@ pub struct ExportMark {
 /// The progress through a row that exceeds a page. Opaque to clients. After 10 minutes, using it may fail with
 /// PIN_EXPIRED; start the row again.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportPosition {
+pub struct BackupPosition {
     #[prost(uint32, tag = "1")]
     pub cut_epoch: u32,
     #[prost(uint64, tag = "2")]
@@ -3003,7 +3003,7 @@ pub struct ExportPosition {
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub after: ::core::option::Option<::prost::bytes::Bytes>,
 }
-/// Exported cells for one tablet. `cells` and `blocks` together have at most 16 MiB.
+/// Cells of a backup for one tablet. `cells` and `blocks` together have at most 16 MiB.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {
     #[prost(string, tag = "1")]
@@ -3055,21 +3055,21 @@ pub struct WriteRequest {
     /// write that reaches the leader later fails with WRITE_EXPIRED and has no effect.
     #[prost(uint64, tag = "6")]
     pub commit_deadline_ms: u64,
-    /// Batch token: 16 random bytes, or empty. A tablet acknowledges, without writing them again, the rows that it has
-    /// received under this token in the last 2 minutes, directly or from a peer region.
+    /// Request ID: 16 random bytes, or empty. A tablet acknowledges, without writing them again, the rows that it has
+    /// received under this request ID in the last 2 minutes, directly or from a peer region.
     ///
-    /// Requests with one token must take their rows from one batch. Each must contain every row of that batch between its
-    /// own smallest and greatest key, except rows that are never sent again. A tablet does not record the token if it
+    /// Requests with one ID must take their rows from one batch. Each must contain every row of that batch between its
+    /// own smallest and greatest key, except rows that are never sent again. A tablet does not record the request ID if it
     /// rejects one of the rows, or if the request has a row-range delete for it.
     ///
-    /// If the rows differ from those that the tablet holds under the token, they fail with REQUEST_ID_REUSED.
+    /// If the rows differ from those that the tablet holds under the request ID, they fail with REQUEST_ID_REUSED.
     #[prost(bytes = "bytes", tag = "7")]
-    pub token: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
     /// Allows `packed` to contain a range delete that is unbounded at both ends; see RangeDelete.all_rows.
     #[prost(bool, tag = "8")]
     pub all_rows: bool,
-    /// Allows a retry to omit mutations of an earlier request with its token. A request with fewer mutations, none with a
-    /// later timestamp, is then acknowledged as a retry, so set this only if the tokens are never reused.
+    /// Allows a retry to omit mutations of an earlier request with its ID. A request with fewer mutations, none with a
+    /// later timestamp, is then acknowledged as a retry, so set this only if the request IDs are never reused.
     #[prost(bool, tag = "9")]
     pub partial_retries: bool,
     /// After writing, waits this long for the peer regions to confirm the write, and reports the result in `peer`. The
@@ -3167,7 +3167,7 @@ pub struct WriteStreamRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteStreamResponse {
-    /// The ID of the request.
+    /// The `id` of its WriteStreamRequest.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     /// The value of the header `tidemark-time` when the write completed; 0 if the node's clock is not trusted.
@@ -3291,11 +3291,11 @@ pub struct CheckAndMutateRequest {
     /// Applied otherwise.
     #[prost(message, repeated, tag = "5")]
     pub on_mismatch: ::prost::alloc::vec::Vec<Mutation>,
-    /// Idempotency token: 16 random bytes. A retry with the same token returns the first result without applying anything.
-    /// By default a tablet remembers its last 100,000 tokens for 10 minutes. If empty, the server generates a token, and a
-    /// retry by the client is not deduplicated. A different request with the same token fails with REQUEST_ID_REUSED.
+    /// Request ID: 16 random bytes. A retry with the same request ID returns the first result without applying anything.
+    /// By default a tablet remembers its last 100,000 request IDs for 10 minutes. If empty, the server generates one, and
+    /// a retry by the client is not deduplicated. A different request with the same ID fails with REQUEST_ID_REUSED.
     #[prost(bytes = "bytes", tag = "6")]
-    pub token: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
     /// As in WriteRequest.
     #[prost(uint32, tag = "7")]
     pub epoch: u32,
@@ -3326,9 +3326,9 @@ pub struct ReadModifyWriteRequest {
     /// 1 to 1,000 rules, applied in order. If one fails, nothing is written.
     #[prost(message, repeated, tag = "3")]
     pub rules: ::prost::alloc::vec::Vec<ReadModifyWriteRule>,
-    /// Idempotency token, as in CheckAndMutateRequest.
+    /// Request ID, as in CheckAndMutateRequest.
     #[prost(bytes = "bytes", tag = "4")]
-    pub token: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
     /// As in WriteRequest.
     #[prost(uint32, tag = "5")]
     pub epoch: u32,
@@ -3971,11 +3971,14 @@ pub mod data_client {
             req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Digest"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads one page of a backup: all cells of some rows, or their changes since an earlier export. Safe to retry.
-        pub async fn export(
+        /// Reads one page of a backup: all cells of some rows, or their changes since an earlier backup. Safe to retry.
+        pub async fn read_backup_page(
             &mut self,
-            request: impl tonic::IntoRequest<super::ExportRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExportResponse>, tonic::Status> {
+            request: impl tonic::IntoRequest<super::ReadBackupPageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadBackupPageResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -3985,12 +3988,15 @@ pub mod data_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/tidemark.v1.Data/Export");
+            let path = http::uri::PathAndQuery::from_static(
+                "/tidemark.v1.Data/ReadBackupPage",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("tidemark.v1.Data", "Export"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tidemark.v1.Data", "ReadBackupPage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stores exported cells in a table that has never had peers or deletes. Safe to retry, and to send in any order.
+        /// Stores a backup's cells in a table that has never had peers or deletes. Safe to retry, and to send in any order.
         pub async fn load(
             &mut self,
             request: impl tonic::IntoRequest<super::LoadRequest>,
@@ -4568,7 +4574,7 @@ pub struct SwitchoverRequest {
     pub to: ::prost::alloc::string::String,
     /// How long writes may be paused while the new owner catches up, before the switchover rolls back; 0 = 10 s.
     #[prost(uint64, tag = "3")]
-    pub drain_timeout_ms: u64,
+    pub catch_up_timeout_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchoverResponse {
