@@ -104,7 +104,7 @@ pub(crate) struct Sweep {
 
 /// The entries that a tablet is known to have had in common with a peer, ordered from the fewest to the most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Common {
+pub(crate) enum Agreement {
     #[default]
     Nothing,
     /// The tablet has had all of the peer's entries through this hlc, and has gained no others that old.
@@ -113,21 +113,21 @@ pub(crate) enum Common {
     InStep,
 }
 
-impl Common {
-    pub(crate) fn through(hlc: u64) -> Common {
+impl Agreement {
+    pub(crate) fn through(hlc: u64) -> Agreement {
         match hlc {
-            0 => Common::Nothing,
-            u64::MAX => Common::InStep,
-            hlc => Common::Through(hlc),
+            0 => Agreement::Nothing,
+            u64::MAX => Agreement::InStep,
+            hlc => Agreement::Through(hlc),
         }
     }
 
-    /// The inverse of [`Common::through`].
+    /// The inverse of [`Agreement::through`].
     pub(crate) fn hlc(self) -> u64 {
         match self {
-            Common::Nothing => 0,
-            Common::Through(hlc) => hlc,
-            Common::InStep => u64::MAX,
+            Agreement::Nothing => 0,
+            Agreement::Through(hlc) => hlc,
+            Agreement::InStep => u64::MAX,
         }
     }
 }
@@ -171,7 +171,7 @@ impl Received {
 /// What a tablet remembers of a present or former peer, or of a region whose cells a peer has copied here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerHistory {
-    pub(crate) common: Common,
+    pub(crate) common: Agreement,
     pub(crate) received: Received,
     /// The greatest hlc of its cells in the copies so far.
     pub(crate) copied_hlc: u64,
@@ -236,7 +236,7 @@ impl SyncState {
     }
 
     /// Records that the peers may hold entries beyond `common` that this tablet will never get from their feeds.
-    pub(crate) fn diverge_above(&mut self, peers: &[RegionId], common: Common) {
+    pub(crate) fn diverge_above(&mut self, peers: &[RegionId], common: Agreement) {
         for peer in peers {
             let history = self.peers.entry(*peer).or_default();
             history.common = history.common.min(common);
@@ -302,7 +302,7 @@ impl SyncState {
         }
         for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
             let history = state.peers.entry(RegionId(r.u16()?)).or_default();
-            (history.common, history.received) = (Common::through(r.u64()?), Received::through(r.u64()?));
+            (history.common, history.received) = (Agreement::through(r.u64()?), Received::through(r.u64()?));
             (history.copied_hlc, history.feed_start) = (r.u64()?, r.u64()?);
         }
         if r.u8()? != 0 {
@@ -360,9 +360,9 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     for peer in old.peers.iter().filter(is_replaced) {
         // A third region may hold writes that the removed peer lost in a rollback, at any time below our watermark.
         let common = if old.peers.len() > 1 {
-            Common::Nothing
+            Agreement::Nothing
         } else {
-            Common::through(horizon.hlc)
+            Agreement::through(horizon.hlc)
         };
         sync.diverge_above(&old.peers, common);
         record_received(&mut sync, ctx.state, *peer);
@@ -376,7 +376,7 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
         freeze(&mut sync, ctx, old, new);
     } else if new.sync.is_none() && sync.round.take().is_some() && sync.intact {
         for peer in &new.peers {
-            sync.peers.entry(*peer).or_default().common = Common::InStep;
+            sync.peers.entry(*peer).or_default().common = Agreement::InStep;
         }
     }
     for peer in new.peers.iter().filter(is_replaced) {
@@ -405,13 +405,13 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
         None => schema
             .peers
             .iter()
-            .all(|peer| sync.peer(*peer).common == Common::InStep),
+            .all(|peer| sync.peer(*peer).common == Agreement::InStep),
         Some(_) => sync.was_in_step && !schema.has_new_link(old),
     };
     // A round that replaces an unfinished one continues from the same history.
     if sync.round.is_none() {
         sync.relinked = !sync.peers.is_empty();
-        sync.diverge_above(&schema.peers, Common::through(horizon.hlc));
+        sync.diverge_above(&schema.peers, Agreement::through(horizon.hlc));
         for peer in &old.peers {
             record_received(sync, ctx.state, *peer);
         }
@@ -421,7 +421,7 @@ fn freeze(sync: &mut SyncState, ctx: &mut ApplyContext<'_>, old: &TableSchema, s
     }
     // The round may bring in old entries that absent regions lack.
     let absent = sync.peers.keys().filter(|peer| !schema.peers.contains(peer));
-    sync.diverge_above(&absent.copied().collect::<Vec<_>>(), Common::Nothing);
+    sync.diverge_above(&absent.copied().collect::<Vec<_>>(), Agreement::Nothing);
     (sync.intact, sync.was_in_step) = (true, was_in_step);
     sync.round = schema.sync.map(|round| {
         Arc::new(SyncStatus {

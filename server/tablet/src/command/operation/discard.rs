@@ -13,7 +13,7 @@ use crate::command::response;
 use crate::peer::cursor::StreamId;
 use crate::peer::lineage;
 use crate::peer::quarantine::{self, Discarded};
-use crate::sync::state::Common;
+use crate::sync::state::Agreement;
 use bytes::Bytes;
 use tidemark_base::RegionId;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
@@ -74,7 +74,7 @@ pub(crate) fn apply(command: Discard, ctx: &mut ApplyContext<'_>) -> Result<Byte
     // The peers have rows that this tablet will now never get, so the next copy must not skip old entries.
     if let Some(schema) = ctx.state.schema.clone().filter(|_| discarded.entries > 0) {
         let horizon = ctx.state.apply_state.purge_horizon;
-        ctx.update_sync(|sync| sync.diverge_above(&schema.peers, Common::through(horizon.hlc)));
+        ctx.update_sync(|sync| sync.diverge_above(&schema.peers, Agreement::through(horizon.hlc)));
     }
     Ok(response::ok(&encode_response(discarded)))
 }
