@@ -8,6 +8,7 @@
 //! +-----------+-------------------------------+--------------+
 //! ```
 
+use crate::hlc::Hlc;
 use crate::ids::RegionId;
 use std::fmt;
 
@@ -17,8 +18,8 @@ use std::fmt;
 pub struct CommitTs {
     /// Orders the primaries of an active-passive table (R20). It is 0 for a table that never had one.
     pub epoch: u32,
-    /// Hybrid logical clock: milliseconds since the Unix epoch in the upper 48 bits, a logical count in the lower 16.
-    pub hlc: u64,
+    /// The leader's hybrid logical clock.
+    pub hlc: Hlc,
     /// The region whose leader assigned the commit timestamp.
     pub region: RegionId,
 }
@@ -30,13 +31,13 @@ impl CommitTs {
     /// Less than every assigned commit timestamp.
     pub const MIN: CommitTs = CommitTs {
         epoch: 0,
-        hlc: 0,
+        hlc: Hlc::MIN,
         region: RegionId(0),
     };
     /// Greater than every assigned commit timestamp.
     pub const MAX: CommitTs = CommitTs {
         epoch: u32::MAX,
-        hlc: u64::MAX,
+        hlc: Hlc::MAX,
         region: RegionId(u16::MAX),
     };
 
@@ -44,7 +45,7 @@ impl CommitTs {
     pub fn encode(self) -> [u8; COMMIT_TS_BYTES] {
         let mut out = [0; COMMIT_TS_BYTES];
         out[..4].copy_from_slice(&self.epoch.to_be_bytes());
-        out[4..12].copy_from_slice(&self.hlc.to_be_bytes());
+        out[4..12].copy_from_slice(&self.hlc.0.to_be_bytes());
         out[12..].copy_from_slice(&self.region.0.to_be_bytes());
         out
     }
@@ -54,27 +55,20 @@ impl CommitTs {
         let [a, b, c, d, h0, h1, h2, h3, h4, h5, h6, h7, r0, r1] = *bytes;
         CommitTs {
             epoch: u32::from_be_bytes([a, b, c, d]),
-            hlc: u64::from_be_bytes([h0, h1, h2, h3, h4, h5, h6, h7]),
+            hlc: Hlc(u64::from_be_bytes([h0, h1, h2, h3, h4, h5, h6, h7])),
             region: RegionId(u16::from_be_bytes([r0, r1])),
         }
     }
 
     /// The physical part, in milliseconds since the Unix epoch.
     pub fn ms(self) -> u64 {
-        self.hlc >> 16
+        self.hlc.ms()
     }
 }
 
 impl fmt::Debug for CommitTs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}/{}.{}@{}",
-            self.epoch,
-            self.hlc >> 16,
-            self.hlc & 0xffff,
-            self.region
-        )
+        write!(f, "{}/{:?}@{}", self.epoch, self.hlc, self.region)
     }
 }
 
@@ -86,7 +80,7 @@ mod tests {
     fn any_commit_ts() -> impl Strategy<Value = CommitTs> {
         (any::<u32>(), any::<u64>(), any::<u16>()).prop_map(|(epoch, hlc, r)| CommitTs {
             epoch,
-            hlc,
+            hlc: Hlc(hlc),
             region: RegionId(r),
         })
     }
@@ -95,7 +89,7 @@ mod tests {
     fn golden() {
         let commit_ts = CommitTs {
             epoch: 1,
-            hlc: (2 << 16) | 3,
+            hlc: Hlc::from_ms(2) + 3,
             region: RegionId(4),
         };
         assert_eq!(commit_ts.encode(), [0, 0, 0, 1, 0, 0, 0, 0, 0, 2, 0, 3, 0, 4]);

@@ -12,6 +12,7 @@
 //! | [`limits`] | the size limits of the data model |
 //! | [`error`], [`reason`] | the error type, its kinds and its machine-readable reasons |
 //! | [`names`] | validation of table, family, region and peer names |
+//! | [`hlc`] | a value of the hybrid logical clock |
 //! | [`commit_ts`] | the commit timestamp, which decides conflicts (R2) |
 //! | [`range`] | row ranges and timestamp ranges |
 //! | [`row_entry`] | cells, tombstones and the visibility rule (R3, R4) |
@@ -39,6 +40,7 @@ pub mod column_types;
 pub mod commit_ts;
 pub mod error;
 pub mod escape;
+pub mod hlc;
 pub mod ids;
 pub mod limits;
 pub mod names;
@@ -54,6 +56,7 @@ pub mod value;
 pub use batch::{BatchBuilder, MutationRef, PackedBatch, PointRef, PointShape, RowRef};
 pub use commit_ts::CommitTs;
 pub use error::{Error, ErrorKind, Result};
+pub use hlc::Hlc;
 pub use ids::{FamilyId, GroupId, NodeId, RegionId, TableId, TabletId};
 pub use range::{RowRange, TimestampRange};
 pub use read::{ReadFilter, ReadSpec};

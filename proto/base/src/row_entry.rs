@@ -203,12 +203,13 @@ impl Scope<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Hlc;
     use crate::ids::RegionId;
 
     fn commit_ts(hlc: u64) -> CommitTs {
         CommitTs {
             epoch: 0,
-            hlc,
+            hlc: Hlc(hlc),
             region: RegionId(1),
         }
     }

@@ -10,7 +10,9 @@ use tempfile::TempDir;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, Buckets, Interval, NumberForm, Window};
 use tidemark_base::read::ReadFilter;
 use tidemark_base::schema::Layout;
-use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, TableSchema, TimestampRange};
+use tidemark_base::{
+    CellRef, CommitTs, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, TableSchema, TimestampRange,
+};
 use tidemark_engine::series::{ByteOrder, DecodeScratch, Merger, PointBuilder, for_each_segment};
 use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared, RowReader};
 use tidemark_runtime::ManualClock;
@@ -30,7 +32,7 @@ fn family() -> FamilyId {
 fn commit_ts(n: i64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc: (n as u64) << 16,
+        hlc: Hlc::from_ms(n as u64),
         region: RegionId(1),
     }
 }

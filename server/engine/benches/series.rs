@@ -3,7 +3,7 @@
 //! `cargo bench -p tidemark-engine --bench series -- [DIR]` also packs the `time,value` CSV files in DIR.
 
 use std::path::Path;
-use tidemark_base::{CommitTs, RegionId};
+use tidemark_base::{CommitTs, Hlc, RegionId};
 use tidemark_engine::series::{
     ByteOrder, ColumnSet, DecodeScratch, Encoder, Merger, Point, PointBuilder, for_each_segment,
 };
@@ -123,7 +123,7 @@ impl Load {
 fn commit_ts(hlc: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc,
+        hlc: Hlc(hlc),
         region: RegionId(1),
     }
 }

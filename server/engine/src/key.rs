@@ -323,12 +323,12 @@ pub(crate) fn unescaped(escaped: &[u8]) -> Bytes {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidemark_base::RegionId;
+    use tidemark_base::{Hlc, RegionId};
 
     fn commit_ts(hlc: u64) -> CommitTs {
         CommitTs {
             epoch: 1,
-            hlc,
+            hlc: Hlc(hlc),
             region: RegionId(4),
         }
     }

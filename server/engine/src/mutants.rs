@@ -38,7 +38,7 @@ pub(crate) fn bump_commit_ts(
         return Ok(());
     }
     let bumped = CommitTs {
-        hlc: safe.hlc + (1_000 << 16),
+        hlc: safe.hlc.after_ms(1_000),
         ..commit_ts
     };
     let (head, digest) = key.split_at(key.len() - DIGEST_BYTES);

@@ -288,6 +288,7 @@ fn covers(mut ranges: Vec<&RowRange>, rows: &RowRange) -> bool {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use tidemark_base::Hlc;
 
     fn rows(start: &'static str, end: Option<&'static str>) -> RowRange {
         RowRange {
@@ -297,7 +298,10 @@ mod tests {
     }
 
     fn at(hlc: u64) -> CommitTs {
-        CommitTs { hlc, ..CommitTs::MIN }
+        CommitTs {
+            hlc: Hlc(hlc),
+            ..CommitTs::MIN
+        }
     }
 
     fn limit(rows: RowRange, hlc: u64) -> VersionLimit {
@@ -321,7 +325,7 @@ mod tests {
         let mut entries = RangeEntries::default();
         let obsolete = |entries: &RangeEntries, horizon| -> Vec<u64> {
             let obsolete = entries.obsolete(at(horizon), None);
-            obsolete.commit_timestamps().map(|commit_ts| commit_ts.hlc).collect()
+            obsolete.commit_timestamps().map(|commit_ts| commit_ts.hlc.0).collect()
         };
         entries.insert_limit(limit(rows("", None), 1));
         entries.insert_limit(limit(rows("", Some("m")), 2));

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)] // Test code.
 
 use std::hint::black_box;
-use tidemark_base::{BatchBuilder, CommitTs, FamilyId, RegionId};
+use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Hlc, RegionId};
 use tidemark_replication::batch::{BatchRecord, encode_batch};
 use tidemark_runtime::RngSource;
 use tidemark_tablet::FeedEntry;
@@ -61,7 +61,11 @@ fn ship_batch(data: Data, records: u64, rows: u64, seed: u64) -> Vec<u8> {
     let record = |seq| {
         hlc += rng.range(1..20) << 16;
         let (epoch, region) = (0, RegionId(1));
-        let first = CommitTs { epoch, hlc, region };
+        let first = CommitTs {
+            epoch,
+            hlc: Hlc(hlc),
+            region,
+        };
         let mut batch = BatchBuilder::new();
         (0..rows).for_each(|_| push_row(&mut batch, data, &rng));
         let entry = match batch.finish() {

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{RegionId, Result, RowRange, TableId, TableSchema, TabletId};
+use tidemark_base::{Hlc, RegionId, Result, RowRange, TableId, TableSchema, TabletId};
 use tidemark_catalog::{CatalogView, Ownership, PeerRecord, RolledBack, TableFamilies};
 use tidemark_tablet::Tablet;
 
@@ -146,8 +146,8 @@ pub struct Ship {
     pub last_seq: u64,
     /// The target has acknowledged every record through this one. If it lacks any, it was rolled back (INV-46).
     pub acked_seq: u64,
-    /// A lower bound for the HLC time of the record before `first_seq`; 0 if unknown.
-    pub prev_hlc: u64,
+    /// A lower bound for the HLC time of the record before `first_seq`; the minimum if unknown.
+    pub prev_hlc: Hlc,
     /// How `records` is compressed.
     pub codec: ShipCodec,
     /// The encoded and compressed batch (docs/internals/formats/ship.md).
@@ -174,9 +174,9 @@ pub struct Shipped {
     pub applied_seq: u64,
     /// Row mutations of this stream that are currently quarantined at the target.
     pub rows_quarantined: u64,
-    /// The origin's HLC time through which the target has the whole stream with nothing quarantined; 0 if unknown.
+    /// The origin's HLC time through which the target has the whole stream with nothing quarantined, if known.
     /// While rows are quarantined, the origin measures lag from here (R17, R23).
-    pub complete_hlc: u64,
+    pub complete_hlc: Hlc,
     /// Nothing was applied, because a commit timestamp is too far ahead of the target's clock (R8).
     pub clock_quarantine: bool,
     /// Explains a clock quarantine or quarantined rows; otherwise empty.

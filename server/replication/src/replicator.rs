@@ -547,5 +547,5 @@ fn watermarks(range: &RowRange, streams: &[&StreamState]) -> Option<(u64, u64)> 
     ranges.sort();
     let applied = overlapping.iter().map(|stream| stream.applied_hlc).min()?;
     let complete = overlapping.iter().map(|stream| stream.complete_hlc).min()?;
-    covers(&ranges, &range.start, range.end.as_deref()).then_some((applied, complete))
+    covers(&ranges, &range.start, range.end.as_deref()).then_some((applied.0, complete.0))
 }

@@ -1,73 +1,52 @@
 //! Hybrid logical clock: timestamps that track the wall clock and keep increasing when it does not.
 //!
-//! After Kulkarni, Demirbas, Madeppa, Avva and Leone, "Logical Physical Clocks" (2014), in one `u64`:
-//!
-//! ```text
-//! bit 63                                   16 15             0
-//!     +--------------------------------------+---------------+
-//!     | wall milliseconds since 1970         | logical       |
-//!     +--------------------------------------+---------------+
-//! 1_700_000_000_000 ms, logical 3  =  0x018b_cfe5_6800_0003
-//! ```
-//!
-//! Compared as a plain integer. A logical part that overflows carries into the milliseconds, which is harmless: the
-//! value still increases, and the wall clock catches up. 48 bits of milliseconds last until the year 10889.
-//!
 //! Each clock has one owner (the task that assigns a tablet's commit timestamps), hence `&mut self` and no lock. Two
 //! owners could obtain values in one order and use them in another.
 
 use crate::clock::SharedClock;
 use std::fmt;
 use std::time::Duration;
-
-const LOGICAL_BITS: u32 = 16;
-
-/// The smallest value whose wall part is `ms` milliseconds since the Unix epoch. Larger than 48 bits saturates.
-pub fn hlc_from_ms(ms: u64) -> u64 {
-    ms.min(u64::MAX >> LOGICAL_BITS) << LOGICAL_BITS
-}
-
-/// The wall part of a value, in milliseconds since the Unix epoch.
-pub fn hlc_ms(hlc: u64) -> u64 {
-    hlc >> LOGICAL_BITS
-}
+use tidemark_base::Hlc;
 
 /// Issues strictly increasing values, regardless of wall clock jumps (R7, O4).
 pub struct HlcClock {
     clock: SharedClock,
     /// The greatest value issued or observed. All later values are greater.
-    last: u64,
+    last: Hlc,
 }
 
 impl HlcClock {
     /// Creates a clock that starts above `floor`, the greatest commit timestamp in the state that it serves. A new
     /// leader, a restarted replica and a split child pass the value they recovered, so they continue after their
     /// predecessor.
-    pub fn new(clock: SharedClock, floor: u64) -> HlcClock {
+    pub fn new(clock: SharedClock, floor: Hlc) -> HlcClock {
         HlcClock { clock, last: floor }
     }
 
     /// Reserves `count` consecutive values (at least 1) and returns the first. Each is greater than every value issued
     /// or observed before, and not below the physical time.
-    pub fn reserve(&mut self, count: u32) -> u64 {
-        let physical = hlc_from_ms(self.clock.now_ms());
-        let exhausted = "the clock is past the year 10889: observe() received a value that R8 must reject";
-        let first = self.last.checked_add(1).expect(exhausted).max(physical);
-        self.last = first.checked_add(u64::from(count.max(1)) - 1).expect(exhausted);
+    pub fn reserve(&mut self, count: u32) -> Hlc {
+        let physical = Hlc::from_ms(self.clock.now_ms());
+        let first = self.last.next().max(physical);
+        self.last = first + u64::from(count.max(1) - 1);
+        assert!(
+            self.last < Hlc::MAX,
+            "the clock is past the year 10889: observe() received a value that R8 must reject"
+        );
         first
     }
 
     /// Records that a row entry with this value was applied, so all later values are greater. The caller must have
     /// rejected values that are too far ahead (R8), or use `observe_within`.
-    pub fn observe(&mut self, hlc: u64) {
+    pub fn observe(&mut self, hlc: Hlc) {
         self.last = self.last.max(hlc);
     }
 
     /// Like `observe`, but rejects a value more than `offset_max` ahead of the wall clock (R8). One node with a clock
     /// far in the future must not drag all other clocks with it.
-    pub fn observe_within(&mut self, hlc: u64, offset_max: Duration) -> Result<(), TooFarAhead> {
+    pub fn observe_within(&mut self, hlc: Hlc, offset_max: Duration) -> Result<(), TooFarAhead> {
         let offset_max_ms = u64::try_from(offset_max.as_millis()).unwrap_or(u64::MAX);
-        let ahead_ms = hlc_ms(hlc).saturating_sub(self.clock.now_ms());
+        let ahead_ms = hlc.ms().saturating_sub(self.clock.now_ms());
         if ahead_ms > offset_max_ms {
             return Err(TooFarAhead {
                 ahead_ms,
@@ -79,7 +58,7 @@ impl HlcClock {
     }
 
     /// The greatest value issued or observed so far.
-    pub fn last(&self) -> u64 {
+    pub fn last(&self) -> Hlc {
         self.last
     }
 }
@@ -115,38 +94,31 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_the_one_drawn_above() {
-        assert_eq!(hlc_from_ms(START_MS) + 3, 0x018b_cfe5_6800_0003);
-        assert_eq!(hlc_ms(0x018b_cfe5_6800_0003), START_MS);
-        assert_eq!(hlc_ms(hlc_from_ms(u64::MAX)), u64::MAX >> 16);
-    }
-
-    #[test]
     fn values_follow_the_wall_clock_and_rise_within_one_millisecond() {
         let clock = manual();
-        let mut hlc = HlcClock::new(clock.shared(), 0);
-        assert_eq!(hlc.reserve(1), hlc_from_ms(START_MS));
-        assert_eq!(hlc.reserve(3), hlc_from_ms(START_MS) + 1);
-        assert_eq!(hlc.last(), hlc_from_ms(START_MS) + 3);
+        let mut hlc = HlcClock::new(clock.shared(), Hlc::MIN);
+        assert_eq!(hlc.reserve(1), Hlc::from_ms(START_MS));
+        assert_eq!(hlc.reserve(3), Hlc::from_ms(START_MS) + 1);
+        assert_eq!(hlc.last(), Hlc::from_ms(START_MS) + 3);
         clock.advance(Duration::from_millis(7));
-        assert_eq!(hlc.reserve(1), hlc_from_ms(START_MS + 7));
+        assert_eq!(hlc.reserve(1), Hlc::from_ms(START_MS + 7));
     }
 
     #[test]
     fn values_rise_although_the_wall_clock_jumps_back_an_hour() {
         let clock = manual();
-        let mut hlc = HlcClock::new(clock.shared(), 0);
+        let mut hlc = HlcClock::new(clock.shared(), Hlc::MIN);
         let before = hlc.reserve(10);
         clock.set_back(Duration::from_secs(3_600));
         let after = hlc.reserve(1);
         assert_eq!(after, before + 10);
         clock.advance(Duration::from_secs(3_601));
-        assert_eq!(hlc.reserve(1), hlc_from_ms(START_MS + 1_000));
+        assert_eq!(hlc.reserve(1), Hlc::from_ms(START_MS + 1_000));
     }
 
     #[test]
     fn a_successor_starts_above_its_floor_even_with_a_slower_clock() {
-        let mut old = HlcClock::new(manual().shared(), 0);
+        let mut old = HlcClock::new(manual().shared(), Hlc::MIN);
         let last = old.reserve(100) + 99;
         let slower = ManualClock::new((START_MS as i64 - 5_000) * 1_000);
         let mut new = HlcClock::new(slower.shared(), last);
@@ -155,20 +127,20 @@ mod tests {
 
     #[test]
     fn a_full_logical_part_carries_into_the_milliseconds() {
-        let mut hlc = HlcClock::new(manual().shared(), 0);
+        let mut hlc = HlcClock::new(manual().shared(), Hlc::MIN);
         hlc.reserve(70_000);
         let next = hlc.reserve(1);
-        assert_eq!(next, hlc_from_ms(START_MS) + 70_000);
-        assert_eq!(hlc_ms(next), START_MS + 1);
+        assert_eq!(next, Hlc::from_ms(START_MS) + 70_000);
+        assert_eq!(next.ms(), START_MS + 1);
     }
 
     #[test]
     fn a_value_too_far_ahead_is_rejected_and_changes_nothing() {
-        let mut hlc = HlcClock::new(manual().shared(), 0);
+        let mut hlc = HlcClock::new(manual().shared(), Hlc::MIN);
         let limit = Duration::from_secs(10);
-        assert_eq!(hlc.observe_within(hlc_from_ms(START_MS + 10_000), limit), Ok(()));
+        assert_eq!(hlc.observe_within(Hlc::from_ms(START_MS + 10_000), limit), Ok(()));
         let last = hlc.last();
-        let rejected = hlc.observe_within(hlc_from_ms(START_MS + 10_001), limit);
+        let rejected = hlc.observe_within(Hlc::from_ms(START_MS + 10_001), limit);
         assert_eq!(
             rejected,
             Err(TooFarAhead {
@@ -204,8 +176,8 @@ mod tests {
         #[test]
         fn commit_timestamps_rise_over_every_history(events in prop::collection::vec(event(), 1..200)) {
             let clock = manual();
-            let mut hlc = HlcClock::new(clock.shared(), 0);
-            let mut greatest = 0u64;
+            let mut hlc = HlcClock::new(clock.shared(), Hlc::MIN);
+            let mut greatest = Hlc::MIN;
             for event in events {
                 match event {
                     Event::Advance(ms) => clock.advance(Duration::from_millis(ms)),
@@ -213,11 +185,11 @@ mod tests {
                     Event::Reserve(count) => {
                         let first = hlc.reserve(count);
                         prop_assert!(first > greatest);
-                        prop_assert!(first >= hlc_from_ms(crate::clock::Clock::now_ms(&clock)));
-                        greatest = first + u64::from(count.max(1)) - 1;
+                        prop_assert!(first >= Hlc::from_ms(crate::clock::Clock::now_ms(&clock)));
+                        greatest = first + u64::from(count.max(1) - 1);
                     }
                     Event::Observe(offset_ms) => {
-                        let seen = hlc_from_ms(START_MS.saturating_add_signed(offset_ms));
+                        let seen = Hlc::from_ms(START_MS.saturating_add_signed(offset_ms));
                         hlc.observe(seen);
                         greatest = greatest.max(seen);
                     }
@@ -230,11 +202,11 @@ mod tests {
         /// O8: a write issued after reading a remote write wins over it, even if the local clock is behind.
         #[test]
         fn a_write_after_a_read_beats_what_was_read(behind_ms in 0u64..10_000, count in 1u32..100) {
-            let mut remote = HlcClock::new(manual().shared(), 0);
-            let seen = remote.reserve(count) + u64::from(count) - 1;
+            let mut remote = HlcClock::new(manual().shared(), Hlc::MIN);
+            let seen = remote.reserve(count) + u64::from(count - 1);
             let clock = manual();
             clock.set_back(Duration::from_millis(behind_ms));
-            let mut local = HlcClock::new(clock.shared(), 0);
+            let mut local = HlcClock::new(clock.shared(), Hlc::MIN);
             prop_assert!(local.observe_within(seen, Duration::from_secs(11)).is_ok());
             prop_assert!(local.reserve(1) > seen);
         }

@@ -42,7 +42,7 @@ pub use budget::{ByteBudget, OverCapacity, Permit};
 pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock, next_tick, staggered};
 pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind};
 pub use coverage::{CoverageMark, mark};
-pub use hlc::{HlcClock, TooFarAhead, hlc_from_ms, hlc_ms};
+pub use hlc::{HlcClock, TooFarAhead};
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
 pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::RngSource;

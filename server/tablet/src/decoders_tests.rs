@@ -13,7 +13,8 @@ use crate::peer::quarantine::EntryContent;
 use crate::peer::retention::tests::example as retention;
 use crate::peer::status::PeerQuarantine;
 use tidemark_base::{
-    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, PackedBatch, Reason, Scope, TableSchema, TimestampRange,
+    BatchBuilder, CommitTs, Error, FamilyId, FamilySettings, Hlc, PackedBatch, Reason, Scope, TableSchema,
+    TimestampRange,
 };
 
 #[path = "../../../tests/decoders/src/corpus.rs"]
@@ -22,7 +23,7 @@ mod corpus;
 const FAMILY: FamilyId = FamilyId(0x8000_0001);
 const FIRST: CommitTs = CommitTs {
     epoch: 0,
-    hlc: 0x0102,
+    hlc: Hlc(0x0102),
     region: RegionId(1),
 };
 const STREAM: StreamId = StreamId {
@@ -64,7 +65,7 @@ fn remote() -> RemoteBatch {
         range: RowRange::row(b"device/7"),
         first_seq: 1,
         last_seq: 3,
-        closed_hlc: 0x0200,
+        closed_hlc: Hlc(0x0200),
         closed_epoch: 0,
         history: Default::default(),
         parts: vec![RemotePart {
@@ -111,7 +112,7 @@ fn commands() {
         seq: 258,
         quarantine: PeerQuarantine {
             rows: 4,
-            complete_hlc: 5,
+            complete_hlc: Hlc(5),
         },
     };
     let mut schema = TableSchema::new(RegionId(1));
@@ -133,7 +134,7 @@ fn commands() {
     };
     let pinned = pin::Pin {
         commit_ts: FIRST,
-        until_hlc: 9,
+        until_hlc: Hlc(9),
     };
     let command = |name, bytes: Bytes| example("tablet-command", name, bytes);
     corpus::holds(&[
@@ -183,7 +184,7 @@ fn replication_messages() {
     };
     let outcome = RemoteOutcome {
         contiguous_seq: 7,
-        complete_hlc: 8,
+        complete_hlc: Hlc(8),
         rows_applied: 9,
         rows_quarantined_now: 10,
         duplicate: true,
@@ -226,9 +227,9 @@ fn state_records() {
         applied: Default::default(),
     };
     let apply_state = ApplyState {
-        hlc_max: 0x0103,
+        hlc_max: Hlc(0x0103),
         last_commit_ts: FIRST,
-        closed_hlc: 4,
+        closed_hlc: Hlc(4),
         feed_first: 5,
         feed_next: 6,
         last_rows_seq: 7,
@@ -239,11 +240,11 @@ fn state_records() {
     };
     let ack = Ack {
         seq: 1,
-        hlc: 2,
+        hlc: Hlc(2),
         epoch: 5,
         quarantine: PeerQuarantine {
             rows: 3,
-            complete_hlc: 4,
+            complete_hlc: Hlc(4),
         },
     };
     let mut cursor = Cursor::new(RowRange::row(b"device/7"));
@@ -251,12 +252,12 @@ fn state_records() {
         cursor.record(ReceivedRange {
             first,
             last,
-            closed_hlc: last * 10,
+            closed_hlc: Hlc(last * 10),
             closed_epoch: 0,
         });
     }
     let unreadable = Entry {
-        pin_hlc: 5,
+        pin_hlc: Hlc(5),
         cause: "sum".to_owned(),
         content: EntryContent::Unreadable {
             bytes: Bytes::from_static(b"xy"),

@@ -42,7 +42,7 @@ impl Digest {
             slice(&mut bytes, &cell.value);
             digest.content_hash = digest.content_hash.wrapping_add(xxh3_128(&bytes));
             bytes.extend_from_slice(&cell.commit_ts.epoch.to_be_bytes());
-            bytes.extend_from_slice(&cell.commit_ts.hlc.to_be_bytes());
+            bytes.extend_from_slice(&cell.commit_ts.hlc.0.to_be_bytes());
             bytes.extend_from_slice(&cell.commit_ts.region.0.to_be_bytes());
             digest.commit_ts_hash = digest.commit_ts_hash.wrapping_add(xxh3_128(&bytes));
             digest.cells += 1;

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use tidemark_base::row_entry::{OwnedScope, RowEntry, VersionLimit};
-use tidemark_base::{CommitTs, FamilyId, FamilySettings, RegionId, RowRange, TableSchema, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, Hlc, RegionId, RowRange, TableSchema, TimestampRange};
 use tidemark_oracle::Oracle;
 
 const FAMILY: FamilyId = FamilyId(0x8000_0001);
@@ -24,7 +24,7 @@ use Change::{Delete, Limit, NoLimit, Put};
 fn commit_ts(hlc: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc,
+        hlc: Hlc(hlc),
         region: RegionId(1),
     }
 }

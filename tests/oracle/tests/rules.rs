@@ -12,8 +12,8 @@ use tidemark_base::read::CompareOp;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Compression;
 use tidemark_base::{
-    BatchBuilder, CellRef, CommitTs, FamilyId, FamilySettings, MutationRef, PackedBatch, ReadSpec, RegionId, RowRange,
-    RowRef, TableSchema, TimestampRange, TombstoneRef,
+    BatchBuilder, CellRef, CommitTs, FamilyId, FamilySettings, Hlc, MutationRef, PackedBatch, ReadSpec, RegionId,
+    RowRange, RowRef, TableSchema, TimestampRange, TombstoneRef,
 };
 use tidemark_oracle::{Oracle, row_entries_of};
 use tidemark_runtime::{HlcClock, ManualClock};
@@ -27,7 +27,7 @@ fn family(n: u32) -> FamilyId {
 fn commit_ts(hlc: u64, region: u16) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc,
+        hlc: Hlc(hlc),
         region: RegionId(region),
     }
 }
@@ -359,7 +359,7 @@ proptest! {
     fn the_hlc_is_monotonic(steps in proptest::collection::vec((0u8..5, 0u64..5_000_000, 1u32..70_000), 1..60)) {
         let start = 1_700_000_000_000_000i64;
         let clock = ManualClock::new(start);
-        let mut hlc = HlcClock::new(clock.shared(), 0);
+        let mut hlc = HlcClock::new(clock.shared(), Hlc::MIN);
         // The model: one above the last value, or the wall clock if that is greater.
         let (mut wall, mut last) = (start, 0u64);
         let ms = |wall: i64| wall as u64 / 1_000;
@@ -374,27 +374,27 @@ proptest! {
                     clock.set_back(Duration::from_secs(3_600));
                 }
                 2 => {
-                    hlc.observe((ms(wall) << 16) + n);
+                    hlc.observe(Hlc((ms(wall) << 16) + n));
                     last = last.max((ms(wall) << 16) + n);
                 }
                 3 => {
                     let far = (ms(wall) + 10_001 + n) << 16;
-                    prop_assert!(hlc.observe_within(far, Duration::from_secs(10)).is_err(), "R8");
+                    prop_assert!(hlc.observe_within(Hlc(far), Duration::from_secs(10)).is_err(), "R8");
                 }
                 _ => {
-                    let first = hlc.reserve(count);
+                    let first = hlc.reserve(count).0;
                     prop_assert_eq!(first, (last + 1).max(ms(wall) << 16));
                     last = first + u64::from(count) - 1;
                 }
             }
-            prop_assert_eq!(hlc.last(), last);
+            prop_assert_eq!(hlc.last().0, last);
         }
     }
 
     /// R2: commit timestamps and their encodings order by epoch, HLC and region.
     #[test]
     fn commit_timestamps_order_left_to_right(a in any::<(u32, u64, u16)>(), b in any::<(u32, u64, u16)>()) {
-        let commit_ts = |(epoch, hlc, region)| CommitTs { epoch, hlc, region: RegionId(region) };
+        let commit_ts = |(epoch, hlc, region)| CommitTs { epoch, hlc: Hlc(hlc), region: RegionId(region) };
         prop_assert_eq!(commit_ts(a).cmp(&commit_ts(b)), a.cmp(&b));
         prop_assert_eq!(commit_ts(a).encode().cmp(&commit_ts(b).encode()), a.cmp(&b));
         prop_assert_eq!(CommitTs::decode(&commit_ts(a).encode()), commit_ts(a));

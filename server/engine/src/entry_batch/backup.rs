@@ -14,7 +14,7 @@ use hashbrown::HashSet;
 use tidemark_base::blocks::{PackedBlock, for_each_block};
 use tidemark_base::cells::{PackedCell, for_each_cell};
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, RowRange, TableSchema, limits};
+use tidemark_base::{CellRef, CommitTs, FamilyId, FamilySettings, Hlc, RowRange, TableSchema, limits};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 /// Bounds the decoding for one request. A page of a backup has half as many.
@@ -67,7 +67,7 @@ impl<'a> Loader<'a> {
     fn commit_ts(&self, data: &[u8]) -> CommitTs {
         CommitTs {
             epoch: 0,
-            hlc: (u64::from(self.layer) + 1) << 32 | xxh3_64(data) >> 32,
+            hlc: Hlc((u64::from(self.layer) + 1) << 32 | xxh3_64(data) >> 32),
             region: self.schema.region,
         }
     }

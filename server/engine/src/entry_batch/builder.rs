@@ -6,14 +6,14 @@ use crate::key::scoped_family;
 use crate::range_entry::RangeTombstone;
 use tidemark_base::codec::{put_slice, put_varint};
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, Scope, TombstoneRef, VersionLimit};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, RowRange, Scope, TombstoneRef, VersionLimit};
 
 /// An unfinished entry batch.
 #[derive(Default)]
 pub(super) struct EntryBatchBuilder {
     /// Ends before the body of the last record.
     out: Vec<u8>,
-    greatest_hlc: u64,
+    greatest_hlc: Hlc,
     /// The kind, family, row and body of the last record, which further cells may extend.
     last: Option<(Kind, FamilyId)>,
     row: Vec<u8>,
@@ -68,7 +68,7 @@ impl EntryBatchBuilder {
 
     pub(super) fn push_cell(&mut self, cell: CellRef<'_>) {
         if self.last != Some((Kind::Cells, cell.family)) || self.row != cell.row {
-            self.begin(Kind::Cells, cell.row, cell.family, 0);
+            self.begin(Kind::Cells, cell.row, cell.family, Hlc::MIN);
             self.qualifier.clear();
             (self.timestamp, self.commit_ts) = (0, CommitTs::MIN);
         }
@@ -85,19 +85,19 @@ impl EntryBatchBuilder {
             body.extend_from_slice(&commit_ts.region.0.to_le_bytes());
         }
         put_delta(body, cell.timestamp.wrapping_sub(self.timestamp));
-        put_delta(body, commit_ts.hlc.wrapping_sub(self.commit_ts.hlc).cast_signed());
+        put_delta(body, commit_ts.hlc.0.wrapping_sub(self.commit_ts.hlc.0).cast_signed());
         put_slice(body, cell.value);
         (self.timestamp, self.commit_ts) = (cell.timestamp, commit_ts);
         self.greatest_hlc = self.greatest_hlc.max(commit_ts.hlc);
     }
 
-    pub(super) fn push_block(&mut self, row: &[u8], family: FamilyId, block: &[u8], greatest_hlc: u64) {
+    pub(super) fn push_block(&mut self, row: &[u8], family: FamilyId, block: &[u8], greatest_hlc: Hlc) {
         self.begin(Kind::Block, row, family, greatest_hlc);
         self.body.extend_from_slice(block);
     }
 
     /// Copies a record of another entry batch. [`EntryBatchBuilder::push_cell`] must not be used on the same builder.
-    pub(super) fn push_record(&mut self, record: Record<'_>, greatest_hlc: u64) {
+    pub(super) fn push_record(&mut self, record: Record<'_>, greatest_hlc: Hlc) {
         self.begin(record.kind, record.row, record.family, greatest_hlc);
         self.body.extend_from_slice(record.body);
     }
@@ -153,7 +153,7 @@ impl EntryBatchBuilder {
     }
 
     /// Ends the last record and starts the next.
-    fn begin(&mut self, kind: Kind, row: &[u8], family: FamilyId, hlc: u64) {
+    fn begin(&mut self, kind: Kind, row: &[u8], family: FamilyId, hlc: Hlc) {
         match self.last.replace((kind, family)) {
             Some(_) => put_slice(&mut self.out, &self.body),
             None => self.out.resize(HEADER_BYTES, 0),
@@ -172,7 +172,7 @@ impl EntryBatchBuilder {
         let mut out = self.out;
         put_slice(&mut out, &self.body);
         out[0] = FORMAT;
-        out[1..HEADER_BYTES].copy_from_slice(&self.greatest_hlc.to_le_bytes());
+        out[1..HEADER_BYTES].copy_from_slice(&self.greatest_hlc.0.to_le_bytes());
         out.extend(crc32c::crc32c(&out).to_le_bytes());
         EntryBatch { bytes: out.into() }
     }

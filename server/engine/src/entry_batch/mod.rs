@@ -36,7 +36,8 @@ use tidemark_base::batch::key_bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, FamilySettings, RegionId, RowRange, TableSchema, TombstoneRef, VersionLimit, limits,
+    CellRef, CommitTs, FamilyId, FamilySettings, Hlc, RegionId, RowRange, TableSchema, TombstoneRef, VersionLimit,
+    limits,
 };
 
 /// An encoded set of row entries. Everything but the contents of its series blocks is known to be well formed.
@@ -68,7 +69,7 @@ impl EntryBatch {
         if content[0] != FORMAT {
             return Err(Malformed("unknown entry batch format"));
         }
-        let mut greatest = 0;
+        let mut greatest = Hlc::MIN;
         let mut note = |commit_ts: CommitTs| greatest = commit_ts.hlc.max(greatest);
         entry_batch.try_records(|record| match record.kind {
             Kind::Block => Ok(()),
@@ -87,7 +88,7 @@ impl EntryBatch {
         self.visit_cells(
             |_| true,
             |cell| {
-                greatest = cell.commit_ts.hlc.max(greatest);
+                greatest = cell.commit_ts.hlc.max(Hlc(greatest)).0;
                 fits &= cell.row.len() <= limits::ROW_BYTES_MAX
                     && cell.qualifier.len() <= limits::QUALIFIER_BYTES_MAX
                     && cell.value.len() <= limits::VALUE_BYTES_MAX;
@@ -96,7 +97,7 @@ impl EntryBatch {
         if !fits {
             return Err(Malformed("a cell in the entry batch exceeds the size limits"));
         }
-        self.check_hlc(greatest)
+        self.check_hlc(Hlc(greatest))
     }
 
     /// The expanded size of the cells, except those of blocks that an import under `schema` leaves encoded. Counting
@@ -117,7 +118,7 @@ impl EntryBatch {
         Ok(bytes)
     }
 
-    fn check_hlc(&self, hlc: u64) -> Result<(), Malformed> {
+    fn check_hlc(&self, hlc: Hlc) -> Result<(), Malformed> {
         if hlc <= self.greatest_hlc() {
             Ok(())
         } else {
@@ -206,17 +207,17 @@ impl EntryBatch {
         families.into_iter().filter(|family| family.0 != 0).collect()
     }
 
-    /// The greatest HLC of any commit timestamp; 0 if the entry batch is empty. An upper bound after
+    /// The greatest HLC of any commit timestamp; the minimum if the entry batch is empty. An upper bound after
     /// [`EntryBatch::clip`].
-    pub fn greatest_hlc(&self) -> u64 {
-        Reader::new(self.bytes.get(1..).unwrap_or_default()).u64().unwrap_or(0)
+    pub fn greatest_hlc(&self) -> Hlc {
+        Hlc(Reader::new(self.bytes.get(1..).unwrap_or_default()).u64().unwrap_or(0))
     }
 
     /// The greatest HLC among the cells that each region wrote. Decodes no value of a block.
-    pub fn greatest_hlc_by_region(&self) -> Result<BTreeMap<RegionId, u64>, Malformed> {
+    pub fn greatest_hlc_by_region(&self) -> Result<BTreeMap<RegionId, Hlc>, Malformed> {
         let mut regions = BTreeMap::new();
         self.visit_commits(|_, commit_ts| {
-            let greatest = regions.entry(commit_ts.region).or_insert(0);
+            let greatest = regions.entry(commit_ts.region).or_insert(Hlc::MIN);
             *greatest = commit_ts.hlc.max(*greatest);
         })?;
         Ok(regions)

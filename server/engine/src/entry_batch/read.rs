@@ -20,7 +20,7 @@ use crate::series::record_key::{RecordKey, family_of, push_start, row_family_len
 use crate::series::transfer::{BlockCutter, Position, Selection, Slice, Summary};
 use bytes::Bytes;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CellRef, FamilyId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef};
+use tidemark_base::{CellRef, FamilyId, Hlc, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef};
 
 /// Which entries to read. Tombstones are selected by `rows` and `through_hlc`, and limit entries by `rows` alone.
 #[derive(Clone)]
@@ -30,11 +30,11 @@ pub struct EntrySpec<'a> {
     /// The timestamps of the cells.
     pub times: TimestampRange,
     /// Cells whose commit timestamp has at most this HLC may be omitted.
-    pub after_hlc: u64,
+    pub after_hlc: Hlc,
     /// Selects the rows that `after_hlc` does not apply to.
     pub whole_row: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// Cells and tombstones whose commit timestamp has a greater HLC are omitted.
-    pub through_hlc: u64,
+    pub through_hlc: Hlc,
     /// An entry batch of this size ends before the next row, so that it holds whole row mutations.
     pub bytes_target: usize,
     /// The approximate size at which an entry batch ends inside a row. A single larger entry is sent alone.
@@ -139,7 +139,7 @@ impl<'a> Step<'a> {
             row: Vec::new(),
             selection: Selection {
                 times: spec.times,
-                least_hlc: 0,
+                least_hlc: Hlc::MIN,
                 greatest_hlc: spec.through_hlc,
             },
             qualifier: Vec::new(),
@@ -289,12 +289,8 @@ impl<'a> Step<'a> {
             self.row_prefix.clear();
             self.row_prefix.extend_from_slice(&key[..key::escaped_len(key)?]);
             key::unescape(&self.row_prefix, &mut self.row);
-            let is_whole = self.spec.after_hlc == 0 || (self.spec.whole_row)(&self.row);
-            self.selection.least_hlc = if is_whole {
-                0
-            } else {
-                self.spec.after_hlc.saturating_add(1)
-            };
+            let is_whole = self.spec.after_hlc == Hlc::MIN || (self.spec.whole_row)(&self.row);
+            self.selection.least_hlc = if is_whole { Hlc::MIN } else { self.spec.after_hlc.next() };
         }
         Ok(())
     }

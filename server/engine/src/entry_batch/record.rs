@@ -22,7 +22,7 @@ use crate::series::transfer::BlockReader;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, RegionId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit,
+    CellRef, CommitTs, FamilyId, Hlc, RegionId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit,
 };
 
 /// First byte of an entry batch.
@@ -132,7 +132,7 @@ impl<'a> Record<'a> {
                 (commit_ts.epoch, commit_ts.region) = (r.u32()?, RegionId(r.u16()?));
             }
             timestamp = timestamp.wrapping_add(read_delta(&mut r)?);
-            commit_ts.hlc = commit_ts.hlc.wrapping_add_signed(read_delta(&mut r)?);
+            commit_ts.hlc = Hlc(commit_ts.hlc.0.wrapping_add_signed(read_delta(&mut r)?));
             each(CellRef {
                 row: self.row,
                 family: self.family,

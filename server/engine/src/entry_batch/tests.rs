@@ -5,14 +5,14 @@ use super::*;
 use crate::series::{Merger, Point, PointBuilder};
 use proptest::prelude::*;
 use tidemark_base::row_entry::OwnedScope;
-use tidemark_base::{RegionId, TimestampRange};
+use tidemark_base::{Hlc, RegionId, TimestampRange};
 
 const FAMILY: FamilyId = FamilyId(7);
 
 fn commit_ts(hlc: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc,
+        hlc: Hlc(hlc),
         region: RegionId(1),
     }
 }
@@ -89,7 +89,7 @@ fn every_kind() -> (EntryBatch, BTreeSet<RowEntry>) {
     entries.extend(range_entries(rows("a", None)));
     let mut builder = EntryBatchBuilder::default();
     entries.iter().for_each(|entry| builder.push_entry(entry));
-    builder.push_block(b"c", FAMILY, &block(), 20);
+    builder.push_block(b"c", FAMILY, &block(), Hlc(20));
     entries.insert(cell("c", "q", 5, 20));
     (builder.finish(), entries)
 }
@@ -128,7 +128,7 @@ fn an_entry_batch_reports_its_contents() {
     assert_eq!(entries_of(&entry_batch), entries);
     assert_eq!(
         (entry_batch.families(), entry_batch.greatest_hlc()),
-        (vec![FAMILY, FamilyId(8)], 20)
+        (vec![FAMILY, FamilyId(8)], Hlc(20))
     );
     let mut seen = Vec::new();
     entry_batch
@@ -138,7 +138,7 @@ fn an_entry_batch_reports_its_contents() {
 
     let empty = EntryBatch::from_entries(&[]);
     assert_eq!(empty, EntryBatch::default());
-    assert!(empty.is_empty() && empty.greatest_hlc() == 0 && entries_of(&empty).is_empty());
+    assert!(empty.is_empty() && empty.greatest_hlc() == Hlc::MIN && entries_of(&empty).is_empty());
 }
 
 #[test]
@@ -165,16 +165,16 @@ fn blocks_are_checked_by_validate_and_by_an_import() {
         EntryBatch::decode(builder.finish().bytes().clone()).unwrap()
     };
     assert!(
-        entry_batch_of(&block(), 19).validate().is_err(),
+        entry_batch_of(&block(), Hlc(19)).validate().is_err(),
         "newer than the header states"
     );
     assert!(
-        entry_batch_of(&with_checksum(&[2]), 20).validate().is_err(),
+        entry_batch_of(&with_checksum(&[2]), Hlc(20)).validate().is_err(),
         "no segments"
     );
     let mut damaged = block();
     damaged[3] ^= 1;
-    let damaged = entry_batch_of(&damaged, 20);
+    let damaged = entry_batch_of(&damaged, Hlc(20));
     assert!(damaged.validate().is_err());
 
     let dir = tempfile::tempdir().unwrap();
@@ -222,7 +222,7 @@ proptest! {
         cut in prop_oneof![4 => Just(0), 1 => 0usize..300],
     ) {
         let mut builder = EntryBatchBuilder::default();
-        builder.push_block(b"b", FAMILY, &damage(&block(), &edits, cut), u64::MAX);
+        builder.push_block(b"b", FAMILY, &damage(&block(), &edits, cut), Hlc::MAX);
         for bytes in [damage(every_kind().0.bytes(), &edits, cut), builder.finish().bytes().clone()] {
             let _ = Cursor::decode(&bytes);
             let Ok(entry_batch) = EntryBatch::decode(bytes) else { continue };

@@ -3,12 +3,15 @@
 use super::*;
 use crate::range_entry::RangeTombstone;
 use tidemark_base::schema::Layout;
-use tidemark_base::{RegionId, RowRange, TimestampRange};
+use tidemark_base::{Hlc, RegionId, RowRange, TimestampRange};
 
 const HOUR: i64 = DAY_MICROS / 24;
 
 fn commit_ts(hlc: u64) -> CommitTs {
-    CommitTs { hlc, ..CommitTs::MIN }
+    CommitTs {
+        hlc: Hlc(hlc),
+        ..CommitTs::MIN
+    }
 }
 
 /// A tablet with one series family, whose partitions are days. Its ledger is stored encoded.

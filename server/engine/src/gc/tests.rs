@@ -11,8 +11,8 @@ use crate::read::scanner::Scanner;
 use proptest::prelude::*;
 use std::sync::Arc;
 use tidemark_base::{
-    CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef,
-    VersionLimit,
+    CommitTs, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, RowRange, Scope, TableSchema, TimestampRange,
+    TombstoneRef, VersionLimit,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,10 @@ fn schema() -> TableSchema {
 }
 
 fn at(hlc: u64) -> CommitTs {
-    CommitTs { hlc, ..CommitTs::MIN }
+    CommitTs {
+        hlc: Hlc(hlc),
+        ..CommitTs::MIN
+    }
 }
 
 impl Store {
@@ -103,7 +106,7 @@ impl Store {
         let mut scanner = Scanner::new(iter, &ReadSpec::default(), Some(&schema()), self.ranges.clone(), 0).unwrap();
         let mut cells = Vec::new();
         while scanner.advance().unwrap() {
-            cells.push((scanner.cell().timestamp, scanner.cell().commit_ts.hlc));
+            cells.push((scanner.cell().timestamp, scanner.cell().commit_ts.hlc.0));
         }
         cells
     }

@@ -1,10 +1,13 @@
 //! Tests of the conditions under which a small tablet's GC is due.
 
 use super::*;
-use tidemark_base::{CommitTs, FamilySettings, RegionId};
+use tidemark_base::{CommitTs, FamilySettings, Hlc, RegionId};
 
 fn commit_ts(hlc: u64) -> CommitTs {
-    CommitTs { hlc, ..CommitTs::MIN }
+    CommitTs {
+        hlc: Hlc(hlc),
+        ..CommitTs::MIN
+    }
 }
 
 fn input(hlc: u64, now_micros: i64, entries_written: u64) -> TriggerInput {

@@ -21,7 +21,7 @@ use crate::series::{is_block, segments_as_blocks};
 use bytes::Bytes;
 use std::borrow::Cow;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TimestampRange};
 
 /// The most that is merged in memory, and that a sink receives after it has asked to stop.
 const MERGED_BYTES_MAX: usize = 4 << 20;
@@ -70,7 +70,7 @@ impl VisibleBlock<'_> {
     }
 
     /// The greatest HLC of the commit timestamps.
-    pub fn greatest_hlc(&self) -> u64 {
+    pub fn greatest_hlc(&self) -> Hlc {
         self.summary.greatest_hlc
     }
 
@@ -101,7 +101,7 @@ impl VisibleBlock<'_> {
 pub trait BlockSink {
     /// Starts a row, which may turn out to be empty. `None` ends the read before it. Otherwise the read may leave out
     /// cells whose commit timestamps have an HLC below the result.
-    fn row(&mut self, row: &[u8]) -> Option<u64>;
+    fn row(&mut self, row: &[u8]) -> Option<Hlc>;
     /// Returns false to end the read soon: up to 4 MiB of the same time block can follow.
     fn block(&mut self, block: &mut VisibleBlock<'_>) -> Result<bool, Malformed>;
     /// Returns false to end the read.
@@ -111,7 +111,7 @@ pub trait BlockSink {
 /// A read of one snapshot.
 pub trait BlockCursor: Send {
     /// A timestamp from which the read leaves out no cell, for a sink that answers with this HLC or less.
-    fn complete_from(&mut self, least_hlc: u64) -> Result<i64, EngineError>;
+    fn complete_from(&mut self, least_hlc: Hlc) -> Result<i64, EngineError>;
     /// Reads until the sink ends it. Returns `None` at the end of the rows.
     fn read(self: Box<Self>, sink: &mut dyn BlockSink) -> Result<Option<BlockPosition>, EngineError>;
 }
@@ -134,7 +134,7 @@ impl BlockRead {
 }
 
 impl<C: EntryIterator, G: RowFamilyCursor> BlockCursor for Walk<'_, C, G> {
-    fn complete_from(&mut self, least_hlc: u64) -> Result<i64, EngineError> {
+    fn complete_from(&mut self, least_hlc: Hlc) -> Result<i64, EngineError> {
         self.source.row_families.unskipped_from(least_hlc)
     }
 

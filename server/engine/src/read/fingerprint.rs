@@ -16,7 +16,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::Malformed;
 use tidemark_base::resume::{CellPosition, ResumeToken};
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TableSchema};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// What a cell counts for besides its value.
@@ -163,7 +163,7 @@ fn column_hash(row_hash: u64, family: FamilyId, qualifier: &[u8]) -> u64 {
 
 fn point_hash(timestamp: i64, commit_ts: CommitTs) -> u64 {
     let origin = u64::from(commit_ts.epoch) << 16 | u64::from(commit_ts.region.0);
-    mix(mix(mix(timestamp.cast_unsigned()) ^ commit_ts.hlc) ^ origin)
+    mix(mix(mix(timestamp.cast_unsigned()) ^ commit_ts.hlc.0) ^ origin)
 }
 
 fn value_word(value: &[u8]) -> u64 {
@@ -239,9 +239,9 @@ impl Rows {
 }
 
 impl BlockSink for Rows {
-    fn row(&mut self, row: &[u8]) -> Option<u64> {
+    fn row(&mut self, row: &[u8]) -> Option<Hlc> {
         self.finish_row().then(|| row.clone_into(&mut self.row))?;
-        Some(0)
+        Some(Hlc::MIN)
     }
 
     fn block(&mut self, block: &mut VisibleBlock<'_>) -> Result<bool, Malformed> {

@@ -116,7 +116,7 @@ impl Replay {
 /// The point just before one of the steps that share a commit timestamp.
 fn point(commit_ts: CommitTs, step: u16) -> Point {
     Point::from(commit_ts.epoch) << 96
-        | Point::from(commit_ts.hlc) << 32
+        | Point::from(commit_ts.hlc.0) << 32
         | Point::from(commit_ts.region.0) << 16
         | Point::from(step)
 }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use crate::read::tombstone_set::TombstoneSet;
     use std::collections::{BTreeMap, BTreeSet};
-    use tidemark_base::TimestampRange;
+    use tidemark_base::{Hlc, TimestampRange};
 
     /// In the order of the steps at one commit timestamp.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,7 +145,10 @@ mod tests {
     type History = BTreeSet<(u64, Step)>;
 
     fn at(hlc: u64) -> CommitTs {
-        CommitTs { hlc, ..CommitTs::MIN }
+        CommitTs {
+            hlc: Hlc(hlc),
+            ..CommitTs::MIN
+        }
     }
 
     /// R11 as it is written. Returns the commit of each remaining timestamp.

@@ -146,9 +146,13 @@ fn visit_nodes(starts: &[i64], range: &TimestampRange, mut visit: impl FnMut(usi
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidemark_base::Hlc;
 
     fn at(hlc: u64) -> CommitTs {
-        CommitTs { hlc, ..CommitTs::MIN }
+        CommitTs {
+            hlc: Hlc(hlc),
+            ..CommitTs::MIN
+        }
     }
 
     #[test]

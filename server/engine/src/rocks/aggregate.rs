@@ -16,7 +16,7 @@ use crate::series::row_family::TimeWindow;
 use std::borrow::Cow;
 use tidemark_base::aggregate::Accumulator;
 use tidemark_base::read::ReadSpec;
-use tidemark_base::{CommitTs, RowRange, TimestampRange};
+use tidemark_base::{CommitTs, Hlc, RowRange, TimestampRange};
 
 /// The most rows that an in-memory aggregation may name.
 const MEMORY_ROWS_MAX: usize = 16;
@@ -148,7 +148,7 @@ struct Aggregation<'a> {
 
 impl Visitor for Aggregation<'_> {
     fn row(&mut self, row: &[u8]) -> Result<Option<Needs>, EngineError> {
-        let least_hlc = 0;
+        let least_hlc = Hlc::MIN;
         Ok(self.out.needs(row).map(|timestamps| Needs { timestamps, least_hlc }))
     }
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rocksdb::{DB, MergeOperands};
 use std::sync::atomic::AtomicBool;
 use tidemark_base::schema::Compression;
-use tidemark_base::{CellRef, CommitTs, FamilySettings, RegionId};
+use tidemark_base::{CellRef, CommitTs, FamilySettings, Hlc, RegionId};
 use tidemark_runtime::ManualClock;
 
 /// Opens a tablet whose family is not in the first column family, so its writes take the snapshot lock.
@@ -33,7 +33,7 @@ fn put(engine: &RocksEngine, timestamp: i64) -> Result<(), EngineError> {
         qualifier: b"q",
         timestamp,
         commit_ts: CommitTs {
-            hlc: 1 << 16,
+            hlc: Hlc::from_ms(1),
             ..CommitTs::MIN
         },
         value: b"v",
@@ -94,7 +94,7 @@ fn a_column_with_too_many_tombstones_is_read_by_time_range() {
             },
             timestamps: TimestampRange { from: at, to: at },
             commit_ts: CommitTs {
-                hlc: 2 << 16,
+                hlc: Hlc::from_ms(2),
                 ..CommitTs::MIN
             },
         });

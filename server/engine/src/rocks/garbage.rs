@@ -12,7 +12,7 @@ use crate::series::overwrites::OverwriteDetector;
 use crate::series::row_family::TimeWindow;
 use bytes::Bytes;
 use std::borrow::Cow;
-use tidemark_base::{CommitTs, FamilyId, ReadSpec, RowRange, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TimestampRange};
 use tidemark_runtime::Yielder;
 
 impl RocksEngine {
@@ -77,7 +77,7 @@ impl Visitor for Search {
         row.clone_into(&mut self.row);
         Ok(goes_on.then_some(Needs {
             timestamps: TimestampRange::ALL,
-            least_hlc: 1,
+            least_hlc: Hlc(1),
         }))
     }
 

@@ -5,11 +5,11 @@ use super::*;
 use crate::rocks::{RocksSettings, RocksShared};
 use std::path::Path;
 use std::sync::Arc;
-use tidemark_base::{RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
+use tidemark_base::{Hlc, RegionId, Scope, TableSchema, TimestampRange, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
 const HORIZON: CommitTs = CommitTs {
-    hlc: 9,
+    hlc: Hlc(9),
     ..CommitTs::MIN
 };
 const SAFE_POINT: GcSafePoint = GcSafePoint {
@@ -31,7 +31,7 @@ fn delete(engine: &RocksEngine) {
         row: b"r",
         scope: Scope::Row,
         timestamps: TimestampRange::ALL,
-        commit_ts: CommitTs { hlc: 1, ..HORIZON },
+        commit_ts: CommitTs { hlc: Hlc(1), ..HORIZON },
     });
     batch.commit().unwrap();
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::{Engine, MemoryEngine, RocksEngine, RocksSettings, RocksShared};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
-use tidemark_base::{CommitTs, FamilySettings, RegionId, Scope, TimestampRange, TombstoneRef};
+use tidemark_base::{CommitTs, FamilySettings, Hlc, RegionId, Scope, TimestampRange, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
 fn family(name: &str) -> FamilyId {
@@ -35,7 +35,7 @@ fn put(engine: &dyn Engine, row: &str, of: &str, qualifier: &str, timestamp: i64
         qualifier: qualifier.as_bytes(),
         timestamp,
         commit_ts: CommitTs {
-            hlc: 1 << 16,
+            hlc: Hlc::from_ms(1),
             ..CommitTs::MIN
         },
         value: value.as_bytes(),
@@ -50,7 +50,7 @@ fn delete(engine: &dyn Engine, row: &str, scope: Scope<'_>) {
         scope,
         timestamps: TimestampRange::one(1),
         commit_ts: CommitTs {
-            hlc: 2 << 16,
+            hlc: Hlc::from_ms(2),
             ..CommitTs::MIN
         },
     });
@@ -397,7 +397,7 @@ fn check_monotonic_reads(engine: &dyn Engine) {
                             qualifier: qualifier.as_bytes(),
                             timestamp: n,
                             commit_ts: CommitTs {
-                                hlc: (n as u64) << 16,
+                                hlc: Hlc::from_ms(n as u64),
                                 ..CommitTs::MIN
                             },
                             value: n.to_string().as_bytes(),

@@ -16,7 +16,7 @@ use tidemark_base::aggregate::{
 };
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadSpec, ValueFilter};
 use tidemark_base::{
-    ColumnTypes, CommitTs, FamilySettings, ReadFilter, RegionId, TableSchema, TimestampRange, ValueType, value,
+    ColumnTypes, CommitTs, FamilySettings, Hlc, ReadFilter, RegionId, TableSchema, TimestampRange, ValueType, value,
 };
 
 const POINTS: i64 = 300;
@@ -42,7 +42,7 @@ impl Reading {
 
     fn encode(&self, value_type: ValueType) -> Vec<u8> {
         let commit_ts = CommitTs {
-            hlc: self.hlc,
+            hlc: Hlc(self.hlc),
             ..CommitTs::MIN
         };
         let mut point = PointBuilder::new(self.timestamp, commit_ts);

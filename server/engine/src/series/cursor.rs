@@ -7,6 +7,7 @@
 use super::directory::DirectoryEntry;
 use crate::api::EngineError;
 use std::ops::RangeInclusive;
+use tidemark_base::Hlc;
 
 /// Selects parts by where they are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,11 +41,11 @@ pub(crate) trait RowFamilyCursor: Send {
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<i64>, EngineError>;
     /// Allows [`RowFamilyCursor::time_block`] to pass over time blocks whose commit timestamps are all below this HLC.
-    fn skip_below(&mut self, _hlc: u64) -> Result<(), EngineError> {
+    fn skip_below(&mut self, _hlc: Hlc) -> Result<(), EngineError> {
         Ok(())
     }
     /// A timestamp from which [`RowFamilyCursor::skip_below`] with this HLC passes over nothing.
-    fn unskipped_from(&mut self, _hlc: u64) -> Result<i64, EngineError> {
+    fn unskipped_from(&mut self, _hlc: Hlc) -> Result<i64, EngineError> {
         Ok(i64::MIN)
     }
     /// Builds an error for malformed data that names the underlying storage.

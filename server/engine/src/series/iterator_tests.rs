@@ -20,7 +20,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::read::{QualifierFilter, ReadFilter, ReadSpec};
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, FamilySettings, RegionId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef,
+    CellRef, CommitTs, FamilyId, FamilySettings, Hlc, RegionId, RowRange, Scope, TableSchema, TimestampRange,
+    TombstoneRef,
 };
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -93,7 +94,7 @@ fn family(n: u8) -> FamilyId {
 fn nth_commit_ts(n: u64) -> CommitTs {
     CommitTs {
         epoch: (n / 2) as u32 * 0x1_0001,
-        hlc: n % 2 + 4 - n / 2 * 2,
+        hlc: Hlc(n % 2 + 4 - n / 2 * 2),
         ..CommitTs::MIN
     }
 }
@@ -606,14 +607,14 @@ fn a_column_of_a_time_block_is_a_run() {
         lengths
     };
     for form in 0..2 {
-        let mut writes: Vec<Write> = (0..15).map(|timestamp| write(timestamp, 1, form)).collect();
+        let mut writes: Vec<Write> = (0..15).map(|timestamp| write(timestamp, Hlc(1), form)).collect();
         // The newer time block has five, the older one ten.
         assert_eq!(runs(&writes, &Map::new()), [5, 10, 5, 10]);
         // A cell record in the first column.
-        let beside = both(&[write(3, 2, form)]).0;
+        let beside = both(&[write(3, Hlc(2), form)]).0;
         let first: Map = beside.into_iter().take(1).collect();
         assert_eq!(runs(&writes, &first), [[0; 12].as_slice(), &[4, 5, 10]].concat());
-        writes.push(write(12, 2, form));
+        writes.push(write(12, Hlc(2), form));
         let lengths = runs(&writes, &Map::new());
         assert_eq!(lengths, [[0; 6].as_slice(), &[10], &[0; 6], &[10]].concat());
     }

@@ -78,10 +78,16 @@ impl OverwriteDetector {
 mod tests {
     use super::*;
     use crate::series::PointBuilder;
-    use tidemark_base::CommitTs;
+    use tidemark_base::{CommitTs, Hlc};
 
     fn point(qualifier: &[u8], timestamp: i64, hlc: u64) -> Vec<u8> {
-        let mut builder = PointBuilder::new(timestamp, CommitTs { hlc, ..CommitTs::MIN });
+        let mut builder = PointBuilder::new(
+            timestamp,
+            CommitTs {
+                hlc: Hlc(hlc),
+                ..CommitTs::MIN
+            },
+        );
         builder.push(qualifier, b"v");
         builder.finish()
     }

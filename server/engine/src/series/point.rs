@@ -187,13 +187,13 @@ fn columns(shape: &[u8], width: usize) -> impl Iterator<Item = Result<(&[u8], Ra
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidemark_base::RegionId;
+    use tidemark_base::{Hlc, RegionId};
 
     #[test]
     fn golden() {
         let commit_ts = CommitTs {
             epoch: 0,
-            hlc: 2 << 16 | 3,
+            hlc: Hlc(2 << 16 | 3),
             region: RegionId(1),
         };
         let mut point = PointBuilder::new(5, commit_ts);

@@ -15,7 +15,6 @@
 //! one column can be located without reading the data of the others.
 
 use super::columns::{Column, Point};
-use super::encoding::bits::mask;
 use super::encoding::values::{self, Coding, DecodeScratch};
 use super::encoding::{fixed::ByteOrder, ints};
 use super::inline_value::{Arena, InlineValue};
@@ -24,7 +23,7 @@ use super::summary::{self, StoredSummary};
 use std::ops::Range;
 use tidemark_base::aggregate::{Decoding, Number, Summary};
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{CommitTs, RegionId};
+use tidemark_base::{CommitTs, Hlc, RegionId};
 
 const PRESENT_ALL: u8 = 0;
 const PRESENT_LIST: u8 = 1;
@@ -90,7 +89,7 @@ fn encode_table(out: &mut Vec<u8>, points: &[Point], numbers: &mut Vec<i64>) {
         fill(numbers, points, distance_ms);
     }
     ints::encode(out, numbers);
-    fill(numbers, points, |point| (point.commit_ts.hlc & mask(16)) as i64);
+    fill(numbers, points, |point| i64::from(point.commit_ts.hlc.logical()));
     ints::encode(out, numbers);
     encode_runs(out, points.iter().map(|point| point.commit_ts.epoch));
     encode_runs(out, points.iter().map(|point| u32::from(point.commit_ts.region.0)));
@@ -114,7 +113,7 @@ pub(super) fn with_commit_ts(
     table.extend_from_slice(&old[..timestamps.position()]);
     table.push(0);
     ints::encode_constant(&mut table, commit_ts.ms() as i64, points);
-    ints::encode_constant(&mut table, (commit_ts.hlc & mask(16)) as i64, points);
+    ints::encode_constant(&mut table, i64::from(commit_ts.hlc.logical()), points);
     for value in [commit_ts.epoch, u32::from(commit_ts.region.0)] {
         encode_runs(&mut table, std::iter::once(value));
     }
@@ -282,11 +281,12 @@ impl<'a> Segment<'a> {
             } else {
                 0
             };
-            point.commit_ts.hlc = (ms.wrapping_add(base) as u64) << 16;
+            point.commit_ts.hlc = Hlc((ms.wrapping_add(base) as u64) << 16);
         }
         ints::decode(&mut r, self.points, &mut scratch.numbers)?;
         for (point, count) in points.iter_mut().zip(&scratch.numbers) {
-            point.commit_ts.hlc |= u64::from(u16::try_from(*count).map_err(|_| Malformed("HLC counter out of range"))?);
+            point.commit_ts.hlc.0 |=
+                u64::from(u16::try_from(*count).map_err(|_| Malformed("HLC counter out of range"))?);
         }
         decode_runs(&mut r, points, |point, epoch| {
             point.commit_ts.epoch = epoch;

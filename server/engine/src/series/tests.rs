@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeSet;
 use tidemark_base::aggregate::Number;
-use tidemark_base::{CommitTs, RegionId};
+use tidemark_base::{CommitTs, Hlc, RegionId};
 
 /// The model of an entry.
 type RowEntry = (Vec<u8>, i64, CommitTs, Vec<u8>);
@@ -57,7 +57,7 @@ fn any_value() -> impl Strategy<Value = Vec<u8>> {
 fn any_commit_ts() -> impl Strategy<Value = CommitTs> {
     (0u32..2, 0u64..4, 0u64..3, 0u16..3).prop_map(|(epoch, ms, count, region)| CommitTs {
         epoch,
-        hlc: ms << 16 | count,
+        hlc: Hlc(ms << 16 | count),
         region: RegionId(region),
     })
 }
@@ -232,7 +232,7 @@ Number::from_decimal(value).map_or(f64::NAN, Number::to_f64)
 fn commit_ts(hlc: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc,
+        hlc: Hlc(hlc),
         region: RegionId(1),
     }
 }

@@ -11,7 +11,7 @@ use super::record_key::time_block;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{CellRef, CommitTs, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, Hlc, TimestampRange};
 
 /// The place of a cell in its time block: its point, then its qualifier. The order is the same on every replica.
 pub(crate) type Position = (Point, Vec<u8>);
@@ -20,8 +20,8 @@ pub(crate) type Position = (Point, Vec<u8>);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selection {
     pub(crate) times: TimestampRange,
-    pub(crate) least_hlc: u64,
-    pub(crate) greatest_hlc: u64,
+    pub(crate) least_hlc: Hlc,
+    pub(crate) greatest_hlc: Hlc,
 }
 
 impl Selection {
@@ -41,8 +41,8 @@ pub(crate) struct Summary {
     /// The least and the greatest timestamp.
     pub(crate) first: i64,
     pub(crate) last: i64,
-    pub(crate) least_hlc: u64,
-    pub(crate) greatest_hlc: u64,
+    pub(crate) least_hlc: Hlc,
+    pub(crate) greatest_hlc: Hlc,
     pub(crate) greatest_commit_ts: CommitTs,
     /// Each timestamp is greater than the one before.
     pub(crate) increases: bool,
@@ -103,8 +103,8 @@ impl BlockReader {
             cells: 0,
             first: i64::MAX,
             last: i64::MIN,
-            least_hlc: u64::MAX,
-            greatest_hlc: 0,
+            least_hlc: Hlc::MAX,
+            greatest_hlc: Hlc::MIN,
             greatest_commit_ts: CommitTs::MIN,
             increases: true,
         };

@@ -7,7 +7,7 @@ use tidemark_base::blocks::{BlocksBuilder, PackedBlock};
 use tidemark_base::cells::{CellsBuilder, PackedCell};
 use tidemark_base::codec::Malformed;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CellRef, CommitTs, FamilyId, ReadSpec, RowRange, TableSchema, TimestampRange};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, ReadSpec, RowRange, TableSchema, TimestampRange};
 use tidemark_engine::series::Merger;
 use tidemark_engine::{BlockRead, BlockSink, Engine, EntryBatch, Fingerprint, FingerprintCursor, VisibleBlock};
 use tidemark_oracle::VisibleCell;
@@ -21,7 +21,7 @@ fn plain(cell: &VisibleCell) -> Cell {
 }
 
 struct Backup {
-    least_hlc: u64,
+    least_hlc: Hlc,
     /// Whether it goes on after a block or a cell.
     is_greedy: bool,
     decoded: Vec<Cell>,
@@ -32,7 +32,7 @@ struct Backup {
 impl Default for Backup {
     fn default() -> Backup {
         Backup {
-            least_hlc: 0,
+            least_hlc: Hlc::MIN,
             is_greedy: false,
             decoded: Vec::new(),
             cells: CellsBuilder::new(),
@@ -42,7 +42,7 @@ impl Default for Backup {
 }
 
 impl BlockSink for Backup {
-    fn row(&mut self, _row: &[u8]) -> Option<u64> {
+    fn row(&mut self, _row: &[u8]) -> Option<Hlc> {
         Some(self.least_hlc)
     }
 

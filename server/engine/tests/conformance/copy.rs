@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
-use tidemark_base::{ReadSpec, RowRange, TimestampRange};
+use tidemark_base::{Hlc, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::{Engine, EngineError, EntryBatch, EntrySpec, GcSafePoint, RowRequest};
 use tidemark_oracle::Oracle;
 use xxhash_rust::xxh3::xxh3_64;
@@ -39,9 +39,9 @@ pub fn everything(bytes_max: usize) -> EntrySpec<'static> {
     EntrySpec {
         rows: RowRange::all(),
         times: TimestampRange::ALL,
-        after_hlc: 0,
+        after_hlc: Hlc::MIN,
         whole_row: &|_| false,
-        through_hlc: u64::MAX,
+        through_hlc: Hlc::MAX,
         bytes_target: bytes_max,
         bytes_max,
     }

@@ -3,7 +3,7 @@
 use crate::world::{NOW, World, any_entry, any_limit, cell, limit, read_engine, tombstone, write_engine};
 use proptest::prelude::*;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
-use tidemark_base::{CommitTs, ReadSpec, RowRange, TimestampRange};
+use tidemark_base::{CommitTs, Hlc, ReadSpec, RowRange, TimestampRange};
 use tidemark_engine::{Engine, EntrySpec, RangeDigest};
 
 fn rows(start: &'static str, end: Option<&'static str>) -> RowRange {
@@ -110,9 +110,9 @@ fn the_row_cache_copies_and_range_entries_forget_the_other_rows() {
         let everything = EntrySpec {
             rows: RowRange::all(),
             times: TimestampRange::ALL,
-            after_hlc: 0,
+            after_hlc: Hlc::MIN,
             whole_row: &|_| true,
-            through_hlc: u64::MAX,
+            through_hlc: Hlc::MAX,
             bytes_target: 1 << 20,
             bytes_max: 1 << 20,
         };

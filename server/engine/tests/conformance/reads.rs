@@ -157,7 +157,7 @@ fn with_numbers(entry: &RowEntry) -> RowEntry {
         ..
     } = &mut entry
     {
-        let n = (commit_ts.hlc >> 16) as i64 % 40;
+        let n = commit_ts.hlc.ms() as i64 % 40;
         *value = match n % 9 {
             0 => "none".into(),
             1 => "12345678".into(),

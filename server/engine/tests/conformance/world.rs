@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::{Compression, Layout};
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, FamilySettings, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
+    CellRef, CommitTs, FamilyId, FamilySettings, Hlc, ReadSpec, RegionId, RowRange, TableSchema, TimestampRange,
     TombstoneRef, VersionLimit,
 };
 use tidemark_engine::{
@@ -57,7 +57,7 @@ pub fn commit_ts(n: u64) -> CommitTs {
     let changes = (n / 10).min(3);
     CommitTs {
         epoch: changes as u32 * 0x1_0001,
-        hlc: (20_000 + n + (3 - changes) * 40) << 16,
+        hlc: Hlc::from_ms(20_000 + n + (3 - changes) * 40),
         region: RegionId(1),
     }
 }

@@ -461,7 +461,7 @@ mod tests {
     use super::*;
     use crate::serve::Node;
     use crate::settings;
-    use tidemark_base::{RegionId, RowRange};
+    use tidemark_base::{Hlc, RegionId, RowRange};
     use tidemark_tablet::{StreamId, StreamState};
 
     #[test]
@@ -534,8 +534,8 @@ mod tests {
             let state = StreamState {
                 range: RowRange::all(),
                 contiguous_seq: 1,
-                applied_hlc: 0,
-                complete_hlc: 0,
+                applied_hlc: Hlc::MIN,
+                complete_hlc: Hlc::MIN,
                 ahead: Vec::new(),
                 quarantined_rows: 0,
                 rows_applied,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, CellRef, CommitTs, FamilyId, NodeId, ReadSpec, Reason, RowRange, TabletId};
+use tidemark_base::{BatchBuilder, CellRef, CommitTs, FamilyId, Hlc, NodeId, ReadSpec, Reason, RowRange, TabletId};
 use tidemark_catalog::{Command, FamilySpec, RequestId};
 use tidemark_consensus::{FileLogOptions, LogDisk};
 use tidemark_engine::{Engine, Feed, MemoryEngine};
@@ -174,7 +174,7 @@ impl Region {
             qualifier: b"planted",
             timestamp: 1,
             commit_ts: CommitTs {
-                hlc: 1,
+                hlc: Hlc(1),
                 ..CommitTs::MIN
             },
             value,

@@ -161,7 +161,7 @@ pub(crate) async fn serve_page(tablet: &Tablet, position: ListPosition) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{CommitTs, FamilyId, RegionId};
+    use tidemark_base::{CommitTs, FamilyId, Hlc, RegionId};
 
     #[test]
     fn entry_batches_that_exceed_a_page_yield_every_cell_once() {
@@ -172,7 +172,7 @@ mod tests {
             timestamp,
             commit_ts: CommitTs {
                 epoch: 0,
-                hlc: 7,
+                hlc: Hlc(7),
                 region: RegionId(1),
             },
             value: Bytes::new(),

@@ -22,10 +22,10 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkState, SyncPhase};
 use tidemark_proto::replication::{FilterResponse, TabletCopyRequest};
-use tidemark_runtime::{ByteBudget, Permit, SharedClock, hlc_ms};
+use tidemark_runtime::{ByteBudget, Permit, SharedClock};
 use tidemark_tablet::{CopyFilter, CopyOrigin, EntryBatch, Tablet};
 use tokio::sync::Semaphore;
 
@@ -59,7 +59,7 @@ fn origin_of(request: &TabletCopyRequest) -> CopyOrigin {
     CopyOrigin {
         round: request.round,
         region: RegionId(request.region as u16),
-        common_hlc: request.common_hlc,
+        common_hlc: Hlc(request.common_hlc),
         relinked: request.relinked,
     }
 }
@@ -178,8 +178,8 @@ impl CopyTarget {
         call_tablet(&*self.tablets, &self.clock, tablet, call).await
     }
 
-    fn check_clock_offset(&self, greatest_hlc: u64) -> Result<()> {
-        let ahead_ms = hlc_ms(greatest_hlc).saturating_sub(self.clock.now_ms());
+    fn check_clock_offset(&self, greatest_hlc: Hlc) -> Result<()> {
+        let ahead_ms = greatest_hlc.ms().saturating_sub(self.clock.now_ms());
         if ahead_ms <= MAX_OFFSET_MS {
             return Ok(());
         }
@@ -271,7 +271,7 @@ pub(crate) async fn serve_import(tablet: &Tablet, request: TabletCopyRequest) ->
     let entry_batch = EntryBatch::decode(request.entry_batch).map_err(corrupt_entry_batch)?;
     tablet.import(origin, entry_batch).await?;
     let now_micros = tablet.now_micros();
-    let written_ms = hlc_ms(tablet.replication_state().last_commit_ts.hlc);
+    let written_ms = tablet.replication_state().last_commit_ts.hlc.ms();
     if written_ms + SERVING_MS > (now_micros / 1_000) as u64 {
         // The sender waits for the response, so its copy occupies a serving tablet at most half of the time.
         let took = Duration::from_micros(u64::try_from(now_micros - started_micros).unwrap_or(0));
@@ -295,7 +295,7 @@ mod tests {
             timestamp: 1,
             commit_ts: CommitTs {
                 epoch: 0,
-                hlc: 7,
+                hlc: Hlc(7),
                 region: RegionId(1),
             },
             value: Bytes::new(),

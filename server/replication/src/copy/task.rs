@@ -137,7 +137,7 @@ impl CopyTask {
         let origin = self.tablet.copy_origin(self.scope.round, self.peer);
         let origin = origin.map_err(Setback::Here)?;
         let scope = CopyScope {
-            common_hlc: origin.common_hlc,
+            common_hlc: origin.common_hlc.0,
             relinked: origin.relinked,
             ..self.scope.clone()
         };

@@ -22,7 +22,7 @@
 
 use crate::batch::BatchRecord;
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Result, RowRange, RowRef, TabletId};
+use tidemark_base::{BatchBuilder, CommitTs, Hlc, PackedBatch, Result, RowRange, RowRef, TabletId};
 use tidemark_tablet::{
     EntryBatch, FeedEntry, RemoteBatch, RemotePart, RetentionChange, StreamHistory, StreamId, UnreadableRecord,
     WriteRequestId,
@@ -78,17 +78,17 @@ pub enum Decoded {
 pub struct DecodedBatch {
     /// Its records, in order.
     pub records: Vec<Decoded>,
-    /// The greatest HLC time in the batch, or 0 if no record is readable. R8 compares it with the local clock.
-    pub hlc_max: u64,
+    /// The greatest HLC time in the batch; the minimum if no record is readable. R8 compares it with the local clock.
+    pub hlc_max: Hlc,
     /// The origin's closed timestamp as of the last record. If the last records are unreadable it is too low, which is
     /// safe: closed timestamps only increase along a feed.
-    pub closed_hlc: u64,
+    pub closed_hlc: Hlc,
     /// The epoch of that timestamp.
     pub closed_epoch: u32,
     /// When the last readable record was written, on the origin's clock; 0 if there is none.
     pub closed_ms: u64,
-    /// The greatest HLC time of each record; 0 for an unreadable one.
-    pub record_hlcs: Vec<u64>,
+    /// The greatest HLC time of each record; the minimum for an unreadable one.
+    pub record_hlcs: Vec<Hlc>,
     /// Row mutations.
     pub rows: u64,
     /// When the first record that carries rows or a retention change was written, on the origin's clock.
@@ -124,15 +124,13 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
     let mut shipped = DecodedBatch::default();
     for record in records {
         let lead_ms = FeedEntry::lead_ms(&record.body);
-        let written_ms = |hlc: u64| (hlc >> 16).saturating_sub(lead_ms);
+        let written_ms = |hlc: Hlc| hlc.ms().saturating_sub(lead_ms);
         let decoded = decode_record(record);
         match &decoded {
             Decoded::Write {
                 first, offsets, batch, ..
             } => {
-                let last = first
-                    .hlc
-                    .saturating_add(offsets.iter().copied().max().unwrap_or(0).into());
+                let last = first.hlc + u64::from(offsets.iter().copied().max().unwrap_or(0));
                 shipped.rows += batch.rows_len() as u64;
                 shipped.oldest_rows_ms.get_or_insert(written_ms(first.hlc));
                 shipped.push_record(CommitTs { hlc: last, ..*first }, written_ms(last));
@@ -150,7 +148,7 @@ pub fn decode_records(records: Vec<BatchRecord>) -> DecodedBatch {
             // It may be a write of unknown time, so count it as one at the preceding closed timestamp.
             Decoded::Unreadable(_) => {
                 shipped.oldest_rows_ms.get_or_insert(shipped.closed_ms);
-                shipped.record_hlcs.push(0);
+                shipped.record_hlcs.push(Hlc::MIN);
             }
         }
         shipped.records.push(decoded);
@@ -224,7 +222,7 @@ pub struct ShipBatch {
     /// See [`crate::Ship::acked_seq`].
     pub acked_seq: u64,
     /// See [`crate::Ship::prev_hlc`].
-    pub prev_hlc: u64,
+    pub prev_hlc: Hlc,
     /// The records.
     pub decoded: DecodedBatch,
 }

@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tidemark_base::{FamilyId, RegionId, TimestampRange};
+use tidemark_base::{FamilyId, Hlc, RegionId, TimestampRange};
 
 const FAMILY: FamilyId = FamilyId(0x8000_0001);
 
@@ -17,7 +17,7 @@ fn range(start: &str, end: &str) -> RowRange {
 fn commit_ts(hlc: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc,
+        hlc: Hlc(hlc),
         region: RegionId(1),
     }
 }
@@ -61,9 +61,9 @@ fn ship_batch(range: RowRange, records: Vec<Decoded>) -> ShipBatch {
         first_seq: 1,
         last_seq: 9,
         acked_seq: 0,
-        prev_hlc: 0,
+        prev_hlc: Hlc::MIN,
         decoded: DecodedBatch {
-            closed_hlc: 500,
+            closed_hlc: Hlc(500),
             records,
             ..DecodedBatch::default()
         },
@@ -102,7 +102,7 @@ fn every_tablet_gets_the_whole_range_of_sequences_also_without_rows() {
     let batches = partition_batch(ship_batch(RowRange::all(), vec![close]), &tablets());
     assert_eq!(batches.len(), 3);
     for (_, batch) in batches {
-        assert_eq!((batch.first_seq, batch.last_seq, batch.closed_hlc), (1, 9, 500));
+        assert_eq!((batch.first_seq, batch.last_seq, batch.closed_hlc), (1, 9, Hlc(500)));
         assert!(batch.parts.is_empty() && batch.unreadable.is_empty());
     }
 }
@@ -259,7 +259,7 @@ fn an_undecodable_record_counts_as_a_write_and_closes_no_timestamp() {
     };
     let shipped = decode_records(vec![garbage]);
     assert!(matches!(shipped.records[0], Decoded::Unreadable(_)));
-    assert_eq!((shipped.closed_hlc, shipped.oldest_rows_ms), (0, Some(0)));
+    assert_eq!((shipped.closed_hlc, shipped.oldest_rows_ms), (Hlc::MIN, Some(0)));
 }
 
 /// INV-77, INV-78

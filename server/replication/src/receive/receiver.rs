@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::limits::MAX_OFFSET_MS;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange, TableId, TabletId};
+use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange, TableId, TabletId};
 use tidemark_catalog::{Catalog, CatalogView, LinkRecord, LinkState, TableRecord};
 use tidemark_proto::replication::{Heartbeat, HeartbeatResponse, IdleStream};
 use tidemark_runtime::mutant;
@@ -131,7 +131,11 @@ impl Receiver {
             applied_seq: outcomes.iter().map(|outcome| outcome.contiguous_seq).min().unwrap_or(0),
             rows_quarantined,
             // INV-40: the slowest tablet determines the watermark.
-            complete_hlc: outcomes.iter().map(|outcome| outcome.complete_hlc).min().unwrap_or(0),
+            complete_hlc: outcomes
+                .iter()
+                .map(|outcome| outcome.complete_hlc)
+                .min()
+                .unwrap_or(Hlc::MIN),
             clock_quarantine: false,
             cause: match rows_quarantined {
                 0 => String::new(),
@@ -167,8 +171,8 @@ impl Receiver {
         })
     }
 
-    fn check_clock_offset(&self, hlc_max: u64) -> Option<String> {
-        let ahead_ms = (hlc_max >> 16).saturating_sub(self.clock.now_ms());
+    fn check_clock_offset(&self, hlc_max: Hlc) -> Option<String> {
+        let ahead_ms = hlc_max.ms().saturating_sub(self.clock.now_ms());
         (ahead_ms > MAX_OFFSET_MS).then(|| {
             format!("a commit timestamp is {ahead_ms} ms ahead of the receiver's clock (limit {MAX_OFFSET_MS} ms)")
         })

@@ -137,7 +137,7 @@ fn hold(message: String) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{CommitTs, FamilySettings, RowRange};
+    use tidemark_base::{CommitTs, FamilySettings, Hlc, RowRange};
     use tidemark_catalog::Stamps;
     use tidemark_tablet::RetentionReport;
 
@@ -156,7 +156,7 @@ mod tests {
         let change = RetentionChange {
             report: RetentionReport {
                 commit_ts: CommitTs {
-                    hlc: tidemark_runtime::hlc_from_ms(now_ms as u64),
+                    hlc: Hlc::from_ms(now_ms as u64),
                     ..CommitTs::MIN
                 },
                 rows: RowRange::all(),

@@ -8,6 +8,7 @@ use crate::protocol::ShipCodec;
 use crate::receive::partition::{Decoded, decode_records};
 use crate::settings::SHIP_BATCH_RECORDS_MAX;
 use bytes::Bytes;
+use tidemark_base::Hlc;
 use tidemark_tablet::{FeedEntry, Tablet};
 
 /// Maximum bytes scanned by one [`peek`].
@@ -29,7 +30,7 @@ pub struct EncodedBatch {
     /// When the oldest record that carries rows was written.
     pub oldest_rows_ms: Option<u64>,
     /// HLC time of the last readable record.
-    pub closed_hlc: u64,
+    pub closed_hlc: Hlc,
     /// When that record was written.
     pub closed_ms: u64,
     /// The batch is near the size limit, so the feed probably has more.

@@ -21,7 +21,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{RegionId, Result, TableId};
+use tidemark_base::{Hlc, RegionId, Result, TableId};
 use tidemark_catalog::{Catalog, RolledBack};
 use tidemark_runtime::{CancellationToken, ClockAnchor, Permit, RngSource, SharedClock};
 use tidemark_tablet::{PeerProgress, ReplicationState, Tablet};
@@ -182,7 +182,7 @@ pub(crate) fn initial_core(
     let (state, peer) = (tablet.replication_state(), &link.peer);
     let start = StreamStart {
         acked_seq: state.acked.get(peer).copied(),
-        acked_hlc: state.acked_hlc.get(peer).copied().unwrap_or(0),
+        acked_hlc: state.acked_hlc.get(peer).copied().unwrap_or(Hlc::MIN),
         quarantine: state.acked_quarantine.get(peer).copied().unwrap_or_default(),
         linked_at_ms: link.linked_at_ms,
     };

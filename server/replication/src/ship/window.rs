@@ -16,6 +16,7 @@ use crate::status::lag::OldestWrite;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tidemark_base::Hlc;
 use tidemark_runtime::Permit;
 use tidemark_runtime::mutant;
 
@@ -29,7 +30,7 @@ pub struct Message {
     /// When its oldest row mutation was written; `None` if it has only closed timestamps.
     pub oldest_rows_ms: Option<u64>,
     /// HLC time of its last record.
-    pub closed_hlc: u64,
+    pub closed_hlc: Hlc,
     /// When that record was written.
     pub closed_ms: u64,
     /// When it was read from the feed, by the monotonic clock.
@@ -70,7 +71,7 @@ pub struct Advance {
 #[derive(Debug)]
 pub struct Window {
     acked_seq: u64,
-    acked_hlc: u64,
+    acked_hlc: Hlc,
     acked_ms: u64,
     next_seq: u64,
     limit: usize,
@@ -81,7 +82,7 @@ pub struct Window {
 
 impl Window {
     /// Creates a window that is acknowledged through `acked_seq`, whose HLC time is `acked_hlc`.
-    pub fn new(acked_seq: u64, acked_hlc: u64, limit_max: usize) -> Window {
+    pub fn new(acked_seq: u64, acked_hlc: Hlc, limit_max: usize) -> Window {
         Window {
             acked_seq,
             acked_hlc,
@@ -98,8 +99,8 @@ impl Window {
         self.acked_seq
     }
 
-    /// HLC time of the last acknowledged record; 0 before the first.
-    pub fn acked_hlc(&self) -> u64 {
+    /// HLC time of the last acknowledged record; the minimum before the first.
+    pub fn acked_hlc(&self) -> Hlc {
         self.acked_hlc
     }
 
@@ -109,7 +110,7 @@ impl Window {
     }
 
     /// A lower bound for the HLC time of the record before [`Window::next_seq`].
-    pub fn last_hlc(&self) -> u64 {
+    pub fn last_hlc(&self) -> Hlc {
         let last = self.slots.last_key_value();
         last.map_or(self.acked_hlc, |(_, slot)| slot.message.closed_hlc)
     }
@@ -288,7 +289,7 @@ mod tests {
                 first_seq,
                 last_seq,
                 acked_seq: 0,
-                prev_hlc: 0,
+                prev_hlc: Hlc::MIN,
                 codec: ShipCodec::None,
                 records: Bytes::new(),
                 records_bytes: 0,
@@ -300,7 +301,7 @@ mod tests {
             rows,
             oldest_rows_ms: (rows > 0).then_some(first_seq * 10),
             closed_ms: last_seq * 10,
-            closed_hlc: last_seq * 10,
+            closed_hlc: Hlc(last_seq * 10),
             read_at: Duration::from_secs(first_seq),
             seen_at: Duration::from_secs(first_seq),
             memory: None,
@@ -309,7 +310,7 @@ mod tests {
 
     #[test]
     fn only_the_contiguous_part_is_acknowledged() {
-        let mut window = Window::new(4, 0, 3);
+        let mut window = Window::new(4, Hlc::MIN, 3);
         window.push(message(5, 6, 2));
         window.push(message(7, 7, 0));
         window.push(message(8, 9, 1));
@@ -320,7 +321,7 @@ mod tests {
             (4, Some(50))
         );
         assert_eq!(window.succeeded(5), Advance { rows: 2, messages: 2 });
-        assert_eq!((window.acked_seq(), window.acked_hlc()), (7, 70));
+        assert_eq!((window.acked_seq(), window.acked_hlc()), (7, Hlc(70)));
         let oldest = window.oldest_rows().unwrap();
         assert_eq!((oldest.written_ms, oldest.seen_at), (Some(80), Duration::from_secs(8)));
         assert!(window.has_capacity());
@@ -333,7 +334,7 @@ mod tests {
 
     #[test]
     fn after_a_failure_one_message_at_a_time_goes_until_one_succeeds() {
-        let mut window = Window::new(0, 0, 4);
+        let mut window = Window::new(0, Hlc::MIN, 4);
         window.push(message(1, 1, 1));
         window.push(message(2, 2, 1));
         let at = Duration::from_secs(9);
@@ -351,7 +352,7 @@ mod tests {
 
     #[test]
     fn a_restart_continues_after_the_acknowledged_position() {
-        let mut window = Window::new(0, 0, 4);
+        let mut window = Window::new(0, Hlc::MIN, 4);
         window.push(message(1, 3, 1));
         window.push(message(4, 5, 1));
         window.succeeded(1);
@@ -366,7 +367,7 @@ mod tests {
         fn any_order_ends_with_all_acknowledged_once(
             order in proptest::collection::vec((0u64..6, any::<bool>()), 0..60),
         ) {
-            let mut window = Window::new(0, 0, 6);
+            let mut window = Window::new(0, Hlc::MIN, 6);
             (1..=6).for_each(|seq| window.push(message(seq, seq, 1)));
             let mut applied = std::collections::BTreeSet::new();
             let mut rows = 0;

@@ -19,12 +19,13 @@
 //! - The peer may have lost records. The bound is the age of the link, because no unapplied write is older.
 
 use std::time::Duration;
+use tidemark_base::Hlc;
 use tidemark_base::limits::{MAX_OFFSET_MS, MAX_SKEW_MS};
 
 /// A time, on the writer's clock, before which every write has an HLC at or below `hlc`; 0 if `hlc` is. Used where
 /// only the HLC is known: it can follow a peer that is ahead, and an earlier leader's clock.
-pub fn earliest_ms(hlc: u64) -> u64 {
-    (hlc >> 16).saturating_sub(MAX_OFFSET_MS + MAX_SKEW_MS)
+pub fn earliest_ms(hlc: Hlc) -> u64 {
+    hlc.ms().saturating_sub(MAX_OFFSET_MS + MAX_SKEW_MS)
 }
 
 /// A lag measurement.

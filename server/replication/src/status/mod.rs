@@ -27,7 +27,7 @@ use crate::status::watermark::Watermark;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidemark_base::TabletId;
+use tidemark_base::{Hlc, TabletId};
 use tidemark_catalog::{CatalogView, LinkState};
 
 /// A link as recorded in the catalog.
@@ -342,7 +342,7 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
     let least = |hlc: fn(&IncomingReport) -> u64, watermark: fn(&RpoReport) -> Watermark| {
         let hlc = newest.values().map(|report| hlc(report)).min().unwrap_or(0);
         if covered {
-            watermark_micros(hlc, received(), watermark)
+            watermark_micros(Hlc(hlc), received(), watermark)
         } else {
             0
         }
@@ -366,7 +366,7 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
 
 /// Dates the tablets' watermark `hlc`: the minimum over the streams, using what all nodes know about each.
 fn watermark_micros<'a>(
-    hlc: u64,
+    hlc: Hlc,
     received: impl Iterator<Item = &'a RpoReport>,
     watermark: fn(&RpoReport) -> Watermark,
 ) -> i64 {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::status::lag::earliest_ms;
+use tidemark_base::Hlc;
 
 const NOW: Now = Now {
     ms: 1_000_000,
@@ -306,15 +307,15 @@ fn a_watermark_is_never_later_than_the_peers_clock_was() {
         ..rpo_report(tablet, start, end, 0)
     };
     let hlc = 108_000 << 16;
-    let ms = |streams: &[RpoReport]| watermark_micros(hlc, streams.iter(), |stream| stream.applied) as u64 / 1_000;
+    let ms = |streams: &[RpoReport]| watermark_micros(Hlc(hlc), streams.iter(), |stream| stream.applied) as u64 / 1_000;
     let streams = [
         stream(7, "", Some("m"), 100_000),
         stream(7, "", Some("m"), 99_000),
         stream(8, "m", None, 100_200),
     ];
     assert_eq!(ms(&streams), 100_000);
-    assert_eq!(ms(&streams[..2]), earliest_ms(hlc), "a stream is missing");
-    assert_eq!(ms(&[]), earliest_ms(hlc), "after a restart");
+    assert_eq!(ms(&streams[..2]), earliest_ms(Hlc(hlc)), "a stream is missing");
+    assert_eq!(ms(&[]), earliest_ms(Hlc(hlc)), "after a restart");
 }
 
 #[test]

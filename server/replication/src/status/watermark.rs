@@ -5,6 +5,7 @@
 //! Both are fixed when a message or heartbeat arrives, so a watermark does not move while the link is down.
 
 use crate::status::lag::earliest_ms;
+use tidemark_base::Hlc;
 
 pub use tidemark_proto::replication::Watermark;
 
@@ -31,7 +32,7 @@ pub(crate) fn merge(one: Watermark, other: Watermark) -> Watermark {
 ///
 /// Receivers keep a `Watermark` only in memory, so it is missing or stale after a restart. The greatest possible
 /// lead of the HLC over either clock is then assumed.
-pub(crate) fn time_ms(watermark: Watermark, hlc: u64) -> u64 {
+pub(crate) fn time_ms(watermark: Watermark, hlc: Hlc) -> u64 {
     if watermark.origin_ms < earliest_ms(hlc) {
         return earliest_ms(hlc);
     }
@@ -52,22 +53,30 @@ mod tests {
     fn a_clock_that_is_ahead_does_not_advance_a_watermark() {
         let hlc = 108_000 << 16;
         let ahead = idle(1, 100_000, 8_000);
-        assert_eq!(time_ms(ahead, hlc), 100_000);
-        assert_eq!(time_ms(merge(ahead, idle(2, 103_000, 0)), hlc), 103_000, "corrected");
-        assert_eq!(time_ms(idle(1, 108_000, -8_000), hlc), 100_000, "the receiver is ahead");
+        assert_eq!(time_ms(ahead, Hlc(hlc)), 100_000);
+        assert_eq!(
+            time_ms(merge(ahead, idle(2, 103_000, 0)), Hlc(hlc)),
+            103_000,
+            "corrected"
+        );
+        assert_eq!(
+            time_ms(idle(1, 108_000, -8_000), Hlc(hlc)),
+            100_000,
+            "the receiver is ahead"
+        );
     }
 
     #[test]
     fn a_watermark_follows_a_clock_that_is_set_back() {
         let (before, after) = (idle(1, 100_000, 0), idle(2, 101_000, -8_000));
-        assert_eq!(time_ms(merge(before, after), 100_000 << 16), 93_000);
+        assert_eq!(time_ms(merge(before, after), Hlc::from_ms(100_000)), 93_000);
         assert_eq!(merge(after, before), merge(before, after), "reordered");
     }
 
     #[test]
     fn a_heartbeat_advances_a_watermark_without_a_record() {
         let (closed, quiet) = (idle(1, 100_000, 0), idle(1, 160_000, -250));
-        assert_eq!(time_ms(merge(closed, quiet), 100_000 << 16), 159_750);
+        assert_eq!(time_ms(merge(closed, quiet), Hlc::from_ms(100_000)), 159_750);
         assert_eq!(merge(quiet, closed), merge(closed, quiet), "reordered");
     }
 
@@ -75,21 +84,24 @@ mod tests {
     fn a_backlog_is_dated_by_its_lag() {
         // The clock is so far ahead that the records are accepted only 20 s after they were written.
         let late = of_message(1, 130_000, 20_000, 120_000, 120_050);
-        assert_eq!(time_ms(late, 130_000 << 16), 100_000);
+        assert_eq!(time_ms(late, Hlc::from_ms(130_000)), 100_000);
     }
 
     #[test]
     fn a_watermark_is_never_later_than_the_arrival() {
         let dated_before_a_step = of_message(1, 108_000, 0, 108_000, 100_000);
-        assert_eq!(time_ms(dated_before_a_step, 108_000 << 16), 100_000);
+        assert_eq!(time_ms(dated_before_a_step, Hlc::from_ms(108_000)), 100_000);
         let undated = of_message(2, 108_200, 0, 0, 100_200);
-        assert_eq!(time_ms(merge(dated_before_a_step, undated), 108_200 << 16), 100_000);
+        assert_eq!(
+            time_ms(merge(dated_before_a_step, undated), Hlc::from_ms(108_200)),
+            100_000
+        );
     }
 
     #[test]
     fn a_missing_or_stale_watermark_assumes_the_greatest_lead() {
         let hlc = 108_000 << 16;
-        assert_eq!(time_ms(Watermark::default(), hlc), 97_750);
-        assert_eq!(time_ms(idle(1, 50_000, 0), hlc), 97_750);
+        assert_eq!(time_ms(Watermark::default(), Hlc(hlc)), 97_750);
+        assert_eq!(time_ms(idle(1, 50_000, 0), Hlc(hlc)), 97_750);
     }
 }

@@ -1,9 +1,8 @@
 //! Interprets the messages of verify.proto.
 
 use std::cmp::Reverse;
-use tidemark_base::{CommitTs, RegionId, RowRange};
+use tidemark_base::{CommitTs, Hlc, RegionId, RowRange};
 use tidemark_proto::replication::{Cut, Position, Rows};
-use tidemark_runtime::hlc_ms;
 
 /// Expiry is evaluated this long after the cut. A cell that one region removes during the comparison has then expired
 /// for both.
@@ -29,7 +28,7 @@ pub(super) fn read_order(at: &Position) -> (&[u8], &str, &[u8], Reverse<i64>) {
 pub(super) fn repair_ts(cut: Cut) -> CommitTs {
     CommitTs {
         epoch: cut.epoch,
-        hlc: cut.hlc,
+        hlc: Hlc(cut.hlc),
         region: RegionId::REPAIR,
     }
 }
@@ -44,5 +43,5 @@ pub(super) fn read_ts(cut: Cut) -> CommitTs {
 
 /// The time at which TTLs are evaluated.
 pub(super) fn expiry_ms(cut: Cut) -> u64 {
-    hlc_ms(cut.hlc) + EXPIRY_LEAD_MS
+    Hlc(cut.hlc).ms() + EXPIRY_LEAD_MS
 }

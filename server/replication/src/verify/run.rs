@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Error, ErrorKind, Reason, RegionId, Result, RowRange};
+use tidemark_base::{Error, ErrorKind, Hlc, Reason, RegionId, Result, RowRange};
 use tidemark_catalog::{CatalogView, TableRecord};
 use tidemark_proto::replication::task::Step;
 use tidemark_proto::replication::{
     Cut, Family, Pinned, RegionRequest, Repair, Rows, Scan, Scanned, Splits, Task, Waiting,
 };
-use tidemark_runtime::{hlc_from_ms, hlc_ms};
+
 use tidemark_tablet::EntryBatch;
 
 /// How long tablets pin their purge horizons for a cut. It exceeds a call plus the clock offset between regions.
@@ -70,12 +70,12 @@ impl Verifier {
     ///
     /// INV-52: its logical part is the source of the repair. Runs on different nodes can therefore share a cut only if
     /// they write the same region's cells as of that cut, which are the same values.
-    fn choose_cut(&self, hlc: u64, source: Option<RegionId>) -> u64 {
+    fn choose_cut(&self, hlc: Hlc, source: Option<RegionId>) -> Hlc {
         let mut last_ms = self.last_cut_ms.lock();
         // A cut that is far ahead stems from a wrong clock, and must not delay later ones.
-        let recent_ms = Some(*last_ms).filter(|ms| ms.saturating_sub(hlc_ms(hlc)) < 1_000);
-        *last_ms = hlc_ms(hlc).max(recent_ms.unwrap_or(0)) + 1;
-        hlc_from_ms(*last_ms) + u64::from(source.map_or(0, |region| region.0))
+        let recent_ms = Some(*last_ms).filter(|ms| ms.saturating_sub(hlc.ms()) < 1_000);
+        *last_ms = hlc.ms().max(recent_ms.unwrap_or(0)) + 1;
+        Hlc::from_ms(*last_ms) + u64::from(source.map_or(0, |region| region.0))
     }
 }
 
@@ -232,7 +232,7 @@ impl<'a> Run<'a> {
         let mut cut = Cut {
             epoch: 0,
             hlc: 0,
-            pinned_until_hlc: hlc_from_ms(self.verifier.clock.now_ms() + PIN_MS),
+            pinned_until_hlc: Hlc::from_ms(self.verifier.clock.now_ms() + PIN_MS).0,
         };
         let task = Task {
             rows: rows.to_vec(),
@@ -256,7 +256,7 @@ impl<'a> Run<'a> {
         }
         let greatest = pinned.iter().map(|pinned| pinned.hlc).max().unwrap_or(0);
         let source = self.source.map(|side| self.member(side).region);
-        cut.hlc = self.verifier.choose_cut(greatest, source);
+        cut.hlc = self.verifier.choose_cut(Hlc(greatest), source).0;
         let revisions = pinned.iter().map(|pinned| pinned.revision).collect();
         Ok(Reached { cut, revisions })
     }

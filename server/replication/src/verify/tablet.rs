@@ -8,10 +8,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::resume::{CellPosition, ResumeToken};
-use tidemark_base::{CellRef, CommitTs, Error, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
+use tidemark_base::{CellRef, CommitTs, Error, Hlc, ReadSpec, Reason, RegionId, Result, RowRange, TableSchema};
 use tidemark_proto::replication::task::Step;
 use tidemark_proto::replication::{Cell, Cut, Piece, Pinned, Position, Repair, Rows, Scan, Scanned, Task, Waiting};
-use tidemark_runtime::hlc_ms;
 use tidemark_tablet::{
     Access, CancelCheck, Engine, EngineError, EntryBatch, FingerprintCursor, ReplicationState, StreamState, Tablet,
     cell_hashes, engine_error, spawn_scan,
@@ -38,7 +37,7 @@ pub(crate) async fn serve(tablet: &Tablet, task: Task) -> Result<TabletReply> {
     }
     match &task.step {
         Some(Step::Pin(())) => Ok(TabletReply::Pinned(Pinned {
-            hlc: tablet.pin_purge_horizon(task.cut.pinned_until_hlc).await?,
+            hlc: tablet.pin_purge_horizon(Hlc(task.cut.pinned_until_hlc)).await?.0,
             epoch: schema.epoch,
             ..Pinned::default()
         })),
@@ -62,7 +61,9 @@ pub(crate) async fn repair(tablet: &Tablet, Repair { cut, entry_batch }: Repair)
         EntryBatch::decode(entry_batch).and_then(|entry_batch| entry_batch.validate().map(|()| entry_batch));
     let entry_batch =
         entry_batch.map_err(|error| Error::invalid(Reason::MessageMalformed, format!("malformed repair: {error}")))?;
-    tablet.repair(entry_batch, repair_ts(cut), cut.pinned_until_hlc).await?;
+    tablet
+        .repair(entry_batch, repair_ts(cut), Hlc(cut.pinned_until_hlc))
+        .await?;
     Ok(())
 }
 
@@ -84,9 +85,9 @@ async fn wait(tablet: &Tablet, task: &Task, here: RegionId, peers: &[RegionId]) 
         if tablet.is_retired() {
             return Err(stale_cut(tablet, "the tablet has split"));
         }
-        if tablet.replication_state().closed_hlc < task.cut.hlc {
+        if tablet.replication_state().closed_hlc < Hlc(task.cut.hlc) {
             // This closes a timestamp now; an idle tablet would take its time.
-            tablet.pin_purge_horizon(task.cut.pinned_until_hlc).await?;
+            tablet.pin_purge_horizon(Hlc(task.cut.pinned_until_hlc)).await?;
         }
         waiting = waiting_for(&tablet.replication_state(), task, here, peers);
         if waiting.region.is_none() {
@@ -103,7 +104,7 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
         region: Some(region.0.into()),
         quarantined,
     };
-    if state.closed_hlc < task.cut.hlc {
+    if state.closed_hlc < Hlc(task.cut.hlc) {
         return waiting(here, false);
     }
     for &peer in peers {
@@ -111,7 +112,7 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
             let of_peer = state.streams.iter().filter(|(id, _)| id.region == peer);
             let overlapping = of_peer.map(|(_, s)| s).filter(|stream| stream.range.overlaps(&rows));
             let streams: Vec<&StreamState> = overlapping.collect();
-            let passed = streams.iter().filter(|stream| stream.complete_hlc >= task.cut.hlc);
+            let passed = streams.iter().filter(|stream| stream.complete_hlc >= Hlc(task.cut.hlc));
             let mut ranges: Vec<_> = passed.map(|s| (&s.range.start[..], s.range.end.as_deref())).collect();
             ranges.sort();
             if ranges.len() < streams.len() || !covers(&ranges, &rows.start, rows.end.as_deref()) {
@@ -125,7 +126,7 @@ fn waiting_for(state: &ReplicationState, task: &Task, here: RegionId, peers: &[R
 /// True if garbage collection cannot have removed anything that a read at the cut returns. Expiry follows the log's
 /// clock, which is never ahead of the greatest HLC value. The read must also have skipped no entry of a later epoch.
 fn is_intact(state: &ReplicationState, cut: Cut) -> bool {
-    state.greatest_epoch <= cut.epoch && state.purge_horizon < read_ts(cut) && hlc_ms(state.hlc_max) < expiry_ms(cut)
+    state.greatest_epoch <= cut.epoch && state.purge_horizon < read_ts(cut) && state.hlc_max.ms() < expiry_ms(cut)
 }
 
 type Reduce = fn(&mut Reading<'_>) -> std::result::Result<(), EngineError>;
@@ -337,7 +338,7 @@ fn size(cell: &CellRef<'_>) -> u64 {
 mod tests {
     use super::*;
     use crate::verify::messages::rows_of;
-    use tidemark_runtime::hlc_from_ms;
+    use tidemark_base::Hlc;
     use tidemark_tablet::StreamId;
 
     const CUT: Cut = Cut {
@@ -357,8 +358,8 @@ mod tests {
                 end: range.1.map(Bytes::from),
             },
             contiguous_seq: 1,
-            applied_hlc: u64::MAX,
-            complete_hlc: hlc,
+            applied_hlc: Hlc::MAX,
+            complete_hlc: Hlc(hlc),
             ahead: Vec::new(),
             quarantined_rows: 0,
             rows_applied: 0,
@@ -377,7 +378,7 @@ mod tests {
         let blocker = |state: &ReplicationState| waiting_for(state, &task, RegionId(1), &[2, 3].map(RegionId)).region;
         let mut state = ReplicationState::default();
         assert_eq!(blocker(&state), Some(1));
-        state.closed_hlc = CUT.hlc;
+        state.closed_hlc = Hlc(CUT.hlc);
         set_stream(&mut state, 2, ("", Some("m")), CUT.hlc);
         assert_eq!(blocker(&state), Some(2), "a stream is still unknown");
         set_stream(&mut state, 2, ("m", None), CUT.hlc - 1);
@@ -393,7 +394,7 @@ mod tests {
     fn a_cut_covers_earlier_epochs_and_is_void_in_a_later_one() {
         let mut state = ReplicationState::default();
         let mut write = read_ts(CUT);
-        (write.epoch, write.hlc) = (3, CUT.hlc - 1);
+        (write.epoch, write.hlc) = (3, Hlc(CUT.hlc - 1));
         assert!(write < read_ts(CUT) && write < repair_ts(CUT));
         state.greatest_epoch = 3;
         assert!(is_intact(&state, CUT));
@@ -405,9 +406,9 @@ mod tests {
     fn a_read_is_void_once_purging_or_expiry_may_have_reached_it() {
         let mut state = ReplicationState::default();
         assert!(is_intact(&state, CUT));
-        state.hlc_max = hlc_from_ms(expiry_ms(CUT));
+        state.hlc_max = Hlc::from_ms(expiry_ms(CUT));
         assert!(!is_intact(&state, CUT));
-        (state.hlc_max, state.purge_horizon) = (CUT.hlc, repair_ts(CUT));
+        (state.hlc_max, state.purge_horizon) = (Hlc(CUT.hlc), repair_ts(CUT));
         assert!(!is_intact(&state, CUT));
     }
 }

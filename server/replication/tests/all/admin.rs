@@ -344,7 +344,7 @@ async fn commit_timestamps_from_the_future_block_the_stream() {
         .max();
     let ahead = Duration::from_secs(1_800).as_millis() as u64;
     let now_ms = tidemark_runtime::Clock::now_ms(&*west.clock);
-    assert!(hlc_max.unwrap() >> 16 < now_ms + ahead, "the local clock was not moved");
+    assert!(hlc_max.unwrap().ms() < now_ms + ahead, "the local clock was not moved");
     west.skew(Duration::from_secs(3_600));
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 1);

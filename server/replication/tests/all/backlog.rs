@@ -102,7 +102,7 @@ async fn an_idle_link_stays_current_without_records_and_notices_a_dead_peer() {
     let closed_micros = |region: &Region| {
         let tablets = region.tablets("t");
         let closed = tablets.iter().map(|tablet| tablet.replication_state().closed_hlc).max();
-        (closed.unwrap() >> 16) as i64 * 1_000
+        closed.unwrap().ms() as i64 * 1_000
     };
     west.until_status("t", "the watermark passes the last record", |link| {
         let incoming = &link.incoming;

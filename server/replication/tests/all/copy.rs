@@ -4,7 +4,7 @@ use crate::support::{Region, Wire, east_and_west, until, until_equal};
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason};
+use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Hlc, Reason};
 use tidemark_catalog::{Command, LinkChange};
 use tidemark_replication::{LinkReport, ShipCodec, ShipCopy, StreamState};
 use tidemark_runtime::{Clock, RngSource};
@@ -249,7 +249,7 @@ async fn an_entry_batch_of_another_link_or_round_or_with_bad_contents_is_rejecte
         timestamp: 1,
         commit_ts: CommitTs {
             epoch: 0,
-            hlc: (west.clock.now_ms() + 3_600_000) << 16,
+            hlc: Hlc::from_ms(west.clock.now_ms() + 3_600_000),
             region: east.id,
         },
         value: "v".into(),

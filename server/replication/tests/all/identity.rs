@@ -3,7 +3,7 @@
 use crate::support::*;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidemark_base::{CommitTs, NodeId, Reason, RowRange};
+use tidemark_base::{CommitTs, Hlc, NodeId, Reason, RowRange};
 use tidemark_catalog::{Command, RolledBack};
 use tidemark_replication::batch::{BatchRecord, encode_batch};
 use tidemark_replication::{LinkReport, RegionIdentity, ReleaseTable, Ship, ShipCodec, StreamState};
@@ -39,7 +39,7 @@ fn release_from(region: &Region) -> ReleaseTable {
 fn from_another_history(east: &Region, west: &Region, seq: u64) -> Ship {
     let commit_ts = CommitTs {
         epoch: 0,
-        hlc: (east.clock.now_ms() + 2_000) << 16,
+        hlc: Hlc::from_ms(east.clock.now_ms() + 2_000),
         region: east.id,
     };
     let body = FeedEntry::ClosedTimestamp { commit_ts }.encode();
@@ -60,7 +60,7 @@ fn from_another_history(east: &Region, west: &Region, seq: u64) -> Ship {
         first_seq: 1,
         last_seq: seq,
         acked_seq: 0,
-        prev_hlc: 0,
+        prev_hlc: Hlc::MIN,
         codec: ShipCodec::None,
         records_bytes: records.len() as u64,
         records: records.into(),

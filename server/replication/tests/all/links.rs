@@ -4,7 +4,7 @@
 use crate::support::{Region, Wires, cell, east_and_west, replication, tablet_settings, until, until_equal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Reason, RegionId, RowRange, TableId, TabletId};
+use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Hlc, Reason, RegionId, RowRange, TableId, TabletId};
 use tidemark_catalog::{Command, FamilySpec, PeerRecord, SyncPhase};
 use tidemark_replication::batch::{BatchRecord, encode_batch};
 use tidemark_replication::{RegionIdentity, ReplicationSettings, Ship, ShipCodec, StreamState};
@@ -15,7 +15,7 @@ use tidemark_tablet::{FeedEntry, PeerQuarantine};
 fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Ship {
     let first = CommitTs {
         epoch: 0,
-        hlc: east.clock.now_ms() << 16,
+        hlc: Hlc::from_ms(east.clock.now_ms()),
         region: RegionId(1),
     };
     let entry = FeedEntry::Write {
@@ -40,7 +40,7 @@ fn delayed_message(east: &Region, from_table: TableId, to_table: TableId) -> Shi
         first_seq: 1,
         last_seq: 1,
         acked_seq: 0,
-        prev_hlc: 0,
+        prev_hlc: Hlc::MIN,
         codec: ShipCodec::None,
         records_bytes: encoded.len() as u64,
         records: encoded.into(),

@@ -2,7 +2,7 @@
 
 use crate::support::{Region, cell, east_and_west};
 use bytes::Bytes;
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange, TabletId};
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, RowRange, TabletId};
 use tidemark_replication::batch::{BatchRecord, encode_batch};
 use tidemark_replication::settings::SHIP_BATCH_BYTES_MAX;
 use tidemark_replication::{RegionIdentity, Ship, ShipCodec};
@@ -21,7 +21,7 @@ fn record(seq: u64, body: Bytes) -> BatchRecord {
 fn write(region: &Region, seq: u64, row: &str) -> BatchRecord {
     let first = CommitTs {
         epoch: 0,
-        hlc: (region.clock.now_ms() << 16) + seq,
+        hlc: Hlc::from_ms(region.clock.now_ms()) + seq,
         region: RegionId(1),
     };
     let entry = FeedEntry::Write {
@@ -53,7 +53,7 @@ fn ship(west: &Region, records: &[BatchRecord]) -> Ship {
         first_seq: 1,
         last_seq: records.last().unwrap().seq,
         acked_seq: 0,
-        prev_hlc: 0,
+        prev_hlc: Hlc::MIN,
         codec: ShipCodec::None,
         records_bytes: encoded.len() as u64,
         records: encoded.into(),

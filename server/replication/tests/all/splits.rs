@@ -4,7 +4,7 @@ use crate::support::*;
 use std::sync::atomic::Ordering;
 use tidemark_base::{BatchBuilder, FamilyId, RowRange, TimestampRange};
 use tidemark_replication::StreamState;
-use tidemark_runtime::{Clock, hlc_ms};
+use tidemark_runtime::Clock;
 
 /// Writes one batch with a row under each of the letters.
 async fn put_letters(region: &Region, letters: &str, suffix: &str) -> u64 {
@@ -71,7 +71,7 @@ async fn both_regions_split_while_partitioned_and_apply_each_row_once() {
         let mut horizons = tablets
             .iter()
             .map(|tablet| tablet.replication_state().purge_horizon.hlc);
-        horizons.all(|hlc| hlc_ms(hlc) > split_ms)
+        horizons.all(|hlc| hlc.ms() > split_ms)
     })
     .await;
     east.stop().await;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::schema::{Layout, ReplicationMode};
 use tidemark_base::{
-    BatchBuilder, CellRef, CommitTs, FamilyId, PackedBatch, Reason, RegionId, RowRange, Scope, TimestampRange,
+    BatchBuilder, CellRef, CommitTs, FamilyId, Hlc, PackedBatch, Reason, RegionId, RowRange, Scope, TimestampRange,
 };
 use tidemark_catalog::{Command, FamilySpec, RequestId};
 use tidemark_replication::verify::DifferenceKind::{self, Changed, Extra, Missing, Rewritten, Unreadable};
@@ -20,7 +20,7 @@ const SERIES: Layout = Layout::Series {
 /// Below every commit timestamp that a tablet assigns.
 const OLD: CommitTs = CommitTs {
     epoch: 0,
-    hlc: 1 << 16,
+    hlc: Hlc::from_ms(1),
     region: RegionId(9),
 };
 
@@ -257,7 +257,7 @@ async fn live_overwrites_and_deletes_with_garbage_collection_raise_no_alarm() {
         // The first hold keeps the horizons where they are, so let them advance before it.
         let has_purged = |region: &Region| {
             let mut tablets = region.tablets(TABLE).into_iter();
-            tablets.all(|tablet| tablet.replication_state().purge_horizon.hlc > 0)
+            tablets.all(|tablet| tablet.replication_state().purge_horizon.hlc > Hlc::MIN)
         };
         until("garbage is collected", || {
             writes.load(Ordering::Relaxed) > 100 && has_purged(&east) && has_purged(&west)
@@ -294,7 +294,7 @@ async fn a_repair_keeps_newer_writes() {
             west.tablets(TABLE)[0].now_micros() as u64 / 1_000,
         );
         until("west has closed the cut", || {
-            tablet.replication_state().closed_hlc >> 16 > now_ms + 2
+            tablet.replication_state().closed_hlc.ms() > now_ms + 2
         })
         .await;
         west.write(TABLE, &cell("a", "m", "newer")).await;

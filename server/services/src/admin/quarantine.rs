@@ -275,7 +275,7 @@ fn wire_entry(
     entry: &QuarantineEntry,
 ) -> v1::QuarantineEntry {
     let id = id_of(tablet, entry.stream, entry.seq);
-    let oldest_ms = entry.oldest_hlc >> 16;
+    let oldest_ms = entry.oldest_hlc.ms();
     let discard_command =
         format!("tidemark replication quarantine discard {table} --peer {peer} --entry {id} --accept-loss");
     let action = if entry.unreadable {

@@ -2,7 +2,7 @@
 
 use super::region_id;
 use bytes::Bytes;
-use tidemark_base::Result;
+use tidemark_base::{Hlc, Result};
 use tidemark_proto::internal as wire;
 use tidemark_tablet::{QuarantineEntry, QuarantinePage, StreamId};
 
@@ -11,7 +11,7 @@ pub(crate) fn wire_page(page: QuarantinePage) -> wire::QuarantineResponse {
     let record = |entry: QuarantineEntry| wire::QuarantinedRecord {
         id: Some(wire_record_id(entry.stream, entry.seq)),
         rows: entry.rows,
-        oldest_hlc: entry.oldest_hlc,
+        oldest_hlc: entry.oldest_hlc.0,
         unreadable: entry.unreadable,
         cause: entry.cause,
         bytes: entry.bytes,
@@ -31,7 +31,7 @@ pub(crate) fn page_from(response: wire::QuarantineResponse) -> Result<Quarantine
             stream,
             seq,
             rows: record.rows,
-            oldest_hlc: record.oldest_hlc,
+            oldest_hlc: Hlc(record.oldest_hlc),
             unreadable: record.unreadable,
             cause: record.cause,
             bytes: record.bytes,
@@ -76,7 +76,7 @@ mod tests {
                 stream,
                 seq: 7,
                 rows: 3,
-                oldest_hlc: 5 << 16,
+                oldest_hlc: Hlc::from_ms(5),
                 unreadable: false,
                 cause: Reason::FamilyNotFound.to_string(),
                 bytes: 99,

@@ -2,7 +2,7 @@
 
 use super::row_range;
 use super::table::region_id;
-use tidemark_base::{Error, Reason, ReplicationMode, Result, TableId, TabletId};
+use tidemark_base::{Error, Hlc, Reason, ReplicationMode, Result, TableId, TabletId};
 use tidemark_catalog::{Ownership, RolledBack, TableFamilies};
 use tidemark_proto::{region as wire, v1};
 use tidemark_replication::ShipCopy;
@@ -134,7 +134,7 @@ pub fn wire_ship(ship: Ship) -> wire::ShipRequest {
         first_seq: ship.first_seq,
         last_seq: ship.last_seq,
         acked_seq: ship.acked_seq,
-        prev_hlc: ship.prev_hlc,
+        prev_hlc: ship.prev_hlc.0,
         codec: ship.codec.code(),
         records: ship.records,
         records_bytes: ship.records_bytes,
@@ -164,7 +164,7 @@ pub fn ship(request: wire::ShipRequest) -> Result<Ship> {
         first_seq: request.first_seq,
         last_seq: request.last_seq,
         acked_seq: request.acked_seq,
-        prev_hlc: request.prev_hlc,
+        prev_hlc: Hlc(request.prev_hlc),
         codec,
         records: request.records,
         records_bytes: request.records_bytes,
@@ -221,7 +221,7 @@ pub fn wire_shipped(shipped: Shipped) -> wire::ShipResponse {
         rows_quarantined: shipped.rows_quarantined,
         clock_ahead: shipped.clock_quarantine,
         cause: shipped.cause,
-        complete_hlc: shipped.complete_hlc,
+        complete_hlc: shipped.complete_hlc.0,
         responded_at_ms: shipped.responded_at_ms,
         late_below: shipped.late_below,
         promoted: shipped.promoted,
@@ -233,7 +233,7 @@ pub fn shipped(response: wire::ShipResponse) -> Shipped {
     Shipped {
         applied_seq: response.applied_seq,
         rows_quarantined: response.rows_quarantined,
-        complete_hlc: response.complete_hlc,
+        complete_hlc: Hlc(response.complete_hlc),
         clock_quarantine: response.clock_ahead,
         cause: response.cause,
         responded_at_ms: response.responded_at_ms,
@@ -276,7 +276,7 @@ mod tests {
             first_seq: 3,
             last_seq: 9,
             acked_seq: 1,
-            prev_hlc: 2,
+            prev_hlc: Hlc(2),
             codec: ShipCodec::Zstd,
             records: "bytes".into(),
             records_bytes: 100,
@@ -316,7 +316,7 @@ mod tests {
         let response = Shipped {
             applied_seq: 1,
             rows_quarantined: 2,
-            complete_hlc: 3,
+            complete_hlc: Hlc(3),
             clock_quarantine: true,
             cause: "c".into(),
             responded_at_ms: 4,

@@ -6,7 +6,7 @@ use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, RowRange};
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, RowRange};
 use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::{BackupMark, BackupPage, BackupPageRequest, BackupPosition, BackupRecord, Tablet};
@@ -93,7 +93,7 @@ fn position(wire: &v1::BackupPosition) -> BackupPosition {
     BackupPosition {
         cut: CommitTs {
             epoch: wire.cut_epoch,
-            hlc: wire.cut_hlc,
+            hlc: Hlc(wire.cut_hlc),
             region: RegionId(u16::MAX),
         },
         replaced: wire.replaced,
@@ -104,7 +104,7 @@ fn position(wire: &v1::BackupPosition) -> BackupPosition {
 fn wire_position(position: BackupPosition) -> v1::BackupPosition {
     v1::BackupPosition {
         cut_epoch: position.cut.epoch,
-        cut_hlc: position.cut.hlc,
+        cut_hlc: position.cut.hlc.0,
         replaced: position.replaced,
         after: position.after,
     }

@@ -107,7 +107,7 @@ pub(crate) fn check_stored(state: &TabletState, engine: &dyn Engine) -> Result<(
 mod tests {
     use super::*;
     use crate::apply::machine::apply_entries;
-    use tidemark_base::{CommitTs, NodeId, RowRange};
+    use tidemark_base::{CommitTs, Hlc, NodeId, RowRange};
     use tidemark_consensus::{ApplyError, Entry, LogPosition, Payload};
     use tidemark_engine::MemoryEngine;
 
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn each_violation_is_named() {
         let horizon = CommitTs {
-            hlc: 5,
+            hlc: Hlc(5),
             ..CommitTs::MIN
         };
         let before = Positions {
@@ -125,9 +125,9 @@ mod tests {
             acked_seq: 5,
             is_retired: false,
             apply: ApplyState {
-                hlc_max: 9,
+                hlc_max: Hlc(9),
                 last_commit_ts: horizon,
-                closed_hlc: 5,
+                closed_hlc: Hlc(5),
                 feed_first: 5,
                 feed_next: 9,
                 last_rows_seq: 5,
@@ -151,16 +151,16 @@ mod tests {
         rejects("index did not advance", |p| p.index = Some(1));
         rejects("revision decreased", |p| p.revision = 0);
         rejects("epoch decreased", |p| p.epoch = 0);
-        rejects("clock decreased", |p| p.apply.hlc_max = 8);
-        rejects("timestamp decreased", |p| p.apply.closed_hlc = 4);
-        rejects("timestamp is in the future", |p| p.apply.closed_hlc = 10);
+        rejects("clock decreased", |p| p.apply.hlc_max = Hlc(8));
+        rejects("timestamp decreased", |p| p.apply.closed_hlc = Hlc(4));
+        rejects("timestamp is in the future", |p| p.apply.closed_hlc = Hlc(10));
         rejects("start decreased", |p| p.apply.feed_first = 4);
         rejects("end decreased", |p| p.apply.feed_next = 8);
         rejects("starts after", |p| p.apply.feed_first = 10);
         rejects("write is beyond", |p| p.apply.last_rows_seq = 9);
         rejects("acknowledgement is beyond", |p| p.acked_seq = 9);
-        rejects("horizon decreased", |p| p.apply.purge_horizon.hlc = 4);
-        rejects("horizon is in the future", |p| p.apply.purge_horizon.hlc = 10);
+        rejects("horizon decreased", |p| p.apply.purge_horizon.hlc = Hlc(4));
+        rejects("horizon is in the future", |p| p.apply.purge_horizon.hlc = Hlc(10));
     }
 
     #[test]

@@ -26,12 +26,12 @@ use crate::{clock_lead, error, mutants};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidemark_base::{CellRef, TombstoneRef, VersionLimit};
+use tidemark_base::{CellRef, Hlc, TombstoneRef, VersionLimit};
 use tidemark_base::{CommitTs, Error, FamilyId, MutationRef, PackedBatch, RowRange, RowRef, Scope, TableSchema};
 use tidemark_consensus::{LogPosition, StateMachineFault};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Engine, EngineError, WriteBatch};
-use tidemark_runtime::{hlc_ms, mutant};
+use tidemark_runtime::mutant;
 
 /// Batch size at which the batch is committed between two entries.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -163,7 +163,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Moves the deletes at or below `hlc` to the summary of purged ones.
-    pub(crate) fn mark_purged(&mut self, hlc: u64) {
+    pub(crate) fn mark_purged(&mut self, hlc: Hlc) {
         let (purged, recent) = self.state.recent_deletes.split(hlc);
         if purged.is_empty() {
             return;
@@ -251,7 +251,7 @@ impl<'a> ApplyContext<'a> {
         let apply_state = &mut self.state.apply_state;
         if first.hlc <= apply_state.hlc_max {
             return Err(fault(format!(
-                "INV-20: local commit timestamp {first:?} is not above the applied hlc {}",
+                "INV-20: local commit timestamp {first:?} is not above the applied hlc {:?}",
                 apply_state.hlc_max
             )));
         }
@@ -393,7 +393,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Stores the request ID of a peer's conditional write of `row`, unless it has expired or is known.
     pub(crate) fn store_remote_response(&mut self, request_id: &ConditionalRequestId, row: &RowRef<'_>) {
-        let now_ms = hlc_ms(self.state.apply_state.hlc_max);
+        let now_ms = self.state.apply_state.hlc_max.ms();
         if request_id.params.expiry_ms > now_ms && !self.state.request_ids.contains(&request_id.params.request_id) {
             self.store_response(
                 &request_id.params,
@@ -408,7 +408,7 @@ impl<'a> ApplyContext<'a> {
     /// `batch`, which was committed at `first`. A backlog from a peer is too old to be retried, and is not recorded.
     pub(crate) fn store_batch_request_id(&mut self, request_id: RequestId, first: CommitTs, batch: &PackedBatch) {
         let expiry_ms = first.ms().saturating_add(batch_request_ids::RETENTION_MS);
-        if expiry_ms <= hlc_ms(self.state.apply_state.hlc_max) {
+        if expiry_ms <= self.state.apply_state.hlc_max.ms() {
             return;
         }
         let Some(keys) = KeyInterval::of(batch.rows()) else {
@@ -429,11 +429,7 @@ impl<'a> ApplyContext<'a> {
     /// Evicts batch request IDs by log time and size. Only commands that are proposed anyway call this, so that an idle
     /// tablet stays idle.
     pub(crate) fn evict_batch_request_ids(&mut self) {
-        for order in self
-            .state
-            .batch_request_ids
-            .evict(hlc_ms(self.state.apply_state.hlc_max))
-        {
+        for order in self.state.batch_request_ids.evict(self.state.apply_state.hlc_max.ms()) {
             self.batch.delete_state(&batch_request_ids::key(order));
         }
     }

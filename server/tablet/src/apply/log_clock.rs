@@ -13,7 +13,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
-use tidemark_base::CommitTs;
+use tidemark_base::{CommitTs, Hlc};
 use tidemark_runtime::{Clock, SharedClock};
 
 /// The clock given to an engine's background compaction. It reads `i64::MIN` until it is first advanced.
@@ -56,7 +56,7 @@ pub(crate) fn evaluation_micros(commit_ts: CommitTs) -> i64 {
 }
 
 /// The log time, in microseconds, of a log whose greatest commit timestamp has this hlc.
-pub(crate) fn log_micros(hlc_max: u64) -> i64 {
+pub(crate) fn log_micros(hlc_max: Hlc) -> i64 {
     evaluation_micros(CommitTs {
         hlc: hlc_max,
         ..CommitTs::MIN
@@ -66,19 +66,19 @@ pub(crate) fn log_micros(hlc_max: u64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_runtime::{ManualClock, hlc_from_ms};
+    use tidemark_runtime::ManualClock;
 
     #[test]
     fn follows_the_log_but_never_passes_the_wall_clock() {
         let wall = ManualClock::new(5_000_000);
         let time = LogClock::new(wall.shared());
         assert_eq!(time.now_micros(), i64::MIN);
-        time.advance(log_micros(hlc_from_ms(3_000)));
+        time.advance(log_micros(Hlc::from_ms(3_000)));
         assert_eq!(time.now_micros(), 3_000_000);
         time.advance(2_000_000);
         assert_eq!(time.now_micros(), 3_000_000);
         time.advance(9_000_000);
         assert_eq!(time.now_micros(), 5_000_000);
-        assert_eq!(log_micros(u64::MAX), (u64::MAX >> 16) as i64 * 1_000);
+        assert_eq!(log_micros(Hlc::MAX), (u64::MAX >> 16) as i64 * 1_000);
     }
 }

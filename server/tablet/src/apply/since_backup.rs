@@ -8,16 +8,16 @@
 
 use crate::apply::state::TabletState;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{CommitTs, VersionLimit};
+use tidemark_base::{CommitTs, Hlc, VersionLimit};
 use tidemark_engine::entry_batch::EntryBatch;
 
 /// What has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SinceBackup {
     /// No cell has a smaller hlc, except in rows that `delete_hlc` selects.
-    pub(crate) row_hlc: u64,
+    pub(crate) row_hlc: Hlc,
     /// No tombstone or limit entry has a smaller hlc.
-    pub(crate) delete_hlc: u64,
+    pub(crate) delete_hlc: Hlc,
     /// An entry is of an earlier epoch than one before it, so hlc order may not be commit order.
     pub(crate) is_late: bool,
     /// A limit entry may differ from the limit before it.
@@ -26,8 +26,8 @@ pub(crate) struct SinceBackup {
 
 impl SinceBackup {
     pub(crate) const NONE: SinceBackup = SinceBackup {
-        row_hlc: u64::MAX,
-        delete_hlc: u64::MAX,
+        row_hlc: Hlc::MAX,
+        delete_hlc: Hlc::MAX,
         is_late: false,
         changes_limit: false,
     };
@@ -40,14 +40,18 @@ impl SinceBackup {
     }
 
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        out.extend([self.row_hlc, self.delete_hlc].map(u64::to_le_bytes).as_flattened());
+        out.extend(
+            [self.row_hlc, self.delete_hlc]
+                .map(|hlc| hlc.0.to_le_bytes())
+                .as_flattened(),
+        );
         out.extend([self.is_late, self.changes_limit].map(u8::from));
     }
 
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<SinceBackup, Malformed> {
         Ok(SinceBackup {
-            row_hlc: r.u64()?,
-            delete_hlc: r.u64()?,
+            row_hlc: Hlc(r.u64()?),
+            delete_hlc: Hlc(r.u64()?),
             is_late: r.u8()? != 0,
             changes_limit: r.u8()? != 0,
         })
@@ -98,7 +102,7 @@ impl TabletState {
         let common_hlc = peers
             .map(|peer| self.sync.peer(*peer).common.hlc())
             .min()
-            .unwrap_or(u64::MAX);
+            .unwrap_or(Hlc::MAX);
         let (purged, mut last) = (self.purged_deletes.clone(), (Vec::new(), false));
         entry_batch.visit_commits(|row, commit_ts| {
             if commit_ts.hlc <= common_hlc && last.0 != row {

@@ -42,7 +42,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
+use tidemark_base::{CommitTs, Hlc, RegionId, RowRange, TableSchema};
 use tidemark_consensus::{AppliedState, StateMachineFault};
 use tidemark_engine::Engine;
 use tidemark_runtime::mutant;
@@ -67,11 +67,11 @@ pub(crate) fn fault(what: impl std::fmt::Display) -> StateMachineFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ApplyState {
     /// The greatest hlc of any applied commit timestamp, local or remote (R7).
-    pub(crate) hlc_max: u64,
+    pub(crate) hlc_max: Hlc,
     /// The greatest commit timestamp of a local row.
     pub(crate) last_commit_ts: CommitTs,
     /// The closed timestamp: no further local write will commit at or below this hlc.
-    pub(crate) closed_hlc: u64,
+    pub(crate) closed_hlc: Hlc,
     /// Sequence number of the first retained feed record, if there is one.
     pub(crate) feed_first: u64,
     /// Sequence number of the next feed record.
@@ -91,9 +91,9 @@ pub(crate) struct ApplyState {
 impl ApplyState {
     fn new() -> ApplyState {
         ApplyState {
-            hlc_max: 0,
+            hlc_max: Hlc::MIN,
             last_commit_ts: CommitTs::MIN,
-            closed_hlc: 0,
+            closed_hlc: Hlc::MIN,
             feed_first: 1,
             feed_next: 1,
             last_rows_seq: 0,
@@ -106,10 +106,10 @@ impl ApplyState {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
-        out.extend_from_slice(&self.hlc_max.to_le_bytes());
+        out.extend_from_slice(&self.hlc_max.0.to_le_bytes());
         put_commit_ts(&mut out, self.last_commit_ts);
         for value in [
-            self.closed_hlc,
+            self.closed_hlc.0,
             self.feed_first,
             self.feed_next,
             self.last_rows_seq,
@@ -119,8 +119,8 @@ impl ApplyState {
         }
         put_commit_ts(&mut out, self.purge_horizon);
         out.extend_from_slice(&self.entries.epoch.to_le_bytes());
-        out.extend_from_slice(&self.entries.hlc.to_le_bytes());
-        out.extend_from_slice(&self.entries.older_hlc.to_le_bytes());
+        out.extend_from_slice(&self.entries.hlc.0.to_le_bytes());
+        out.extend_from_slice(&self.entries.older_hlc.0.to_le_bytes());
         self.since_backup.put(&mut out);
         out
     }
@@ -131,9 +131,9 @@ impl ApplyState {
             return Err(Malformed("not an apply state of format 1"));
         }
         let apply_state = ApplyState {
-            hlc_max: r.u64()?,
+            hlc_max: Hlc(r.u64()?),
             last_commit_ts: get_commit_ts(&mut r)?,
-            closed_hlc: r.u64()?,
+            closed_hlc: Hlc(r.u64()?),
             feed_first: r.u64()?,
             feed_next: r.u64()?,
             last_rows_seq: r.u64()?,
@@ -141,8 +141,8 @@ impl ApplyState {
             purge_horizon: get_commit_ts(&mut r)?,
             entries: EntryBounds {
                 epoch: r.u32()?,
-                hlc: r.u64()?,
-                older_hlc: r.u64()?,
+                hlc: Hlc(r.u64()?),
+                older_hlc: Hlc(r.u64()?),
             },
             since_backup: SinceBackup::read(&mut r)?,
         };
@@ -157,7 +157,7 @@ pub(crate) struct Ack {
     /// The peer has every record up to this sequence number.
     pub(crate) seq: u64,
     /// The peer therefore has every local write up to this hlc.
-    pub(crate) hlc: u64,
+    pub(crate) hlc: Hlc,
     /// It also has every local write from before this epoch.
     pub(crate) epoch: u32,
     /// How much of the acknowledged data is in the peer's quarantine.
@@ -167,7 +167,12 @@ pub(crate) struct Ack {
 impl Ack {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
-        for value in [self.seq, self.hlc, self.quarantine.rows, self.quarantine.complete_hlc] {
+        for value in [
+            self.seq,
+            self.hlc.0,
+            self.quarantine.rows,
+            self.quarantine.complete_hlc.0,
+        ] {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out.extend_from_slice(&self.epoch.to_le_bytes());
@@ -181,10 +186,10 @@ impl Ack {
         }
         let ack = Ack {
             seq: r.u64()?,
-            hlc: r.u64()?,
+            hlc: Hlc(r.u64()?),
             quarantine: PeerQuarantine {
                 rows: r.u64()?,
-                complete_hlc: r.u64()?,
+                complete_hlc: Hlc(r.u64()?),
             },
             epoch: r.u32()?,
         };
@@ -342,11 +347,11 @@ impl TabletState {
     }
 
     /// The origin hlc through which every row of the stream has been applied here.
-    pub(crate) fn complete_hlc(&self, stream: StreamId) -> u64 {
-        let applied = self.cursors.get(&stream).map_or(0, |c| c.applied_hlc);
+    pub(crate) fn complete_hlc(&self, stream: StreamId) -> Hlc {
+        let applied = self.cursors.get(&stream).map_or(Hlc::MIN, |c| c.applied_hlc);
         mutant!(QuarantineNotCounted => return applied);
         let below = self.quarantines_of(stream).filter_map(|id| self.pins.oldest_hlc(id));
-        let below = below.min().map(|hlc| hlc.saturating_sub(1));
+        let below = below.min().map(|hlc| hlc.previous());
         below.map_or(applied, |below| applied.min(below))
     }
 
@@ -444,29 +449,29 @@ mod tests {
     #[test]
     fn apply_state_has_the_documented_bytes() {
         let apply_state = ApplyState {
-            hlc_max: 1,
+            hlc_max: Hlc(1),
             last_commit_ts: CommitTs {
                 epoch: 0,
-                hlc: 2,
+                hlc: Hlc(2),
                 region: RegionId(3),
             },
-            closed_hlc: 4,
+            closed_hlc: Hlc(4),
             feed_first: 5,
             feed_next: 6,
             last_rows_seq: 7,
             rows_applied: 8,
             purge_horizon: CommitTs {
-                hlc: 9,
+                hlc: Hlc(9),
                 ..CommitTs::MIN
             },
             entries: EntryBounds {
                 epoch: 10,
-                hlc: 11,
-                older_hlc: 12,
+                hlc: Hlc(11),
+                older_hlc: Hlc(12),
             },
             since_backup: SinceBackup {
-                row_hlc: 13,
-                delete_hlc: 14,
+                row_hlc: Hlc(13),
+                delete_hlc: Hlc(14),
                 is_late: true,
                 changes_limit: false,
             },
@@ -487,11 +492,11 @@ mod tests {
     fn acknowledgements_have_the_documented_bytes() {
         let ack = Ack {
             seq: 1,
-            hlc: 2,
+            hlc: Hlc(2),
             epoch: 5,
             quarantine: PeerQuarantine {
                 rows: 3,
-                complete_hlc: 4,
+                complete_hlc: Hlc(4),
             },
         };
         let mut golden = vec![1];

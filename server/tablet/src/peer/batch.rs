@@ -30,7 +30,7 @@ use crate::peer::retention::RetentionChange;
 use crate::peer::write_request_id::{self, WriteRequestId};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{CommitTs, PackedBatch, RowRange, limits};
+use tidemark_base::{CommitTs, Hlc, PackedBatch, RowRange, limits};
 use tidemark_engine::entry_batch::EntryBatch;
 
 /// Maximum size of an encoded remote batch: one maximum-size record, or a message of several small ones.
@@ -50,7 +50,7 @@ pub struct RemoteBatch {
     /// Last record covered.
     pub last_seq: u64,
     /// The origin's closed timestamp as of `last_seq`.
-    pub closed_hlc: u64,
+    pub closed_hlc: Hlc,
     /// The epoch of that timestamp. No later record has an earlier one.
     pub closed_epoch: u32,
     /// The evidence for detecting a rollback.
@@ -98,7 +98,7 @@ pub struct RemoteOutcome {
     /// This tablet has accepted every record up to this sequence number.
     pub contiguous_seq: u64,
     /// The origin hlc through which every row has been applied here.
-    pub complete_hlc: u64,
+    pub complete_hlc: Hlc,
     /// Rows applied by this call.
     pub rows_applied: u64,
     /// Rows of this stream and of its ancestors that are in quarantine after this call.
@@ -128,11 +128,11 @@ impl RemotePart {
 
 impl RemoteBatch {
     /// The greatest hlc in the batch. The local clock must pass it before assigning another commit timestamp (R7).
-    pub fn greatest_hlc(&self) -> u64 {
+    pub fn greatest_hlc(&self) -> Hlc {
         let rows = self.parts.iter().map(|p| p.last_commit_ts().hlc);
         let changes = self.retention.iter().map(|(_, change)| change.report.commit_ts.hlc);
         let entries = self.entries.iter().map(|(_, entry_batch)| entry_batch.greatest_hlc());
-        rows.chain(changes).chain(entries).max().unwrap_or(0)
+        rows.chain(changes).chain(entries).max().unwrap_or(Hlc::MIN)
     }
 
     /// A lower bound for the commit timestamp of every entry in the batch.
@@ -151,7 +151,7 @@ impl RemoteBatch {
         out.extend_from_slice(&self.stream.encode());
         out.extend_from_slice(&self.link.to_le_bytes());
         put_range(&mut out, &self.range);
-        for value in [self.first_seq, self.last_seq, self.closed_hlc] {
+        for value in [self.first_seq, self.last_seq, self.closed_hlc.0] {
             out.extend_from_slice(&value.to_le_bytes());
         }
         out.extend_from_slice(&self.closed_epoch.to_le_bytes());
@@ -203,7 +203,7 @@ impl RemoteBatch {
             range: get_range(&mut r)?,
             first_seq: r.u64()?,
             last_seq: r.u64()?,
-            closed_hlc: r.u64()?,
+            closed_hlc: Hlc(r.u64()?),
             closed_epoch: r.u32()?,
             history: StreamHistory::read(&mut r)?,
             parts: Vec::new(),
@@ -288,7 +288,7 @@ impl RemoteOutcome {
         let mut out = vec![1];
         let values = [
             self.contiguous_seq,
-            self.complete_hlc,
+            self.complete_hlc.0,
             self.rows_applied,
             self.rows_quarantined_now,
         ];
@@ -309,7 +309,7 @@ impl RemoteOutcome {
         }
         let outcome = RemoteOutcome {
             contiguous_seq: r.u64()?,
-            complete_hlc: r.u64()?,
+            complete_hlc: Hlc(r.u64()?),
             rows_applied: r.u64()?,
             rows_quarantined_now: r.u64()?,
             duplicate: r.u8()? != 0,
@@ -341,17 +341,17 @@ mod tests {
             range: RowRange::all(),
             first_seq: 1,
             last_seq: 3,
-            closed_hlc: 0x50,
+            closed_hlc: Hlc(0x50),
             closed_epoch: 7,
             history: StreamHistory {
                 acked_seq: 0,
-                prev_hlc: 0x10,
-                record_hlcs: vec![0x30, 0x44, 0x50],
+                prev_hlc: Hlc(0x10),
+                record_hlcs: vec![Hlc(0x30), Hlc(0x44), Hlc(0x50)],
             },
             parts: vec![RemotePart {
                 first: CommitTs {
                     epoch: 0,
-                    hlc: 0x40,
+                    hlc: Hlc(0x40),
                     region: RegionId(2),
                 },
                 offsets: vec![4],
@@ -388,7 +388,7 @@ mod tests {
         golden.extend_from_slice(b"\x08checksum\x01\x02??\x00\x00");
         assert_eq!(batch.encode(), golden);
         assert_eq!(RemoteBatch::decode(&golden.into()).unwrap(), batch);
-        assert_eq!(batch.greatest_hlc(), 0x44);
+        assert_eq!(batch.greatest_hlc(), Hlc(0x44));
         let mut elsewhere = batch;
         elsewhere.unreadable[0].bytes = None;
         let encoded = elsewhere.encode();
@@ -401,14 +401,14 @@ mod tests {
         let mut batch = example();
         batch.retention.push((1, crate::peer::retention::tests::example()));
         assert_eq!(RemoteBatch::decode(&batch.encode()).unwrap(), batch);
-        assert_eq!(batch.greatest_hlc(), 258);
+        assert_eq!(batch.greatest_hlc(), Hlc(258));
     }
 
     #[test]
     fn outcomes_round_trip() {
         let outcome = RemoteOutcome {
             contiguous_seq: 7,
-            complete_hlc: 8,
+            complete_hlc: Hlc(8),
             rows_applied: 9,
             rows_quarantined_now: 10,
             duplicate: true,

@@ -13,7 +13,7 @@
 
 use crate::command::codec::{expect_end, get_range, put_range};
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{RegionId, RowRange};
+use tidemark_base::{Hlc, RegionId, RowRange};
 use tidemark_runtime::mutant;
 
 /// Maximum number of out-of-order ranges tracked per stream. The shipper has fewer messages in flight than this.
@@ -61,9 +61,9 @@ pub struct StreamState {
     /// Every record up to this sequence number has been applied or quarantined.
     pub contiguous_seq: u64,
     /// The applied watermark: the origin hlc through which every row has been applied or quarantined (R17).
-    pub applied_hlc: u64,
+    pub applied_hlc: Hlc,
     /// The complete watermark: like `applied_hlc`, but below the oldest quarantined row.
-    pub complete_hlc: u64,
+    pub complete_hlc: Hlc,
     /// Ranges received beyond `contiguous_seq`, ascending and inclusive.
     pub ahead: Vec<(u64, u64)>,
     /// Row mutations of this stream in quarantine now; an unreadable record counts as one.
@@ -77,7 +77,7 @@ pub struct StreamState {
 pub(crate) struct ReceivedRange {
     pub(crate) first: u64,
     pub(crate) last: u64,
-    pub(crate) closed_hlc: u64,
+    pub(crate) closed_hlc: Hlc,
     pub(crate) closed_epoch: u32,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct ReceivedRange {
 pub(crate) struct Cursor {
     pub(crate) range: RowRange,
     pub(crate) contiguous_seq: u64,
-    pub(crate) applied_hlc: u64,
+    pub(crate) applied_hlc: Hlc,
     /// Every record from before this epoch has been received.
     pub(crate) applied_epoch: u32,
     pub(crate) rows_applied: u64,
@@ -101,7 +101,7 @@ impl Cursor {
         Cursor {
             range,
             contiguous_seq: 0,
-            applied_hlc: 0,
+            applied_hlc: Hlc::MIN,
             applied_epoch: 0,
             rows_applied: 0,
             unreadable_seq: 0,
@@ -137,16 +137,16 @@ impl Cursor {
     }
 
     /// The sequence number and exact hlc of the last record of each received range.
-    pub(crate) fn known_records(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(crate) fn known_records(&self) -> impl Iterator<Item = (u64, Hlc)> {
         let ahead = self.ahead.iter().map(|range| (range.last, range.closed_hlc));
         let ends = ahead.chain([(self.contiguous_seq, self.applied_hlc)]);
         ends.filter(|(seq, _)| *seq > self.unreadable_seq)
     }
 
     /// No record above this hlc has been applied.
-    pub(crate) fn greatest_hlc(&self) -> u64 {
+    pub(crate) fn greatest_hlc(&self) -> Hlc {
         let ahead = self.ahead.iter().map(|range| range.closed_hlc);
-        ahead.fold(self.applied_hlc, u64::max)
+        ahead.fold(self.applied_hlc, Hlc::max)
     }
 
     /// The greatest epoch of any received record.
@@ -196,7 +196,7 @@ impl Cursor {
         put_range(&mut out, &self.range);
         for value in [
             self.contiguous_seq,
-            self.applied_hlc,
+            self.applied_hlc.0,
             self.rows_applied,
             self.unreadable_seq,
         ] {
@@ -205,7 +205,7 @@ impl Cursor {
         out.extend_from_slice(&self.applied_epoch.to_le_bytes());
         out.push(u8::try_from(self.ahead.len()).expect("bounded by AHEAD_MAX"));
         for received in &self.ahead {
-            for value in [received.first, received.last, received.closed_hlc] {
+            for value in [received.first, received.last, received.closed_hlc.0] {
                 out.extend_from_slice(&value.to_le_bytes());
             }
             out.extend_from_slice(&received.closed_epoch.to_le_bytes());
@@ -220,7 +220,7 @@ impl Cursor {
         }
         let mut cursor = Cursor::new(get_range(&mut r)?);
         cursor.contiguous_seq = r.u64()?;
-        cursor.applied_hlc = r.u64()?;
+        cursor.applied_hlc = Hlc(r.u64()?);
         cursor.rows_applied = r.u64()?;
         cursor.unreadable_seq = r.u64()?;
         cursor.applied_epoch = r.u32()?;
@@ -228,7 +228,7 @@ impl Cursor {
             cursor.ahead.push(ReceivedRange {
                 first: r.u64()?,
                 last: r.u64()?,
-                closed_hlc: r.u64()?,
+                closed_hlc: Hlc(r.u64()?),
                 closed_epoch: r.u32()?,
             });
         }
@@ -246,7 +246,7 @@ mod tests {
         cursor.record(ReceivedRange {
             first,
             last,
-            closed_hlc: last * 10,
+            closed_hlc: Hlc(last * 10),
             closed_epoch: last as u32,
         });
     }
@@ -257,17 +257,17 @@ mod tests {
         receive(&mut cursor, 1, 2);
         receive(&mut cursor, 5, 6);
         receive(&mut cursor, 9, 9);
-        assert_eq!((cursor.contiguous_seq, cursor.applied_hlc), (2, 20));
+        assert_eq!((cursor.contiguous_seq, cursor.applied_hlc), (2, Hlc(20)));
         assert_eq!(cursor.ahead(), [(5, 6), (9, 9)]);
         assert!(cursor.has(6) && !cursor.has(7) && cursor.has_all(1, 2) && !cursor.has_all(2, 5));
         receive(&mut cursor, 3, 4);
         assert_eq!(
             (cursor.contiguous_seq, cursor.applied_hlc),
-            (6, 60),
+            (6, Hlc(60)),
             "filling the gap advances the watermark over the ranges after it"
         );
         receive(&mut cursor, 7, 8);
-        assert_eq!((cursor.contiguous_seq, cursor.applied_hlc), (9, 90));
+        assert_eq!((cursor.contiguous_seq, cursor.applied_hlc), (9, Hlc(90)));
         assert!(cursor.ahead().is_empty());
     }
 
@@ -303,7 +303,7 @@ mod tests {
                 seen.insert(chunk);
                 let prefix = (0..12).take_while(|p| seen.contains(p)).count() as u64;
                 prop_assert_eq!(cursor.contiguous_seq, prefix * 3);
-                prop_assert_eq!(cursor.applied_hlc, prefix * 30);
+                prop_assert_eq!(cursor.applied_hlc, Hlc(prefix * 30));
                 prop_assert_eq!(u64::from(cursor.applied_epoch), prefix * 3);
                 for chunk in 0..12 {
                     prop_assert_eq!(cursor.has_all(chunk * 3 + 1, chunk * 3 + 3), seen.contains(&chunk));

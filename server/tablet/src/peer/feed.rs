@@ -209,7 +209,7 @@ pub(crate) fn encode_entries(commit_ts: CommitTs, entry_batch: &EntryBatch) -> V
 /// The commit timestamp `offset` hlc units after `first`.
 pub(crate) fn at_offset(first: CommitTs, offset: u64) -> CommitTs {
     CommitTs {
-        hlc: first.hlc.saturating_add(offset),
+        hlc: first.hlc + offset,
         ..first
     }
 }
@@ -239,12 +239,12 @@ pub(crate) fn get_offset_list(r: &mut Reader<'_>, count: usize) -> Result<Vec<u3
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidemark_base::{BatchBuilder, FamilyId, RegionId};
+    use tidemark_base::{BatchBuilder, FamilyId, Hlc, RegionId};
 
     fn commit_ts(hlc: u64) -> CommitTs {
         CommitTs {
             epoch: 0,
-            hlc,
+            hlc: Hlc(hlc),
             region: RegionId(7),
         }
     }

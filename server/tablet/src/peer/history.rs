@@ -9,17 +9,17 @@
 
 use crate::peer::cursor::Cursor;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
-use tidemark_base::{Error, ErrorKind, Reason};
+use tidemark_base::{Error, ErrorKind, Hlc, Reason};
 
 /// What a message says about its stream's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamHistory {
     /// The target has acknowledged every record through this one.
     pub acked_seq: u64,
-    /// A lower bound for the hlc of the record before the message; 0 if unknown.
-    pub prev_hlc: u64,
-    /// The greatest hlc of each record, ending with the message's last; 0 for an unreadable record.
-    pub record_hlcs: Vec<u64>,
+    /// A lower bound for the hlc of the record before the message; the minimum if unknown.
+    pub prev_hlc: Hlc,
+    /// The greatest hlc of each record, ending with the message's last; the minimum for an unreadable record.
+    pub record_hlcs: Vec<Hlc>,
 }
 
 impl StreamHistory {
@@ -32,8 +32,8 @@ impl StreamHistory {
             return reject(Reason::TargetRolledBack, message);
         }
         for (known_seq, known_hlc) in cursor.known_records() {
-            let too_new = |seq: u64, hlc: u64| seq <= known_seq && hlc > known_hlc;
-            let too_old = |seq: u64, hlc: u64| seq >= known_seq && hlc != 0 && hlc < known_hlc;
+            let too_new = |seq: u64, hlc: Hlc| seq <= known_seq && hlc > known_hlc;
+            let too_old = |seq: u64, hlc: Hlc| seq >= known_seq && hlc != Hlc::MIN && hlc < known_hlc;
             let mut records = (first_seq..=last_seq).rev().zip(self.record_hlcs.iter().rev());
             if too_new(first_seq.saturating_sub(1), self.prev_hlc)
                 || records.any(|(seq, hlc)| too_new(seq, *hlc) || too_old(seq, *hlc))
@@ -47,20 +47,20 @@ impl StreamHistory {
 
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.acked_seq);
-        put_varint(out, self.prev_hlc);
+        put_varint(out, self.prev_hlc.0);
         put_varint(out, self.record_hlcs.len() as u64);
         let mut before = self.prev_hlc;
         for hlc in &self.record_hlcs {
-            put_varint(out, hlc.wrapping_sub(before));
+            put_varint(out, hlc.0.wrapping_sub(before.0));
             before = *hlc;
         }
     }
 
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<StreamHistory, Malformed> {
-        let (acked_seq, prev_hlc) = (r.varint()?, r.varint()?);
+        let (acked_seq, prev_hlc) = (r.varint()?, Hlc(r.varint()?));
         let (mut record_hlcs, mut hlc) = (Vec::new(), prev_hlc);
         for _ in 0..r.length(r.remaining(), "too many record times")? {
-            hlc = hlc.wrapping_add(r.varint()?);
+            hlc = Hlc(hlc.0.wrapping_add(r.varint()?));
             record_hlcs.push(hlc);
         }
         Ok(StreamHistory {
@@ -85,7 +85,7 @@ mod tests {
             cursor.record(ReceivedRange {
                 first,
                 last,
-                closed_hlc: 10 * last,
+                closed_hlc: Hlc(10 * last),
                 closed_epoch: 0,
             });
         }
@@ -95,8 +95,8 @@ mod tests {
     fn verdict(cursor: &Cursor, first_seq: u64, prev_hlc: u64, hlcs: &[u64]) -> Option<Reason> {
         let history = StreamHistory {
             acked_seq: 0,
-            prev_hlc,
-            record_hlcs: hlcs.to_vec(),
+            prev_hlc: Hlc(prev_hlc),
+            record_hlcs: hlcs.iter().copied().map(Hlc).collect(),
         };
         let mut bytes = Vec::new();
         history.put(&mut bytes);
@@ -150,7 +150,7 @@ mod tests {
         cursor.record(ReceivedRange {
             first: 5,
             last: 5,
-            closed_hlc: 0,
+            closed_hlc: Hlc::MIN,
             closed_epoch: 0,
         });
         cursor.unreadable_seq = 5;

@@ -193,7 +193,7 @@ impl Progress {
                 // A new leader has no stream yet. The missing writes are newer than the persisted position.
                 None => {
                     let hlc = quarantine.map_or(*state.acked_hlc.get(&peer)?, |held| held.complete_hlc);
-                    Duration::from_millis(now_ms.saturating_sub(hlc >> 16))
+                    Duration::from_millis(now_ms.saturating_sub(hlc.ms()))
                 }
             };
             // The bounds above include the time for which the tablet was idle before a burst of writes.
@@ -214,6 +214,7 @@ pub(crate) fn throttle_delay(exposure: Duration, limit: Duration) -> Option<Dura
 mod tests {
     use super::*;
     use crate::peer::status::PeerQuarantine;
+    use tidemark_base::Hlc;
 
     const WEST: RegionId = RegionId(2);
     const NORTH: RegionId = RegionId(3);
@@ -243,7 +244,7 @@ mod tests {
         ReplicationState {
             last_rows_seq,
             acked: [(WEST, 5)].into(),
-            acked_hlc: [(WEST, 100_000 << 16)].into(),
+            acked_hlc: [(WEST, Hlc::from_ms(100_000))].into(),
             ..ReplicationState::default()
         }
     }
@@ -299,7 +300,7 @@ mod tests {
         let mut quarantined = state(5);
         let held = PeerQuarantine {
             rows: 1,
-            complete_hlc: 90_000 << 16,
+            complete_hlc: Hlc::from_ms(90_000),
         };
         quarantined.acked_quarantine.insert(WEST, held);
         assert_eq!(age(&mut Progress::default(), &quarantined, 160), 70);

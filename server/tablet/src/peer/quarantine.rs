@@ -22,7 +22,7 @@ use crate::peer::feed::{at_offset, get_offset_list};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{CommitTs, FamilyId, MutationRef, PackedBatch, RegionId, RowRef, Scope, TableSchema, limits};
+use tidemark_base::{CommitTs, FamilyId, Hlc, MutationRef, PackedBatch, RegionId, RowRef, Scope, TableSchema, limits};
 use tidemark_engine::{Engine, EngineError};
 
 /// The minimum size charged for an entry against the quarantine limit.
@@ -43,7 +43,7 @@ pub struct QuarantineEntry {
     /// Row mutations in it; 1 for a record that does not decode.
     pub rows: u64,
     /// The origin hlc of its oldest row; a lower bound for a record that does not decode.
-    pub oldest_hlc: u64,
+    pub oldest_hlc: Hlc,
     /// True for a record that does not decode. No schema change can replay it.
     pub unreadable: bool,
     /// Why it was quarantined.
@@ -92,7 +92,7 @@ pub(crate) enum EntryContent {
 /// A state record of the quarantine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    pub(crate) pin_hlc: u64,
+    pub(crate) pin_hlc: Hlc,
     pub(crate) cause: String,
     pub(crate) content: EntryContent,
 }
@@ -118,7 +118,7 @@ impl Entry {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
-        out.extend_from_slice(&self.pin_hlc.to_le_bytes());
+        out.extend_from_slice(&self.pin_hlc.0.to_le_bytes());
         put_slice(&mut out, truncate(&self.cause).as_bytes());
         match &self.content {
             EntryContent::Rows { first, offsets, batch } => {
@@ -142,7 +142,7 @@ impl Entry {
         if r.u8()? != 1 {
             return Err(Malformed("not a quarantine entry of format 1"));
         }
-        let pin_hlc = r.u64()?;
+        let pin_hlc = Hlc(r.u64()?);
         let cause = get_text(&mut r)?.to_owned();
         let content = match r.u8()? {
             1 => {
@@ -271,7 +271,7 @@ pub(crate) fn family_of(mutation: MutationRef<'_>) -> Option<FamilyId> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pin {
-    pin_hlc: u64,
+    pin_hlc: Hlc,
     rows: u64,
     charged: u64,
 }
@@ -279,7 +279,7 @@ struct Pin {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct StreamPins {
     by_seq: BTreeMap<u64, Pin>,
-    by_hlc: BTreeSet<(u64, u64)>,
+    by_hlc: BTreeSet<(Hlc, u64)>,
     rows: u64,
 }
 
@@ -354,7 +354,7 @@ impl Pins {
     }
 
     /// The smallest quarantined hlc of a stream.
-    pub(crate) fn oldest_hlc(&self, stream: StreamId) -> Option<u64> {
+    pub(crate) fn oldest_hlc(&self, stream: StreamId) -> Option<Hlc> {
         let pins = self.streams.get(&stream)?;
         pins.by_hlc.first().map(|(hlc, _)| *hlc)
     }
@@ -379,7 +379,7 @@ mod tests {
 
     fn unreadable(pin_hlc: u64) -> Entry {
         Entry {
-            pin_hlc,
+            pin_hlc: Hlc(pin_hlc),
             cause: "sum".to_owned(),
             content: EntryContent::Unreadable {
                 bytes: Bytes::from_static(b"xy"),
@@ -408,7 +408,7 @@ mod tests {
         assert_eq!(Entry::decode(&Bytes::copy_from_slice(&golden)).unwrap(), pin);
         let mut pins = Pins::default();
         pins.put(stream(), 4, &pin, golden.len());
-        assert_eq!((pins.oldest_hlc(stream()), pins.rows(stream())), (Some(5), 0));
+        assert_eq!((pins.oldest_hlc(stream()), pins.rows(stream())), (Some(Hlc(5)), 0));
     }
 
     #[test]
@@ -417,10 +417,10 @@ mod tests {
         pins.put(stream(), 4, &unreadable(40), 10);
         pins.put(stream(), 5, &unreadable(30), 4_000);
         pins.put(stream(), 5, &unreadable(35), 4_000);
-        assert_eq!(pins.oldest_hlc(stream()), Some(35));
+        assert_eq!(pins.oldest_hlc(stream()), Some(Hlc(35)));
         assert_eq!((pins.rows(stream()), pins.charged()), (2, 4_000 + ENTRY_BYTES_MIN));
         pins.remove(stream(), 5);
-        assert_eq!(pins.oldest_hlc(stream()), Some(40));
+        assert_eq!(pins.oldest_hlc(stream()), Some(Hlc(40)));
         pins.remove(stream(), 4);
         assert_eq!(pins, Pins::default());
     }

@@ -176,13 +176,13 @@ fn get_setting<T: TryFrom<u64>>(r: &mut Reader<'_>) -> Result<Option<T>, Malform
 pub(crate) mod tests {
     use super::*;
     use crate::peer::feed::FeedEntry;
-    use tidemark_base::RegionId;
+    use tidemark_base::{Hlc, RegionId};
 
     /// Family 7 loses its TTL when timestamp 9 has expired, and gets a limit of 3 versions.
     pub(crate) fn example() -> RetentionChange {
         let commit_ts = CommitTs {
             epoch: 0,
-            hlc: 258,
+            hlc: Hlc(258),
             region: RegionId(1),
         };
         let (family, rows, max_versions) = (FamilyId(7), RowRange::all(), Some(3));

@@ -5,7 +5,7 @@ use crate::peer::cursor::{StreamId, StreamState};
 use crate::sync::state::SyncStatus;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidemark_base::{CommitTs, RegionId, RowRange, TableSchema};
+use tidemark_base::{CommitTs, Hlc, RegionId, RowRange, TableSchema};
 use tidemark_runtime::mutant;
 
 /// A healthy link keeps the GC safe point closer than this to the tablet's latest commit timestamp. It is less
@@ -19,7 +19,7 @@ pub struct PeerQuarantine {
     /// Number of quarantined row mutations.
     pub rows: u64,
     /// The peer's complete watermark; 0 if unknown.
-    pub complete_hlc: u64,
+    pub complete_hlc: Hlc,
 }
 
 /// An immutable snapshot of a tablet's replication progress. Hlc values hold milliseconds since the Unix epoch in their
@@ -33,7 +33,7 @@ pub struct ReplicationState {
     /// For each peer, the epoch before which it and this tablet have all of each other's records.
     pub peer_epochs: BTreeMap<RegionId, u32>,
     /// No row entry from before the schema's epoch has a greater hlc.
-    pub older_epochs_hlc: u64,
+    pub older_epochs_hlc: Hlc,
     /// First record in the feed, or the number of the next one while it is empty.
     pub feed_first_seq: u64,
     /// Last record ever written to the feed; below `feed_first_seq` while the feed is empty.
@@ -45,17 +45,17 @@ pub struct ReplicationState {
     /// The greatest commit timestamp of a local row.
     pub last_commit_ts: CommitTs,
     /// The closed timestamp: no further local write will commit in this tablet at or below this hlc.
-    pub closed_hlc: u64,
+    pub closed_hlc: Hlc,
     /// The last record that each peer has acknowledged. A peer without an acknowledgement has no entry.
     pub acked: BTreeMap<RegionId, u64>,
     /// The hlc through which each peer has every write made here.
-    pub acked_hlc: BTreeMap<RegionId, u64>,
+    pub acked_hlc: BTreeMap<RegionId, Hlc>,
     /// How much of the acknowledged data is in each peer's quarantine. It is replicated, so a new leader has it (R23).
     pub acked_quarantine: BTreeMap<RegionId, PeerQuarantine>,
     /// The progress of each incoming stream.
     pub streams: BTreeMap<StreamId, StreamState>,
     /// The greatest hlc of any applied commit timestamp.
-    pub hlc_max: u64,
+    pub hlc_max: Hlc,
     /// Bytes in quarantine, with each entry charged at least 1 KiB.
     pub quarantine_bytes: u64,
     /// Rows ever applied, local and remote.
@@ -97,7 +97,7 @@ impl ReplicationState {
         for peer in peers {
             hlc = hlc.min(self.safe_hlc(*peer, range));
         }
-        if hlc == 0 {
+        if hlc == Hlc::MIN {
             return CommitTs::MIN;
         }
         let has_epoch = |peer: &RegionId| self.peer_epochs.get(peer).is_some_and(|epoch| *epoch >= schema.epoch);
@@ -110,21 +110,21 @@ impl ReplicationState {
         }
     }
 
-    /// The hlc through which this tablet and `peer` have each other's writes; 0 if unknown.
-    fn safe_hlc(&self, peer: RegionId, range: &RowRange) -> u64 {
+    /// The hlc through which this tablet and `peer` have each other's writes; the minimum if unknown.
+    fn safe_hlc(&self, peer: RegionId, range: &RowRange) -> Hlc {
         let streams = self.streams.iter().filter(|(id, _)| id.region == peer);
         let relevant: Vec<&StreamState> = streams.map(|(_, s)| s).filter(|s| s.range.overlaps(range)).collect();
         if !range.is_covered_by(relevant.iter().map(|s| &s.range)) {
-            return 0;
+            return Hlc::MIN;
         }
         let through = |s: &&StreamState| mutant!(QuarantineNotPinned => s.applied_hlc, else s.complete_hlc);
-        let complete = relevant.iter().map(through).min().unwrap_or(0);
-        complete.min(self.acked_hlc.get(&peer).copied().unwrap_or(0))
+        let complete = relevant.iter().map(through).min().unwrap_or(Hlc::MIN);
+        complete.min(self.acked_hlc.get(&peer).copied().unwrap_or(Hlc::MIN))
     }
 
     /// The peers that hold the GC safe point back by more than a healthy link does.
     pub fn peers_holding_gc(&self, schema: &TableSchema, range: &RowRange) -> Vec<RegionId> {
-        let holds = |peer: &RegionId| self.hlc_max.saturating_sub(self.safe_hlc(*peer, range)) >> 16 > GC_HELD_MS;
+        let holds = |peer: &RegionId| self.hlc_max.ms() > self.safe_hlc(*peer, range).ms() + GC_HELD_MS;
         schema.peers.iter().copied().filter(holds).collect()
     }
 
@@ -155,8 +155,8 @@ mod tests {
         StreamState {
             range,
             contiguous_seq: 1,
-            applied_hlc: complete_hlc,
-            complete_hlc,
+            applied_hlc: Hlc(complete_hlc),
+            complete_hlc: Hlc(complete_hlc),
             ahead: Vec::new(),
             quarantined_rows: 0,
             rows_applied: 0,
@@ -185,18 +185,18 @@ mod tests {
     fn the_safe_point_is_below_everything_that_may_still_arrive() {
         let mut schema = TableSchema::new(RegionId(1));
         let mut state = ReplicationState {
-            hlc_max: 100,
+            hlc_max: Hlc(100),
             ..ReplicationState::default()
         };
-        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()).hlc, 100);
+        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()).hlc, Hlc(100));
         schema.peers.push(RegionId(2));
         assert_eq!(state.gc_safe_point(&schema, &RowRange::all()), CommitTs::MIN);
         state.streams.insert(id(2, 5), stream(range(b"", Some(b"m")), 80));
-        state.acked_hlc.insert(RegionId(2), 70);
+        state.acked_hlc.insert(RegionId(2), Hlc(70));
         assert_eq!(state.gc_safe_point(&schema, &RowRange::all()), CommitTs::MIN);
-        assert_eq!(state.gc_safe_point(&schema, &range(b"a", Some(b"b"))).hlc, 70);
+        assert_eq!(state.gc_safe_point(&schema, &range(b"a", Some(b"b"))).hlc, Hlc(70));
         state.streams.insert(id(2, 6), stream(range(b"m", None), 60));
-        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()).hlc, 60);
+        assert_eq!(state.gc_safe_point(&schema, &RowRange::all()).hlc, Hlc(60));
         state.streams.get_mut(&id(2, 6)).unwrap().quarantined_rows = 1;
         let pinned = state.gc_safe_point(&schema, &RowRange::all());
         assert_eq!(pinned, CommitTs::MIN, "quarantined rows hold back the safe point");
@@ -207,12 +207,12 @@ mod tests {
         let mut schema = TableSchema::new(RegionId(1));
         schema.peers = vec![RegionId(2), RegionId(3)];
         let mut state = ReplicationState {
-            hlc_max: 100_000 << 16,
+            hlc_max: Hlc::from_ms(100_000),
             ..ReplicationState::default()
         };
         for (peer, ms) in [(2, 99_000), (3, 40_000)] {
             state.streams.insert(id(peer, 5), stream(RowRange::all(), ms << 16));
-            state.acked_hlc.insert(RegionId(peer), ms << 16);
+            state.acked_hlc.insert(RegionId(peer), Hlc::from_ms(ms));
             state.acked.insert(RegionId(peer), ms);
         }
         assert_eq!(state.peers_holding_gc(&schema, &RowRange::all()), [RegionId(3)]);
@@ -226,16 +226,16 @@ mod tests {
             let mut schema = TableSchema::new(RegionId(1));
             schema.peers = vec![RegionId(2), RegionId(3)];
             let mut state = ReplicationState {
-                hlc_max: 100,
+                hlc_max: Hlc(100),
                 ..ReplicationState::default()
             };
             for region in [2, 3] {
                 let complete = if region == slow { 40 } else { 90 };
                 state.streams.insert(id(region, 5), stream(RowRange::all(), complete));
-                state.acked_hlc.insert(RegionId(region), 95);
+                state.acked_hlc.insert(RegionId(region), Hlc(95));
             }
             let safe_point = state.gc_safe_point(&schema, &RowRange::all());
-            assert_eq!(safe_point.hlc, 40, "region {slow} may still send newer rows");
+            assert_eq!(safe_point.hlc, Hlc(40), "region {slow} may still send newer rows");
         }
     }
 }

@@ -6,7 +6,7 @@
 use crate::propose::timestamps::TimestampAllocator;
 use crate::shared::Shared;
 use tidemark_base::{CommitTs, Error, ErrorKind, Reason, Result};
-use tidemark_runtime::{hlc_ms, mutant};
+use tidemark_runtime::mutant;
 
 /// Reserves `count` consecutive commit timestamps and returns the first, unless the last would be after `deadline_ms`.
 pub(crate) fn commit_ts_by(
@@ -29,11 +29,11 @@ pub(crate) fn commit_ts_by(
     // Reserving postpones the next closed timestamp, so a series of expired writes must not reserve anything. An
     // untrusted clock proves no expiry, and is reported by the allocator.
     if shared.clock_distrust().is_none() {
-        check(hlc_ms(timestamps.last_hlc()).max(shared.clock_verdict.commit_ms()))?;
+        check(timestamps.last_hlc().ms().max(shared.clock_verdict.commit_ms()))?;
     }
     let first = timestamps.commit_ts(count)?;
     // The process may have been paused since the first check.
-    check(hlc_ms(timestamps.last_hlc()))?;
+    check(timestamps.last_hlc().ms())?;
     Ok(first)
 }
 

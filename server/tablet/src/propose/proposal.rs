@@ -5,7 +5,7 @@ use crate::command::response::Failures;
 use crate::conditional::Attempt;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
-use tidemark_base::{CommitTs, Error, PackedBatch, Result, TableSchema};
+use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Result, TableSchema};
 use tidemark_runtime::Permit;
 use tokio::sync::oneshot;
 
@@ -39,7 +39,7 @@ pub(crate) struct QueuedConditional {
 /// What the entries of a peer's batch or of a copy ask of the log and of apply.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Foreign {
-    pub(crate) greatest_hlc: u64,
+    pub(crate) greatest_hlc: Hlc,
     pub(crate) expanded_bytes: usize,
 }
 

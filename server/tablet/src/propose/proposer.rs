@@ -41,9 +41,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::limits::BATCH_EXPANDED_BYTES_MAX;
-use tidemark_base::{CommitTs, Error, Result, TableSchema};
+use tidemark_base::{CommitTs, Error, Hlc, Result, TableSchema};
 use tidemark_consensus::{BatchSlot, Group, LeaderStatus, LogStore, Pending, ProposeError, Role};
-use tidemark_runtime::{ByteBudget, CancellationToken, Permit, TimeKind, hlc_ms, mutant};
+use tidemark_runtime::{ByteBudget, CancellationToken, Permit, TimeKind, mutant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of queued requests. Their total size is limited separately.
@@ -252,7 +252,7 @@ impl Proposer {
             now: self.shared.clock.monotonic(),
             now_ms: self.shared.clock.now_ms(),
             since_assigned: self.timestamps.idle_time(),
-            is_unapplied: self.shared.assigned_hlc.load(Ordering::SeqCst) > state.closed_hlc,
+            is_unapplied: Hlc(self.shared.assigned_hlc.load(Ordering::SeqCst)) > state.closed_hlc,
             rows_applied: state.rows_applied,
             unacked,
             stretch: self.shared.close_stretch.load(Ordering::Relaxed) as u32,
@@ -285,7 +285,7 @@ impl Proposer {
             }
             Proposal::Conditional(write, responder) => self.conditionals.push_back((write, responder, permit)),
             Proposal::Remote(batch, foreign, responder) => {
-                let greatest_hlc = mutant!(HlcNotMerged => 0, else foreign.greatest_hlc);
+                let greatest_hlc = mutant!(HlcNotMerged => Hlc::MIN, else foreign.greatest_hlc);
                 if let Err(error) = self.timestamps.observe_remote(greatest_hlc) {
                     return reply(responder, Err(error));
                 }
@@ -462,7 +462,7 @@ impl Proposer {
         let (command, has_commit_ts) = (submission.command, submission.has_commit_ts);
         self.shared
             .clock_verdict
-            .record_commit_ms(hlc_ms(self.timestamps.last_hlc()));
+            .record_commit_ms(self.timestamps.last_hlc().ms());
         let early = mutant!(AckBeforeQuorum => mutants::early_write_response(&command), else None);
         let lead_ms = if has_commit_ts { self.timestamps.lead_ms() } else { 0 };
         let command = expansion::prefix(submission.expanded_bytes, clock_lead::prefix(lead_ms, command));

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidemark_base::normalize::normalize;
-use tidemark_base::{CommitTs, Error, PackedBatch, Reason, Result, TableSchema, limits};
-use tidemark_runtime::{HlcClock, TimeKind, hlc_from_ms, hlc_ms};
+use tidemark_base::{CommitTs, Error, Hlc, PackedBatch, Reason, Result, TableSchema, limits};
+use tidemark_runtime::{HlcClock, TimeKind};
 
 /// Assigns the timestamps of one tablet. Owned by its proposer.
 pub(crate) struct TimestampAllocator {
@@ -28,7 +28,7 @@ pub(crate) struct TimestampAllocator {
 impl TimestampAllocator {
     pub(crate) fn new(shared: Arc<Shared>) -> TimestampAllocator {
         TimestampAllocator {
-            hlc: HlcClock::new(shared.clock_verdict.clock(TimeKind::Commit), 0),
+            hlc: HlcClock::new(shared.clock_verdict.clock(TimeKind::Commit), Hlc::MIN),
             timestamp_last: 0,
             assigned_at: shared.clock.monotonic(),
             shared,
@@ -48,7 +48,7 @@ impl TimestampAllocator {
     }
 
     /// The greatest hlc assigned or observed.
-    pub(crate) fn last_hlc(&self) -> u64 {
+    pub(crate) fn last_hlc(&self) -> Hlc {
         self.hlc.last()
     }
 
@@ -58,12 +58,15 @@ impl TimestampAllocator {
             return 0;
         }
         // Replication computes ages on the commit clock, which differs from the current time during a holdback.
-        (self.hlc.last() >> 16).saturating_sub(self.shared.clock_verdict.commit_ms())
+        self.hlc
+            .last()
+            .ms()
+            .saturating_sub(self.shared.clock_verdict.commit_ms())
     }
 
     /// Advances past a peer's hlc (R7), unless it exceeds the maximum clock offset (R8): a peer whose clock runs ahead
     /// must not drag the local clock along.
-    pub(crate) fn observe_remote(&mut self, hlc: u64) -> Result<()> {
+    pub(crate) fn observe_remote(&mut self, hlc: Hlc) -> Result<()> {
         let offset_max = Duration::from_millis(limits::MAX_OFFSET_MS);
         if let Err(ahead) = self.hlc.observe_within(hlc, offset_max) {
             return Err(Error::unavailable(
@@ -77,7 +80,7 @@ impl TimestampAllocator {
     }
 
     /// Records that `hlc` is in the log, so that everything assigned from now on is greater.
-    fn observe(&mut self, hlc: u64) {
+    fn observe(&mut self, hlc: Hlc) {
         self.hlc.observe(hlc);
         // Round up to the end of the millisecond: no timestamp assigned along with that hlc is later.
         self.timestamp_last = self.timestamp_last.max(log_micros(hlc).saturating_add(999));
@@ -103,8 +106,8 @@ impl TimestampAllocator {
         // The next leader can infer assigned timestamps only from commit timestamps, so advance the HLC as well.
         // INV-24: but not to a time that commit timestamps hold back from.
         let assigned_ms = self.timestamp_last.unsigned_abs() / 1_000;
-        if assigned_ms <= hlc_ms(self.hlc.last()).max(self.shared.clock_verdict.commit_ms()) + 1 {
-            self.hlc.observe(hlc_from_ms(assigned_ms));
+        if assigned_ms <= self.hlc.last().ms().max(self.shared.clock_verdict.commit_ms()) + 1 {
+            self.hlc.observe(Hlc::from_ms(assigned_ms));
         }
         Ok(self.timestamp_last)
     }
@@ -121,7 +124,7 @@ impl TimestampAllocator {
         self.assigned_at = self.shared.clock.monotonic();
         let count = u32::try_from(count).map_err(|_| Error::internal("the batch's row count is out of range"))?;
         let hlc = self.hlc.reserve(count);
-        self.shared.assigned_hlc.store(hlc, Ordering::SeqCst);
+        self.shared.assigned_hlc.store(hlc.0, Ordering::SeqCst);
         Ok(CommitTs {
             epoch: schema.epoch,
             hlc,

@@ -12,7 +12,7 @@ use crate::command::codec::{get_range, put_range};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidemark_base::codec::{Malformed, Reader, put_varint};
-use tidemark_base::{CellRef, CommitTs, FamilyId, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit};
+use tidemark_base::{CellRef, CommitTs, FamilyId, Hlc, RowRange, Scope, TimestampRange, TombstoneRef, VersionLimit};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// A full summary takes about 740 KiB.
@@ -33,8 +33,8 @@ pub(crate) enum Kind {
 /// Bounds on the commit times and cells of some deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
-    first_hlc: u64,
-    last_hlc: u64,
+    first_hlc: Hlc,
+    last_hlc: Hlc,
     /// The greatest epoch. A delete hides the cells of earlier epochs whatever their hlc.
     last_epoch: u32,
     timestamps: TimestampRange,
@@ -71,8 +71,8 @@ impl Extent {
     }
 
     /// The parts at or below `hlc`, and above it.
-    fn split(self, hlc: u64) -> (Option<Extent>, Option<Extent>) {
-        let (last_hlc, first_hlc) = (self.last_hlc.min(hlc), self.first_hlc.max(hlc.saturating_add(1)));
+    fn split(self, hlc: Hlc) -> (Option<Extent>, Option<Extent>) {
+        let (last_hlc, first_hlc) = (self.last_hlc.min(hlc), self.first_hlc.max(hlc.next()));
         (
             (self.first_hlc <= hlc).then_some(Extent { last_hlc, ..self }),
             (self.last_hlc > hlc).then_some(Extent { first_hlc, ..self }),
@@ -82,7 +82,7 @@ impl Extent {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         let TimestampRange { from, to } = self.timestamps;
         let (from, to) = (from.cast_unsigned(), to.cast_unsigned());
-        for word in [self.first_hlc, self.last_hlc, from, to, self.columns] {
+        for word in [self.first_hlc.0, self.last_hlc.0, from, to, self.columns] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         out.extend_from_slice(&self.last_epoch.to_le_bytes());
@@ -90,8 +90,8 @@ impl Extent {
 
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Extent, Malformed> {
         Ok(Extent {
-            first_hlc: r.u64()?,
-            last_hlc: r.u64()?,
+            first_hlc: Hlc(r.u64()?),
+            last_hlc: Hlc(r.u64()?),
             timestamps: TimestampRange {
                 from: r.i64()?,
                 to: r.i64()?,
@@ -214,7 +214,7 @@ impl Deletes {
     }
 
     /// The deletes at or below `hlc`, and those above it.
-    pub(crate) fn split(&self, hlc: u64) -> (Deletes, Deletes) {
+    pub(crate) fn split(&self, hlc: Hlc) -> (Deletes, Deletes) {
         let (mut below, mut above) = (Deletes::default(), Deletes::default());
         for (bucket, extent) in &self.buckets {
             let (low, high) = extent.split(hlc);
@@ -236,7 +236,7 @@ impl Deletes {
     }
 
     /// True if a tombstone within one row, with an hlc above this one, may be in the row.
-    pub(crate) fn has_row_delete_above(&self, row: &[u8], hlc: u64) -> bool {
+    pub(crate) fn has_row_delete_above(&self, row: &[u8], hlc: Hlc) -> bool {
         self.buckets
             .get(&bucket_of(row))
             .is_some_and(|extent| extent.last_hlc > hlc)
@@ -261,7 +261,7 @@ impl Deletes {
     }
 
     /// Keeps the deletes whose hlc may be at least what `least_hlc` gives for their kind and family.
-    pub(crate) fn retain_from(&mut self, least_hlc: impl Fn(Kind, Option<FamilyId>) -> u64) {
+    pub(crate) fn retain_from(&mut self, least_hlc: impl Fn(Kind, Option<FamilyId>) -> Hlc) {
         let in_rows = least_hlc(Kind::Delete, None);
         self.buckets.retain(|_, extent| extent.last_hlc >= in_rows);
         self.ranges

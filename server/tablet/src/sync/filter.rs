@@ -8,7 +8,7 @@ use crate::command::codec::expect_end;
 use crate::sync::deletes::Deletes;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{RegionId, VersionLimit};
+use tidemark_base::{Hlc, RegionId, VersionLimit};
 
 /// The sending tablet's description of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct CopyOrigin {
     /// The sending region.
     pub region: RegionId,
     /// The sender has had all of the target's entries through this hlc, and has gained no others that old.
-    pub common_hlc: u64,
+    pub common_hlc: Hlc,
     /// The sender had a link before this round, so the target's deletes may have been meant for its cells.
     pub relinked: bool,
 }
@@ -26,13 +26,13 @@ pub struct CopyOrigin {
 /// The cells that a target needs: the recent ones, and all in the rows where it has purged a recent delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopyFilter {
-    pub(crate) after_hlc: u64,
+    pub(crate) after_hlc: Hlc,
     pub(crate) deletes: Deletes,
 }
 
 impl CopyFilter {
-    pub(crate) fn new(after_hlc: u64, purged: &Deletes) -> CopyFilter {
-        let deletes = (after_hlc > 0).then(|| purged.split(after_hlc).1);
+    pub(crate) fn new(after_hlc: Hlc, purged: &Deletes) -> CopyFilter {
+        let deletes = (after_hlc > Hlc::MIN).then(|| purged.split(after_hlc).1);
         CopyFilter {
             after_hlc,
             deletes: deletes.unwrap_or_default(),
@@ -63,7 +63,7 @@ impl CopyFilter {
     /// Encodes the filter in the format given in the module documentation; at most about 1 MiB.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![1];
-        out.extend_from_slice(&self.after_hlc.to_le_bytes());
+        out.extend_from_slice(&self.after_hlc.0.to_le_bytes());
         self.deletes.put(&mut out);
         out.into()
     }
@@ -75,7 +75,7 @@ impl CopyFilter {
             return Err(Malformed("not a copy filter of format 1"));
         }
         let filter = CopyFilter {
-            after_hlc: r.u64()?,
+            after_hlc: Hlc(r.u64()?),
             deletes: Deletes::read(&mut r)?,
         };
         expect_end(&r)?;

@@ -28,7 +28,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::{
-    CellRef, CommitTs, FamilyId, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange, TombstoneRef, Writer,
+    CellRef, CommitTs, FamilyId, Hlc, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange, TombstoneRef,
+    Writer,
 };
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Engine, EngineError};
@@ -169,7 +170,7 @@ impl Judge<'_> {
     }
 
     /// This tablet has had every cell of `writer` through this hlc that the sender can hold.
-    fn shared_through_hlc(&self, writer: RegionId) -> u64 {
+    fn shared_through_hlc(&self, writer: RegionId) -> Hlc {
         let is_relayed = writer != self.origin.region && writer != self.schema.region;
         let sources = if is_relayed {
             &self.schema.peers[..]
@@ -179,8 +180,8 @@ impl Judge<'_> {
         let common = sources.iter().map(|peer| self.sync.peer(*peer).common.hlc());
         // While all links are intact, a sender whose purge horizon is behind ours has nothing below ours that we never
         // had. It reports 0 if it has lost its link with a third region, which this tablet cannot see.
-        let is_intact = self.sync.was_in_step && (self.schema.peers.len() == 1 || self.origin.common_hlc > 0);
-        common.fold(if is_intact { u64::MAX } else { self.origin.common_hlc }, u64::min)
+        let is_intact = self.sync.was_in_step && (self.schema.peers.len() == 1 || self.origin.common_hlc > Hlc::MIN);
+        common.fold(if is_intact { Hlc::MAX } else { self.origin.common_hlc }, Hlc::min)
     }
 }
 
@@ -325,7 +326,7 @@ impl Rejections {
 fn successor(commit_ts: CommitTs) -> CommitTs {
     let (region, carry) = commit_ts.region.0.overflowing_add(1);
     CommitTs {
-        hlc: commit_ts.hlc.saturating_add(u64::from(carry)),
+        hlc: commit_ts.hlc + u64::from(carry),
         region: RegionId(region),
         ..commit_ts
     }

@@ -38,7 +38,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, TableSchema};
 use tidemark_engine::WriteBatch;
 
 pub(crate) const KEY_SYNC: &[u8] = b"y";
@@ -87,7 +87,7 @@ pub struct SyncStatus {
     /// The round's ID.
     pub round: u64,
     /// The greatest hlc in the tablet when it froze. Later writes reach the peers through the feeds.
-    pub frozen_hlc: u64,
+    pub frozen_hlc: Hlc,
     /// The tablet had held a row by then.
     pub had_rows: bool,
     /// The copy to each peer; absent until it has recorded progress.
@@ -108,26 +108,26 @@ pub(crate) enum Agreement {
     #[default]
     Nothing,
     /// The tablet has had all of the peer's entries through this hlc, and has gained no others that old.
-    Through(u64),
+    Through(Hlc),
     /// The link is intact, so the purge horizon is the bound.
     InStep,
 }
 
 impl Agreement {
-    pub(crate) fn through(hlc: u64) -> Agreement {
+    pub(crate) fn through(hlc: Hlc) -> Agreement {
         match hlc {
-            0 => Agreement::Nothing,
-            u64::MAX => Agreement::InStep,
+            Hlc::MIN => Agreement::Nothing,
+            Hlc::MAX => Agreement::InStep,
             hlc => Agreement::Through(hlc),
         }
     }
 
     /// The inverse of [`Agreement::through`].
-    pub(crate) fn hlc(self) -> u64 {
+    pub(crate) fn hlc(self) -> Hlc {
         match self {
-            Agreement::Nothing => 0,
+            Agreement::Nothing => Hlc::MIN,
             Agreement::Through(hlc) => hlc,
-            Agreement::InStep => u64::MAX,
+            Agreement::InStep => Hlc::MAX,
         }
     }
 }
@@ -141,29 +141,29 @@ pub(crate) enum Received {
     /// None, although a link has ended.
     Nothing,
     /// None above this hlc.
-    Through(u64),
+    Through(Hlc),
 }
 
 impl Received {
-    fn through(hlc: u64) -> Received {
+    fn through(hlc: Hlc) -> Received {
         match hlc {
-            0 => Received::NoLink,
-            1 => Received::Nothing,
+            Hlc::MIN => Received::NoLink,
+            Hlc(1) => Received::Nothing,
             hlc => Received::Through(hlc),
         }
     }
 
     /// The inverse of [`Received::through`].
-    fn hlc(self) -> u64 {
+    fn hlc(self) -> Hlc {
         match self {
-            Received::NoLink => 0,
-            Received::Nothing => 1,
+            Received::NoLink => Hlc::MIN,
+            Received::Nothing => Hlc(1),
             Received::Through(hlc) => hlc,
         }
     }
 
     /// Whether the region's write at `hlc` may have arrived.
-    pub(crate) fn may_include(self, hlc: u64) -> bool {
+    pub(crate) fn may_include(self, hlc: Hlc) -> bool {
         hlc <= self.hlc()
     }
 }
@@ -174,7 +174,7 @@ pub(crate) struct PeerHistory {
     pub(crate) common: Agreement,
     pub(crate) received: Received,
     /// The greatest hlc of its cells in the copies so far.
-    pub(crate) copied_hlc: u64,
+    pub(crate) copied_hlc: Hlc,
     /// The first feed record that is meant for the peer. The copy covers earlier ones.
     pub(crate) feed_start: u64,
 }
@@ -198,7 +198,7 @@ pub(crate) fn salvage_key(number: u64) -> Vec<u8> {
 pub(crate) struct SyncState {
     pub(crate) sweep: Option<Sweep>,
     /// The purge horizon does not move while the GC safe point is below this.
-    pub(crate) pinned_until_hlc: u64,
+    pub(crate) pinned_until_hlc: Hlc,
     /// The last feed record that carries entries with old commit timestamps.
     pub(crate) last_entries_seq: u64,
     /// The tablet had a link before the round.
@@ -245,7 +245,7 @@ impl SyncState {
     }
 
     /// Records the newest cell of each region in a copied entry batch.
-    pub(crate) fn record_copied(&mut self, regions: impl Iterator<Item = (RegionId, u64)>) {
+    pub(crate) fn record_copied(&mut self, regions: impl Iterator<Item = (RegionId, Hlc)>) {
         for (region, hlc) in regions {
             let history = self.peers.entry(region).or_default();
             history.copied_hlc = history.copied_hlc.max(hlc);
@@ -257,7 +257,7 @@ impl SyncState {
         let words = |out: &mut Vec<u8>, words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
         words(&mut out, &[self.sweep.map_or(0, |sweep| sweep.id)]);
         put_commit_ts(&mut out, self.sweep.map_or(CommitTs::MIN, |sweep| sweep.horizon));
-        words(&mut out, &[self.pinned_until_hlc, self.last_entries_seq]);
+        words(&mut out, &[self.pinned_until_hlc.0, self.last_entries_seq]);
         out.extend([self.relinked, self.intact, self.was_in_step].map(u8::from));
         words(&mut out, &[self.salvage.first, self.salvage.next, self.salvage.cells]);
         put_varint(&mut out, self.salvage.hashes.len() as u64);
@@ -265,12 +265,12 @@ impl SyncState {
         put_varint(&mut out, self.peers.len() as u64);
         for (region, peer) in &self.peers {
             out.extend_from_slice(&region.0.to_le_bytes());
-            words(&mut out, &[peer.common.hlc(), peer.received.hlc()]);
-            words(&mut out, &[peer.copied_hlc, peer.feed_start]);
+            words(&mut out, &[peer.common.hlc().0, peer.received.hlc().0]);
+            words(&mut out, &[peer.copied_hlc.0, peer.feed_start]);
         }
         out.push(u8::from(self.round.is_some()));
         if let Some(status) = &self.round {
-            words(&mut out, &[status.round, status.frozen_hlc]);
+            words(&mut out, &[status.round, status.frozen_hlc.0]);
             out.push(u8::from(status.had_rows));
             put_varint(&mut out, status.copies.len() as u64);
             for (region, progress) in &status.copies {
@@ -289,7 +289,7 @@ impl SyncState {
         let (id, horizon) = (r.u64()?, get_commit_ts(r)?);
         let mut state = SyncState {
             sweep: (id != 0).then_some(Sweep { id, horizon }),
-            pinned_until_hlc: r.u64()?,
+            pinned_until_hlc: Hlc(r.u64()?),
             last_entries_seq: r.u64()?,
             relinked: r.u8()? != 0,
             intact: r.u8()? != 0,
@@ -302,8 +302,8 @@ impl SyncState {
         }
         for _ in 0..r.length(usize::from(u16::MAX), "too many peers")? {
             let history = state.peers.entry(RegionId(r.u16()?)).or_default();
-            (history.common, history.received) = (Agreement::through(r.u64()?), Received::through(r.u64()?));
-            (history.copied_hlc, history.feed_start) = (r.u64()?, r.u64()?);
+            (history.common, history.received) = (Agreement::through(Hlc(r.u64()?)), Received::through(Hlc(r.u64()?)));
+            (history.copied_hlc, history.feed_start) = (Hlc(r.u64()?), r.u64()?);
         }
         if r.u8()? != 0 {
             let (round, frozen_hlc) = (r.u64()?, r.u64()?);
@@ -313,7 +313,7 @@ impl SyncState {
             }
             state.round = Some(Arc::new(SyncStatus {
                 round,
-                frozen_hlc,
+                frozen_hlc: Hlc(frozen_hlc),
                 had_rows,
                 copies,
             }));
@@ -384,7 +384,7 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
     }
     // No repair can arrive any more, and an idle tablet would never pass the end of the pin.
     if new.peers.is_empty() {
-        sync.pinned_until_hlc = 0;
+        sync.pinned_until_hlc = Hlc::MIN;
     }
     if sync != *ctx.state.sync {
         ctx.update_sync(|state| *state = sync);
@@ -393,7 +393,9 @@ pub(crate) fn change_schema(ctx: &mut ApplyContext<'_>, old: &TableSchema, new: 
 
 fn record_received(sync: &mut SyncState, state: &TabletState, peer: RegionId) {
     let cursors = state.cursors.iter().filter(|(stream, _)| stream.region == peer);
-    let received = cursors.map(|(_, cursor)| cursor.greatest_hlc()).fold(0, u64::max);
+    let received = cursors
+        .map(|(_, cursor)| cursor.greatest_hlc())
+        .fold(Hlc::MIN, Hlc::max);
     let history = sync.peers.entry(peer).or_default();
     history.received = history.received.max(Received::through(received));
 }

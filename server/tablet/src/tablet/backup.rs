@@ -26,7 +26,7 @@ use tidemark_base::blocks::{BlocksBuilder, PackedBlock, for_each_block};
 use tidemark_base::cells::{CellsBuilder, PackedCell, for_each_cell};
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{
-    CellRef, CommitTs, Error, ErrorKind, FamilyId, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
+    CellRef, CommitTs, Error, ErrorKind, FamilyId, Hlc, Reason, RegionId, Result, RowRange, TableSchema, VersionLimit,
 };
 use tidemark_engine::{BlockRead, BlockSink, CancelCheck, Engine, EngineError, EntryBatch, VisibleBlock};
 
@@ -39,7 +39,7 @@ const CELL_WORK: u64 = 16;
 /// A row that takes the page beyond this size, or beyond twice the work for cells that it returns, gets its own pages.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 /// How long garbage collection is pinned for such a row.
-const PIN_HLC: u64 = (10 * 60 * 1_000) << 16;
+const PIN_MS: u64 = 10 * 60 * 1_000;
 
 /// Identifies the writes that a backup has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,8 +153,8 @@ impl Tablet {
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::PinExpired, message));
         }
         if page.rows.is_empty() {
-            let now_hlc = (page.now_micros.unsigned_abs() / 1_000) << 16;
-            let until_hlc = now_hlc.max(state.hlc_max).saturating_add(PIN_HLC);
+            let now_hlc = Hlc::from_ms(page.now_micros.unsigned_abs() / 1_000);
+            let until_hlc = now_hlc.max(state.hlc_max).after_ms(PIN_MS);
             let cut = CommitTs {
                 epoch: page.schema.epoch.max(state.greatest_epoch),
                 hlc: self.pin_purge_horizon(until_hlc).await?,
@@ -237,9 +237,9 @@ pub(crate) fn read_page(
     let since_backup = since_backup.transpose()?.flatten();
     let is_usable = !request.full && request.since.is_some_and(|since| since.now_micros <= now_micros);
     let changes = Changes::load(engine, since_backup.filter(|_| is_usable))?;
-    let replaces_first = || changes.least_hlc(&request.rows.start) == 0;
+    let replaces_first = || changes.least_hlc(&request.rows.start) == Hlc::MIN;
     let replaced = inside.map(|at| at.after.as_ref().map_or_else(replaces_first, |_| at.replaced));
-    let counted_from = cursor.complete_from(changes.row_hlc.filter(|_| replaced != Some(true)).unwrap_or(0))?;
+    let counted_from = cursor.complete_from(changes.row_hlc.filter(|_| replaced != Some(true)).unwrap_or(Hlc::MIN))?;
     let mut writer = PageWriter::new(&changes, replaced, counted_from);
     let stopped = cursor.read(&mut writer)?;
     let mut page = BackupPage {
@@ -309,7 +309,7 @@ fn arrived_since(engine: &dyn Engine, record: BackupRecord) -> std::result::Resu
 /// Decides which cells a page needs.
 struct Changes {
     /// Cells with a smaller hlc are unchanged. `None` if all rows are replaced.
-    row_hlc: Option<u64>,
+    row_hlc: Option<Hlc>,
     /// The rows that they may touch are replaced.
     deletes: Deletes,
 }
@@ -334,10 +334,10 @@ impl Changes {
     }
 
     /// The least hlc of the cells to return of a row.
-    fn least_hlc(&self, row: &[u8]) -> u64 {
+    fn least_hlc(&self, row: &[u8]) -> Hlc {
         self.row_hlc
             .filter(|_| !self.deletes.may_touch(row))
-            .map_or(0, |hlc| hlc.max(1))
+            .map_or(Hlc::MIN, |hlc| hlc.max(Hlc::MIN.next()))
     }
 }
 
@@ -346,7 +346,7 @@ impl Changes {
 /// Under a version limit that includes old deletes. With a limit of 1, a late put at timestamp 9 evicts the cell at 5,
 /// although a delete that was committed after it, and that an earlier backup has seen, hides the put itself. A limit
 /// that was raised acts in the same way. One that never was only keeps the newest versions, as a restore does.
-fn least_relevant_hlc(since_backup: SinceBackup, limits: &[VersionLimit], kind: Kind, family: Option<FamilyId>) -> u64 {
+fn least_relevant_hlc(since_backup: SinceBackup, limits: &[VersionLimit], kind: Kind, family: Option<FamilyId>) -> Hlc {
     let of_family = || {
         limits
             .iter()
@@ -356,13 +356,13 @@ fn least_relevant_hlc(since_backup: SinceBackup, limits: &[VersionLimit], kind: 
     let raises =
         |a: &VersionLimit, b: &VersionLimit| a.family == b.family && a.commit_ts < b.commit_ts && slots(a) < slots(b);
     let reordered = if since_backup.is_late {
-        0
+        Hlc::MIN
     } else {
         since_backup.row_hlc.min(since_backup.delete_hlc)
     };
     match kind {
         Kind::Limit if of_family().any(|a| of_family().any(|b| raises(a, b))) => reordered,
-        Kind::Limit => u64::MAX,
+        Kind::Limit => Hlc::MAX,
         Kind::Delete | Kind::Expiry if of_family().any(|limit| limit.max_versions.is_some()) => reordered,
         Kind::Delete | Kind::Expiry => since_backup.delete_hlc,
     }
@@ -377,7 +377,7 @@ struct PageWriter<'a> {
     cells: CellsBuilder,
     blocks: BlocksBuilder,
     /// Of the current row.
-    least_hlc: u64,
+    least_hlc: Hlc,
     visible_cells: u64,
     cells_before_row: u64,
     /// For all that was examined, and for what the page holds.
@@ -393,7 +393,7 @@ impl PageWriter<'_> {
             counted_from,
             cells: CellsBuilder::new(),
             blocks: BlocksBuilder::default(),
-            least_hlc: 0,
+            least_hlc: Hlc::MIN,
             visible_cells: 0,
             cells_before_row: 0,
             work: 0,
@@ -414,10 +414,10 @@ impl PageWriter<'_> {
 }
 
 impl BlockSink for PageWriter<'_> {
-    fn row(&mut self, row: &[u8]) -> Option<u64> {
+    fn row(&mut self, row: &[u8]) -> Option<Hlc> {
         self.least_hlc = match self.replaced {
-            Some(true) => 0,
-            Some(false) => self.changes.row_hlc.unwrap_or(0),
+            Some(true) => Hlc::MIN,
+            Some(false) => self.changes.row_hlc.unwrap_or(Hlc::MIN),
             None => self.changes.least_hlc(row),
         };
         let has_room = self.bytes() < PAGE_BYTES && self.work < PAGE_WORK;

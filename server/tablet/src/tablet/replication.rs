@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidemark_base::{Error, Reason, RegionId, Result};
+use tidemark_base::{Error, Hlc, Reason, RegionId, Result};
 use tokio::sync::{oneshot, watch};
 
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -128,7 +128,7 @@ impl Tablet {
     /// a write is in flight or the clock is not trusted.
     pub fn quiet_feed_end(&self) -> Option<u64> {
         let shared = &self.inner.shared;
-        let assigned = shared.assigned_hlc.load(Ordering::SeqCst);
+        let assigned = Hlc(shared.assigned_hlc.load(Ordering::SeqCst));
         let state = shared.replication();
         // The children of a retired tablet take writes that this feed never shows.
         let is_quiet = state.closed_hlc >= assigned && !shared.is_retired();

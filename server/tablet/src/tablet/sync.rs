@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::Reader;
 use tidemark_base::row_entry::RowEntry;
-use tidemark_base::{CommitTs, RegionId, Result, TimestampRange};
+use tidemark_base::{CommitTs, Hlc, RegionId, Result, TimestampRange};
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{CancelCheck, Engine, EngineError, EntryPage, EntrySpec};
 use tidemark_runtime::mutant;
@@ -201,17 +201,17 @@ impl Tablet {
 
     /// Stops the purge horizon until the GC safe point passes `until_hlc`, for at most a day. Also closes a timestamp
     /// and returns its hlc, which is above the horizon.
-    pub async fn pin_purge_horizon(&self, until_hlc: u64) -> Result<u64> {
+    pub async fn pin_purge_horizon(&self, until_hlc: Hlc) -> Result<Hlc> {
         let encode = Box::new(move |commit_ts| pin::encode(Pin { commit_ts, until_hlc }));
         let body = self
             .propose_and_wait(1, |responder| Proposal::Timed(Foreign::default(), encode, responder))
             .await?;
-        Reader::new(&body).u64().map_err(response::decode_error)
+        Reader::new(&body).u64().map(Hlc).map_err(response::decode_error)
     }
 
     /// Stores and ships entries that are committed at `cut`. Every region must pin its purge horizon below that
     /// until `pinned_until_hlc`. Fails with `PIN_EXPIRED` if it is too late.
-    pub async fn repair(&self, entries: EntryBatch, cut: CommitTs, pinned_until_hlc: u64) -> Result<()> {
+    pub async fn repair(&self, entries: EntryBatch, cut: CommitTs, pinned_until_hlc: Hlc) -> Result<()> {
         self.shared().check_settled(CommitTs::MIN)?;
         let source = Source::Repair { cut, pinned_until_hlc };
         self.propose_import(source, entries.clip(&self.descriptor().range), EntryBatch::default())

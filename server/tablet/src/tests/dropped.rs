@@ -109,7 +109,7 @@ fn dropping_the_family_here_releases_what_waited_for_it() {
             .gc_safe_point(&shared_schema(replica), &RowRange::all())
     };
     assert_eq!(replica.state.pins.rows(STREAM), 2);
-    assert_eq!(replica.state.complete_hlc(STREAM), remote_ts(1).hlc - 1);
+    assert_eq!(replica.state.complete_hlc(STREAM), remote_ts(1).hlc.previous());
     // The catalog now lists the family as dropped, although this tablet never saw it live.
     replica.set_schema(schema_without(2, &["f"], &["old"]));
     assert!(
@@ -171,7 +171,7 @@ fn discard_removes_one_entry_or_all_of_a_peer() {
     );
     assert_eq!(
         replica.state.complete_hlc(STREAM),
-        remote_ts(1).hlc - 1,
+        remote_ts(1).hlc.previous(),
         "1 and 3 still wait"
     );
     let shown = quarantine::page(&replica.engine, Some(REMOTE), 10).unwrap();

@@ -9,7 +9,7 @@ use crate::{FeedEntry, PeerQuarantine, RemoteBatch, fence};
 use bytes::Bytes;
 use tidemark_base::ReplicationMode::{ActiveActive, ActivePassive};
 use tidemark_base::{
-    BatchBuilder, CommitTs, ErrorKind, Reason, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange,
+    BatchBuilder, CommitTs, ErrorKind, Hlc, Reason, RegionId, ReplicationMode, Scope, TableSchema, TimestampRange,
     WriteKind, Writer,
 };
 use tidemark_engine::{Engine, GcSafePoint, Maintenance};
@@ -71,7 +71,10 @@ pub fn acknowledge(replica: &mut Replica, rows: u64) {
         peer: REMOTE,
         link: 0,
         seq: replica.state.apply_state.feed_next - 1,
-        quarantine: PeerQuarantine { rows, complete_hlc: 0 },
+        quarantine: PeerQuarantine {
+            rows,
+            complete_hlc: Hlc::MIN,
+        },
     };
     replica.apply(acknowledge_feed::encode(&command)).unwrap();
 }

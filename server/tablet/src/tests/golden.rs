@@ -9,11 +9,11 @@ use crate::command::operation::{acknowledge_feed, closed_timestamp, discard, rem
 use crate::peer::batch::RemoteBatch;
 use crate::peer::cursor::StreamId;
 use bytes::Bytes;
-use tidemark_base::{CommitTs, PackedBatch, RowRange};
+use tidemark_base::{CommitTs, Hlc, PackedBatch, RowRange};
 
 const FIRST: CommitTs = CommitTs {
     epoch: 0,
-    hlc: 0x0102,
+    hlc: Hlc(0x0102),
     region: LOCAL,
 };
 const FIRST_BYTES: [u8; 14] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1];
@@ -119,7 +119,7 @@ fn remote_has_the_documented_bytes() {
         range: RowRange::all(),
         first_seq: 1,
         last_seq: 1,
-        closed_hlc: 7,
+        closed_hlc: Hlc(7),
         closed_epoch: 0,
         history: Default::default(),
         parts: Vec::new(),
@@ -152,7 +152,7 @@ fn small_commands_have_the_documented_bytes() {
         seq: 258,
         quarantine: PeerQuarantine {
             rows: 4,
-            complete_hlc: 5,
+            complete_hlc: Hlc(5),
         },
     };
     let numbers: Vec<u8> = [3u64, 258, 4, 5].iter().flat_map(|n| n.to_le_bytes()).collect();

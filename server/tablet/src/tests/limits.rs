@@ -9,7 +9,7 @@ use crate::peer::batch::{RemoteBatch, RemotePart};
 use crate::peer::cursor::StreamId;
 use crate::peer::feed::FeedEntry;
 use crate::propose::expiry::ExpiryCheck;
-use tidemark_base::{BatchBuilder, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
+use tidemark_base::{BatchBuilder, Hlc, PackedBatch, Reason, RegionId, RowRange, RowRef, TableSchema};
 use tidemark_engine::{Engine, GcSafePoint, Maintenance};
 use tidemark_runtime::Holdback;
 
@@ -241,7 +241,7 @@ fn the_purge_horizon_waits_for_the_peer_and_never_moves_back() {
     let horizon = |replica: &Replica| replica.state.apply_state.purge_horizon.hlc;
     replica.write(1, put_at(0));
     deliver_batch(&mut replica, &message(1, put_at(1))).unwrap();
-    assert_eq!(horizon(&replica), 0, "the peer has acknowledged nothing");
+    assert_eq!(horizon(&replica), Hlc::MIN, "the peer has acknowledged nothing");
     let ack = AcknowledgeFeed {
         peer: REMOTE,
         link: 0,

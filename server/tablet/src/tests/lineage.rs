@@ -13,7 +13,7 @@ use crate::peer::history::StreamHistory;
 use crate::peer::inherit;
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use tidemark_base::{PackedBatch, Reason, RowRange};
+use tidemark_base::{Hlc, PackedBatch, Reason, RowRange};
 use tidemark_engine::Engine;
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_runtime::RngSource;
@@ -98,7 +98,7 @@ impl Origin {
             closed_epoch: 0,
             history: StreamHistory {
                 acked_seq: self.acked,
-                prev_hlc: self.feed[..first_seq as usize - 1].last().map_or(0, hlc),
+                prev_hlc: self.feed[..first_seq as usize - 1].last().map_or(Hlc::MIN, hlc),
                 record_hlcs,
             },
             parts,
@@ -193,7 +193,7 @@ impl Model {
         for letter in LETTERS {
             let row = format!("{}{}", char::from(*letter), self.step);
             if self.origins[origin].range.contains(row.as_bytes()) && self.pick(2) == 0 {
-                self.written.push((row.clone(), first.hlc + rows.len() as u64));
+                self.written.push((row.clone(), (first.hlc + rows.len() as u64).0));
                 rows.push((row, if self.pick(12) == 0 { "late" } else { "f" }));
             }
         }
@@ -231,10 +231,10 @@ impl Model {
             part.parts = message.parts.iter().filter_map(|part| within(part, &range)).collect();
             match deliver_batch(&mut self.targets[at], &part) {
                 Ok(outcome) => {
-                    self.check_complete(&self.targets[at], &message.range, outcome.complete_hlc);
+                    self.check_complete(&self.targets[at], &message.range, outcome.complete_hlc.0);
                     let applied_hlc = self.targets[at].state.cursors[&message.stream].applied_hlc;
                     if outcome.rows_quarantined_now == 0 {
-                        self.check_complete(&self.targets[at], &message.range, applied_hlc);
+                        self.check_complete(&self.targets[at], &message.range, applied_hlc.0);
                     }
                 }
                 Err(error) => {
@@ -295,9 +295,9 @@ fn within(part: &RemotePart, range: &RowRange) -> Option<RemotePart> {
 /// The GC safe point, as far as it depends on the incoming streams.
 fn safe_hlc(target: &Replica) -> u64 {
     let mut state = target.state.publish(0);
-    state.hlc_max = u64::MAX;
-    state.acked_hlc.insert(REMOTE, u64::MAX);
-    state.gc_safe_point(&shared_schema(target), &target.state.range).hlc
+    state.hlc_max = Hlc::MAX;
+    state.acked_hlc.insert(REMOTE, Hlc::MAX);
+    state.gc_safe_point(&shared_schema(target), &target.state.range).hlc.0
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn streams_survive_splits_on_both_sides() {
             model.check_complete(target, &RowRange::all(), u64::MAX);
             assert_eq!(
                 safe_hlc(target),
-                remote_ts(model.step).hlc,
+                remote_ts(model.step).hlc.0,
                 "seed {seed}: INV-59: it advances"
             );
             let state = &target.state;

@@ -7,7 +7,7 @@ use crate::PeerQuarantine;
 use crate::command::operation::acknowledge_feed::{self, AcknowledgeFeed};
 use crate::peer::batch::{RemoteBatch, UnreadableRecord};
 use bytes::Bytes;
-use tidemark_base::{Reason, RowRange, TableSchema};
+use tidemark_base::{Hlc, Reason, RowRange, TableSchema};
 
 fn linked(revision: u64, link: u64) -> TableSchema {
     let mut schema = schema(revision, &[REMOTE], &["f"]);
@@ -44,7 +44,7 @@ fn a_new_link_id_removes_the_old_links_state() {
     deliver_batch(&mut replica, &over(1, closed_timestamp_only(7))).unwrap();
     let quarantine = PeerQuarantine {
         rows: 2,
-        complete_hlc: 9,
+        complete_hlc: Hlc(9),
     };
     replica.apply(acknowledged(1, 1, quarantine)).unwrap();
     let shown = replica.state.publish(0);

@@ -128,7 +128,7 @@ fn inv_20_a_local_commit_ts_that_does_not_rise_stops_the_replica() {
     let mut replica = Replica::with(&[], &["f"]);
     replica.write(5, puts(&[("a", "f", "1"), ("b", "f", "1")]));
     let mut late = commit_ts(5);
-    late.hlc += 1;
+    late.hlc = late.hlc.next();
     let entry = write::encode(&[(late, puts(&[("c", "f", "1")]))]);
     let fault = replica.try_apply(vec![entry]).unwrap_err();
     assert!(fault.to_string().contains("INV-20"), "{fault}");

@@ -10,7 +10,7 @@ use crate::peer::cursor::StreamId;
 use crate::{PeerQuarantine, RmwChange, RmwRule};
 use bytes::Bytes;
 use proptest::prelude::*;
-use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, RowRange, Scope, TimestampRange};
+use tidemark_base::{BatchBuilder, CommitTs, Hlc, PackedBatch, RowRange, Scope, TimestampRange};
 use tidemark_consensus::ApplyError;
 use tidemark_engine::{Engine, GcSafePoint, Maintenance};
 
@@ -324,7 +324,7 @@ proptest! {
         prop_assert_eq!(&a.streams, &b.streams);
         prop_assert_eq!(a.streams[&STREAM].complete_hlc, commit_ts(batches.len() as u64 * 10).hlc + 50);
         // The schema change takes one commit timestamp, before or after the last delivery.
-        prop_assert!(a.hlc_max.abs_diff(b.hlc_max) <= 1);
+        prop_assert!(a.hlc_max.0.abs_diff(b.hlc_max.0) <= 1);
     }
 
     #[test]
@@ -335,11 +335,11 @@ proptest! {
         let mut before = 0;
         play(&log, &[1], |replica, _| {
             let complete = replica.state.complete_hlc(STREAM);
-            assert!(complete >= before, "complete fell from {before} to {complete}");
+            assert!(complete >= Hlc(before), "complete fell from {before:?} to {complete:?}");
             if let Some(oldest) = replica.state.pins.oldest_hlc(STREAM) {
                 assert!(complete < oldest);
             }
-            before = complete;
+            before = complete.0;
         });
     }
 

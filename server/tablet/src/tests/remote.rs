@@ -6,7 +6,7 @@ use crate::command::operation::replay;
 use crate::peer::batch::{RemotePart, UnreadableRecord};
 use crate::peer::cursor::{AHEAD_MAX, StreamId};
 use bytes::Bytes;
-use tidemark_base::{BatchBuilder, CommitTs, PackedBatch, Reason, RegionId, RowRange, TimestampRange};
+use tidemark_base::{BatchBuilder, CommitTs, Hlc, PackedBatch, Reason, RegionId, RowRange, TimestampRange};
 
 #[test]
 fn row_entries_keep_their_commit_timestamps_and_stay_out_of_the_feed() {
@@ -38,7 +38,7 @@ fn duplicates_and_gaps_move_only_what_they_should() {
     let outcome = deliver_batch(&mut replica, &third).unwrap();
     assert_eq!(
         (outcome.contiguous_seq, outcome.complete_hlc, outcome.rows_applied),
-        (0, 0, 1)
+        (0, Hlc::MIN, 1)
     );
     let again = deliver_batch(&mut replica, &third).unwrap();
     assert!(again.duplicate && again.rows_applied == 0);
@@ -175,7 +175,7 @@ fn unknown_families_wait_whole_and_hold_the_complete_watermark() {
     assert_eq!((outcome.rows_applied, outcome.rows_quarantined_now), (1, 1));
     assert_eq!(
         outcome.complete_hlc,
-        remote_ts(2).hlc - 1,
+        remote_ts(2).hlc.previous(),
         "quarantined rows are not complete"
     );
     assert_eq!(
@@ -191,7 +191,7 @@ fn unknown_families_wait_whole_and_hold_the_complete_watermark() {
     );
     assert_eq!(
         shown.streams[&STREAM].complete_hlc,
-        remote_ts(2).hlc - 1,
+        remote_ts(2).hlc.previous(),
         "complete waits"
     );
     assert_eq!(
@@ -225,7 +225,11 @@ fn only_rows_whose_families_came_leave_the_quarantine() {
     replica.set_schema(schema(2, &[REMOTE], &["f", "x"]));
     assert_eq!(replica.state.pins.rows(STREAM), 2);
     let at_b = remote_ts(1).hlc + 1;
-    assert_eq!(replica.state.complete_hlc(STREAM), at_b - 1, "row b is the oldest now");
+    assert_eq!(
+        replica.state.complete_hlc(STREAM),
+        at_b.previous(),
+        "row b is the oldest now"
+    );
     replica.set_schema(schema(3, &[REMOTE], &["f", "x", "y"]));
     assert!(replica.state.pins.is_empty());
     assert_eq!(replica.view().len(), 4);

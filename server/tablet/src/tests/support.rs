@@ -13,7 +13,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
-    BatchBuilder, CommitTs, FamilyId, FamilySettings, NodeId, PackedBatch, ReadFilter, ReadSpec, RegionId, Result,
+    BatchBuilder, CommitTs, FamilyId, FamilySettings, Hlc, NodeId, PackedBatch, ReadFilter, ReadSpec, RegionId, Result,
     RowRange, TableSchema,
 };
 use tidemark_consensus::{ApplyError, Entry, LogPosition, Payload};
@@ -40,7 +40,7 @@ pub fn schema(revision: u64, peers: &[RegionId], families: &[&str]) -> TableSche
 pub fn commit_ts(step: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc: ((NOW as u64 / 1_000) + step) << 16,
+        hlc: Hlc::from_ms((NOW as u64 / 1_000) + step),
         region: LOCAL,
     }
 }

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{
-    BatchBuilder, CommitTs, Reason, RegionId, RowRange, Scope, SyncRound, TableSchema, TimestampRange,
+    BatchBuilder, CommitTs, Hlc, Reason, RegionId, RowRange, Scope, SyncRound, TableSchema, TimestampRange,
 };
 use tidemark_engine::entry_batch::EntryBatch;
 use tidemark_engine::{Engine, EntrySpec, Feed, GcSafePoint, Maintenance, RowReader};
@@ -388,7 +388,7 @@ fn a_relayed_cell_is_judged_by_the_history_with_its_writer() {
             origin: CopyOrigin {
                 round: id,
                 region: REMOTE,
-                common_hlc: u64::MAX,
+                common_hlc: Hlc::MAX,
                 relinked: true,
             },
             now_micros: 0,
@@ -436,7 +436,7 @@ fn an_older_cell_from_another_copy_does_not_revive_a_deleted_one() {
         origin: CopyOrigin {
             round,
             region: REMOTE,
-            common_hlc: 0,
+            common_hlc: Hlc::MIN,
             relinked: true,
         },
         now_micros: 0,

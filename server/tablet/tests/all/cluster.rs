@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidemark_base::batch::SERVER_TIMESTAMP;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::{
-    BatchBuilder, CommitTs, ErrorKind, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, TimestampRange,
+    BatchBuilder, CommitTs, ErrorKind, Hlc, NodeId, PackedBatch, ReadFilter, ReadSpec, Reason, RowRange, TimestampRange,
 };
 use tidemark_runtime::Clock;
 use tidemark_tablet::{
@@ -373,13 +373,13 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
         range: RowRange::all(),
         first_seq: seq,
         last_seq: seq,
-        closed_hlc: hlc,
+        closed_hlc: Hlc(hlc),
         closed_epoch: 0,
         history: Default::default(),
         parts: vec![RemotePart {
             first: CommitTs {
                 epoch: 0,
-                hlc,
+                hlc: Hlc(hlc),
                 region: WEST,
             },
             offsets: Vec::new(),
@@ -391,7 +391,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
         retention: Vec::new(),
         entries: Vec::new(),
     };
-    let body = leader.apply_remote(message(hlc, 1).encode()).await.unwrap();
+    let body = leader.apply_remote(message(hlc.0, 1).encode()).await.unwrap();
     let outcome = RemoteOutcome::decode(&body).unwrap();
     assert_eq!(
         (outcome.contiguous_seq, outcome.rows_applied, outcome.complete_hlc),
@@ -405,7 +405,7 @@ async fn an_idle_tablet_closes_timestamps_and_applies_remote_rows() {
         .unwrap();
     assert!(next.hlc > hlc, "a local write supersedes an earlier remote one (R7)");
     let far = leader
-        .apply_remote(message(hlc + (60_000 << 16), 2).encode())
+        .apply_remote(message(hlc.after_ms(60_000).0, 2).encode())
         .await
         .unwrap_err();
     assert_eq!(far.reason(), Reason::PeerClockAhead);
@@ -456,7 +456,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
         range: RowRange::all(),
         first_seq: seq,
         last_seq: seq,
-        closed_hlc,
+        closed_hlc: Hlc(closed_hlc),
         closed_epoch: 0,
         history: Default::default(),
         parts,
@@ -471,7 +471,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
         batch: range_deletes(600),
         seq: 1,
     };
-    let deletes = message(1, theirs.hlc + 600, vec![deletes]).encode();
+    let deletes = message(1, (theirs.hlc + 600).0, vec![deletes]).encode();
     for repeated in [false, true] {
         let outcome = RemoteOutcome::decode(&leader.apply_remote(deletes.clone()).await.unwrap()).unwrap();
         assert_eq!((outcome.contiguous_seq, outcome.duplicate), (1, repeated));
@@ -491,7 +491,7 @@ async fn remote_range_deletes_are_exempt_from_the_limit() {
     .await;
     let state = leader.replication_state();
     leader
-        .apply_remote(message(2, state.closed_hlc, Vec::new()).encode())
+        .apply_remote(message(2, state.closed_hlc.0, Vec::new()).encode())
         .await
         .unwrap();
     leader
@@ -522,7 +522,7 @@ async fn a_closed_timestamp_does_not_wait_for_remote_batches() {
         range: RowRange::all(),
         first_seq: 1,
         last_seq: 1,
-        closed_hlc: 1,
+        closed_hlc: Hlc(1),
         closed_epoch: 0,
         history: Default::default(),
         parts: Vec::new(),
@@ -576,7 +576,7 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
                     range: RowRange::prefix(&[tablet as u8]),
                     first_seq: seq,
                     last_seq: seq,
-                    closed_hlc: seq,
+                    closed_hlc: Hlc(seq),
                     closed_epoch: 0,
                     history: Default::default(),
                     parts: Vec::new(),
@@ -598,8 +598,8 @@ async fn a_tablet_that_only_receives_still_closes_timestamps() {
         let before = leader.replication_state().closed_hlc;
         cluster.clock.advance(Duration::from_millis(300));
         until("a closed timestamp", || leader.replication_state().closed_hlc > before).await;
-        let closed_ms = leader.replication_state().closed_hlc >> 16;
-        assert!(closed_ms >= (written.hlc >> 16) + 300 * round, "by the clock's time");
+        let closed_ms = leader.replication_state().closed_hlc.ms();
+        assert!(closed_ms >= written.hlc.ms() + 300 * round, "by the clock's time");
     }
     done.store(true, Ordering::Relaxed);
     for stream in join_all(streams).await {

@@ -18,7 +18,7 @@ use crate::{Evidence, Report};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidemark_base::row_entry::{OwnedScope, RowEntry, VersionLimit};
-use tidemark_base::{CommitTs, FamilyId, FamilySettings, RegionId, RowRange, TableSchema, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, Hlc, RegionId, RowRange, TableSchema, TimestampRange};
 use tidemark_oracle::Oracle;
 
 const PROPERTY: &str = "O5 converged";
@@ -356,7 +356,7 @@ fn bytes(octets: &Octets) -> Bytes {
 fn base_commit_ts(commit_ts: HistoryCommitTs) -> CommitTs {
     CommitTs {
         epoch: commit_ts.epoch,
-        hlc: commit_ts.hlc,
+        hlc: Hlc(commit_ts.hlc),
         region: RegionId(commit_ts.region),
     }
 }

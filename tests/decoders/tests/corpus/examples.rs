@@ -8,7 +8,7 @@ use tidemark_base::resume::{CellPosition, ResumeToken};
 use tidemark_base::row_entry::{OwnedScope, RowEntry};
 use tidemark_base::schema::Layout;
 use tidemark_base::{
-    BatchBuilder, CommitTs, FamilyId, FamilySettings, PackedBatch, RegionId, RowRange, Scope, TableSchema,
+    BatchBuilder, CommitTs, FamilyId, FamilySettings, Hlc, PackedBatch, RegionId, RowRange, Scope, TableSchema,
     TimestampRange,
 };
 use tidemark_decoders::corpus::{self, Example};
@@ -65,7 +65,7 @@ fn the_corpus_holds_what_is_written_today() {
 fn commit_ts(n: u64) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc: n,
+        hlc: Hlc(n),
         region: RegionId(1),
     }
 }
@@ -244,7 +244,7 @@ fn remote_batch() -> Vec<u8> {
         range: RowRange::all(),
         first_seq: 1,
         last_seq: 3,
-        closed_hlc: 7,
+        closed_hlc: Hlc(7),
         closed_epoch: 0,
         history: Default::default(),
         parts: vec![part],

@@ -121,7 +121,7 @@ impl Ledger {
         let (descriptor, last) = (tablet.descriptor(), tablet.replication_state().last_commit_ts);
         let last = CommitTs {
             epoch: last.epoch,
-            hlc: last.hlc,
+            hlc: last.hlc.0,
             region: last.region.0,
         };
         let first = || Tenure {

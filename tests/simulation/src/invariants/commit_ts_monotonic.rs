@@ -198,7 +198,7 @@ fn retention(table: &str, entry: &FeedEntry) -> Result<Vec<Retention>> {
 fn recorded(CommitTs { epoch, hlc, region }: CommitTs) -> tidemark_checkers::history::CommitTs {
     tidemark_checkers::history::CommitTs {
         epoch,
-        hlc,
+        hlc: hlc.0,
         region: region.0,
     }
 }

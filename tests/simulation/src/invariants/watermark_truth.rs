@@ -140,7 +140,7 @@ impl WatermarkTruth {
                     ensure!(
                         known.contains(row_entry)
                             || may_be_purged(row_entry, everywhere.iter().copied().chain(&seen.row_entries)),
-                        "{} {}: the stream of tablet {} of region {} is complete to {}, and {row_entry:?} is not there",
+                        "{} {}: the stream of tablet {} of region {} is complete to {:?}, and {row_entry:?} is not there",
                         seen.who,
                         seen.tablet,
                         stream.tablet,
@@ -237,7 +237,7 @@ fn rows(row_entry: &RowEntry) -> RowRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::{FamilyId, TimestampRange};
+    use tidemark_base::{FamilyId, Hlc, TimestampRange};
     use tidemark_tablet::StreamState;
 
     const ORIGIN: StreamId = StreamId {
@@ -248,7 +248,7 @@ mod tests {
     fn at(hlc: u64, region: u16) -> CommitTs {
         CommitTs {
             epoch: 0,
-            hlc,
+            hlc: Hlc(hlc),
             region: RegionId(region),
         }
     }
@@ -295,8 +295,8 @@ mod tests {
         let stream = StreamState {
             range: RowRange::all(),
             contiguous_seq: 1,
-            applied_hlc: 5,
-            complete_hlc: 5,
+            applied_hlc: Hlc(5),
+            complete_hlc: Hlc(5),
             ahead: Vec::new(),
             quarantined_rows: 0,
             rows_applied: 1,
@@ -329,7 +329,7 @@ mod tests {
         let error = result.unwrap_err().to_string();
         assert!(error.contains("w1 r2/tablet-3: the stream of tablet 2"), "{error}");
         assert!(
-            error.contains("is complete to 5, and") && error.contains("is not there"),
+            error.contains("is complete to 0.5, and") && error.contains("is not there"),
             "{error}"
         );
     }

@@ -15,7 +15,7 @@ use crate::series::merge_operator::count_points;
 use crate::series::record_key::{row_family_prefix, time_block};
 use crate::series::row_family::TimeWindow;
 use crate::series::transfer::BlockReader;
-use tidemark_base::{CommitTs, FamilyId, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, Hlc, TimestampRange};
 
 /// Further tombstones are merged into the last, which then covers more than they do.
 const TOMBSTONES_MAX: usize = 32;
@@ -116,7 +116,7 @@ impl<C: EntryIterator, G: RowFamilyCursor> Walk<'_, C, G> {
     /// The newest timestamp that may have `limit` versions above it, unless that is below the window.
     fn evictable_through(&mut self, window: TimeWindow, limit: u64) -> Result<Option<i64>, EngineError> {
         let first = time_block(window.timestamps.from, window.length);
-        self.source.row_families.skip_below(0)?;
+        self.source.row_families.skip_below(Hlc::MIN)?;
         let sealed = self.source.row_families.directory()?.points_from(first);
         if self
             .exceeds(limit, sealed, (first, window.family), Tier::Head)?

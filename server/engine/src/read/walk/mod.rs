@@ -32,7 +32,7 @@ use exceptions::{Exceptions, hull};
 use std::borrow::Cow;
 use std::sync::Arc;
 use tidemark_base::read::{ReadFilter, ReadSpec};
-use tidemark_base::{CommitTs, FamilyId, FamilySettings, RowRange, TableSchema, TimestampRange};
+use tidemark_base::{CommitTs, FamilyId, FamilySettings, Hlc, RowRange, TableSchema, TimestampRange};
 use tidemark_runtime::ByteBudget;
 
 /// What a visitor needs of a row.
@@ -40,7 +40,7 @@ use tidemark_runtime::ByteBudget;
 pub(crate) struct Needs {
     pub(crate) timestamps: TimestampRange,
     /// Time blocks whose commit timestamps are all below this HLC may be left out.
-    pub(crate) least_hlc: u64,
+    pub(crate) least_hlc: Hlc,
 }
 
 /// The stored parts of a time block. Its cells within `timestamps` are visible unless they are overwritten, or were
@@ -320,7 +320,7 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
     fn visit_row_family(
         &mut self,
         at: usize,
-        (window, least_hlc): (TimeWindow, u64),
+        (window, least_hlc): (TimeWindow, Hlc),
         mut scanned: Option<TimestampRange>,
         visitor: &mut impl Visitor,
     ) -> Result<Option<Inside>, EngineError> {
@@ -386,7 +386,7 @@ impl<'a, C: EntryIterator, G: RowFamilyCursor> Walk<'a, C, G> {
         let resumed = inside.and_then(|inside| inside.cell_position(&self.plan));
         spec.resume_after = resumed.map(|cell| (Bytes::copy_from_slice(&self.row), cell));
         let source = &mut self.source;
-        source.row_families.skip_below(0)?;
+        source.row_families.skip_below(Hlc::MIN)?;
         let windows = vec![TimeWindow::new(window.family, window.length, times, &source.ranges)];
         let series = SeriesIterator::within(&mut source.row_families, BufferLimits::DEFAULT, windows);
         let iter = Cancellable::new(

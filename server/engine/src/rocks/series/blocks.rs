@@ -21,8 +21,8 @@ use crate::series::transfer::BlockReader;
 use crate::series::{is_block, segments_as_blocks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use tidemark_base::FamilyId;
 use tidemark_base::codec::{Malformed, Reader};
+use tidemark_base::{FamilyId, Hlc};
 use tidemark_runtime::mutant;
 
 /// The first part number of an imported block. A seal of the same cycle numbers its own from 0.
@@ -36,7 +36,7 @@ pub(super) fn partition_key(family: FamilyId, start: i64) -> Vec<u8> {
 /// What is known about a partition without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PartitionRecord {
-    pub(super) greatest_hlc: u64,
+    pub(super) greatest_hlc: Hlc,
     pub(super) newest_start: i64,
     /// False if no row has two points with one timestamp.
     pub(super) may_repeat: bool,
@@ -55,14 +55,14 @@ impl PartitionRecord {
     }
 
     fn encode(self) -> Vec<u8> {
-        let words = [self.greatest_hlc.to_le_bytes(), self.newest_start.to_le_bytes()];
+        let words = [self.greatest_hlc.0.to_le_bytes(), self.newest_start.to_le_bytes()];
         [words.as_flattened(), &[u8::from(self.may_repeat)]].concat()
     }
 
     fn decode(bytes: &[u8]) -> Result<PartitionRecord, Malformed> {
         let mut r = Reader::new(bytes);
         Ok(PartitionRecord {
-            greatest_hlc: r.u64()?,
+            greatest_hlc: Hlc(r.u64()?),
             newest_start: r.i64()?,
             may_repeat: r.u8()? != 0,
         })

@@ -6,7 +6,7 @@ use crate::rocks::{RocksSettings, RocksShared};
 use crate::{Engine, GcSafePoint};
 use std::sync::Arc;
 use tidemark_base::schema::Layout;
-use tidemark_base::{CellRef, CommitTs, FamilySettings, RegionId, Scope, TombstoneRef};
+use tidemark_base::{CellRef, CommitTs, FamilySettings, Hlc, RegionId, Scope, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
 /// Of time blocks of 60 µs.
@@ -27,7 +27,10 @@ fn schema(ttl_micros: Option<i64>) -> Arc<TableSchema> {
 }
 
 fn commit_ts(hlc: u64) -> CommitTs {
-    CommitTs { hlc, ..CommitTs::MIN }
+    CommitTs {
+        hlc: Hlc(hlc),
+        ..CommitTs::MIN
+    }
 }
 
 fn safe_point(hlc: u64) -> GcSafePoint {

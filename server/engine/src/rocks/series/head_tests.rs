@@ -9,7 +9,7 @@ use crate::{Engine, EntrySpec};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tidemark_base::{BatchBuilder, FamilyId, PackedBatch, RowRange, RowRef, TimestampRange};
+use tidemark_base::{BatchBuilder, FamilyId, Hlc, PackedBatch, RowRange, RowRef, TimestampRange};
 use tidemark_runtime::ManualClock;
 
 fn open_with(dir: &Path, memtables_bytes: usize) -> RocksEngine {
@@ -171,13 +171,13 @@ fn a_read_opens_the_head_on_disk_only_for_its_timestamps() {
     }
 }
 
-fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: u64) {
+fn copy(from: &RocksEngine, to: &RocksEngine, after_hlc: Hlc) {
     let spec = EntrySpec {
         rows: RowRange::all(),
         times: TimestampRange::ALL,
         after_hlc,
         whole_row: &|_| false,
-        through_hlc: u64::MAX,
+        through_hlc: Hlc::MAX,
         bytes_target: 1 << 20,
         bytes_max: 1 << 20,
     };
@@ -194,7 +194,7 @@ fn a_copy_reads_a_partition_only_after_a_change() {
     put(&source, 0..50, 1);
     put(&source, 1_000..1_050, 2);
     source.seal_all().unwrap();
-    copy(&source, &target, 0);
+    copy(&source, &target, Hlc::MIN);
     target.flush().unwrap();
     drop(target);
     target = open(dirs[1].path());

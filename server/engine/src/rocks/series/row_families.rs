@@ -19,7 +19,7 @@ use crate::series::record_key::{
 use hashbrown::HashMap;
 use std::ops::RangeInclusive;
 use tidemark_base::codec::Malformed;
-use tidemark_base::{FamilyId, TimestampRange};
+use tidemark_base::{FamilyId, Hlc, TimestampRange};
 
 /// The series data of one snapshot.
 pub(in crate::rocks) struct RocksRowFamilies<'a> {
@@ -33,7 +33,7 @@ pub(in crate::rocks) struct RocksRowFamilies<'a> {
     /// The family and partition that each of `blocks` is used for.
     assigned: HashMap<(FamilyId, i64), usize>,
     /// See [`RowFamilyCursor::skip_below`].
-    least_hlc: u64,
+    least_hlc: Hlc,
     /// The partition records, read after the snapshot was taken; `None` until they are needed.
     records: Option<PartitionRecords>,
     /// [`RowFamilyCursor::skip_below`] also passes over partitions in which no timestamp repeats.
@@ -72,7 +72,7 @@ impl RocksEngine {
             directory: self.directory_keys(view),
             blocks: (0..iterators).map(|_| self.block_keys(view.mode)).collect(),
             assigned: HashMap::new(),
-            least_hlc: 0,
+            least_hlc: Hlc::MIN,
             records: None,
             wants_only_repeats: false,
             oldest: Vec::new(),
@@ -160,7 +160,7 @@ impl RocksRowFamilies<'_> {
             }
             // A time block that is in the head needs its sealed parts in any case.
             let is_kept = |start: i64| (partition..=self.entry.partition_end(partition)).contains(&start);
-            if self.least_hlc > 0 && !in_head.is_some_and(is_kept) {
+            if self.least_hlc > Hlc::MIN && !in_head.is_some_and(is_kept) {
                 let changed = self.changed_partition(family, partition);
                 if changed != Some(partition) {
                     let next = changed.map(|changed| self.entry.partition_end(changed)).max(in_head);
@@ -301,15 +301,15 @@ impl RowFamilyCursor for RocksRowFamilies<'_> {
         Ok(newest)
     }
 
-    fn skip_below(&mut self, hlc: u64) -> Result<(), EngineError> {
-        if hlc > 0 && self.records.is_none() {
+    fn skip_below(&mut self, hlc: Hlc) -> Result<(), EngineError> {
+        if hlc > Hlc::MIN && self.records.is_none() {
             self.records = Some(self.engine.partition_records()?);
         }
         self.least_hlc = hlc;
         Ok(())
     }
 
-    fn unskipped_from(&mut self, hlc: u64) -> Result<i64, EngineError> {
+    fn unskipped_from(&mut self, hlc: Hlc) -> Result<i64, EngineError> {
         self.skip_below(hlc)?;
         let skipped = self
             .records

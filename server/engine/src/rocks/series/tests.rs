@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::aggregate::Counter;
 use tidemark_base::schema::Layout;
-use tidemark_base::{CellRef, FamilySettings, ReadSpec, RegionId};
+use tidemark_base::{CellRef, FamilySettings, Hlc, ReadSpec, RegionId};
 use tidemark_base::{CommitTs, FamilyId, RowRange, Scope, TableSchema, TimestampRange, TombstoneRef};
 use tidemark_runtime::ManualClock;
 
@@ -36,7 +36,7 @@ pub(super) fn open(dir: &Path) -> RocksEngine {
 
 pub(super) fn commit_ts(n: u64) -> CommitTs {
     CommitTs {
-        hlc: n << 16,
+        hlc: Hlc::from_ms(n),
         ..CommitTs::MIN
     }
 }
@@ -255,7 +255,7 @@ fn oversized_blocks_are_split() {
                     qualifier,
                     timestamp,
                     commit_ts: CommitTs {
-                        hlc: (timestamp as u64) << 16,
+                        hlc: Hlc::from_ms(timestamp as u64),
                         ..CommitTs::MIN
                     },
                     value: &value.to_be_bytes(),

@@ -8,7 +8,7 @@ use tidemark_arrow::layout::{Form, RowType};
 use tidemark_arrow::page::{Limits, Page, PageBuilder, Position, Request, Selection};
 use tidemark_base::schema::Layout;
 use tidemark_base::{
-    CellRef, ColumnTypes, CommitTs, FamilySettings, RegionId, Result, RowRange, TableSchema, TimestampRange,
+    CellRef, ColumnTypes, CommitTs, FamilySettings, Hlc, RegionId, Result, RowRange, TableSchema, TimestampRange,
 };
 use tidemark_engine::{Engine, RocksEngine, RocksSettings, RocksShared, RowReader};
 use tidemark_runtime::ManualClock;
@@ -28,7 +28,7 @@ fn family(name: &str, block_micros: Option<i64>, types: ColumnTypes) -> FamilySe
 fn commit_ts(sequence: usize) -> CommitTs {
     CommitTs {
         epoch: 0,
-        hlc: (sequence as u64 + 1) << 16,
+        hlc: Hlc::from_ms(sequence as u64 + 1),
         region: RegionId(1),
     }
 }

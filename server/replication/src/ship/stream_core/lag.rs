@@ -5,6 +5,7 @@ use super::StreamCore;
 use crate::protocol::{Ship, Shipped};
 use crate::status::lag::{Lag, LagState, OldestWrite, earliest_ms, millis, millis_up};
 use std::time::Duration;
+use tidemark_base::Hlc;
 use tidemark_runtime::ClockAnchor;
 use tidemark_tablet::PeerQuarantine;
 
@@ -72,7 +73,7 @@ impl StreamCore {
             seen_seq: self.last_rows_seq.max(self.window.next_seq() - 1),
             feed_seen_at: self.feed_seen_at.unwrap_or_default(),
             bound: (self.unread_age_unknown && !dated) || set_back_ms > 0,
-            unknown: lost || !self.schema_known || (self.unread_age_unknown && !dated && self.read_hlc == 0),
+            unknown: lost || !self.schema_known || (self.unread_age_unknown && !dated && self.read_hlc == Hlc::MIN),
             acked_in_doubt: lost,
             linked_at_ms: self.linked_at_ms,
         }
@@ -157,7 +158,7 @@ impl StreamCore {
     }
 
     /// Advances the read position. Rows after a batch are newer than its last record.
-    pub(super) fn advance_read_position(&mut self, closed_hlc: u64, closed_ms: u64, now: Duration) {
+    pub(super) fn advance_read_position(&mut self, closed_hlc: Hlc, closed_ms: u64, now: Duration) {
         self.read_hlc = self.read_hlc.max(closed_hlc);
         // Not the maximum: the clock may have been set back.
         if closed_ms > 0 {

@@ -24,7 +24,7 @@ use crate::status::cause::{Backoff, Cause};
 use crate::status::lag::OldestWrite;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::Error;
+use tidemark_base::{Error, Hlc};
 use tidemark_runtime::mutant;
 use tidemark_tablet::PeerQuarantine;
 
@@ -65,7 +65,7 @@ pub struct StreamStart {
     /// The peer's acknowledged position; `None` if it has acknowledged nothing yet.
     pub acked_seq: Option<u64>,
     /// HLC time of that position.
-    pub acked_hlc: u64,
+    pub acked_hlc: Hlc,
     /// The peer's quarantine, as reported when the position was persisted.
     pub quarantine: PeerQuarantine,
     /// When the link was created, on the local clock. No unshipped write is older.
@@ -122,7 +122,7 @@ pub struct StreamCore {
     /// When the stream last looked at the end of the feed.
     feed_seen_at: Option<Duration>,
     /// HLC time through which the feed has been read.
-    read_hlc: u64,
+    read_hlc: Hlc,
     /// When the last record that was read was written; 0 if this stream has read none.
     read_ms: u64,
     /// First sequence number of the read in progress.

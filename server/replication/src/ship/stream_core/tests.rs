@@ -4,7 +4,7 @@ use super::*;
 use crate::protocol::{RegionIdentity, ShipCodec};
 use crate::status::lag::earliest_ms;
 use bytes::Bytes;
-use tidemark_base::{ErrorKind, Reason, RegionId, RowRange, TableId, TabletId};
+use tidemark_base::{ErrorKind, Hlc, Reason, RegionId, RowRange, TableId, TabletId};
 use tidemark_runtime::ClockAnchor;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -13,13 +13,9 @@ fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
-fn hlc(ms: u64) -> u64 {
-    ms << 16
-}
-
 /// The age of a write that is known only by an HLC of `ms_ago` before now.
 fn bound(ms_ago: u64) -> (u64, bool) {
-    (NOW_MS - earliest_ms(hlc(NOW_MS - ms_ago)), false)
+    (NOW_MS - earliest_ms(Hlc::from_ms(NOW_MS - ms_ago)), false)
 }
 
 fn core(acked: Option<u64>) -> StreamCore {
@@ -54,7 +50,7 @@ fn lag(core: &StreamCore, now_ms: u64, now: Duration) -> (u64, bool) {
 fn quarantine(rows: u64, complete_ms: u64) -> PeerQuarantine {
     PeerQuarantine {
         rows,
-        complete_hlc: hlc(complete_ms),
+        complete_hlc: Hlc::from_ms(complete_ms),
     }
 }
 
@@ -84,7 +80,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
             first_seq,
             last_seq,
             acked_seq: 0,
-            prev_hlc: 0,
+            prev_hlc: Hlc::MIN,
             codec: ShipCodec::None,
             records: Bytes::new(),
             records_bytes: 0,
@@ -96,7 +92,7 @@ fn message(first_seq: u64, last_seq: u64, rows: u64, now: Duration) -> Message {
         rows,
         oldest_rows_ms: (rows > 0).then_some(NOW_MS),
         closed_ms: NOW_MS,
-        closed_hlc: hlc(NOW_MS),
+        closed_hlc: Hlc::from_ms(NOW_MS),
         read_at: now,
         seen_at: now,
         memory: None,
@@ -511,7 +507,7 @@ fn quarantined_rows_count_as_lag() {
     let response = Shipped {
         applied_seq: 1,
         rows_quarantined: 3,
-        complete_hlc: hlc(NOW_MS - 4_000),
+        complete_hlc: Hlc::from_ms(NOW_MS - 4_000),
         ..Shipped::default()
     };
     core.on_response(1, &response, secs(0));
@@ -548,7 +544,7 @@ fn the_quarantine_state_survives_a_leader_change() {
     let holds = Shipped {
         applied_seq: 1,
         rows_quarantined: 3,
-        complete_hlc: hlc(NOW_MS - 4_000),
+        complete_hlc: Hlc::from_ms(NOW_MS - 4_000),
         ..Shipped::default()
     };
     old.on_response(1, &holds, secs(0));
@@ -558,7 +554,7 @@ fn the_quarantine_state_survives_a_leader_change() {
     assert_eq!(written, quarantine(3, NOW_MS - 4_000));
     let start = StreamStart {
         acked_seq: Some(1),
-        acked_hlc: hlc(NOW_MS),
+        acked_hlc: Hlc::from_ms(NOW_MS),
         quarantine: written,
         linked_at_ms: NOW_MS - 600_000,
     };
@@ -576,7 +572,7 @@ fn the_quarantine_state_survives_a_leader_change() {
         secs(1),
     );
     assert_eq!(lag(&new, NOW_MS, secs(1)), bound(4_000));
-    assert_eq!(new.acknowledged_ms(), earliest_ms(hlc(NOW_MS - 4_000)));
+    assert_eq!(new.acknowledged_ms(), earliest_ms(Hlc::from_ms(NOW_MS - 4_000)));
     let nothing = StreamStart {
         quarantine: PeerQuarantine::default(),
         ..start
@@ -605,7 +601,7 @@ fn rows_that_predate_the_stream_have_only_a_bound_until_peeked() {
     feed(&mut core, 90, 80, secs(0));
     assert_eq!(lag(&core, NOW_MS, secs(0)), (600_000, false), "not older than the link");
     let acked = StreamStart {
-        acked_hlc: hlc(NOW_MS - 800),
+        acked_hlc: Hlc::from_ms(NOW_MS - 800),
         ..start
     };
     let mut bounded = StreamCore::new(Arc::new(ReplicationSettings::default()), acked, secs(0));
@@ -633,7 +629,7 @@ fn a_backlog_stays_as_old_as_it_is_while_it_is_shipped() {
     first.oldest_rows_ms = Some(NOW_MS - 60_000);
     first.closed_ms = NOW_MS - 59_000;
     // The HLC follows a peer that is eight seconds ahead.
-    first.closed_hlc = hlc(NOW_MS - 51_000);
+    first.closed_hlc = Hlc::from_ms(NOW_MS - 51_000);
     assert!(matches!(core.next(secs(1)), Step::Read { .. }));
     let ship = core.on_read_batch(first, true, NOW_MS, secs(1));
     assert_eq!((ship.lag_ms, lag(&core, NOW_MS, secs(1))), (60_001, (60_000, true)));
@@ -644,7 +640,7 @@ fn a_backlog_stays_as_old_as_it_is_while_it_is_shipped() {
     read(&mut core, 50, 5, secs(2));
     let holds = Shipped {
         rows_quarantined: 1,
-        complete_hlc: hlc(NOW_MS - 51_000),
+        complete_hlc: Hlc::from_ms(NOW_MS - 51_000),
         ..applied(50)
     };
     core.on_response(6, &holds, secs(2));
@@ -662,7 +658,7 @@ fn a_reordered_response_does_not_clear_the_quarantine_state() {
     let holds = |applied_seq: u64, rows_quarantined: u64, ms: u64| Shipped {
         applied_seq,
         rows_quarantined,
-        complete_hlc: hlc(ms),
+        complete_hlc: Hlc::from_ms(ms),
         ..Shipped::default()
     };
     // Part of the second message was quarantined before the first was applied at every tablet.

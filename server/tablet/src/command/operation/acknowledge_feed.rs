@@ -14,7 +14,7 @@ use crate::peer::feed::FeedEntry;
 use crate::peer::status::PeerQuarantine;
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason, RegionId, TableSchema};
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -33,7 +33,7 @@ pub(crate) fn encode(command: &AcknowledgeFeed) -> Bytes {
     let mut out = vec![KIND];
     out.extend_from_slice(&command.peer.0.to_le_bytes());
     let quarantine = command.quarantine;
-    for value in [command.link, command.seq, quarantine.rows, quarantine.complete_hlc] {
+    for value in [command.link, command.seq, quarantine.rows, quarantine.complete_hlc.0] {
         out.extend_from_slice(&value.to_le_bytes());
     }
     out.into()
@@ -46,7 +46,7 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<AcknowledgeFeed, Malformed> {
         seq: r.u64()?,
         quarantine: PeerQuarantine {
             rows: r.u64()?,
-            complete_hlc: r.u64()?,
+            complete_hlc: Hlc(r.u64()?),
         },
     })
 }

@@ -18,7 +18,7 @@ use crate::peer::late;
 use crate::sync::state::{SALVAGE_HASHES_MAX, salvage_key};
 use bytes::Bytes;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{CommitTs, Error, ErrorKind, Reason};
+use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason};
 use tidemark_consensus::StateMachineFault;
 use tidemark_engine::entry_batch::EntryBatch;
 use xxhash_rust::xxh3::xxh3_64;
@@ -30,7 +30,7 @@ pub(crate) const KIND: u8 = 11;
 pub(crate) enum Source {
     Copy { round: u64 },
     Rejection { round: u64 },
-    Repair { cut: CommitTs, pinned_until_hlc: u64 },
+    Repair { cut: CommitTs, pinned_until_hlc: Hlc },
 }
 
 /// The decoded command.
@@ -49,7 +49,7 @@ pub(crate) fn encode(command: &Import) -> Bytes {
     let (source, cut, word) = match command.source {
         Source::Copy { round } => (0, None, round),
         Source::Rejection { round } => (1, None, round),
-        Source::Repair { cut, pinned_until_hlc } => (2, Some(cut), pinned_until_hlc),
+        Source::Repair { cut, pinned_until_hlc } => (2, Some(cut), pinned_until_hlc.0),
     };
     out.push(source);
     if let Some(cut) = cut {
@@ -69,7 +69,7 @@ pub(crate) fn decode(whole: &Bytes, r: &mut Reader<'_>) -> Result<Import, Malfor
             1 => Source::Rejection { round: r.u64()? },
             2 => Source::Repair {
                 cut: get_commit_ts(r)?,
-                pinned_until_hlc: r.u64()?,
+                pinned_until_hlc: Hlc(r.u64()?),
             },
             _ => return Err(Malformed("unknown source of an import")),
         },

@@ -18,7 +18,7 @@ use crate::peer::write_request_id::WriteRequestId;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
-use tidemark_base::{Error, Reason, TableSchema};
+use tidemark_base::{Error, Hlc, Reason, TableSchema};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
@@ -109,7 +109,7 @@ pub(crate) fn apply(command: Remote, ctx: &mut ApplyContext<'_>) -> Result<Bytes
     }
     // Quarantined rows advance the clock too: a later local write must get a greater commit timestamp (R7).
     let apply_state = &mut ctx.state.apply_state;
-    let greatest_hlc = mutant!(HlcNotMerged => 0, else batch.greatest_hlc());
+    let greatest_hlc = mutant!(HlcNotMerged => Hlc::MIN, else batch.greatest_hlc());
     apply_state.hlc_max = apply_state.hlc_max.max(greatest_hlc);
     for (seq, entry, value) in quarantined {
         ctx.state.pins.put(stream, seq, &entry, value.len());
@@ -179,7 +179,7 @@ fn to_quarantine(schema: &TableSchema, batch: &RemoteBatch, before: &Cursor) -> 
     for record in batch.unreadable.iter().filter(|record| !before.has(record.seq)) {
         let UnreadableRecord { seq, cause, bytes } = record.clone();
         let entry = Entry {
-            pin_hlc: before.applied_hlc.saturating_add(1),
+            pin_hlc: before.applied_hlc.next(),
             cause,
             content: bytes.map_or(EntryContent::Elsewhere, |bytes| EntryContent::Unreadable { bytes }),
         };

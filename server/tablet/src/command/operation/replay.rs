@@ -47,7 +47,7 @@ pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Replay, Malformed> {
 pub(crate) fn apply(command: Replay, ctx: &mut ApplyContext<'_>) -> Result<Bytes, StateMachineFault> {
     ctx.commit()?;
     // The leader's clock may be wrong, and request ID expiry was computed from log time.
-    let log_ms = ctx.state.apply_state.hlc_max >> 16;
+    let log_ms = ctx.state.apply_state.hlc_max.ms();
     ctx.evict_request_ids(command.now_ms.min(log_ms), usize::MAX);
     if let Some(from) = ctx.state.replay_from.clone() {
         replay_from(ctx, &from)?;

@@ -37,7 +37,7 @@ use crate::{error, sync};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidemark_base::codec::{Malformed, Reader, put_slice};
-use tidemark_base::{CommitTs, FamilyId, RegionId, TableSchema, VersionLimit};
+use tidemark_base::{CommitTs, FamilyId, Hlc, RegionId, TableSchema, VersionLimit};
 use tidemark_consensus::StateMachineFault;
 use tidemark_runtime::mutant;
 
@@ -117,7 +117,7 @@ pub(crate) fn apply(mut command: SetSchema, ctx: &mut ApplyContext<'_>) -> Resul
     };
     if let Some(change) = &change {
         ctx.commit_retention(change)?;
-        if change.report.commit_ts.hlc > 0 {
+        if change.report.commit_ts.hlc > Hlc::MIN {
             ctx.record_local_commit_ts(change.report.commit_ts, 1)?;
         }
     }

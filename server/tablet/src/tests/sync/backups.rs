@@ -21,7 +21,7 @@ struct Chain {
 impl Chain {
     /// Takes a backup, compares the chain with the tablet, and returns the number of cells that it has copied.
     fn extend(&mut self, pair: &mut Pair) -> usize {
-        let (backup, east) = (pair.next(EAST).hlc, &mut pair.sides[EAST]);
+        let (backup, east) = (pair.next(EAST).hlc.0, &mut pair.sides[EAST]);
         let begins = true;
         east.apply(record_backup::encode(RecordBackup { backup, begins }))
             .unwrap();
