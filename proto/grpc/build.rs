@@ -4,7 +4,11 @@
 //! symbolic link `tidemark`, which makes them part of the package.
 
 #[cfg(feature = "server")]
-use std::{env, error::Error, fs, path::PathBuf};
+use {
+    protox::prost_reflect::{DescriptorPool, Kind},
+    std::{collections::BTreeSet, env, error::Error, fs, path::PathBuf},
+    tonic_prost_build::Builder,
+};
 
 #[cfg(not(feature = "server"))]
 fn main() {
@@ -37,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .open_files(files)?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    let generator = tonic_prost_build::configure().bytes(".");
+    let generator = derive_json(tonic_prost_build::configure().bytes("."), &compiler.descriptor_pool())?;
     generator.clone().compile_fds(compiler.file_descriptor_set())?;
 
     // What tests/generated.rs compares with the checked-in code.
@@ -47,4 +51,56 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(&client)?;
     generator.build_server(false).out_dir(client).compile_fds(public)?;
     Ok(())
+}
+
+/// Derives `serde::Serialize` for the status reports and for every type that they contain.
+///
+/// An enum is written as the name of its value. Bytes are left out, because each display escapes them in its own way.
+#[cfg(feature = "server")]
+fn derive_json(mut generator: Builder, pool: &DescriptorPool) -> Result<Builder, Box<dyn Error>> {
+    const REPORTS: [&str; 6] = [
+        "ReplicationStatusResponse",
+        "DrStatusResponse",
+        "ClusterStatusResponse",
+        "ClusterHealthResponse",
+        "ListNodesResponse",
+        "ListRequestsResponse",
+    ];
+    const UPPERCASE_ENUMS: [&str; 2] = ["StreamState", "SyncPhase"];
+    let attribute = |text: &str| format!("#[cfg_attr(feature = \"serde\", {text})]");
+
+    let (mut pending, mut seen) = (Vec::new(), BTreeSet::new());
+    for name in REPORTS {
+        pending.push(pool.get_message_by_name(&format!("tidemark.v1.{name}")).ok_or(name)?);
+    }
+    while let Some(message) = pending.pop() {
+        let path = format!(".{}", message.full_name());
+        if !seen.insert(path.clone()) {
+            continue;
+        }
+        generator = generator.message_attribute(path, attribute("derive(serde::Serialize)"));
+        for field in message.fields() {
+            let path = format!(".{}", field.full_name());
+            match field.kind() {
+                Kind::Message(inner) => pending.push(inner),
+                Kind::Bytes => generator = generator.field_attribute(path, attribute("serde(skip)")),
+                Kind::Enum(inner) => {
+                    let (name, enum_path) = (inner.name(), format!(".{}", inner.full_name()));
+                    let by_name = format!("serde(serialize_with = \"crate::status::by_name::<{name}, _>\")");
+                    generator = generator.field_attribute(path, attribute(&by_name));
+                    if seen.insert(enum_path.clone()) {
+                        let case = if UPPERCASE_ENUMS.contains(&name) {
+                            "UPPERCASE"
+                        } else {
+                            "kebab-case"
+                        };
+                        let derive = format!("derive(serde::Serialize), serde(rename_all = \"{case}\")");
+                        generator = generator.enum_attribute(enum_path, attribute(&derive));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(generator)
 }

@@ -57,11 +57,11 @@ impl StandbyLag {
         let primary = &ownership.filter(is_standby)?.owner;
         let known = links
             .iter()
-            .find(|link| link.peer == *primary && link.complete_micros > 0);
+            .find(|link| link.peer == *primary && link.complete_through_micros > 0);
         let is_current = known.is_some_and(|link| Duration::from_millis(link.rpo_ms) <= max_rpo.unwrap_or(RPO_LARGE));
         (!is_current).then(|| StandbyLag {
             primary: primary.clone(),
-            complete_through_micros: known.map(|link| link.complete_micros),
+            complete_through_micros: known.map(|link| link.complete_through_micros),
         })
     }
 }
@@ -92,9 +92,9 @@ mod tests {
         };
         let mut link = LinkStatus {
             peer: "east".into(),
-            state: "STREAMING".into(),
+            state: tidemark_client::StreamState::Streaming.into(),
             rpo_ms: 2_000,
-            complete_micros: 7,
+            complete_through_micros: 7,
             ..LinkStatus::default()
         };
         change(&mut link);
@@ -110,7 +110,10 @@ mod tests {
             through(west("east", Some(Duration::from_secs(1)), |_| {})),
             Some(Some(7))
         );
-        assert_eq!(through(west("east", None, |link| link.complete_micros = 0)), Some(None));
+        assert_eq!(
+            through(west("east", None, |link| link.complete_through_micros = 0)),
+            Some(None)
+        );
         assert_eq!(through(west("north", None, |_| {})), Some(None));
         assert_eq!(through(west("west", None, |link| link.rpo_ms = 61_000)), None);
     }

@@ -32,7 +32,13 @@
 //! | Manage tables and replication | `Admin`, with the feature `admin` |
 //! | Handle errors | [`ClientError`] |
 //!
-//! The README has a short guide, and lists the features `tls`, `admin`, `backup` and `dialer`.
+//! The README has a short guide, and lists the features `tls`, `admin`, `serde`, `backup` and `dialer`.
+//!
+//! # Status reports
+//!
+//! The reports of `Admin`, such as `LinkStatus` and `ClusterStatus`, are the generated protobuf messages. Any release
+//! may add fields and enum values: end a struct literal with `..Default::default()`, a pattern with `..`, and a `match`
+//! with `_`. Read an enum field through its method, as in `link.state() == StreamState::Expired`.
 //!
 //! # Regions
 //!
@@ -70,7 +76,7 @@
 //! # Internals
 //!
 //! The crate depends on `tidemark-base`, `tidemark-proto` and `tidemark-tls`, and on no other server crate. Protobuf
-//! messages stay inside it.
+//! messages stay inside it, except for the status reports.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -104,18 +110,12 @@ pub use admin::{
 };
 #[cfg(feature = "admin")]
 pub use admin::{
-    Admin, ClusterStatus, Compression, Difference, DisableOutcome, Discarded, EnableOutcome, Family, FamilyChange,
-    Layout, LinkOptions, LinkStatus, NodeList, NodeLiveness, NodePlacement, NodeState, NodeStatus, Peer, Quarantine,
-    QuarantineEntry, RecoveredTablet, Recovery, RequestList, ResyncPlan, RunningRequest, SalvagePage, SalvagedCell,
-    ScrubFinding, ScrubReport, StreamStatus, SyncStatus, TableChange, TableInfo, TableSpec, TabletStatus, Verification,
-    VerifyPage, VerifyTotals,
+    Admin, Compression, DisableOutcome, Discarded, Family, FamilyChange, Layout, LinkOptions, Peer, Quarantine,
+    QuarantineEntry, RecoveredTablet, Recovery, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport, TableChange,
+    TableInfo, TableSpec, Verification, VerifyPage,
 };
 #[cfg(feature = "admin")]
-pub use admin::{
-    Candidate, DrStatus, Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome, TableDrStatus,
-};
-#[cfg(feature = "admin")]
-pub use admin::{Finding, Health};
+pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome};
 #[cfg(feature = "admin")]
 pub use admin::{LateChange, LatePage, LateTotals, LateWrite};
 pub use client::Client;
@@ -141,6 +141,14 @@ pub use tidemark_base::aggregate::{Interval, Number, NumberForm, Sample, SampleV
 pub use tidemark_base::schema::{CopyState, CopyUse, ReplicationMode};
 pub use tidemark_base::value::{ColumnTypes, Value, ValueType};
 pub use tidemark_base::{ErrorKind, Reason, RowRange};
+#[cfg(feature = "admin")]
+pub use tidemark_proto::v1::{
+    Candidate, ClusterHealthResponse as Health, ClusterStatusResponse as ClusterStatus, Difference,
+    DrStatusResponse as DrStatus, EnableReplicationResponse as EnableOutcome, Finding, LinkStatus,
+    ListNodesResponse as NodeList, ListRequestsResponse as RequestList, NodeLiveness, NodePlacement, NodeState,
+    NodeStatus, ResyncReplicationResponse as ResyncPlan, RunningRequest, StreamState, StreamStatus, SyncPhase,
+    SyncStatus, TableDrStatus, TabletStatus, VerifyTotals,
+};
 #[cfg(feature = "dialer")]
 pub use tidemark_proto::{ByteStream, Dial, Dialer};
 #[cfg(feature = "tls")]

@@ -13,7 +13,9 @@
 //! By default the crate has only the messages and client stubs of [`v1`], from checked-in code that `./x docs` updates.
 //! The feature `server` generates everything during the build, and the feature `tls` adds TLS to [`Dialer`].
 //!
-//! This crate contains no logic. The services and client crates convert these messages to domain types by hand.
+//! The services and client crates convert the messages of the data path to domain types by hand. Status reports are
+//! not converted: the server fills the message, and the client returns it. The module `status` adds their few methods,
+//! and the feature `serde` derives their JSON.
 //!
 //! **Must not depend on:** any other Tidemark crate.
 
@@ -24,6 +26,7 @@ mod accepted;
 pub mod dial;
 #[cfg(feature = "tls")]
 mod handshake;
+mod status;
 pub mod tcp;
 
 #[cfg(feature = "server")]
@@ -55,6 +58,8 @@ pub use packages::{internal::v1 as internal, region::v1 as region, replication::
 /// Generated code refers to another package by a relative path, so these modules are nested like the packages.
 #[cfg(feature = "server")]
 mod packages {
+    use crate::v1;
+
     pub mod internal {
         /// The protocol between the nodes of one region: `tidemark.internal.v1`.
         pub mod v1 {

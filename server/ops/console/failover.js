@@ -12,7 +12,7 @@ function verdict({ safe, problems }, isStale) {
   return [safe ? badge('ok', 'Safe') : badge('danger', 'Not safe'), problems.map((text) => h('p.note', {}, text))];
 }
 
-function rows({ name, mode, owner, epoch, owner_reachable, max_rpo_ms, candidates }, isStale) {
+function rows({ table: name, ownership: { mode, owner, epoch }, owner_reachable, max_rpo_ms, candidates }, isStale) {
   const first = [
     tableLink(name), mode,
     [owner, muted(` epoch ${epoch}`), !owner_reachable && h('p.note', {}, 'does not respond or has no quorum')],

@@ -14,16 +14,17 @@ const FILTERS = {
 };
 
 function nodeRow(node, catalogLeader) {
+  const { waiting_for, incoming, replicas } = node.placement ?? {};
   const total = node.disk_used_bytes + node.disk_free_bytes;
-  const notes = [node.error, node.waiting_for && `waiting for ${node.waiting_for}`].filter(Boolean);
+  const notes = [node.error, waiting_for && `waiting for ${waiting_for}`].filter(Boolean);
   const disk = [h('progress', { value: node.disk_used_bytes, max: total }), `${bytes(node.disk_free_bytes)} free`];
   return [
-    [h('strong', {}, `n${node.id}`), node.id === catalogLeader && muted(' catalog leader')],
+    [h('strong', {}, `n${node.node}`), node.node === catalogLeader && muted(' catalog leader')],
     [badge(nodeLevel(node), node.state), notes.length > 0 && h('p.note', {}, notes.join('; '))],
     node.address,
     node.zone || muted('none'),
     node.version,
-    [node.incoming > 0 && muted(`${node.incoming} incoming, `), node.replicas ?? 'unknown'],
+    [incoming > 0 && muted(`${incoming} incoming, `), replicas ?? 'unknown'],
     node.alive ? node.leaders : muted('unknown'),
     node.alive && total > 0 ? disk : muted('unknown'),
   ];
@@ -41,14 +42,14 @@ function tabletRow(tablet, silent) {
     !tablet.operation && !tablet.error && badge('ok', 'healthy'),
   ];
   return [
-    `tablet-${tablet.id}`, tableLink(tablet.table), key(tablet.start, 'first row'), key(tablet.end, 'last row'),
+    `tablet-${tablet.tablet}`, tableLink(tablet.table), key(tablet.start, 'first row'), key(tablet.end, 'last row'),
     tablet.replicas.map(replica), state, bytes(tablet.disk_bytes),
   ];
 }
 
 // Every word must be a tablet, a node, or part of a table's name.
 function matches(tablet, words) {
-  const names = [`tablet-${tablet.id}`, `${tablet.id}`, ...tablet.replicas.map((id) => `n${id}`)];
+  const names = [`tablet-${tablet.tablet}`, `${tablet.tablet}`, ...tablet.replicas.map((id) => `n${id}`)];
   return words.every((word) => names.includes(word) || tablet.table.includes(word));
 }
 
@@ -64,7 +65,7 @@ export function nodesPage() {
     const words = search.value.split(' ').filter(Boolean);
     const rank = (tablet) => (tablet.operation ? 0 : tablet.error ? 1 : 2);
     const selected = result.data.tablets.filter((tablet) => filter(tablet) && matches(tablet, words));
-    selected.sort((a, b) => rank(a) - rank(b) || a.id - b.id);
+    selected.sort((a, b) => rank(a) - rank(b) || a.tablet - b.tablet);
     if (first >= selected.length) first = 0;
     const rows = selected.slice(first, first + PAGE_ROWS).map((tablet) => tabletRow(tablet, silent));
     const headings = ['Tablet', 'Table', 'From', 'To', 'Replicas', 'State', '>Data files'];
@@ -96,7 +97,7 @@ export function nodesPage() {
     const headings = ['Node', 'State', 'Address', 'Zone', 'Version', '>Replicas', '>Leaders', '>Disk'];
     fill(nodes, table(headings, overview.nodes.map((node) => nodeRow(node, overview.catalog_leader))));
     fill(operations, findings('busy', overview.operations) || empty('No move, split, drain or sync is running.'));
-    silent = new Set(overview.nodes.filter((node) => !node.alive).map((node) => node.id));
+    silent = new Set(overview.nodes.filter((node) => !node.alive).map((node) => node.node));
     drawTablets();
   }
   const element = h('div.page', {}, card('Nodes', null, nodes), card('In progress', null, operations),

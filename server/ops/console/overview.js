@@ -30,11 +30,12 @@ function verdict({ region, level, sentence, isStale }) {
 }
 
 function linkState(link) {
+  const quarantined = link.rows_quarantined + link.peer_rows_quarantined;
   const notes = [
     link.cause,
     link.warning,
-    typeof link.sync_ppm === 'number' && `${Math.floor(link.sync_ppm / 1e4)} % copied`,
-    link.rows_quarantined > 0 && `${count(link.rows_quarantined, 'row')} in quarantine`,
+    link.sync && `${Math.floor(link.sync.fraction_ppm / 1e4)} % copied`,
+    quarantined > 0 && `${count(quarantined, 'row')} in quarantine`,
     typeof link.backlog_seconds_left === 'number' && link.level !== 'ok'
       && `the link expires in about ${duration(link.backlog_seconds_left * 1e3)}`,
   ].filter(Boolean);

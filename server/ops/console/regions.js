@@ -65,7 +65,7 @@ export function regionsPicture({ region, nodes, peers, tables }) {
   const troubledFirst = nodes.toSorted((a, b) => (nodeLevel(a) === 'ok') - (nodeLevel(b) === 'ok'));
   const dots = troubledFirst.slice(0, DOTS_MAX).map((node, index) =>
     svg(`circle.${nodeLevel(node)}`, { cx: 21 + index * 15, cy: 84, r: 5 },
-      svg('title', {}, `n${node.id}: ${node.state}`)));
+      svg('title', {}, `n${node.node}: ${node.state}`)));
   const up = `${nodes.filter((node) => node.alive).length} of ${count(nodes.length, 'node')} up`;
   return svg('svg.regions', { viewBox: `0 0 ${WIDTH} ${height + 2}`, role: 'img', 'aria-label': 'Regions and links' },
     box('own', 1, 1, height, region, 'THIS REGION', svg('text', { x: 16, y: 68 }, up), dots),

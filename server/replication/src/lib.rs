@@ -65,7 +65,7 @@ pub use backlog::DiskSpace;
 pub use call::{PeerCall, PeerReply, TabletCall, TabletReply};
 pub use copy::{SalvagedCells, ShipCopy};
 pub use dr::SwitchoverOutcome;
-pub use dr::status::{Candidate, DrStatus};
+pub use dr::status::wire_ownership;
 pub use late::{LateEntry, LateTotals, LateWrites};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
 pub use peer_wait::{PEER_WAIT_MAX, PeerPending, Receipt};
@@ -77,7 +77,7 @@ pub use replicator::{FailoverOutcome, Replicator, ReplicatorOptions};
 pub use settings::ReplicationSettings;
 pub use status::lag::Lag;
 pub use status::report::{
-    BacklogReport, IncomingReport, IncomingTotals, LinkCounters, LinkReport, NodeReport, OutgoingReport, RpoReport,
-    StreamReport, StreamState, SyncReport,
+    BacklogReport, IncomingReport, LinkCounters, LinkStatus, NodeReport, RpoReport, StreamState, StreamStatus,
+    SyncStatus,
 };
 pub use status::watermark::Watermark;

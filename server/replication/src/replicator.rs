@@ -29,7 +29,7 @@ use crate::ship::shipper::{Shipper, ShipperDeps};
 use crate::ship::stream_view::StreamView;
 use crate::status::leaders::{LeaderSample, Leaders};
 use crate::status::metrics::{LinkGauges, ReplicationMetrics};
-use crate::status::report::{IncomingReport, LinkReport, NodeReport};
+use crate::status::report::{IncomingReport, LinkStatus, NodeReport};
 use crate::status::sync::SyncInputs;
 use crate::status::{self, LagCache, Now, covers};
 use crate::verify::{Verifier, VerifyPage, VerifyRequest};
@@ -230,7 +230,7 @@ impl Replicator {
     ///
     /// An unreachable node is not an error. After half a second its streams are reported as BLOCKED, with an upper
     /// bound for the lag.
-    pub async fn status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
+    pub async fn status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkStatus>> {
         let (view, mut links) = self.merge_streams(table, with_tablets).await?;
         links
             .iter_mut()
@@ -240,7 +240,7 @@ impl Replicator {
 
     /// Like [`Replicator::status`], but asks the peers for their families instead of relying on the last poll. A link
     /// whose peer does not respond is CONNECTING.
-    pub async fn confirmed_status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkReport>> {
+    pub async fn confirmed_status(&self, table: Option<&str>, with_tablets: bool) -> Result<Vec<LinkStatus>> {
         // The peers are asked second, so they report every schema change that preceded an acknowledgement counted here.
         let (view, mut links) = self.merge_streams(table, with_tablets).await?;
         self.inner.monitor.confirm(&mut links).await;
@@ -255,7 +255,7 @@ impl Replicator {
         &self,
         table: Option<&str>,
         with_tablets: bool,
-    ) -> Result<(Arc<tidemark_catalog::CatalogView>, Vec<LinkReport>)> {
+    ) -> Result<(Arc<tidemark_catalog::CatalogView>, Vec<LinkStatus>)> {
         let inner = &self.inner;
         if let Some(table) = table {
             inner.catalog.view().table_or_error(table)?;

@@ -171,7 +171,7 @@ impl DemoCluster {
     pub async fn first_tablet_leader(&self) -> Result<(u64, Vec<usize>)> {
         let status = self.region_clients[0].admin().cluster_status(true).await?;
         let mut tablets: Vec<_> = status.tablets.into_iter().filter(|t| t.table == TABLE).collect();
-        tablets.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        tablets.sort_by(|a, b| a.start.cmp(&b.start));
         ensure!(
             tablets.len() == TABLETS as usize,
             "{TABLE} has {} tablets, not {TABLETS}",

@@ -24,7 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, Digest, Timestamp, WriterOptions};
+use tidemark_client::{Client, Digest, StreamState, Timestamp, WriterOptions};
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::wait_for;
 use tokio::sync::watch;
@@ -286,7 +286,7 @@ impl Run {
             let links = self.cluster.links().await?;
             Ok(links
                 .iter()
-                .all(|l| l.acknowledged_micros >= through_micros)
+                .all(|l| l.acknowledged_through_micros >= through_micros)
                 .then_some(()))
         };
         wait_for("both regions to catch up", CONVERGE_TIMEOUT, done).await
@@ -353,9 +353,9 @@ impl Run {
         for (link, name) in self.cluster.links().await?.iter().zip(REGIONS) {
             // Check the lag, not the backlog: idle tablets keep appending closed timestamps to the feed.
             ensure!(
-                link.lag_ms == 0 && link.state == "STREAMING",
+                link.lag_ms == 0 && link.state() == StreamState::Streaming,
                 "{name} is {} {}: lag {} ms",
-                link.state,
+                link.state(),
                 link.cause,
                 link.lag_ms
             );

@@ -5,7 +5,7 @@ use crate::expiring;
 use anyhow::{Context, Result, ensure};
 use std::future::Future;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, Digest, LinkStatus, Peer, Table, TableSpec, Timestamp};
+use tidemark_client::{Client, ClientOptions, Digest, LinkStatus, Peer, StreamState, Table, TableSpec, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions, schema};
 
@@ -164,9 +164,9 @@ impl TestCluster {
                 let link = self.link(region).await?;
                 // Check the lag, not the backlog: idle tablets keep appending closed timestamps to the feed.
                 ensure!(
-                    link.lag_ms == 0 && link.state == "STREAMING" && link.sync.is_none(),
+                    link.lag_ms == 0 && link.state() == StreamState::Streaming && link.sync.is_none(),
                     "{} {}: lag {} ms",
-                    link.state,
+                    link.state(),
                     link.cause,
                     link.lag_ms
                 );
@@ -232,10 +232,7 @@ impl TestCluster {
     pub async fn leader_of(&self, region: usize, row: &[u8]) -> Result<u64> {
         wait_for("a tablet leader", TIMEOUT, || async {
             let status = self.clients[region].admin().cluster_status(true).await?;
-            let tablet = status
-                .tablets
-                .into_iter()
-                .find(|t| t.table == TABLE && t.range.contains(row));
+            let tablet = status.tablets.into_iter().find(|t| t.table == TABLE && t.contains(row));
             Ok(tablet.map(|t| t.leader).filter(|leader| *leader != 0))
         })
         .await

@@ -35,7 +35,7 @@ impl TestCluster {
             let list = admin.list_nodes().await?;
             let mut counts: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
             for node in &list.nodes {
-                let is_wanted = nodes.contains(&node.id);
+                let is_wanted = nodes.contains(&node.node);
                 let is_settled = (node.replicas > 0) == is_wanted && (is_wanted || !node.catalog_voter);
                 ensure!(is_settled && node.incoming == 0, "{list:?}");
                 counts

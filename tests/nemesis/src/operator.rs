@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tidemark_checkers::history::{self, FinalState, SeenRow, TableState};
-use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, TableSpec, Timestamp, ValueType};
+use tidemark_client::{Client, Digest, Family, Peer, Row, ScanRequest, StreamState, TableSpec, Timestamp, ValueType};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::schema::{self, META, META_VERSIONS};
 
@@ -77,10 +77,13 @@ impl Operator {
             ensure!(links.len() == REPLICATED.len(), "{name} has {} links", links.len());
             for link in links {
                 ensure!(
-                    link.lag_ms == 0 && link.state == "STREAMING" && link.sync.is_none() && link.rows_quarantined == 0,
+                    link.lag_ms == 0
+                        && link.state() == StreamState::Streaming
+                        && link.sync.is_none()
+                        && link.rows_quarantined == 0,
                     "{name}'s {} is {} {}: lag {} ms, {} rows in quarantine",
                     link.table,
-                    link.state,
+                    link.state(),
                     link.cause,
                     link.lag_ms,
                     link.rows_quarantined

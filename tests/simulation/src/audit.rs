@@ -324,7 +324,13 @@ async fn streams_are_idle(clients: &[Client], control: &Control) -> bool {
         if let Some(link) = links.iter().find(|link| busy(link)) {
             control.awaits(format!(
                 "regions are equal, and {} reports for {}: {} {}, lag {} ms (known: {}), {} rows in quarantine",
-                REGIONS[region], link.peer, link.state, link.cause, link.lag_ms, link.lag_exact, link.rows_quarantined
+                REGIONS[region],
+                link.peer,
+                link.state(),
+                link.cause,
+                link.lag_ms,
+                link.lag_exact,
+                link.rows_quarantined
             ));
             return false;
         }

@@ -6,6 +6,7 @@ use crate::time;
 use crate::workload::{SHARED, clients, connect};
 use std::time::Duration;
 use tidemark_checkers::history::{Record, Watermark};
+use tidemark_client::StreamState;
 
 /// Polling interval.
 const EVERY: Duration = Duration::from_millis(400);
@@ -34,11 +35,11 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
         };
         let returned = time::nanos();
         for link in links.into_iter().filter(|link| link.table == SHARED) {
-            if link.complete_micros >= written_micros {
+            if link.complete_through_micros >= written_micros {
                 control.note_promise();
             }
             // A blocked stream reports only a lower bound of its lag.
-            let lag_ms = (link.state != "BLOCKED").then_some(link.lag_ms);
+            let lag_ms = (link.state() != StreamState::Blocked).then_some(link.lag_ms);
             let outgoing = Watermark {
                 table: link.table,
                 origin: REGIONS[region].to_owned(),
@@ -48,7 +49,7 @@ pub async fn listen(region: usize, control: Control) -> turmoil::Result {
                 lag_ms,
                 complete_hlc: None,
             };
-            if let Ok(complete_ms @ 1..) = u64::try_from(link.complete_micros / 1_000) {
+            if let Ok(complete_ms @ 1..) = u64::try_from(link.complete_through_micros / 1_000) {
                 // The incoming direction: this region's complete watermark for its peer, truncated to milliseconds.
                 control.recorder.write(&Record::Watermark(Watermark {
                     origin: outgoing.peer.clone(),

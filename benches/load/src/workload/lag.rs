@@ -18,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, ClientError, LinkStatus, Peer, Table, Timestamp};
+use tidemark_client::{Admin, Client, ClientError, LinkStatus, Peer, StreamState, Table, Timestamp};
 
 const PROBERS: u64 = 64;
 /// How long to wait for the link to start streaming, or to catch up.
@@ -132,7 +132,7 @@ pub(super) async fn replicate(client: &Client, table: &str) -> Result<()> {
     here.add_peer(other).await?;
     there.add_peer(this).await?;
     here.enable_replication(table, &name).await?;
-    wait_for_link(&here, table, |link, _| link.state == "STREAMING").await
+    wait_for_link(&here, table, |link, _| link.state() == StreamState::Streaming).await
 }
 
 /// Waits until the peer has applied all earlier writes.
@@ -153,7 +153,7 @@ async fn wait_for_link(admin: &Admin, table: &str, is_ready: impl Fn(&LinkStatus
         ensure!(
             waited < LINK_TIMEOUT,
             "{table} is not replicated after {LINK_TIMEOUT:?}: {} {}",
-            link.state,
+            link.state(),
             link.cause
         );
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -2,10 +2,9 @@
 
 use crate::context::Context;
 use crate::failure::{Failure, Result};
-use crate::output::Printer;
+use crate::output::{Record, print_report};
 use crate::syntax::bytes::escape;
 use clap::Subcommand;
-use serde_json::Value;
 use tidemark_client::ClusterStatus;
 
 /// The `cluster` subcommands.
@@ -95,23 +94,7 @@ fn print_nodes(status: &ClusterStatus, context: &Context) -> Result<()> {
         "version",
         "error",
     ];
-    let mut printer = Printer::stdout(context.format, &columns)?;
-    for node in &status.nodes {
-        printer.push(vec![
-            node.id.into(),
-            node.address.as_str().into(),
-            node.zone.as_str().into(),
-            node.alive.into(),
-            node.state.as_str().into(),
-            node.tablets.into(),
-            node.leaders.into(),
-            node.disk_used_bytes.into(),
-            node.disk_free_bytes.into(),
-            node.version.as_str().into(),
-            node.error.as_str().into(),
-        ])?;
-    }
-    printer.finish()
+    print_report(context.format, &columns, status.nodes.iter().map(Record::of))
 }
 
 fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
@@ -126,25 +109,11 @@ fn print_tablets(status: &ClusterStatus, context: &Context) -> Result<()> {
         "operation",
         "error",
     ];
-    let mut printer = Printer::stdout(context.format, &columns)?;
-    for tablet in &status.tablets {
-        let end = tablet.range.end.as_ref().map_or(Value::Null, |end| escape(end).into());
-        let leader = if tablet.leader == 0 {
-            Value::Null
-        } else {
-            tablet.leader.into()
-        };
-        printer.push(vec![
-            tablet.tablet.into(),
-            tablet.table.as_str().into(),
-            escape(&tablet.range.start).into(),
-            end,
-            leader,
-            tablet.replicas.clone().into(),
-            tablet.disk_bytes.into(),
-            tablet.operation.as_str().into(),
-            tablet.error.as_str().into(),
-        ])?;
-    }
-    printer.finish()
+    let records = status.tablets.iter().map(|tablet| {
+        Record::of(tablet)
+            .with("start", escape(&tablet.start))
+            .with("end", tablet.end.as_deref().map(escape))
+            .with("leader", Some(tablet.leader).filter(|leader| *leader != 0))
+    });
+    print_report(context.format, &columns, records)
 }

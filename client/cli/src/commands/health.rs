@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::{OutputFormat, Printer};
+use crate::output::{OutputFormat, Record, print_report};
 use crate::syntax::time::duration_arg;
 use clap::Args;
 use std::io::Write;
@@ -86,20 +86,16 @@ fn print_text(report: &Report) -> Result<()> {
 }
 
 fn print_records(report: &Report, format: OutputFormat) -> Result<()> {
-    let mut printer = Printer::stdout(format, &["level", "kind", "object", "message", "next", "tablets"])?;
-    for (level, findings) in [("problem", &report.problems), ("info", &report.operations)] {
-        for finding in findings {
-            printer.push(vec![
-                level.into(),
-                finding.kind.as_str().into(),
-                finding.object.as_str().into(),
-                finding.message.as_str().into(),
-                finding.action.as_str().into(),
-                finding.tablets.clone().into(),
-            ])?;
-        }
-    }
-    printer.finish()
+    let problems = report.problems.iter().map(|finding| ("problem", finding));
+    let operations = report.operations.iter().map(|finding| ("info", finding));
+    let records = problems
+        .chain(operations)
+        .map(|(level, finding)| Record::of(finding).with("level", level).renamed("action", "next"));
+    print_report(
+        format,
+        &["level", "kind", "object", "message", "next", "tablets"],
+        records,
+    )
 }
 
 fn count(number: u32, noun: &str) -> String {

@@ -5,11 +5,11 @@
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::Printer;
+use crate::output::{Record, print_report};
 use crate::syntax::size::format_size;
 use clap::Subcommand;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, NodeList, NodeLiveness, NodePlacement, NodeState};
+use tidemark_client::{Admin, NodeList, NodePlacement, NodeState};
 
 /// The interval between two requests for the progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,14 +88,14 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         }
     };
     if no_wait && !list.removed.contains(&id) {
-        eprintln!("n{id} is {}; to follow it: tidemark node list", state_name(goal));
+        eprintln!("n{id} is {goal}; to follow it: tidemark node list");
         return Ok(());
     }
     wait(&admin, id, goal, context.timeout_or(OUTAGE_TIMEOUT)).await
 }
 
 fn consequences(node: &NodePlacement) -> [String; 2] {
-    let (address, zone, liveness) = (&node.address, &node.zone, liveness_name(node.liveness));
+    let (address, zone, liveness) = (&node.address, &node.zone, node.liveness());
     let (replicas, size) = (node.replicas, format_size(node.replica_bytes));
     [
         format!("the node at {address} (zone {zone}, {liveness}) is removed, and can never start with its data again"),
@@ -124,8 +124,8 @@ fn progress(list: &NodeList, id: u64, goal: NodeState) -> Progress {
     let Some(node) = list.node(id).filter(|_| !list.stale) else {
         return Progress::Unknown;
     };
-    if node.state != goal && node.state != NodeState::Decommissioning {
-        return Progress::Cancelled(node.state);
+    if node.state() != goal && node.state() != NodeState::Decommissioning {
+        return Progress::Cancelled(node.state());
     }
     if node.waiting_for.is_empty() {
         return Progress::Done(format!(
@@ -152,7 +152,7 @@ async fn wait(admin: &Admin, id: u64, goal: NodeState, outage_timeout: Duration)
                 return Ok(());
             }
             Ok(Progress::Cancelled(state)) => {
-                let message = format!("another command has made n{id} {}", state_name(state));
+                let message = format!("another command has made n{id} {state}");
                 return Err(Failure::new(ExitStatus::Rejected, message));
             }
             Ok(Progress::Running(line)) => {
@@ -177,7 +177,7 @@ async fn wait(admin: &Admin, id: u64, goal: NodeState, outage_timeout: Duration)
 
 fn show(shown: &mut Option<(String, Instant)>, line: String, goal: NodeState) {
     match shown {
-        None => eprintln!("{}; Ctrl-C leaves it running", state_name(goal)),
+        None => eprintln!("{goal}; Ctrl-C leaves it running"),
         Some((last, at)) if at.elapsed() < if *last == line { REPEAT_INTERVAL } else { LINE_INTERVAL } => return,
         Some(_) => {}
     }
@@ -202,39 +202,7 @@ fn print(list: &NodeList, context: &Context) -> Result<()> {
         "catalog_voter",
         "waiting_for",
     ];
-    let mut printer = Printer::stdout(context.format, &columns)?;
-    for node in &list.nodes {
-        printer.push(vec![
-            node.id.into(),
-            node.address.as_str().into(),
-            node.zone.as_str().into(),
-            state_name(node.state).into(),
-            liveness_name(node.liveness).into(),
-            node.replicas.into(),
-            node.replica_bytes.into(),
-            node.incoming.into(),
-            node.leaders.into(),
-            node.catalog_voter.into(),
-            node.waiting_for.as_str().into(),
-        ])?;
-    }
-    printer.finish()
-}
-
-fn state_name(state: NodeState) -> &'static str {
-    match state {
-        NodeState::Active => "active",
-        NodeState::Draining => "draining",
-        NodeState::Decommissioning => "decommissioning",
-    }
-}
-
-fn liveness_name(liveness: NodeLiveness) -> &'static str {
-    match liveness {
-        NodeLiveness::Live => "live",
-        NodeLiveness::Down => "down",
-        NodeLiveness::Dead => "dead",
-    }
+    print_report(context.format, &columns, list.nodes.iter().map(Record::of))
 }
 
 #[cfg(test)]
@@ -243,17 +211,10 @@ mod tests {
 
     fn list(state: NodeState, waiting_for: &str, stale: bool) -> NodeList {
         let node = NodePlacement {
-            id: 4,
-            address: "h:4".into(),
-            zone: "a".into(),
-            state,
-            liveness: NodeLiveness::Live,
-            replicas: 0,
-            replica_bytes: 0,
-            leaders: 0,
-            incoming: 0,
-            catalog_voter: false,
+            node: 4,
+            state: state.into(),
             waiting_for: waiting_for.into(),
+            ..NodePlacement::default()
         };
         NodeList {
             nodes: vec![node],

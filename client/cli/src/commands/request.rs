@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::Printer;
+use crate::output::{Record, print_report};
 use clap::Subcommand;
 use tidemark_client::RequestList;
 
@@ -34,18 +34,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
 
 fn print(list: &RequestList, context: &Context) -> Result<()> {
     let columns = ["id", "method", "table", "principal", "address", "elapsed_ms"];
-    let mut printer = Printer::stdout(context.format, &columns)?;
-    for request in &list.requests {
-        printer.push(vec![
-            request.id.as_str().into(),
-            request.method.as_str().into(),
-            request.table.as_str().into(),
-            request.principal.as_str().into(),
-            request.address.as_str().into(),
-            (request.elapsed.as_millis() as u64).into(),
-        ])?;
-    }
-    printer.finish()?;
+    print_report(context.format, &columns, list.requests.iter().map(Record::of))?;
     if list.omitted > 0 {
         eprintln!("{} newer requests are not listed", list.omitted);
     }

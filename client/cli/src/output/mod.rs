@@ -3,6 +3,7 @@
 //! All formats stream. Tables are printed in pages of [`TABLE_ROWS`] records, each with its own column widths. JSON is
 //! a single array. `null` is an empty field in tables and CSV.
 
+mod report;
 mod table;
 
 use crate::failure::Result;
@@ -13,6 +14,7 @@ use serde_json::Value;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use tidemark_client::Row;
 
+pub(crate) use report::Record;
 pub(crate) use tidemark_mapping::export::{CELL_COLUMNS, SALVAGE_COLUMNS};
 
 /// Records per table page.
@@ -179,6 +181,26 @@ pub(crate) fn push_row<W: Write>(printer: &mut Printer<W>, row: &Row) -> Result<
         ])?;
     }
     Ok(())
+}
+
+/// Prints the records of a status report. A table has only the fields `shown`. The other formats have these first, and
+/// then all the others.
+pub(crate) fn print_report(
+    format: OutputFormat,
+    shown: &[&str],
+    records: impl IntoIterator<Item = Record>,
+) -> Result<()> {
+    let records: Vec<Record> = records.into_iter().collect();
+    let others = report::other_fields(&records, shown);
+    let mut columns = shown.to_vec();
+    if format != OutputFormat::Table {
+        columns.extend(others.iter().map(String::as_str));
+    }
+    let mut printer = Printer::stdout(format, &columns)?;
+    for record in records {
+        printer.push(record.values(&columns))?;
+    }
+    printer.finish()
 }
 
 /// Prints a single record: as a name-value table, one JSON object, or CSV with one line.

@@ -1,12 +1,8 @@
 //! Conversions between the public administration types and their protobuf messages.
 
-use super::{
-    ClusterStatus, Compression, Family, FamilyChange, Layout, NodeStatus, Peer, TableChange, TableInfo, TableSpec,
-    TabletStatus,
-};
+use super::{Compression, Family, FamilyChange, Layout, Peer, TableChange, TableInfo, TableSpec};
 use crate::model::value::{column_types, wire_column, wire_types};
 use std::time::Duration;
-use tidemark_base::RowRange;
 use tidemark_proto::v1;
 
 fn millis(duration: Duration) -> u64 {
@@ -149,57 +145,6 @@ impl From<v1::Peer> for Peer {
             name: peer.name,
             region_id: peer.region_id,
             addresses: peer.addresses,
-        }
-    }
-}
-
-impl From<v1::ClusterStatusResponse> for ClusterStatus {
-    fn from(status: v1::ClusterStatusResponse) -> ClusterStatus {
-        ClusterStatus {
-            region: status.region,
-            region_id: status.region_id,
-            version: status.version,
-            catalog_leader: status.catalog_leader,
-            nodes: status.nodes.into_iter().map(NodeStatus::from).collect(),
-            tablets: status.tablets.into_iter().map(TabletStatus::from).collect(),
-        }
-    }
-}
-
-impl From<v1::NodeStatus> for NodeStatus {
-    fn from(status: v1::NodeStatus) -> NodeStatus {
-        let node = status.node.unwrap_or_default();
-        NodeStatus {
-            id: node.id,
-            address: node.address,
-            zone: node.zone,
-            alive: status.alive,
-            state: status.state,
-            tablets: status.tablets,
-            leaders: status.leaders,
-            disk_used_bytes: status.disk_used_bytes,
-            disk_free_bytes: status.disk_free_bytes,
-            version: status.version,
-            error: status.error,
-        }
-    }
-}
-
-impl From<v1::TabletStatus> for TabletStatus {
-    fn from(tablet: v1::TabletStatus) -> TabletStatus {
-        let range = tablet.range.unwrap_or_default();
-        TabletStatus {
-            tablet: tablet.tablet,
-            table: tablet.table,
-            range: RowRange {
-                start: range.start,
-                end: range.end,
-            },
-            replicas: tablet.replicas,
-            leader: tablet.leader,
-            disk_bytes: tablet.disk_bytes,
-            operation: tablet.operation,
-            error: tablet.error,
         }
     }
 }

@@ -59,60 +59,11 @@ pub struct FailoverOutcome {
     /// The ownership afterwards; in a dry run, the current one.
     pub ownership: Ownership,
     /// The promoted region, and what it may lack.
-    pub candidate: Candidate,
+    pub candidate: v1::Candidate,
     /// Whether the previous owner responded and has a quorum, so that a switchover would lose nothing.
     pub owner_reachable: bool,
     /// Side effects, for the operator.
     pub notes: Vec<String>,
-}
-
-/// The result of [`Admin::dr_status`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct DrStatus {
-    /// The region that responded.
-    pub region: String,
-    /// The tables.
-    pub tables: Vec<TableDrStatus>,
-}
-
-/// A table's owner, and whether its other regions could take over now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TableDrStatus {
-    /// The table name.
-    pub table: String,
-    /// The owner, as the responding region knows it.
-    pub ownership: Ownership,
-    /// False if the owner did not respond or has no quorum.
-    pub owner_reachable: bool,
-    /// The regions other than the owner.
-    pub candidates: Vec<Candidate>,
-    /// The table's `max-rpo`.
-    pub max_rpo: Option<Duration>,
-}
-
-impl TableDrStatus {
-    /// Whether there is a region that can take over, and a failover to any of them is safe.
-    pub fn is_safe(&self) -> bool {
-        !self.candidates.is_empty() && self.candidates.iter().all(|candidate| candidate.safe)
-    }
-}
-
-/// A region that could take over from a table's owner.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Candidate {
-    /// The region name.
-    pub region: String,
-    /// It has a complete copy, can take writes, and lacks no more than the table's `max-rpo`. False if that is unknown.
-    pub safe: bool,
-    /// The owner's writes of this period may be missing there. `None` if unknown.
-    pub rpo: Option<Duration>,
-    /// It has every write that the owner made before this time, in milliseconds since the Unix epoch; 0 if unknown.
-    pub complete_through_ms: u64,
-    /// Why it is not safe, each with the next step.
-    pub problems: Vec<String>,
 }
 
 impl Admin {
@@ -191,7 +142,7 @@ impl Admin {
         Ok(FailoverOutcome {
             from: response.from,
             ownership: required(response.ownership)?.into(),
-            candidate: required(response.candidate)?.into(),
+            candidate: required(response.candidate)?,
             owner_reachable: response.owner_reachable,
             notes: response.notes,
         })
@@ -231,27 +182,13 @@ impl Admin {
 
     /// Reports whether a failover of these tables is safe now. No names select all replicated tables. It asks the other
     /// regions, which takes a few seconds if one of them does not respond.
-    pub async fn dr_status(&self, tables: &[&str]) -> Result<DrStatus> {
+    pub async fn dr_status(&self, tables: &[&str]) -> Result<v1::DrStatusResponse> {
         let request = v1::DrStatusRequest {
             tables: tables.iter().map(|name| (*name).to_owned()).collect(),
         };
         let status = |t: Target, r| async move { Ok(t.dr().dr_status(t.request(r)).await?.into_inner()) };
-        let response = self.execute(Idempotency::ReadOnly, request, status).await?;
-        Ok(DrStatus {
-            region: response.region,
-            tables: response.tables.into_iter().map(table_status).collect::<Result<_>>()?,
-        })
+        self.execute(Idempotency::ReadOnly, request, status).await
     }
-}
-
-fn table_status(status: v1::TableDrStatus) -> Result<TableDrStatus> {
-    Ok(TableDrStatus {
-        table: status.table,
-        ownership: required(status.ownership)?.into(),
-        owner_reachable: status.owner_reachable,
-        candidates: status.candidates.into_iter().map(Candidate::from).collect(),
-        max_rpo: (status.max_rpo_ms > 0).then(|| Duration::from_millis(status.max_rpo_ms)),
-    })
 }
 
 fn required<T>(field: Option<T>) -> Result<T> {
@@ -266,16 +203,4 @@ pub(super) fn wire_mode(mode: Option<ReplicationMode>) -> i32 {
         Some(ReplicationMode::ActivePassive) => v1::ReplicationMode::ActivePassive,
     };
     mode.into()
-}
-
-impl From<v1::Candidate> for Candidate {
-    fn from(candidate: v1::Candidate) -> Candidate {
-        Candidate {
-            region: candidate.region,
-            safe: candidate.safe,
-            rpo: candidate.rpo_ms.map(Duration::from_millis),
-            complete_through_ms: candidate.complete_through_ms,
-            problems: candidate.problems,
-        }
-    }
 }

@@ -9,13 +9,12 @@ use crate::table::scan::Consistency;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_base::{Reason, RowRange};
-use tidemark_proto::v1;
+use tidemark_base::Reason;
+use tidemark_proto::v1::{self, LinkStatus};
 
 mod access;
 mod convert;
 mod dr;
-mod health;
 mod late;
 mod nodes;
 mod quarantine;
@@ -27,24 +26,20 @@ mod scrub;
 mod sync;
 mod verify;
 
-pub use crate::model::link::{LinkStatus, StreamStatus, SyncStatus};
 pub use crate::model::ownership::{Failback, Ownership};
 pub use access::{
     AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
     RevokedCertificate, TokenInfo, WhoAmI,
 };
-pub use dr::{Candidate, DrStatus, FailoverOptions, FailoverOutcome, SwitchoverOutcome, TableDrStatus};
-pub use health::{Finding, Health};
+pub use dr::{FailoverOptions, FailoverOutcome, SwitchoverOutcome};
 pub use late::{LateChange, LatePage, LateTotals, LateWrite};
-pub use nodes::{NodeList, NodeLiveness, NodePlacement, NodeState};
 pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use recover::{RecoveredTablet, Recovery};
-pub use requests::{RequestList, RunningRequest};
 pub use salvage::{SalvagePage, SalvagedCell};
 pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
 pub use scrub::{ScrubFinding, ScrubReport};
-pub use sync::{LinkOptions, ResyncPlan};
-pub use verify::{Difference, Verification, VerifyPage, VerifyTotals};
+pub use sync::LinkOptions;
+pub use verify::{Verification, VerifyPage};
 
 /// The longest that a node reads a table to list its columns.
 const COLUMN_SCAN_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -108,91 +103,9 @@ impl Peer {
     }
 }
 
-/// The schema changes that [`Admin::enable_replication`] made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct EnableOutcome {
-    /// Whether the table was created in the peer region.
-    pub created_at_peer: bool,
-    /// Families that were added in the peer region.
-    pub families_added: Vec<String>,
-    /// Families that were added in this region.
-    pub families_added_here: Vec<String>,
-    /// The links that the table's mesh still lacks, each with the command that adds it.
-    pub warnings: Vec<String>,
-}
-
 /// The result of [`Admin::disable_replication`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DisableOutcome;
-
-/// The status of a region's nodes and tablets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ClusterStatus {
-    /// The region name.
-    pub region: String,
-    /// The region ID.
-    pub region_id: u32,
-    /// The software version of the node that responded.
-    pub version: String,
-    /// The ID of the node that leads the catalog, or 0 if there is no leader.
-    pub catalog_leader: u64,
-    /// The region's nodes.
-    pub nodes: Vec<NodeStatus>,
-    /// The region's tablets, if requested.
-    pub tablets: Vec<TabletStatus>,
-}
-
-/// The status of one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NodeStatus {
-    /// The node ID.
-    pub id: u64,
-    /// The node's address, as `host:port`.
-    pub address: String,
-    /// The node's zone.
-    pub zone: String,
-    /// Whether the node responds to other nodes.
-    pub alive: bool,
-    /// `live`, `down` or `dead`, followed by `, draining` or `, decommissioning` if the node is leaving.
-    pub state: String,
-    /// The number of tablet replicas on the node.
-    pub tablets: u32,
-    /// How many of those replicas are leaders.
-    pub leaders: u32,
-    /// Disk space used by data.
-    pub disk_used_bytes: u64,
-    /// Free disk space.
-    pub disk_free_bytes: u64,
-    /// The node's software version.
-    pub version: String,
-    /// The node's current error, or empty if it is healthy.
-    pub error: String,
-}
-
-/// The status of one tablet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TabletStatus {
-    /// The tablet ID.
-    pub tablet: u64,
-    /// The table name.
-    pub table: String,
-    /// The tablet's key range.
-    pub range: RowRange,
-    /// IDs of the nodes that hold a replica.
-    pub replicas: Vec<u64>,
-    /// The ID of the leader's node, or 0 if there is no leader.
-    pub leader: u64,
-    /// The tablet's size on the leader's disk.
-    pub disk_bytes: u64,
-    /// The move, reseed or split in progress, or empty.
-    pub operation: String,
-    /// The tablet's current error, or empty if it is healthy.
-    pub error: String,
-}
 
 /// A handle for administrative requests. Any node of the region can serve them.
 #[derive(Clone, Debug)]
@@ -399,16 +312,21 @@ impl Admin {
         let status =
             |t: Target, r| async move { Ok(t.replication().replication_status(t.request(r)).await?.into_inner()) };
         let response = self.execute(Idempotency::ReadOnly, request, status).await?;
-        Ok(response.links.into_iter().map(LinkStatus::from).collect())
+        Ok(response.links)
     }
 
     /// Returns the status of the region's nodes. `tablets` adds the status of each tablet.
-    pub async fn cluster_status(&self, tablets: bool) -> Result<ClusterStatus> {
+    pub async fn cluster_status(&self, tablets: bool) -> Result<v1::ClusterStatusResponse> {
         let request = v1::ClusterStatusRequest { tablets };
         let status = |t: Target, r| async move { Ok(t.cluster().cluster_status(t.request(r)).await?.into_inner()) };
-        self.execute(Idempotency::ReadOnly, request, status)
-            .await
-            .map(ClusterStatus::from)
+        self.execute(Idempotency::ReadOnly, request, status).await
+    }
+
+    /// Checks every node, tablet and link of the region. It needs no quorum. An unpinned handle uses the first region.
+    pub async fn health(&self) -> Result<v1::ClusterHealthResponse> {
+        let check = |t: Target, r| async move { Ok(t.cluster().cluster_health(t.request(r)).await?.into_inner()) };
+        let request = v1::ClusterHealthRequest {};
+        self.pinned().execute(Idempotency::ReadOnly, request, check).await
     }
 
     /// Confirms that the region's cluster has moved to new addresses, which releases its links. Never call it on a copy

@@ -1,13 +1,15 @@
 //! Starts and follows sync rounds, in which the regions of a table copy their existing data to each other.
 
-use super::{Admin, EnableOutcome, LinkStatus};
+use super::Admin;
 use crate::error::{ClientError, Result};
 use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
 use std::time::Duration;
 use tidemark_base::schema::ReplicationMode;
 use tidemark_base::{ErrorKind, Reason};
-use tidemark_proto::v1;
+use tidemark_proto::v1::{
+    self, EnableReplicationResponse as EnableOutcome, LinkStatus, ResyncReplicationResponse as ResyncPlan, StreamState,
+};
 use tokio::time::Instant;
 
 const POLL: Duration = Duration::from_millis(250);
@@ -49,22 +51,6 @@ impl LinkOptions {
     }
 }
 
-/// What a resync does, or would do.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ResyncPlan {
-    /// Whether the peer was rebuilt: it is not the cluster that this region knew under its name.
-    pub new_cluster: bool,
-    /// Whether the table is created at the peer.
-    pub creates_table: bool,
-    /// Whether the link is replaced. The copy takes the place of the old link's backlog and quarantined rows.
-    pub replaces_link: bool,
-    /// The regions that take part in the round.
-    pub members: Vec<String>,
-    /// Further consequences, for the operator.
-    pub notes: Vec<String>,
-}
-
 impl Admin {
     /// Enables bidirectional replication of a table, in both regions. Their existing data is merged in the background;
     /// see [`Admin::wait_for_sync`].
@@ -86,13 +72,7 @@ impl Admin {
         };
         let enable =
             |t: Target, r| async move { Ok(t.replication().enable_replication(t.request(r)).await?.into_inner()) };
-        let response = self.execute(Idempotency::Idempotent, request, enable).await?;
-        Ok(EnableOutcome {
-            created_at_peer: response.created_at_peer,
-            families_added: response.families_added,
-            families_added_here: response.families_added_here,
-            warnings: response.warnings,
-        })
+        self.execute(Idempotency::Idempotent, request, enable).await
     }
 
     /// Returns what [`Admin::resync_replication`] would do, without changing anything.
@@ -118,14 +98,7 @@ impl Admin {
         };
         let resync =
             |t: Target, r| async move { Ok(t.replication().resync_replication(t.request(r)).await?.into_inner()) };
-        let response = self.pinned().execute(Idempotency::Idempotent, request, resync).await?;
-        Ok(ResyncPlan {
-            new_cluster: response.new_cluster,
-            creates_table: response.creates_table,
-            replaces_link: response.replaces_link,
-            members: response.members,
-            notes: response.notes,
-        })
+        self.pinned().execute(Idempotency::Idempotent, request, resync).await
     }
 
     /// Changes the settings of a link. A running copy adopts a new rate.
@@ -201,11 +174,14 @@ fn synced_link<'a>(table: &str, peer: &str, links: &'a [LinkStatus]) -> Result<O
         );
     };
     // A round needs all its members. An expired link to a third region is not part of it.
-    let is_needed = |other: &&LinkStatus| other.peer == peer || (other.sync.is_some() && other.state != "EXPIRED");
+    let is_needed =
+        |other: &&LinkStatus| other.peer == peer || (other.sync.is_some() && other.state() != StreamState::Expired);
     if let Some(broken) = links.iter().filter(is_needed).find(|link| link.broken) {
         let message = format!(
             "the link of {table} with {} is {}: {}",
-            broken.peer, broken.state, broken.cause
+            broken.peer,
+            broken.state(),
+            broken.cause
         );
         return Err(
             ClientError::new(ErrorKind::FailedPrecondition, Reason::LinkBroken, message)
@@ -236,7 +212,7 @@ impl From<LinkOptions> for v1::LinkOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::SyncStatus;
+    use tidemark_proto::v1::SyncStatus;
 
     fn link(peer: &str, syncing: bool, broken: bool) -> LinkStatus {
         LinkStatus {
@@ -271,7 +247,7 @@ mod tests {
         let north = link("north", true, true);
         assert_eq!(has_ended(&[west.clone(), north.clone()]), Err(Reason::LinkBroken));
         let expired = LinkStatus {
-            state: "EXPIRED".into(),
+            state: StreamState::Expired.into(),
             ..north
         };
         assert_eq!(has_ended(&[west, expired]), Ok(false));

@@ -13,12 +13,11 @@
 
 use crate::error::Failure;
 use crate::failover::state::Event;
-use crate::model::link::LinkStatus;
 use crate::rpc::retry::jitter;
 use crate::rpc::shared::Shared;
 use std::sync::Weak;
 use std::time::Duration;
-use tidemark_proto::v1;
+use tidemark_proto::v1::{self, LinkStatus};
 use tokio::time::Instant;
 
 /// The initial polling interval. It doubles while failback is blocked, because each status request fans out to all
@@ -140,7 +139,7 @@ fn lag(shared: &Shared, links: &[LinkStatus], region: usize) -> Result<Duration,
         .iter()
         .filter(|link| *link.peer == *name && tables.contains(&link.table))
     {
-        let (table, state, lag_ms, cause) = (&link.table, &link.state, link.lag_ms, &link.cause);
+        let (table, state, lag_ms, cause) = (&link.table, link.state(), link.lag_ms, &link.cause);
         if !link.has_caught_up(shared.options.failback_lag) {
             return Err(format!(
                 "replication of table {table} to {name} is {state} with a lag of {lag_ms} ms; {cause}"
@@ -159,5 +158,5 @@ async fn links(shared: &Shared, region: usize) -> Result<Vec<LinkStatus>, String
     let mut replication = target.replication();
     let rpc = async { Ok(replication.replication_status(request).await?.into_inner()) };
     let response = target.with_timeout(rpc).await.map_err(unknown)?;
-    Ok(response.links.into_iter().map(LinkStatus::from).collect())
+    Ok(response.links)
 }

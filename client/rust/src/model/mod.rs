@@ -1,8 +1,6 @@
 //! The data model of the public API: mutations, rows and filters, with their wire encodings.
 
 pub(crate) mod filter;
-#[cfg_attr(not(feature = "admin"), allow(dead_code))]
-pub(crate) mod link;
 pub(crate) mod mutation;
 #[cfg_attr(not(feature = "admin"), allow(dead_code))]
 pub(crate) mod ownership;

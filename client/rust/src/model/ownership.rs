@@ -31,6 +31,11 @@ pub struct Failback {
 }
 
 impl Ownership {
+    /// The owner in a table's disaster recovery status.
+    pub fn of(status: &v1::TableDrStatus) -> Ownership {
+        status.ownership.clone().unwrap_or_default().into()
+    }
+
     /// The epoch as a small count, for display. Compare [`Ownership::epoch`] instead.
     pub fn epoch_number(&self) -> u16 {
         tidemark_base::schema::epoch_number(self.epoch)

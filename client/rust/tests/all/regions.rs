@@ -81,7 +81,7 @@ async fn failback_lets_in_flight_writes_complete() {
 async fn failback_waits_for_the_last_write_of_a_busy_client() {
     const LAG: Duration = Duration::from_millis(400);
     let (mut east, west, client) = away_from_east().await;
-    west.state.lock().links = vec![link("t", "STREAMING", LAG.as_millis() as u64)];
+    west.state.lock().links = vec![link("t", v1::StreamState::Streaming, LAG.as_millis() as u64)];
     let writer = client.table("t").writer(WriterOptions::default());
     let write = async || {
         let put = RowMutation::new("a").put("m", "q", Timestamp::from_micros(7), "v");
@@ -475,25 +475,22 @@ async fn replication_lag_blocks_failback() {
         .await
         .unwrap();
     // The client does not use table `other`, so its lag must not block failback.
-    let other = link("other", "BLOCKED", 7_200_000);
-    west.state.lock().links = vec![other.clone(), link("t", "LAGGING", 7_200_000)];
+    let other = link("other", v1::StreamState::Blocked, 7_200_000);
+    west.state.lock().links = vec![other.clone(), link("t", v1::StreamState::Lagging, 7_200_000)];
     east.restart_all();
     eventually("the lag is polled twice", || west.state.lock().statuses >= 2).await;
     assert_eq!(client.active_region(), "west");
-    west.state.lock().links = vec![other, link("t", "STREAMING", 40)];
+    west.state.lock().links = vec![other, link("t", v1::StreamState::Streaming, 40)];
     eventually("the client fails back", || client.active_region() == "east").await;
 }
 
 /// The status of a link to east.
-fn link(table: &str, state: &str, lag_ms: u64) -> v1::LinkStatus {
+fn link(table: &str, state: v1::StreamState, lag_ms: u64) -> v1::LinkStatus {
     v1::LinkStatus {
         table: table.into(),
         peer: "east".into(),
         state: state.into(),
-        outgoing: Some(v1::Outgoing {
-            lag_ms,
-            ..v1::Outgoing::default()
-        }),
+        lag_ms,
         ..v1::LinkStatus::default()
     }
 }

@@ -34,7 +34,7 @@ async fn last_leader(cluster: &Cluster) -> Result<usize> {
         let tablets = cluster.client.admin().cluster_status(true).await?.tablets;
         let last = tablets
             .iter()
-            .find(|tablet| tablet.table == "t" && tablet.range.end.is_none());
+            .find(|tablet| tablet.table == "t" && tablet.end.is_none());
         Ok((last.context("no tablet")?.leader as usize).checked_sub(1))
     })
     .await

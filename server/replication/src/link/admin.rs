@@ -17,18 +17,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(40);
 /// How long `disable` waits for the tablets. The background delivery of schemas reaches the rest.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of enabling replication.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Enabled {
-    /// The table was created at the peer.
-    pub created_at_peer: bool,
-    /// Families that were added at the peer.
-    pub families_added: Vec<String>,
-    /// Families that were added here, because another region has them.
-    pub families_added_here: Vec<String>,
-    /// What else the operator should know.
-    pub warnings: Vec<String>,
-}
+pub use tidemark_proto::v1::EnableReplicationResponse as Enabled;
 
 /// What a resync does, or would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

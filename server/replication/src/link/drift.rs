@@ -4,7 +4,7 @@
 //! would do, in either direction. One of retention stays pending until an operator acts (INV-97).
 
 use crate::link::retention::resolve_action;
-use crate::status::report::LinkReport;
+use crate::status::report::LinkStatus;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use tidemark_catalog::{LinkRecord, SchemaChange, SchemaConflict, TableFamilies};
 
@@ -59,7 +59,7 @@ impl Lack {
     }
 
     /// Reports that region `at` lacks this of region `from`.
-    fn annotate(&self, report: &mut LinkReport, at: &str, from: &str) {
+    fn annotate(&self, report: &mut LinkStatus, at: &str, from: &str) {
         let table = report.table.clone();
         if !self.changes.is_empty() {
             let changes: Vec<String> = self.changes.iter().map(SchemaChange::to_string).collect();
@@ -117,7 +117,7 @@ impl Drift {
     }
 
     /// Adds the difference to the report of region `here`.
-    pub(crate) fn annotate(&self, report: &mut LinkReport, here: &str) {
+    pub(crate) fn annotate(&self, report: &mut LinkStatus, here: &str) {
         let peer = report.peer.clone();
         self.here.annotate(report, here, &peer);
         self.peer.annotate(report, &peer, here);

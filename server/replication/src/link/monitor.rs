@@ -12,7 +12,7 @@ use crate::link::{drift, mesh, rollback};
 use crate::protocol::{FamilyQuery, LinkNote, PeerConnector, RegionIdentity};
 use crate::receive::receiver::check_peer;
 use crate::status::cause::Cause;
-use crate::status::report::{LinkReport, StreamState};
+use crate::status::report::{LinkStatus, StreamState};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,15 +103,14 @@ impl Monitor {
     }
 
     /// Asks the peers of the links that look healthy now, and marks the links of those that do not respond.
-    pub(crate) async fn confirm(&self, links: &mut [LinkReport]) {
-        let is_shipping = |link: &LinkReport| link.state <= StreamState::Lagging;
-        let peers = links.iter().filter(|link| is_shipping(link)).map(|link| &link.peer);
+    pub(crate) async fn confirm(&self, links: &mut [LinkStatus]) {
+        let peers = links.iter().filter(|link| link.is_shipping()).map(|link| &link.peer);
         let responded = self
             .ask_all(&self.catalog.view(), peers.collect(), true, REFRESH_TIMEOUT)
             .await;
         for link in links {
-            if is_shipping(link) && !responded.contains(&link.peer) {
-                link.state = StreamState::Connecting;
+            if link.is_shipping() && !responded.contains(&link.peer) {
+                link.set_state(StreamState::Connecting);
                 link.cause = Cause::FamiliesUnconfirmed.message(&link.peer);
                 link.action = Cause::FamiliesUnconfirmed.action(&link.table, &link.peer);
             }
@@ -120,7 +119,7 @@ impl Monitor {
 
     /// Adds what the streams do not report: mesh warnings, families that differ, and a rollback, which outranks every
     /// other state.
-    pub(crate) fn annotate(&self, view: &CatalogView, report: &mut LinkReport) {
+    pub(crate) fn annotate(&self, view: &CatalogView, report: &mut LinkStatus) {
         let Some(table) = view.table(&report.table) else { return };
         for warning in self.mesh_warnings(view, table, &report.peer) {
             report.warn(&warning);
@@ -145,7 +144,7 @@ impl Monitor {
             for stream in report.streams.iter_mut().filter(|_| link.expired) {
                 (stream.state, stream.cause) = (state.into(), cause.message(&report.peer));
             }
-            report.state = state;
+            report.set_state(state);
             report.cause = cause.message(&report.peer);
             report.action = cause.action(&report.table, &report.peer);
         }

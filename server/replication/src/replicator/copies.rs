@@ -6,7 +6,7 @@ use crate::copy::{SalvagedCells, ShipCopy, salvage};
 use crate::late::{self, LateWrites};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
-use crate::status::report::{LinkReport, NodeReport, StreamState};
+use crate::status::report::{LinkStatus, NodeReport, StreamState};
 use crate::status::sync::{self, SyncInputs};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -92,7 +92,7 @@ impl Replicator {
     pub(super) async fn add_rounds(
         &self,
         view: &CatalogView,
-        links: &mut [LinkReport],
+        links: &mut [LinkStatus],
         reports: &[NodeReport],
         now_ms: u64,
     ) {
@@ -112,9 +112,9 @@ impl Replicator {
         join_all(additions).await;
     }
 
-    async fn ask_progress(&self, view: &CatalogView, link: &LinkReport) -> Option<CopySummary> {
+    async fn ask_progress(&self, view: &CatalogView, link: &LinkStatus) -> Option<CopySummary> {
         // The peer of a blocked link would probably only delay the status.
-        if link.state == StreamState::Blocked || self.check_address().is_err() {
+        if link.state() == StreamState::Blocked || self.check_address().is_err() {
             return None;
         }
         let peer = self.inner.admin.peers.link(view.peers.get(&link.peer)?);

@@ -3,7 +3,7 @@
 use super::Replicator;
 use crate::call::{FromReply, PeerCall, PeerReply};
 use crate::dr::status::report::{Observation, table_facts};
-use crate::dr::status::{Assessment, Candidate, DrStatus, Response, Survey};
+use crate::dr::status::{Assessment, Response, Survey};
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use crate::status::lag::millis_up;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason, Result};
 use tidemark_catalog::{CatalogView, PeerRecord, TableRecord};
 use tidemark_proto::replication::{FactsRequest, Outage, RegionFacts, TableFacts};
+use tidemark_proto::v1::{Candidate, TableDrStatus};
 use tokio::time::timeout;
 
 /// How long a peer has to respond.
@@ -36,7 +37,7 @@ type Outages = BTreeMap<String, Outage>;
 
 /// The result of a survey for one table.
 struct Verdict {
-    status: DrStatus,
+    status: TableDrStatus,
     /// The links allow a switchover to this region.
     can_switch_over: bool,
     /// A region that would lose less than this one.
@@ -48,7 +49,7 @@ impl Replicator {
     /// has an owner. It takes a few seconds if a peer does not respond or an owner lacks a leader.
     ///
     /// Errors: NOT_FOUND, FAILED_PRECONDITION (NOT_REPLICATED).
-    pub async fn dr_status(&self, tables: &[String]) -> Result<Vec<DrStatus>> {
+    pub async fn dr_status(&self, tables: &[String]) -> Result<Vec<TableDrStatus>> {
         let verdicts = self.verdicts(tables).await?;
         Ok(verdicts.into_iter().map(|verdict| verdict.status).collect())
     }

@@ -1,12 +1,13 @@
 //! The operator's commands on a table's owner, and the check of the write path.
 
 use super::Replicator;
-use crate::dr::status::{Assessment, Candidate};
+use crate::dr::status::Assessment;
 use crate::dr::{SwitchoverOutcome, owned};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_base::{CopyUse, Error, ErrorKind, Reason, ReplicationMode, Result, WriteKind};
 use tidemark_catalog::{CatalogView, Ownership, OwnershipChange, TableRecord};
+use tidemark_proto::v1::Candidate;
 use tidemark_tablet::Tablet;
 
 /// The result of a failover, or of its dry run.

@@ -1,10 +1,10 @@
-//! The status that a stream task publishes, and its conversion to a [`StreamReport`].
+//! The status that a stream task publishes, and its conversion to a [`StreamStatus`].
 
 use crate::ship::stream_core::StreamCore;
 use crate::status::cause::Cause;
 use crate::status::lag::{Lag, LagState, millis};
 use crate::status::leaders::LeaderSample;
-use crate::status::report::{StreamReport, StreamState};
+use crate::status::report::{StreamState, StreamStatus};
 use std::time::Duration;
 use tidemark_tablet::{ReplicationState, Tablet};
 
@@ -115,7 +115,7 @@ impl StreamView {
     }
 
     /// The current report. `unconfirmed` is how long a quorum has not confirmed this leader.
-    pub fn report(&self, now_ms: u64, now: Duration, unconfirmed: Duration, lag_warn_ms: u64) -> StreamReport {
+    pub fn report(&self, now_ms: u64, now: Duration, unconfirmed: Duration, lag_warn_ms: u64) -> StreamStatus {
         let link_age_ms = now_ms.saturating_sub(self.lag_state.linked_at_ms);
         let lag = self.lag(now_ms, now).confirmed(unconfirmed, link_age_ms).rounded_up();
         let stale_ms = millis(now.saturating_sub(self.updated_at));
@@ -136,7 +136,7 @@ impl StreamView {
         };
         let message = |cause: &Cause| (cause.message(&self.peer), cause.action(&self.table, &self.peer));
         let (message, action) = cause.as_ref().map(message).unwrap_or_default();
-        StreamReport {
+        StreamStatus {
             table: self.table.clone(),
             peer: self.peer.clone(),
             tablet: self.tablet,
@@ -156,8 +156,8 @@ impl StreamView {
             },
             acked_seq: self.acked_seq,
             last_seq: self.last_seq,
-            acknowledged_micros: (self.acknowledged_ms * 1_000) as i64,
-            rows_quarantined: self.lag_state.rows_quarantined,
+            acknowledged_through_micros: (self.acknowledged_ms * 1_000) as i64,
+            peer_rows_quarantined: self.lag_state.rows_quarantined,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A link's backlog budget as status shows it: the fullest node, the time left, and a warning past half.
 
-use crate::status::report::{BacklogReport, LinkReport, NodeReport, StreamState};
+use crate::status::report::{BacklogReport, LinkStatus, NodeReport, StreamState};
 
 /// The share of the budget in use.
 fn fill(backlog: &BacklogReport) -> f64 {
@@ -26,7 +26,7 @@ pub(crate) fn warning(backlog: &BacklogReport) -> Option<String> {
 }
 
 /// Adds the nodes' backlogs to the status of a link.
-pub(super) fn annotate(link: &mut LinkReport, reports: &[NodeReport]) {
+pub(super) fn annotate(link: &mut LinkStatus, reports: &[NodeReport]) {
     let all = reports.iter().flat_map(|report| &report.backlogs);
     let nodes = all.filter(|backlog| backlog.table == link.table && backlog.peer == link.peer);
     let seconds_left = nodes.clone().filter_map(|backlog| backlog.seconds_left).min();
@@ -37,10 +37,10 @@ pub(super) fn annotate(link: &mut LinkReport, reports: &[NodeReport]) {
         seconds_left,
         ..fullest.clone()
     };
-    link.outgoing.backlog_node_bytes = fullest.bytes;
-    link.outgoing.backlog_budget_bytes = fullest.budget_bytes;
+    link.backlog_node_bytes = fullest.bytes;
+    link.backlog_budget_bytes = fullest.budget_bytes;
     // The backlog of a link that keeps up only fluctuates.
-    link.outgoing.backlog_seconds_left = seconds_left.filter(|_| link.state != StreamState::Streaming);
+    link.backlog_seconds_left = seconds_left.filter(|_| link.state() != StreamState::Streaming);
     if let Some(warning) = warning(&fullest) {
         link.warn(&warning);
     }

@@ -1,6 +1,6 @@
 //! Compares a link's lag with its table's `max-rpo`.
 
-use crate::status::report::LinkReport;
+use crate::status::report::LinkStatus;
 use tidemark_base::{RegionId, ReplicationMode};
 use tidemark_catalog::{CatalogView, MaxRpo};
 
@@ -8,7 +8,7 @@ use tidemark_catalog::{CatalogView, MaxRpo};
 const HEARTBEAT_SLACK_MS: u64 = 2_000;
 
 /// Marks the link and adds a warning if it exceeds `max-rpo`.
-pub(crate) fn annotate(view: &CatalogView, link: &mut LinkReport) {
+pub(crate) fn annotate(view: &CatalogView, link: &mut LinkStatus) {
     let Some(table) = view.table(&link.table) else { return };
     let (Some(limit), Some(record)) = (table.max_rpo, table.links.get(&link.peer)) else {
         return;
@@ -18,9 +18,9 @@ pub(crate) fn annotate(view: &CatalogView, link: &mut LinkReport) {
         .filter(|owner| owner.mode == ReplicationMode::ActivePassive);
     let writes = |region: RegionId| primary.is_none_or(|primary| primary.owner == region);
     // A former primary may still have unshipped writes, so the outgoing lag always counts.
-    let incoming_ms = if writes(record.peer) { link.incoming.rpo_ms } else { 0 };
+    let incoming_ms = if writes(record.peer) { link.rpo_ms } else { 0 };
     let throttles = limit.throttle && writes(view.region) && !record.expired && !record.is_bootstrapping(table);
-    if let Some(warning) = warning(limit, &link.peer, (link.outgoing.lag_ms, incoming_ms), throttles) {
+    if let Some(warning) = warning(limit, &link.peer, (link.lag_ms, incoming_ms), throttles) {
         link.rpo_exceeded = true;
         link.warn(&warning);
     }

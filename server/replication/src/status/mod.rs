@@ -20,9 +20,7 @@ pub mod watermark;
 
 use crate::status::cause::Cause;
 use crate::status::lag::{Lag, millis_up};
-use crate::status::report::{
-    IncomingReport, IncomingTotals, LinkReport, NodeReport, OutgoingReport, RpoReport, StreamReport, StreamState,
-};
+use crate::status::report::{IncomingReport, LinkStatus, NodeReport, RpoReport, StreamState, StreamStatus};
 use crate::status::watermark::Watermark;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +81,7 @@ pub struct LagCache {
 
 impl LagCache {
     /// Records an exact lag, dated at [`Now::requested_at`].
-    fn record(&mut self, stream: &StreamReport, requested_at: Duration) {
+    fn record(&mut self, stream: &StreamStatus, requested_at: Duration) {
         let key = (stream.table.clone(), stream.peer.clone(), stream.tablet);
         self.streams.insert(key, (stream.lag_ms, requested_at));
     }
@@ -138,7 +136,7 @@ pub fn merge(
     known: &mut LagCache,
     now: Now,
     with_tablets: bool,
-) -> Vec<LinkReport> {
+) -> Vec<LinkStatus> {
     known.retain(all);
     let selected = all.iter().filter(|link| table.is_none_or(|table| link.table == table));
     selected
@@ -156,14 +154,14 @@ fn merge_link(
     known: &mut LagCache,
     now: Now,
     with_tablets: bool,
-) -> LinkReport {
+) -> LinkStatus {
     let of_link = |table: &str, peer: &str| table == link.table && peer == link.peer;
     let streams = reports
         .iter()
         .flat_map(|report| report.streams.iter().map(|stream| (report.node, stream)));
     let streams = streams.filter(|(_, stream)| of_link(&stream.table, &stream.peer));
     let newest = of_latest_leaders(streams, |stream| (stream.tablet, stream.term));
-    let streams: Vec<StreamReport> = link
+    let streams: Vec<StreamStatus> = link
         .tablets
         .iter()
         .map(|tablet| merge_stream(link, *tablet, newest.get(&tablet.0).copied(), known, now))
@@ -175,17 +173,6 @@ fn merge_link(
     let worst = streams
         .iter()
         .max_by_key(|stream| (stream.state(), !stream.cause.is_empty(), stream.lag_ms));
-    let outgoing = OutgoingReport {
-        lag_ms: streams.iter().map(|stream| stream.lag_ms).max().unwrap_or(0),
-        lag_exact: streams.iter().all(|stream| stream.lag_exact),
-        backlog_records: streams.iter().map(|stream| stream.backlog_records).sum(),
-        backlog_bytes: streams.iter().map(|stream| stream.backlog_bytes).sum(),
-        rows_shipped: counters().map(|counters| counters.rows_shipped).sum(),
-        bytes_shipped: counters().map(|counters| counters.bytes_shipped).sum(),
-        acknowledged_micros: streams.iter().map(|s| s.acknowledged_micros).min().unwrap_or(0),
-        rows_quarantined: streams.iter().map(|stream| stream.rows_quarantined).sum(),
-        ..OutgoingReport::default()
-    };
     let describe = |cause: Cause| (cause.message(&link.peer), cause.action(&link.table, &link.peer));
     let (state, (cause, action)) = match (link.state, link.paused, worst) {
         (LinkState::Preparing, ..) => (StreamState::Blocked, describe(Cause::EnableUnfinished)),
@@ -193,23 +180,24 @@ fn merge_link(
         (_, _, Some(worst)) => (worst.state(), (worst.cause.clone(), worst.action.clone())),
         (_, _, None) => (StreamState::Streaming, Default::default()),
     };
-    let duplicates = counters().map(|counters| counters.duplicates).sum();
-    LinkReport {
+    LinkStatus {
         table: link.table.clone(),
         peer: link.peer.clone(),
-        state,
+        state: state.into(),
         cause,
         action,
-        warning: String::new(),
-        sync: None,
-        salvaged_cells: 0,
-        incomplete: false,
         broken: link.rolled_back || streams.iter().any(|stream| stream.broken),
-        schema_pending: Vec::new(),
-        outgoing,
-        incoming: merge_incoming(link, reports, duplicates, now),
+        lag_ms: streams.iter().map(|stream| stream.lag_ms).max().unwrap_or(0),
+        lag_exact: streams.iter().all(|stream| stream.lag_exact),
+        backlog_records: streams.iter().map(|stream| stream.backlog_records).sum(),
+        backlog_bytes: streams.iter().map(|stream| stream.backlog_bytes).sum(),
+        rows_shipped: counters().map(|counters| counters.rows_shipped).sum(),
+        bytes_shipped: counters().map(|counters| counters.bytes_shipped).sum(),
+        duplicates: counters().map(|counters| counters.duplicates).sum(),
+        acknowledged_through_micros: streams.iter().map(|s| s.acknowledged_through_micros).min().unwrap_or(0),
+        peer_rows_quarantined: streams.iter().map(|stream| stream.peer_rows_quarantined).sum(),
         streams: if with_tablets { streams } else { Vec::new() },
-        rpo_exceeded: false,
+        ..merge_incoming(link, reports, now)
     }
 }
 
@@ -217,11 +205,15 @@ fn merge_link(
 fn merge_stream(
     link: &LinkInputs,
     tablet: TabletId,
-    reported: Option<&StreamReport>,
+    reported: Option<&StreamStatus>,
     known: &mut LagCache,
     now: Now,
-) -> StreamReport {
-    let mut stream = reported.map_or_else(|| unreported(link, tablet, known, now), StreamReport::clone);
+) -> StreamStatus {
+    let mut stream = reported.map_or_else(|| unreported(link, tablet, known, now), StreamStatus::clone);
+    if stream.state() == StreamState::Unspecified {
+        // A state of a later release must not look healthy.
+        stream.set_state(StreamState::Blocked);
+    }
     if link.rolled_back || stream.acked_in_doubt {
         // INV-43: acknowledged writes of any age may be missing, which no earlier lag included.
         known.forget(link, tablet);
@@ -255,26 +247,18 @@ pub(crate) fn any_stream_missing(links: &[LinkInputs], table: Option<&str>, repo
     links.iter().filter(selected).any(has_missing_stream)
 }
 
-fn unreported(link: &LinkInputs, tablet: TabletId, known: &LagCache, now: Now) -> StreamReport {
+fn unreported(link: &LinkInputs, tablet: TabletId, known: &LagCache, now: Now) -> StreamStatus {
     let cause = Cause::NoLeader;
-    StreamReport {
+    StreamStatus {
         table: link.table.clone(),
         peer: link.peer.clone(),
         tablet: tablet.0,
-        term: 0,
         state: StreamState::Blocked.into(),
         cause: cause.message(&link.peer),
         action: cause.action(&link.table, &link.peer),
         lag_ms: known.bound_ms(link, tablet, now.ms, now.monotonic),
         lag_exact: false,
-        acked_in_doubt: false,
-        broken: false,
-        backlog_records: 0,
-        backlog_bytes: 0,
-        acked_seq: 0,
-        last_seq: 0,
-        acknowledged_micros: 0,
-        rows_quarantined: 0,
+        ..StreamStatus::default()
     }
 }
 
@@ -322,7 +306,8 @@ fn without_ancestors(mut streams: Vec<&RpoReport>) -> Vec<&RpoReport> {
         .collect()
 }
 
-fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, now: Now) -> IncomingTotals {
+/// A status with only the fields of the direction from the peer.
+fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], now: Now) -> LinkStatus {
     let of_link = |table: &str, peer: &str| table == link.table && peer == link.peer;
     let incoming = reports
         .iter()
@@ -353,14 +338,14 @@ fn merge_incoming(link: &LinkInputs, reports: &[NodeReport], duplicates: u64, no
         ms: link.age_ms(now.ms),
         exact: false,
     });
-    IncomingTotals {
+    LinkStatus {
         rpo_ms: rpo.ms,
         rpo_exact: rpo.exact,
-        applied_micros: least(|report| report.applied_hlc, |stream| stream.applied),
-        complete_micros: least(|report| report.complete_hlc, |stream| stream.complete),
+        applied_through_micros: least(|report| report.applied_hlc, |stream| stream.applied),
+        complete_through_micros: least(|report| report.complete_hlc, |stream| stream.complete),
         rows_quarantined: newest.values().map(|report| report.rows_quarantined).sum(),
         rows_applied: newest.values().map(|report| report.rows_applied).sum(),
-        duplicates,
+        ..LinkStatus::default()
     }
 }
 

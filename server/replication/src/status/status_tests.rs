@@ -22,44 +22,38 @@ fn link() -> LinkInputs {
     }
 }
 
-fn stream(tablet: u64, term: u64, state: StreamState, lag_ms: u64) -> StreamReport {
-    StreamReport {
+fn stream(tablet: u64, term: u64, state: StreamState, lag_ms: u64) -> StreamStatus {
+    StreamStatus {
         table: "t".into(),
         peer: "west".into(),
         tablet,
         term,
         state: state.into(),
-        cause: String::new(),
-        action: String::new(),
         lag_ms,
         lag_exact: true,
-        acked_in_doubt: false,
-        broken: false,
         backlog_records: 1,
         backlog_bytes: 10,
-        acked_seq: 0,
-        last_seq: 0,
-        acknowledged_micros: 5,
-        rows_quarantined: 0,
+        acknowledged_through_micros: 5,
+        ..StreamStatus::default()
     }
 }
 
-fn node(streams: Vec<StreamReport>) -> NodeReport {
+fn node(streams: Vec<StreamStatus>) -> NodeReport {
     NodeReport {
         streams,
         ..NodeReport::default()
     }
 }
 
-fn merged(links: &[LinkInputs], reports: &[NodeReport], known: &mut LagCache, now: Now) -> LinkReport {
+fn merged(links: &[LinkInputs], reports: &[NodeReport], known: &mut LagCache, now: Now) -> LinkStatus {
     merge(links, None, reports, known, now, true).remove(0)
 }
 
 /// The status of a link that streams and has no lag.
-pub(super) fn healthy_link() -> LinkReport {
+pub(super) fn healthy_link() -> LinkStatus {
     let streams = [2, 3].map(|tablet| stream(tablet, 1, StreamState::Streaming, 0));
     let mut link = merged(&[link()], &[node(streams.into())], &mut LagCache::default(), NOW);
-    (link.incoming.rpo_exact, link.incoming.complete_micros) = (true, 5);
+    (link.rpo_exact, link.complete_through_micros) = (true, 5);
     link
 }
 
@@ -73,9 +67,20 @@ fn a_link_shows_its_worst_stream_and_a_stream_its_latest_term() {
         node(vec![stream(2, 2, StreamState::Lagging, 20_000)]),
     ];
     let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
-    assert_eq!((merged.state, merged.outgoing.lag_ms), (StreamState::Lagging, 20_000));
-    assert!(merged.outgoing.lag_exact);
-    assert_eq!((merged.outgoing.backlog_records, merged.streams.len()), (2, 2));
+    assert_eq!((merged.state(), merged.lag_ms), (StreamState::Lagging, 20_000));
+    assert!(merged.lag_exact);
+    assert_eq!((merged.backlog_records, merged.streams.len()), (2, 2));
+}
+
+#[test]
+fn an_unknown_state_is_blocked() {
+    let unknown = StreamStatus {
+        state: 99,
+        ..stream(2, 1, StreamState::Streaming, 0)
+    };
+    let reports = [node(vec![unknown, stream(3, 1, StreamState::Streaming, 0)])];
+    let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
+    assert_eq!(merged.state(), StreamState::Blocked);
 }
 
 /// Concurrent elections can produce two leaders in one term, and the deposed one may still report.
@@ -92,7 +97,7 @@ fn the_greater_node_id_wins_within_a_term() {
     for _ in 0..2 {
         reports.reverse();
         let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
-        assert_eq!(merged.outgoing.lag_ms, 7);
+        assert_eq!(merged.lag_ms, 7);
     }
 }
 
@@ -105,15 +110,15 @@ fn an_unreported_tablet_is_blocked_with_an_upper_bound() {
     ])];
     let one = [node(vec![stream(2, 1, StreamState::Streaming, 0)])];
     let never = merged(&[link()], &one, &mut known, NOW);
-    assert_eq!((never.state, never.outgoing.lag_ms), (StreamState::Blocked, 600_000));
-    assert!(!never.outgoing.lag_exact && never.cause.contains("leads"));
-    assert!(merged(&[link()], &all, &mut known, NOW).outgoing.lag_exact);
+    assert_eq!((never.state(), never.lag_ms), (StreamState::Blocked, 600_000));
+    assert!(!never.lag_exact && never.cause.contains("leads"));
+    assert!(merged(&[link()], &all, &mut known, NOW).lag_exact);
     let later = Now {
         ms: NOW.ms + 30_000,
         monotonic: NOW.monotonic + Duration::from_secs(30),
         ..NOW
     };
-    assert_eq!(merged(&[link()], &one, &mut known, later).outgoing.lag_ms, 30_050);
+    assert_eq!(merged(&[link()], &one, &mut known, later).lag_ms, 30_050);
 }
 
 #[test]
@@ -150,20 +155,20 @@ fn a_report_is_dated_at_its_request() {
         monotonic: NOW.monotonic + Duration::from_secs(2),
         ..NOW
     };
-    assert_eq!(merged(&[link()], &[], &mut known, later).outgoing.lag_ms, 3_000);
+    assert_eq!(merged(&[link()], &[], &mut known, later).lag_ms, 3_000);
 }
 
 /// INV-43: the last exact lag can tighten a stream's upper bound.
 #[test]
 fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
-    let unknown = |lag_ms: u64| StreamReport {
+    let unknown = |lag_ms: u64| StreamStatus {
         lag_exact: false,
         ..stream(2, 2, StreamState::Streaming, lag_ms)
     };
-    let with = |first: StreamReport| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
+    let with = |first: StreamStatus| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
     let mut known = LagCache::default();
     let never = merged(&[link()], &with(unknown(600_000)), &mut known, NOW);
-    assert_eq!((never.outgoing.lag_ms, never.outgoing.lag_exact), (600_000, false));
+    assert_eq!((never.lag_ms, never.lag_exact), (600_000, false));
     merged(
         &[link()],
         &with(stream(2, 1, StreamState::Streaming, 40)),
@@ -176,10 +181,10 @@ fn a_stream_that_does_not_know_its_lag_is_shown_with_the_least_bound() {
         ..NOW
     };
     let again = merged(&[link()], &with(unknown(602_000)), &mut known, later);
-    assert_eq!((again.outgoing.lag_ms, again.outgoing.lag_exact), (2_040, false));
+    assert_eq!((again.lag_ms, again.lag_exact), (2_040, false));
     // A bound is not cached, or it would later be treated as exact.
     let third = merged(&[link()], &with(unknown(602_000)), &mut known, later);
-    assert_eq!(third.outgoing.lag_ms, 2_040);
+    assert_eq!(third.lag_ms, 2_040);
     assert!(!third.streams[0].lag_exact && third.streams[1].lag_exact);
 }
 
@@ -192,12 +197,12 @@ fn preparing_and_paused_links_are_reported() {
     let mut preparing = link();
     preparing.state = LinkState::Preparing;
     let merged_link = merged(&[preparing], &reports, &mut LagCache::default(), NOW);
-    assert_eq!(merged_link.state, StreamState::Blocked);
+    assert_eq!(merged_link.state(), StreamState::Blocked);
     assert!(merged_link.action.contains("replication disable t --peer west"));
     let mut paused = link();
     paused.paused = true;
     let merged_link = merged(&[paused], &reports, &mut LagCache::default(), NOW);
-    assert_eq!(merged_link.state, StreamState::Paused);
+    assert_eq!(merged_link.state(), StreamState::Paused);
 }
 
 fn watermark(ms: u64) -> Watermark {
@@ -242,7 +247,7 @@ fn rpo_is_that_of_the_worst_stream_and_unknown_with_a_gap() {
         ..NodeReport::default()
     };
     let merged = merged(&[link()], &[report], &mut LagCache::default(), NOW);
-    assert_eq!((merged.incoming.rpo_ms, merged.incoming.rpo_exact), (600_000, false));
+    assert_eq!((merged.rpo_ms, merged.rpo_exact), (600_000, false));
 }
 
 /// INV-59.
@@ -255,9 +260,7 @@ fn a_tablet_that_has_split_holds_the_rpo_until_all_its_rows_are_reported() {
             ..NodeReport::default()
         };
         let reports: Vec<NodeReport> = rpo.iter().map(one).collect();
-        merged(&[link()], &reports, &mut LagCache::default(), NOW)
-            .incoming
-            .rpo_ms
+        merged(&[link()], &reports, &mut LagCache::default(), NOW).rpo_ms
     };
     let streams = [
         rpo_report(7, "", None, 9_000),
@@ -287,14 +290,17 @@ fn watermarks_are_the_least_over_all_tablets_and_unknown_without_one() {
             incoming,
             ..NodeReport::default()
         };
-        merged(&[link()], &[report], &mut LagCache::default(), NOW).incoming
+        merged(&[link()], &[report], &mut LagCache::default(), NOW)
     };
     let both = with(vec![incoming(2, true, 70_000), incoming(3, true, 60_000)]);
-    assert_eq!((both.applied_micros, both.complete_micros), (49_755_000, 49_750_000));
-    assert_eq!((both.rows_quarantined, both.rows_applied), (2, 20));
-    assert_eq!(with(vec![incoming(2, true, 70_000)]).complete_micros, 0);
     assert_eq!(
-        with(vec![incoming(2, true, 70_000), incoming(3, false, 0)]).complete_micros,
+        (both.applied_through_micros, both.complete_through_micros),
+        (49_755_000, 49_750_000)
+    );
+    assert_eq!((both.rows_quarantined, both.rows_applied), (2, 20));
+    assert_eq!(with(vec![incoming(2, true, 70_000)]).complete_through_micros, 0);
+    assert_eq!(
+        with(vec![incoming(2, true, 70_000), incoming(3, false, 0)]).complete_through_micros,
         0
     );
 }
@@ -320,14 +326,14 @@ fn a_watermark_is_never_later_than_the_peers_clock_was() {
 
 #[test]
 fn an_unconfirmed_stream_or_a_quarantine_is_not_hidden_by_other_streams() {
-    let quarantined = StreamReport {
-        rows_quarantined: 3,
+    let quarantined = StreamStatus {
+        peer_rows_quarantined: 3,
         ..stream(2, 1, StreamState::Lagging, 20_000)
     };
     let reports = [node(vec![quarantined, stream(3, 1, StreamState::Connecting, 0)])];
     let merged = merged(&[link()], &reports, &mut LagCache::default(), NOW);
     assert_eq!(
-        (merged.state, merged.outgoing.rows_quarantined),
+        (merged.state(), merged.peer_rows_quarantined),
         (StreamState::Connecting, 3)
     );
 }
@@ -336,13 +342,13 @@ fn an_unconfirmed_stream_or_a_quarantine_is_not_hidden_by_other_streams() {
 #[test]
 fn the_last_exact_lag_is_no_bound_once_the_peer_may_have_lost_the_table() {
     let mut known = LagCache::default();
-    let with = |first: StreamReport| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
+    let with = |first: StreamStatus| [node(vec![first, stream(3, 1, StreamState::Streaming, 0)])];
     let mut lag = |reports: &[NodeReport]| {
-        let outgoing = merged(&[link()], reports, &mut known, NOW).outgoing;
-        (outgoing.lag_ms, outgoing.lag_exact)
+        let status = merged(&[link()], reports, &mut known, NOW);
+        (status.lag_ms, status.lag_exact)
     };
     assert_eq!(lag(&with(stream(2, 1, StreamState::Streaming, 0))), (0, true));
-    let lost = StreamReport {
+    let lost = StreamStatus {
         lag_exact: false,
         acked_in_doubt: true,
         ..stream(2, 1, StreamState::Blocked, 600_000)
@@ -360,15 +366,15 @@ fn after_a_rollback_lag_and_rpo_are_bounds_of_at_least_the_links_age() {
         ..node([2, 3].map(|tablet| stream(tablet, 1, StreamState::Streaming, 0)).into())
     }];
     let before = merged(&[link()], &healthy, &mut known, NOW);
-    assert!(before.outgoing.lag_exact && before.incoming.rpo_exact);
+    assert!(before.lag_exact && before.rpo_exact);
     let links = [LinkInputs {
         rolled_back: true,
         ..link()
     }];
     for reports in [&[], &healthy[..]] {
         let after = merged(&links, reports, &mut known, NOW);
-        assert_eq!((after.outgoing.lag_ms, after.outgoing.lag_exact), (600_000, false));
-        assert_eq!((after.incoming.rpo_ms, after.incoming.rpo_exact), (600_000, false));
+        assert_eq!((after.lag_ms, after.lag_exact), (600_000, false));
+        assert_eq!((after.rpo_ms, after.rpo_exact), (600_000, false));
         assert!(after.streams.iter().all(|one| one.lag_ms == 600_000 && !one.lag_exact));
     }
 }

@@ -4,11 +4,12 @@
 //! complete, so the link's lag and RPO become inexact and its watermarks are withheld (INV-43).
 
 use super::of_latest_leaders;
-use crate::status::report::{CopyReport, LinkReport, NodeReport, StreamState, SyncReport, WHOLE_PPM};
+use crate::status::report::{CopyReport, LinkStatus, NodeReport, StreamState, SyncStatus, WHOLE_PPM};
 use std::collections::BTreeMap;
 use tidemark_base::TabletId;
 use tidemark_catalog::{CatalogView, SyncPhase};
 use tidemark_proto::replication::CopySummary;
+use tidemark_proto::v1;
 
 /// A link's part in its table's sync round, as recorded in the catalog.
 #[derive(Clone, Debug)]
@@ -108,7 +109,7 @@ fn describe(copy: &CopySummary) -> String {
 
 /// Completes a link's status. `incoming` is the peer's summary of its copy to this region, if it has responded.
 pub(crate) fn annotate(
-    link: &mut LinkReport,
+    link: &mut LinkStatus,
     inputs: &SyncInputs,
     reports: &[NodeReport],
     incoming: Option<&CopySummary>,
@@ -117,25 +118,21 @@ pub(crate) fn annotate(
     add_salvage(link, inputs, reports);
     link.incomplete = inputs.incomplete;
     if let Some(age_ms) = inputs.lag_floor_ms(now_ms) {
-        let (outgoing, incoming) = (&mut link.outgoing, &mut link.incoming);
-        (outgoing.lag_ms, outgoing.lag_exact) = (outgoing.lag_ms.max(age_ms), false);
-        (incoming.rpo_ms, incoming.rpo_exact) = (incoming.rpo_ms.max(age_ms), false);
-        (
-            outgoing.acknowledged_micros,
-            incoming.applied_micros,
-            incoming.complete_micros,
-        ) = (0, 0, 0);
+        (link.lag_ms, link.lag_exact) = (link.lag_ms.max(age_ms), false);
+        (link.rpo_ms, link.rpo_exact) = (link.rpo_ms.max(age_ms), false);
+        link.acknowledged_through_micros = 0;
+        (link.applied_through_micros, link.complete_through_micros) = (0, 0);
     }
     let Some((round, phase)) = inputs.round else { return };
     if inputs.bootstrapping {
-        link.state = link.state.max(StreamState::Bootstrapping);
+        link.set_state(link.state().max(StreamState::Bootstrapping));
     }
     let outgoing = summarize(inputs, &link.table, &link.peer, reports);
     match &outgoing.action {
-        Some(action) if link.state == StreamState::Bootstrapping => {
+        Some(action) if link.state() == StreamState::Bootstrapping => {
             (link.cause, link.action) = (outgoing.cause.clone(), action.clone());
         }
-        Some(_) if link.state < StreamState::Bootstrapping => link.warn(&outgoing.cause),
+        Some(_) if link.state() < StreamState::Bootstrapping => link.warn(&outgoing.cause),
         _ => {}
     }
     let incoming = incoming.filter(|summary| summary.round == round);
@@ -148,8 +145,8 @@ pub(crate) fn annotate(
         None if inputs.incomplete => (0, None),
         None => (outgoing.fraction_ppm, outgoing.seconds_left),
     };
-    link.sync = Some(SyncReport {
-        phase: phase.name().to_owned(),
+    link.sync = Some(SyncStatus {
+        phase: wire_phase(phase).into(),
         bytes_sent: outgoing.bytes_sent,
         fraction_ppm,
         seconds_left,
@@ -157,8 +154,16 @@ pub(crate) fn annotate(
     });
 }
 
+fn wire_phase(phase: SyncPhase) -> v1::SyncPhase {
+    match phase {
+        SyncPhase::Freezing => v1::SyncPhase::Freezing,
+        SyncPhase::Copying => v1::SyncPhase::Copying,
+        SyncPhase::Copied | SyncPhase::Done => v1::SyncPhase::Copied,
+    }
+}
+
 fn waiting_for(
-    link: &LinkReport,
+    link: &LinkStatus,
     phase: SyncPhase,
     outgoing: &CopySummary,
     incoming: Option<&CopySummary>,
@@ -168,7 +173,7 @@ fn waiting_for(
     }
     let (peer, mut waits) = (&link.peer, Vec::new());
     if outgoing.tablets_left > 0 {
-        if link.state == StreamState::Paused {
+        if link.state() == StreamState::Paused {
             waits.push(format!("shipping to {peer} to be resumed"));
         }
         waits.push(format!("the copy to {peer} ({})", describe(outgoing)));
@@ -184,7 +189,7 @@ fn waiting_for(
     waits
 }
 
-fn add_salvage(link: &mut LinkReport, inputs: &SyncInputs, reports: &[NodeReport]) {
+fn add_salvage(link: &mut LinkStatus, inputs: &SyncInputs, reports: &[NodeReport]) {
     // A deposed leader may report a tablet too.
     let lists = reports.iter().flat_map(|report| &report.salvage);
     let lists: BTreeMap<_, _> = lists.map(|list| (list.tablet, list)).collect();
@@ -238,7 +243,7 @@ mod tests {
         }
     }
 
-    fn status(inputs: &SyncInputs, copies: Vec<CopyReport>) -> LinkReport {
+    fn status(inputs: &SyncInputs, copies: Vec<CopyReport>) -> LinkStatus {
         let node = NodeReport {
             copies,
             ..NodeReport::default()
@@ -301,13 +306,13 @@ mod tests {
             ..inputs(false)
         };
         for link in [status(&inputs(true), done()), status(&incomplete, done())] {
-            assert_eq!((link.outgoing.lag_ms, link.outgoing.lag_exact), (60_000, false));
-            assert_eq!((link.incoming.rpo_exact, link.incoming.complete_micros), (false, 0));
-            assert_eq!(link.outgoing.acknowledged_micros, 0);
+            assert_eq!((link.lag_ms, link.lag_exact), (60_000, false));
+            assert_eq!((link.rpo_exact, link.complete_through_micros), (false, 0));
+            assert_eq!(link.acknowledged_through_micros, 0);
         }
-        assert_eq!(status(&inputs(true), done()).state, StreamState::Bootstrapping);
+        assert_eq!(status(&inputs(true), done()).state(), StreamState::Bootstrapping);
         let old = status(&inputs(false), done());
-        assert!(old.state == StreamState::Streaming && old.outgoing.lag_exact && old.sync.is_some());
+        assert!(old.state() == StreamState::Streaming && old.lag_exact && old.sync.is_some());
     }
 
     #[test]

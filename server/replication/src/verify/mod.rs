@@ -27,6 +27,7 @@ mod run;
 pub(crate) mod tablet;
 
 pub(crate) use region::Verifier;
+pub use tidemark_proto::v1::VerifyTotals;
 
 use bytes::Bytes;
 use tidemark_base::{RowRange, TimestampRange};
@@ -74,49 +75,6 @@ impl VerifyPage {
         let totals = &self.totals;
         let unresolved = totals.unreadable > 0 || totals.remaining > 0 || totals.differing() > totals.repaired;
         self.next.is_none() && !unresolved
-    }
-}
-
-/// The counts of a run. Those of differences are in cells, and exclude the second pass.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct VerifyTotals {
-    /// Coordinates compared.
-    #[prost(uint64, tag = "1")]
-    pub cells: u64,
-    /// Rows with a differing cell.
-    #[prost(uint64, tag = "2")]
-    pub rows_differing: u64,
-    /// See [`DifferenceKind::Changed`].
-    #[prost(uint64, tag = "3")]
-    pub changed: u64,
-    /// See [`DifferenceKind::Missing`].
-    #[prost(uint64, tag = "4")]
-    pub missing: u64,
-    /// See [`DifferenceKind::Extra`].
-    #[prost(uint64, tag = "5")]
-    pub extra: u64,
-    /// See [`DifferenceKind::Rewritten`].
-    #[prost(uint64, tag = "6")]
-    pub rewritten: u64,
-    /// Row ranges that could not be compared; see [`DifferenceKind::Unreadable`].
-    #[prost(uint64, tag = "7")]
-    pub unreadable: u64,
-    /// Coordinates for which a repair was written.
-    #[prost(uint64, tag = "8")]
-    pub repaired: u64,
-    /// Cells that differed in the second pass.
-    #[prost(uint64, tag = "9")]
-    pub remaining: u64,
-    /// Bytes of the requests to other regions and of their responses, without transport overhead and shipped repairs.
-    #[prost(uint64, tag = "10")]
-    pub bytes_exchanged: u64,
-}
-
-impl VerifyTotals {
-    /// The number of differing cells.
-    pub fn differing(&self) -> u64 {
-        let kinds = [self.changed, self.missing, self.extra, self.rewritten];
-        kinds.into_iter().fold(0, u64::saturating_add)
     }
 }
 

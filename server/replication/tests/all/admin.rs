@@ -115,14 +115,14 @@ async fn enabling_again_after_a_lost_response_loses_nothing() {
     let (east, west, wire) = with_an_unfinished_link(3).await;
     assert_eq!(link_state(&east, "t", "west"), Some(LinkState::Preparing));
     let status = east.status("t").await;
-    assert_eq!(status.state, StreamState::Blocked);
+    assert_eq!(status.state(), StreamState::Blocked);
     // Both regions accept writes. The peer's stream is rejected until this side finishes, and reports why.
     east.put("t", "a", "m", "east").await;
     west.put("t", "z", "m", "west").await;
     let waiting = west
         .until_status("t", "rejected", |link| link.cause.contains("has not finished"))
         .await;
-    assert_eq!(waiting.state, StreamState::Connecting);
+    assert_eq!(waiting.state(), StreamState::Connecting);
     wire.refuse(None);
     east.replicator.enable("t", "west").await.unwrap();
     until_equal("t", &[&east, &west]).await;
@@ -147,7 +147,7 @@ async fn the_metrics_of_an_unfinished_link_show_its_lag() {
     })
     .await;
     let lag_seconds = gauge("lag_seconds").unwrap();
-    let lag_ms = east.status("t").await.outgoing.lag_ms;
+    let lag_ms = east.status("t").await.lag_ms;
     assert!(lag_seconds < lag_ms as f64 / 100.0, "{lag_seconds} s, {lag_ms} ms");
     assert!(gauge("backlog_records") >= Some(1.0));
     wire.refuse(None);
@@ -193,9 +193,9 @@ async fn disabling_ends_both_sides_and_the_table_can_be_enabled_again() {
     until_equal("t", &[&east, &west]).await;
     assert_eq!(east.cells("t").len(), 2);
     let complete = west
-        .until_status("t", "complete", |link| link.incoming.complete_micros > 0)
+        .until_status("t", "complete", |link| link.complete_through_micros > 0)
         .await;
-    assert_eq!(complete.incoming.rows_applied, 1);
+    assert_eq!(complete.rows_applied, 1);
     // With the peer unreachable, only a local disable works, and the peer's stream reports the missing link.
     wires.wire("east", "west").partitioned.store(true, Ordering::Relaxed);
     let error = east.replicator.disable("t", "west", false).await.unwrap_err();
@@ -204,7 +204,7 @@ async fn disabling_ends_both_sides_and_the_table_can_be_enabled_again() {
     east.replicator.disable("t", "west", true).await.unwrap();
     west.put("t", "c", "m", "3").await;
     let missing = west
-        .until_status("t", "link missing", |link| link.state == StreamState::Blocked)
+        .until_status("t", "link missing", |link| link.state() == StreamState::Blocked)
         .await;
     assert!(missing.cause.contains("no link"), "{}", missing.cause);
     wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
@@ -240,8 +240,8 @@ async fn a_link_to_a_recreated_table_starts_fresh() {
     let since = tidemark_runtime::Clock::now_micros(&*west.clock);
     // The watermark and the RPO both pass this time, so the old stream holds back neither.
     west.until_status("t", "complete and rpo move", |link| {
-        let recovery_point = tidemark_runtime::Clock::now_micros(&*west.clock) - link.incoming.rpo_ms as i64 * 1_000;
-        link.incoming.complete_micros > since + 1_500_000 && link.incoming.rpo_exact && recovery_point > since + 500_000
+        let recovery_point = tidemark_runtime::Clock::now_micros(&*west.clock) - link.rpo_ms as i64 * 1_000;
+        link.complete_through_micros > since + 1_500_000 && link.rpo_exact && recovery_point > since + 500_000
     })
     .await;
     assert_eq!(west.replicator.node_report().rpo.len(), 1);
@@ -260,7 +260,8 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
     // The link is paused immediately; its streams follow.
     let paused = east
         .until_status("t", "paused", |link| {
-            link.state == StreamState::Paused && link.streams.iter().all(|stream| stream.state() == StreamState::Paused)
+            link.state() == StreamState::Paused
+                && link.streams.iter().all(|stream| stream.state() == StreamState::Paused)
         })
         .await;
     assert!(paused.action.contains("tidemark replication resume t --peer west"));
@@ -268,16 +269,14 @@ async fn a_paused_link_keeps_its_feed_and_its_lag() {
     // The other direction is unaffected.
     west.put("t", "c", "m", "3").await;
     until("the other direction flows", || east.cells("t").len() == 3).await;
-    let late = east
-        .until_status("t", "the lag grows", |link| link.outgoing.lag_ms > 700)
-        .await;
-    assert_eq!(late.state, StreamState::Paused);
+    let late = east.until_status("t", "the lag grows", |link| link.lag_ms > 700).await;
+    assert_eq!(late.state(), StreamState::Paused);
     assert_eq!(west.cells("t").len(), 2);
-    assert!(west.status("t").await.incoming.rpo_ms > 600, "the peer's RPO grows too");
+    assert!(west.status("t").await.rpo_ms > 600, "the peer's RPO grows too");
     east.replicator.resume("t", "west").await.unwrap();
     until_equal("t", &[&east, &west]).await;
     east.until_status("t", "streaming", |link| {
-        link.state == StreamState::Streaming && link.outgoing.lag_ms == 0
+        link.state() == StreamState::Streaming && link.lag_ms == 0
     })
     .await;
     east.stop().await;
@@ -299,24 +298,24 @@ async fn an_unknown_family_waits_in_quarantine_and_is_replayed() {
     until("the known family flows", || west.cells("t").len() == 1).await;
     let held = west
         .until_status("t", "applied passes complete", |link| {
-            link.incoming.rows_quarantined == 1 && link.incoming.applied_micros > link.incoming.complete_micros
+            link.rows_quarantined == 1 && link.applied_through_micros > link.complete_through_micros
         })
         .await;
-    assert!(held.incoming.complete_micros > 0);
+    assert!(held.complete_through_micros > 0);
     // The origin counts the quarantined row as lag.
     let origin = east
-        .until_status("t", "the origin reports the lag", |link| link.outgoing.lag_ms > 500)
+        .until_status("t", "the origin reports the lag", |link| link.lag_ms > 500)
         .await;
     assert!(origin.cause.contains("quarantine"), "{origin:#?}");
     wires.hide_families_from("west", false);
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 2);
     west.until_status("t", "complete follows", |link| {
-        link.incoming.rows_quarantined == 0 && link.incoming.complete_micros == link.incoming.applied_micros
+        link.rows_quarantined == 0 && link.complete_through_micros == link.applied_through_micros
     })
     .await;
     east.until_status("t", "and the origin's lag ends", |link| {
-        link.outgoing.lag_ms == 0 && link.cause.is_empty()
+        link.lag_ms == 0 && link.cause.is_empty()
     })
     .await;
     east.stop().await;
@@ -335,7 +334,7 @@ async fn commit_timestamps_from_the_future_block_the_stream() {
     let parked = east
         .until_status("t", "parked", |link| link.cause.contains("clock quarantine"))
         .await;
-    assert_eq!(parked.state, StreamState::Blocked);
+    assert_eq!(parked.state(), StreamState::Blocked);
     assert!(west.cells("t").is_empty());
     let hlc_max = west
         .tablets("t")
@@ -361,14 +360,12 @@ async fn a_leaderless_tablet_is_reported_as_blocked() {
     east.put("t", "a", "m", "1").await;
     until_equal("t", &[&east, &west]).await;
     let well = east.status("t").await;
-    assert!(well.outgoing.lag_exact && well.outgoing.lag_ms == 0);
+    assert!(well.lag_exact && well.lag_ms == 0);
     east.tablets("t")[1].stop().await;
     let lost = east
-        .until_status("t", "blocked", |link| {
-            !link.outgoing.lag_exact && link.outgoing.lag_ms > 300
-        })
+        .until_status("t", "blocked", |link| !link.lag_exact && link.lag_ms > 300)
         .await;
-    assert_eq!(lost.state, StreamState::Blocked);
+    assert_eq!(lost.state(), StreamState::Blocked);
     assert!(lost.cause.contains("leads the tablet"), "{lost:#?}");
     assert_eq!(lost.streams.len(), 2);
     east.stop().await;
@@ -390,7 +387,7 @@ async fn a_row_does_not_wait_for_a_family_that_was_dropped_elsewhere() {
     }
     row.end_row().unwrap();
     east.write("t", &row.finish().unwrap()).await;
-    west.until_status("t", "the row waits", |link| link.incoming.rows_quarantined == 1)
+    west.until_status("t", "the row waits", |link| link.rows_quarantined == 1)
         .await;
     east.drop_family("t", "trial").await;
     wires.hide_families_from("west", false);

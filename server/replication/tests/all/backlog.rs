@@ -20,7 +20,7 @@ async fn link(east: &Region, west: &Region, table: &str) {
     east.replicator.enable(table, "west").await.unwrap();
     west.table_ready(table).await;
     for region in [east, west] {
-        let streaming = region.until_status(table, "streaming", |link| link.state == StreamState::Streaming);
+        let streaming = region.until_status(table, "streaming", |link| link.state() == StreamState::Streaming);
         streaming.await;
     }
 }
@@ -43,19 +43,19 @@ async fn a_paused_link_warns_and_then_expires_past_its_budget() {
     fill(&east, "t", 7).await;
     let warned = east
         .until_status("t", "a warning", |link| {
-            link.warning.contains("--backlog-budget") && link.outgoing.backlog_node_bytes > 700_000
+            link.warning.contains("--backlog-budget") && link.backlog_node_bytes > 700_000
         })
         .await;
-    assert_eq!(warned.outgoing.backlog_budget_bytes, Some(MIB));
-    assert_eq!(warned.state, StreamState::Paused);
+    assert_eq!(warned.backlog_budget_bytes, Some(MIB));
+    assert_eq!(warned.state(), StreamState::Paused);
 
     fill(&east, "t", 4).await;
     for region in [&east, &west] {
         let expired = region
-            .until_status("t", "expired", |link| link.state == StreamState::Expired)
+            .until_status("t", "expired", |link| link.state() == StreamState::Expired)
             .await;
         assert!(expired.action.contains("tidemark replication resync t"), "{expired:?}");
-        assert!(expired.outgoing.lag_ms > 0 && !expired.outgoing.lag_exact && !expired.incoming.rpo_exact);
+        assert!(expired.lag_ms > 0 && !expired.lag_exact && !expired.rpo_exact);
     }
     until("the feeds are trimmed", || {
         let is_empty = |tablet: &tidemark_tablet::Tablet| tablet.engine().unwrap().feed_bytes() == 0;
@@ -85,7 +85,7 @@ async fn a_nearly_full_disk_expires_only_the_largest_backlog() {
         used_bytes: 90 * MIB,
         reserve_bytes: 10 * MIB,
     });
-    east.until_status("large", "expired", |link| link.state == StreamState::Expired)
+    east.until_status("large", "expired", |link| link.state() == StreamState::Expired)
         .await;
     wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
     until_equal("small", &[&east, &west]).await;
@@ -105,17 +105,16 @@ async fn an_idle_link_stays_current_without_records_and_notices_a_dead_peer() {
         closed.unwrap().ms() as i64 * 1_000
     };
     west.until_status("t", "the watermark passes the last record", |link| {
-        let incoming = &link.incoming;
-        let recovery_point = west.clock.now_micros() - incoming.rpo_ms as i64 * 1_000;
-        incoming.rpo_exact && incoming.complete_micros.min(recovery_point) > closed_micros(&east) + 500_000
+        let recovery_point = west.clock.now_micros() - link.rpo_ms as i64 * 1_000;
+        link.rpo_exact && link.complete_through_micros.min(recovery_point) > closed_micros(&east) + 500_000
     })
     .await;
     let idle = east
         .until_status("t", "so does the acknowledged time", |link| {
-            link.outgoing.acknowledged_micros > closed_micros(&east) + 500_000
+            link.acknowledged_through_micros > closed_micros(&east) + 500_000
         })
         .await;
-    assert_eq!((idle.state, idle.outgoing.lag_ms), (StreamState::Streaming, 0));
+    assert_eq!((idle.state(), idle.lag_ms), (StreamState::Streaming, 0));
     // O14: the closes after the write were enough for garbage collection in both regions.
     let written = east.tablets("t")[0].replication_state().last_commit_ts;
     for region in [&east, &west] {
@@ -126,14 +125,14 @@ async fn an_idle_link_stays_current_without_records_and_notices_a_dead_peer() {
     }
 
     wires.wire("east", "west").partitioned.store(true, Ordering::Relaxed);
-    east.until_status("t", "blocked", |link| link.state == StreamState::Blocked)
+    east.until_status("t", "blocked", |link| link.state() == StreamState::Blocked)
         .await;
     east.put("t", "b", "m", "2").await;
     let missing_micros = east.clock.now_micros();
     let stale = west
-        .until_status("t", "the RPO grows", |link| link.incoming.rpo_ms > 1_000)
+        .until_status("t", "the RPO grows", |link| link.rpo_ms > 1_000)
         .await;
-    assert!(stale.incoming.complete_micros < missing_micros);
+    assert!(stale.complete_through_micros < missing_micros);
     east.stop().await;
     west.stop().await;
 }

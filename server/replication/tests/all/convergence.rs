@@ -102,11 +102,11 @@ async fn two_regions_with_other_splits_write_the_same_cells_and_end_equal_to_the
     assert_eq!(west.cells("t"), expected);
     // O13, INV-41: every local write was shipped once, and none was shipped back.
     let (at_east, at_west) = (east.status("t").await, west.status("t").await);
-    assert_eq!(at_east.outgoing.rows_shipped, east_rows);
-    assert_eq!(at_west.outgoing.rows_shipped, west_rows);
-    assert_eq!((at_east.incoming.duplicates, at_west.incoming.duplicates), (0, 0));
+    assert_eq!(at_east.rows_shipped, east_rows);
+    assert_eq!(at_west.rows_shipped, west_rows);
+    assert_eq!((at_east.duplicates, at_west.duplicates), (0, 0));
     assert_eq!(
-        (at_east.state, at_west.state),
+        (at_east.state(), at_west.state()),
         (StreamState::Streaming, StreamState::Streaming)
     );
     east.stop().await;
@@ -133,10 +133,10 @@ async fn duplicates_lost_responses_and_reordering_change_nothing() {
     assert_eq!(east.cells("t"), expected);
     assert_eq!(west.cells("t"), expected);
     let (at_east, at_west) = (east.status("t").await, west.status("t").await);
-    assert!(at_west.incoming.duplicates > 0 && at_east.incoming.duplicates > 0);
+    assert!(at_west.duplicates > 0 && at_east.duplicates > 0);
     // Each row is applied once despite the duplicates. Both regions have the same splits, so row counts match.
-    assert_eq!(at_west.incoming.rows_applied, east_rows);
-    assert_eq!(at_east.incoming.rows_applied, west_rows);
+    assert_eq!(at_west.rows_applied, east_rows);
+    assert_eq!(at_east.rows_applied, west_rows);
     east.stop().await;
     west.stop().await;
 }
@@ -173,9 +173,9 @@ async fn three_regions_in_a_mesh_ship_each_write_once_over_each_link() {
     }
     for (from, rows) in [(east, rows_e), (west, rows_w), (north, rows_n)] {
         for to in regions.iter().filter(|to| to.id != from.id) {
-            let shipped = from.status_with("t", &to.name).await.outgoing.rows_shipped;
+            let shipped = from.status_with("t", &to.name).await.rows_shipped;
             assert_eq!(shipped, rows, "{} ships what was written there, once", from.name);
-            let incoming = to.status_with("t", &from.name).await.incoming;
+            let incoming = to.status_with("t", &from.name).await;
             assert_eq!((incoming.rows_applied, incoming.duplicates), (rows, 0));
         }
     }
@@ -269,25 +269,25 @@ async fn a_partitioned_peer_catches_up() {
     }
     let blocked = east
         .until_status("t", "blocked, and late", |link| {
-            link.state == StreamState::Blocked && link.outgoing.lag_ms > 500
+            link.state() == StreamState::Blocked && link.lag_ms > 500
         })
         .await;
     assert!(blocked.cause.contains("west") && !blocked.action.is_empty());
-    assert!(blocked.outgoing.backlog_records > 0 && blocked.outgoing.backlog_bytes > 0);
+    assert!(blocked.backlog_records > 0 && blocked.backlog_bytes > 0);
     // The lag of a stuck stream grows with time (R23).
-    let before = east.status("t").await.outgoing.lag_ms;
+    let before = east.status("t").await.lag_ms;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let after = east.status("t").await.outgoing.lag_ms;
+    let after = east.status("t").await.lag_ms;
     assert!(after >= before + 250, "{before} -> {after}");
     // The peer's RPO grows too.
-    let incoming = west.status("t").await.incoming;
+    let incoming = west.status("t").await;
     assert!(incoming.rpo_exact && incoming.rpo_ms >= 500, "{incoming:?}");
     wires.wire("east", "west").partitioned.store(false, Ordering::Relaxed);
     until_equal("t", &[&east, &west]).await;
     let healed = east
-        .until_status("t", "streaming", |link| link.state == StreamState::Streaming)
+        .until_status("t", "streaming", |link| link.state() == StreamState::Streaming)
         .await;
-    assert_eq!((healed.outgoing.lag_ms, healed.cause.as_str()), (0, ""));
+    assert_eq!((healed.lag_ms, healed.cause.as_str()), (0, ""));
     let healed_at = west.clock.now_ms();
     until("the peer's RPO is from after the heal", || {
         let rpo = west.replicator.node_report().rpo;
@@ -307,15 +307,15 @@ async fn idle_streams_report_no_lag_and_trim_their_feeds() {
     east.write("t", &cell("a", "m", "1")).await;
     until_equal("t", &[&east, &west]).await;
     let first = west
-        .until_status("t", "complete", |link| link.incoming.complete_micros > 0)
+        .until_status("t", "complete", |link| link.complete_through_micros > 0)
         .await;
     let later = west
         .until_status("t", "the watermark advances without writes", |link| {
-            link.incoming.rpo_exact && link.incoming.complete_micros > first.incoming.complete_micros + 200_000
+            link.rpo_exact && link.complete_through_micros > first.complete_through_micros + 200_000
         })
         .await;
-    assert_eq!(later.incoming.complete_micros, later.incoming.applied_micros);
-    let shipped = east.status("t").await.outgoing;
+    assert_eq!(later.complete_through_micros, later.applied_through_micros);
+    let shipped = east.status("t").await;
     assert_eq!((shipped.lag_ms, shipped.rows_shipped), (0, 1));
     until("the feed is trimmed", || {
         let state = east.tablets("t")[0].replication_state();
@@ -354,7 +354,7 @@ async fn leader_crashes_lose_and_duplicate_nothing() {
     let expected = visible(row_entries);
     assert_eq!(east.cells("t"), expected);
     assert_eq!(west.cells("t"), expected);
-    assert_eq!(west.status("t").await.incoming.rows_applied, rows);
+    assert_eq!(west.status("t").await.rows_applied, rows);
     east.stop().await;
     west.stop().await;
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Hlc, Reason};
 use tidemark_catalog::{Command, LinkChange};
-use tidemark_replication::{LinkReport, ShipCodec, ShipCopy, StreamState};
+use tidemark_replication::{LinkStatus, ShipCodec, ShipCopy, StreamState};
 use tidemark_runtime::{Clock, RngSource};
 use tidemark_tablet::EntryBatch;
 
@@ -55,8 +55,8 @@ async fn until_held(wire: &Wire, source: &Region, target: &Region) {
     .await;
 }
 
-fn is_bootstrapping(link: &LinkReport) -> bool {
-    link.state == StreamState::Bootstrapping
+fn is_bootstrapping(link: &LinkStatus) -> bool {
+    link.state() == StreamState::Bootstrapping
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,15 +139,15 @@ async fn both_sides_show_a_slow_copy_while_new_writes_pass_it() {
     let source = east.until_status("t", "bootstrapping", is_bootstrapping).await;
     let sync = source.sync.clone().unwrap();
     assert!(sync.bytes_sent > 0 && sync.fraction_ppm < 1_000_000, "{sync:?}");
-    let names_the_copy = |link: &LinkReport| {
+    let names_the_copy = |link: &LinkStatus| {
         let mut waits = link.sync.iter().flat_map(|sync| &sync.waiting_for);
         is_bootstrapping(link) && waits.any(|wait| wait.starts_with("the copy from east"))
     };
     let target = west.until_status("t", "waiting for east", names_the_copy).await;
     assert!(target.incomplete && !source.incomplete);
     for link in [source, target] {
-        assert!(!link.outgoing.lag_exact && !link.incoming.rpo_exact, "{link:?}");
-        assert_eq!(link.incoming.complete_micros, 0);
+        assert!(!link.lag_exact && !link.rpo_exact, "{link:?}");
+        assert_eq!(link.complete_through_micros, 0);
     }
 
     wire.duplicate.store(true, Ordering::Relaxed);
@@ -177,7 +177,7 @@ async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
     };
     east.replicator.pause("t", "west").await.unwrap();
     set_rate(RATE).await.unwrap();
-    let waits_for_resume = |link: &LinkReport| link.sync.iter().any(|sync| sync.waiting_for[0].contains("resumed"));
+    let waits_for_resume = |link: &LinkStatus| link.sync.iter().any(|sync| sync.waiting_for[0].contains("resumed"));
     east.until_status("t", "paused", waits_for_resume).await;
 
     let (started, before) = (east.clock.monotonic(), wire.entry_batches.lock().len());
@@ -191,7 +191,7 @@ async fn a_copy_keeps_to_its_rate_and_stops_while_paused() {
         .sum();
     let allowed = RATE as f64 * ((east.clock.monotonic() - started).as_secs_f64() + 0.5);
     assert!(sent as f64 <= allowed, "{sent} bytes, but {allowed} are allowed");
-    let has_estimate = |link: &LinkReport| link.sync.iter().any(|sync| sync.seconds_left.is_some());
+    let has_estimate = |link: &LinkStatus| link.sync.iter().any(|sync| sync.seconds_left.is_some());
     east.until_status("t", "the time left is known", has_estimate).await;
 
     set_rate(1 << 30).await.unwrap();
@@ -207,7 +207,7 @@ async fn a_row_and_a_value_larger_than_an_entry_batch_are_copied() {
     write_row(&east, "many cells", 1_000, 1 << 10).await;
     write_row(&east, "a large value", 1, 1 << 20).await;
     east.replicator.enable("t", "west").await.unwrap();
-    let is_complete = |link: &LinkReport| link.sync.is_none() && !link.incomplete;
+    let is_complete = |link: &LinkStatus| link.sync.is_none() && !link.incomplete;
     west.until_status("t", "complete", is_complete).await;
     assert_eq!(west.digest("t").await.0, 1_001, "a complete region lacks cells");
     until_equal("t", &[&east, &west]).await;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tidemark_base::{CommitTs, Hlc, NodeId, Reason, RowRange};
 use tidemark_catalog::{Command, RolledBack};
 use tidemark_replication::batch::{BatchRecord, encode_batch};
-use tidemark_replication::{LinkReport, RegionIdentity, ReleaseTable, Ship, ShipCodec, StreamState};
+use tidemark_replication::{LinkStatus, RegionIdentity, ReleaseTable, Ship, ShipCodec, StreamState};
 use tidemark_runtime::Clock;
 use tidemark_tablet::{FeedEntry, PeerQuarantine, TabletSettings};
 
@@ -20,8 +20,8 @@ async fn linked(seed: u64) -> (Arc<Wires>, Region, Region) {
     (wires, east, west)
 }
 
-fn blocked_by(text: &str) -> impl Fn(&LinkReport) -> bool {
-    move |link| link.state == StreamState::Blocked && link.cause.contains(text)
+fn blocked_by(text: &str) -> impl Fn(&LinkStatus) -> bool {
+    move |link| link.state() == StreamState::Blocked && link.cause.contains(text)
 }
 
 fn mark(region: &Region, peer: &str) -> Option<RolledBack> {

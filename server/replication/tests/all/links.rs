@@ -173,10 +173,10 @@ async fn streams_flow_soon_after_an_unfinished_enable_is_finished() {
             link.cause.contains("is still enabling replication")
         })
         .await;
-    assert_eq!(waiting.state, StreamState::Connecting);
+    assert_eq!(waiting.state(), StreamState::Connecting);
     wire.refuse(None);
     until("the peer's row comes", || east.cells("t").len() == 1).await;
-    west.until_status("t", "streaming", |link| link.state == StreamState::Streaming)
+    west.until_status("t", "streaming", |link| link.state() == StreamState::Streaming)
         .await;
     east.stop().await;
     west.stop().await;
@@ -235,7 +235,7 @@ async fn memory_for_shipping_is_counted_and_bounded() {
     east.create_table("t", &["m"], &["c", "e", "g"]).await;
     east.replicator.enable("t", "west").await.unwrap();
     // A stream keeps one message in flight until the peer has confirmed its position.
-    east.until_status("t", "confirmed", |link| link.outgoing.acknowledged_micros > 0)
+    east.until_status("t", "confirmed", |link| link.acknowledged_through_micros > 0)
         .await;
     // Pause first. On a held wire, closed timestamps alone would fill the window within half a second, and later
     // records would never be read.

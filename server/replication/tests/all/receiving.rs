@@ -175,7 +175,7 @@ async fn an_unreadable_record_is_quarantined_once_and_the_rest_is_applied() {
     assert_eq!(west.cells("t").len(), 2);
     let again = west.replicator.on_ship(message).await.unwrap();
     assert_eq!((again.applied_seq, again.rows_quarantined), (4, 2));
-    let incoming = west.status("t").await.incoming;
+    let incoming = west.status("t").await;
     assert_eq!(
         (incoming.rows_quarantined, incoming.rows_applied, incoming.duplicates),
         (2, 2, 1)

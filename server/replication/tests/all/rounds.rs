@@ -201,7 +201,7 @@ async fn a_wiped_peer_is_rebuilt_with_its_old_region_id_or_a_new_one() {
         west.put("t", &format!("w{region_id}"), "m", "2").await;
         until_equal("t", &[&east, &west]).await;
         assert_eq!(rows(&west), expected);
-        assert_eq!(east.status("other").await.state, StreamState::Expired);
+        assert_eq!(east.status("other").await.state(), StreamState::Expired);
     }
     east.replicator.resync("other", "west", false).await.unwrap();
     until_equal("other", &[&east, &west]).await;
@@ -271,7 +271,7 @@ async fn the_peer_learns_of_an_expiry_and_only_it_is_incomplete() {
     assert!(is_incomplete(&west) && !is_incomplete(&east));
     for region in [&east, &west] {
         let status = region.status("t").await;
-        assert_eq!(status.state, StreamState::Expired);
+        assert_eq!(status.state(), StreamState::Expired);
         assert!(
             status.action.contains("east: tidemark replication resync"),
             "{status:?}"

@@ -43,10 +43,7 @@ async fn both_regions_split_while_partitioned_and_apply_each_row_once() {
     for letter in ["a", "e", "x"] {
         rows[0] += put_letters(&east, letter, "-child").await;
     }
-    assert!(
-        east.status("t").await.outgoing.lag_ms > 0,
-        "the children owe the backlog"
-    );
+    assert!(east.status("t").await.lag_ms > 0, "the children owe the backlog");
 
     both.iter()
         .for_each(|wire| wire.partitioned.store(false, Ordering::Relaxed));
@@ -59,11 +56,11 @@ async fn both_regions_split_while_partitioned_and_apply_each_row_once() {
     for (region, received) in [(&west, rows[0]), (&east, rows[1])] {
         let status = region
             .until_status("t", "the ancestors hold nothing back", |link| {
-                let is_current = link.incoming.rpo_exact && link.incoming.complete_micros > split_ms as i64 * 1_000;
-                is_current && link.state == StreamState::Streaming
+                let is_current = link.rpo_exact && link.complete_through_micros > split_ms as i64 * 1_000;
+                is_current && link.state() == StreamState::Streaming
             })
             .await;
-        assert_eq!((status.incoming.rows_applied, status.streams.len()), (received, 4));
+        assert_eq!((status.rows_applied, status.streams.len()), (received, 4));
     }
     until("garbage collection passes the splits", || {
         let tablets = [east.tablets("t"), west.tablets("t")].concat();
@@ -87,7 +84,7 @@ async fn an_inherited_range_delete_and_quarantine_reach_both_children() {
     wires.hide_families_from("west", true);
     east.add_family("t", "late").await;
     east.put("t", "y", "late", "v").await;
-    west.until_status("t", "quarantined", |link| link.incoming.rows_quarantined == 1)
+    west.until_status("t", "quarantined", |link| link.rows_quarantined == 1)
         .await;
     east.replicator.pause("t", "west").await.unwrap();
     let (mut delete, start, end) = (BatchBuilder::new(), "b".into(), Some("n".into()));
@@ -101,13 +98,10 @@ async fn an_inherited_range_delete_and_quarantine_reach_both_children() {
 
     until("the delete arrives", || west.cells("t").len() == 2).await;
     let link = east
-        .until_status("t", "shipped", |link| link.outgoing.backlog_records == 0)
+        .until_status("t", "shipped", |link| link.backlog_records == 0)
         .await;
-    assert!(
-        link.outgoing.lag_ms > 0,
-        "the parent's row is still quarantined: {link:?}"
-    );
-    assert_eq!(west.status("t").await.incoming.rows_quarantined, 1);
+    assert!(link.lag_ms > 0, "the parent's row is still quarantined: {link:?}");
+    assert_eq!(west.status("t").await.rows_quarantined, 1);
     wires.hide_families_from("west", false);
     until_equal("t", &[&east, &west]).await;
     assert_eq!(west.cells("t").len(), 3);

@@ -17,17 +17,17 @@ async fn lag_and_watermarks_are_true_while_the_hlc_leads_the_clock() {
     east.put("t", "b", "m", "1").await;
     let since = east.clock.now_micros();
     let acknowledged = east
-        .until_status("t", "acknowledged", |link| link.outgoing.acknowledged_micros > since)
+        .until_status("t", "acknowledged", |link| link.acknowledged_through_micros > since)
         .await;
-    assert!(acknowledged.outgoing.acknowledged_micros <= east.clock.now_micros());
+    assert!(acknowledged.acknowledged_through_micros <= east.clock.now_micros());
     let applied = west
-        .until_status("t", "complete", |link| link.incoming.complete_micros > since)
+        .until_status("t", "complete", |link| link.complete_through_micros > since)
         .await;
-    assert!(applied.incoming.applied_micros <= east.clock.now_micros());
+    assert!(applied.applied_through_micros <= east.clock.now_micros());
 
     east.replicator.pause("t", "west").await.unwrap();
     east.until_status("t", "paused", |link| {
-        link.streams[0].state() == StreamState::Paused && link.outgoing.lag_ms == 0
+        link.streams[0].state() == StreamState::Paused && link.lag_ms == 0
     })
     .await;
     east.put("t", "c", "m", "2").await;
@@ -36,14 +36,13 @@ async fn lag_and_watermarks_are_true_while_the_hlc_leads_the_clock() {
         east.replicator.node_report().streams[0].lag_ms > 0,
         "the write is outstanding"
     );
-    east.until_status("t", "the lag grows", |link| link.outgoing.lag_ms > 700)
-        .await;
+    east.until_status("t", "the lag grows", |link| link.lag_ms > 700).await;
     // The new stream can date the write only from the feed.
 
     east.restart_tablets().await;
-    east.until_status("t", "dated", |link| link.outgoing.lag_exact).await;
+    east.until_status("t", "dated", |link| link.lag_exact).await;
     let age = east.clock.monotonic() - written;
-    let lag_ms = east.status("t").await.outgoing.lag_ms;
+    let lag_ms = east.status("t").await.lag_ms;
     assert!(u128::from(lag_ms) >= age.as_millis(), "{lag_ms} ms, {age:?}");
     east.stop().await;
     west.stop().await;

@@ -385,7 +385,7 @@ async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
         token = page.next;
     }
     assert_eq!(listed, [(Bytes::from("both"), false), (Bytes::from("only"), true)]);
-    let warns = |link: &tidemark_replication::LinkReport| link.warning.contains("2 late writes");
+    let warns = |link: &tidemark_replication::LinkStatus| link.warning.contains("2 late writes");
     west.until_status(TABLE, "the warning", warns).await;
     let rejected = west.replicator.clear_late_writes(TABLE, 1).await.unwrap_err();
     assert_eq!(rejected.reason(), Reason::OperationOutdated);

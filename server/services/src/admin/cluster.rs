@@ -6,7 +6,6 @@
 use crate::access::{Authorization, authorize};
 use crate::admin::{health, probe};
 use crate::context::ServiceContext;
-use crate::convert;
 use crate::rpc::call::{ADMIN_TIMEOUT, Call, RpcResult, handle};
 use std::time::Duration;
 use tidemark_catalog::{CatalogView, Command, NodeLiveness, NodeRecord, NodeState, RequestId};
@@ -142,7 +141,8 @@ fn tablets(view: &CatalogView, groups: &Groups) -> Vec<v1::TabletStatus> {
             .table_by_id(tablet.table)
             .map(|table| table.name.clone())
             .unwrap_or_default(),
-        range: Some(convert::wire_range(&tablet.range)),
+        start: tablet.range.start.clone(),
+        end: tablet.range.end.clone(),
         replicas: tablet.replicas.iter().map(|node| node.0).collect(),
         leader: group.leader.map_or(0, |node| node.0),
         disk_bytes: group.disk_bytes,
@@ -173,7 +173,9 @@ fn nodes(view: &CatalogView, observed: &Observations, groups: &Groups) -> Vec<v1
         let empty = Pong::default();
         let known = pong.unwrap_or(&empty);
         v1::NodeStatus {
-            node: Some(convert::node(record)),
+            node: record.id.0,
+            address: record.address.clone(),
+            zone: record.zone.clone(),
             alive: pong.is_some(),
             state: node_state(record, pong.is_some()),
             tablets: known.tablets,

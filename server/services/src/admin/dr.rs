@@ -9,6 +9,7 @@ use crate::rpc::errors::to_status;
 use std::time::Duration;
 use tidemark_base::{Error, Reason, Result};
 use tidemark_proto::v1::{self, disaster_recovery_server::DisasterRecovery};
+use tidemark_replication::wire_ownership;
 use tonic::Request;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +45,7 @@ impl DisasterRecovery for DrService {
             let outcome = run_to_end(switch).await?;
             Ok(v1::SwitchoverResponse {
                 from: outcome.from,
-                ownership: Some(convert::dr::ownership(&outcome.ownership)),
+                ownership: Some(wire_ownership(&outcome.ownership)),
                 paused_ms: outcome.paused.as_micros().div_ceil(1_000) as u64,
             })
         };
@@ -66,8 +67,8 @@ impl DisasterRecovery for DrService {
             let outcome = run_to_end(promote).await?;
             Ok(v1::FailoverResponse {
                 from: outcome.from,
-                ownership: Some(convert::dr::ownership(&outcome.ownership)),
-                candidate: Some(convert::dr::candidate(outcome.candidate)),
+                ownership: Some(wire_ownership(&outcome.ownership)),
+                candidate: Some(outcome.candidate),
                 owner_reachable: outcome.owner_reachable,
                 notes: outcome.notes,
             })
@@ -91,7 +92,7 @@ impl DisasterRecovery for DrService {
             let replicator = self.context.replicator.clone();
             let ownership = run_to_end(async move { replicator.set_mode(&message.table, mode).await }).await?;
             Ok(v1::SetModeResponse {
-                ownership: Some(convert::dr::ownership(&ownership)),
+                ownership: Some(wire_ownership(&ownership)),
             })
         };
         handle(
@@ -131,7 +132,7 @@ impl DisasterRecovery for DrService {
             tables.retain(|status| authorization.may_see(&status.table));
             Ok(v1::DrStatusResponse {
                 region: self.context.identity.region_name.clone(),
-                tables: tables.into_iter().map(convert::dr::status).collect(),
+                tables,
             })
         };
         handle(

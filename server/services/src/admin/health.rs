@@ -7,8 +7,7 @@ use std::time::Duration;
 use tidemark_base::NodeId;
 use tidemark_control::health::{Finding, Health, Inputs, LinkCondition, LinkHealth, assess};
 use tidemark_control::{NodeObservation, Observations, Pong};
-use tidemark_proto::v1;
-use tidemark_replication::status::report::{LinkReport, StreamState};
+use tidemark_proto::v1::{self, LinkStatus, StreamState};
 
 /// Timeout of each ping, unless the request's deadline is shorter.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,7 +23,7 @@ pub(crate) struct Survey {
     pub(crate) health: v1::ClusterHealthResponse,
     pub(crate) observed: Observations,
     /// Empty if their status could not be determined.
-    pub(crate) links: Vec<LinkReport>,
+    pub(crate) links: Vec<LinkStatus>,
 }
 
 /// Handles `ClusterHealth`, within the time that remains.
@@ -111,18 +110,20 @@ async fn ping(context: &ServiceContext, node: NodeId, timeout: Duration) -> Opti
     Some(pong)
 }
 
-pub(crate) fn link_health(link: LinkReport) -> LinkHealth {
+pub(crate) fn link_health(link: LinkStatus) -> LinkHealth {
     // A cause without a next step clears by itself.
     let needs_operator = !link.warning.is_empty() || !link.action.is_empty();
-    let quarantined = link.incoming.rows_quarantined;
-    let (condition, summary) = match link.state {
+    let quarantined = link.rows_quarantined;
+    let (condition, summary) = match link.state() {
         StreamState::Expired => (LinkCondition::Broken, "it has expired".to_owned()),
         _ if link.broken => (LinkCondition::Broken, "it needs a resync".to_owned()),
         StreamState::Blocked => (LinkCondition::Blocked, "it is blocked".to_owned()),
         StreamState::Paused => (LinkCondition::Paused, "it is paused".to_owned()),
-        StreamState::Connecting => (LinkCondition::Unknown, "the peer has not responded".to_owned()),
+        StreamState::Connecting | StreamState::Unspecified => {
+            (LinkCondition::Unknown, "the peer has not responded".to_owned())
+        }
         StreamState::Lagging => {
-            let summary = format!("the lag is {} s", link.outgoing.lag_ms / 1_000);
+            let summary = format!("the lag is {} s", link.lag_ms / 1_000);
             (LinkCondition::Lagging, summary)
         }
         _ if quarantined > 0 => {
@@ -142,7 +143,7 @@ pub(crate) fn link_health(link: LinkReport) -> LinkHealth {
         table: link.table,
         peer: link.peer,
         condition,
-        rpo_ms: link.incoming.rpo_ms,
+        rpo_ms: link.rpo_ms,
         rpo_exceeded: link.rpo_exceeded,
         cause: parts.join("; "),
         action: link.action,
@@ -163,23 +164,10 @@ fn wire_finding(finding: Finding) -> v1::Finding {
 mod tests {
     use super::*;
 
-    fn condition(state: StreamState, change: impl FnOnce(&mut LinkReport)) -> LinkCondition {
-        let mut link = LinkReport {
-            table: "t".into(),
-            peer: "west".into(),
-            state,
-            cause: String::new(),
-            action: String::new(),
-            warning: String::new(),
-            sync: None,
-            salvaged_cells: 0,
-            incomplete: false,
-            broken: false,
-            schema_pending: Vec::new(),
-            outgoing: Default::default(),
-            incoming: Default::default(),
-            streams: Vec::new(),
-            rpo_exceeded: false,
+    fn condition(state: StreamState, change: impl FnOnce(&mut LinkStatus)) -> LinkCondition {
+        let mut link = LinkStatus {
+            state: state.into(),
+            ..LinkStatus::default()
         };
         change(&mut link);
         link_health(link).condition
@@ -200,10 +188,10 @@ mod tests {
         for (state, expected) in states {
             assert_eq!(condition(state, |_| {}), expected, "{state:?}");
         }
-        let streaming = |change: fn(&mut LinkReport)| condition(StreamState::Streaming, change);
+        let streaming = |change: fn(&mut LinkStatus)| condition(StreamState::Streaming, change);
         assert_eq!(streaming(|link| link.broken = true), Broken);
         assert_eq!(streaming(|link| link.warn("the schemas differ")), Degraded);
-        assert_eq!(streaming(|link| link.incoming.rows_quarantined = 1), Degraded);
+        assert_eq!(streaming(|link| link.rows_quarantined = 1), Degraded);
         assert_eq!(streaming(|link| link.incomplete = true), Degraded);
         assert_eq!(streaming(|link| link.cause = "west is busy".into()), Healthy);
         let stuck_round = condition(StreamState::Bootstrapping, |link| link.warn("it cannot advance"));

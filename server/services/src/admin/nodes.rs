@@ -1,7 +1,6 @@
 //! Lists the nodes with the progress of their drains, and changes their states.
 
 use crate::context::ServiceContext;
-use crate::convert;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidemark_base::{Error, NodeId, Reason, Result, TabletId};
@@ -74,7 +73,9 @@ fn describe(
         NodeLiveness::Dead => v1::NodeLiveness::Dead,
     };
     v1::NodePlacement {
-        node: Some(convert::node(node)),
+        node: node.id.0,
+        address: node.address.clone(),
+        zone: node.zone.clone(),
         state: state.into(),
         liveness: liveness.into(),
         replicas: tablets.len() as u32,

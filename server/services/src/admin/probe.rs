@@ -68,7 +68,7 @@ fn table_probe(view: &CatalogView, table: &TableRecord, is_writable: impl Fn(Tab
         rolled_back: state == CopyState::RolledBack,
         replica_sets: replica_sets.collect(),
         writable,
-        ownership: table.owner().map(convert::dr::ownership),
+        ownership: table.owner().map(tidemark_replication::wire_ownership),
         incomplete: !state.allows(CopyUse::Read),
         history: table.history.clone(),
         members: table.members().cloned().collect(),

@@ -11,9 +11,7 @@ use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, handle};
 use tidemark_base::{Error, ErrorKind, Reason, RegionId};
 use tidemark_catalog::{Command, PeerRecord};
 use tidemark_proto::v1::{self, replication_server::Replication};
-use tidemark_replication::{
-    FamilyQuery, LinkOptions, LinkReport, PeerConnector, RegionIdentity, StreamReport, StreamState,
-};
+use tidemark_replication::{FamilyQuery, LinkOptions, PeerConnector, RegionIdentity};
 use tonic::Request;
 
 /// Implements the `Replication` gRPC service.
@@ -76,13 +74,7 @@ impl Replication for ReplicationService {
             self.context.check_clock()?;
             self.context.refresh_catalog(0).await?;
             let (replicator, options) = (&self.context.replicator, link_options(message.options)?);
-            let enabled = replicator.enable_with(&message.table, &message.peer, options).await?;
-            Ok(v1::EnableReplicationResponse {
-                created_at_peer: enabled.created_at_peer,
-                families_added: enabled.families_added,
-                families_added_here: enabled.families_added_here,
-                warnings: enabled.warnings,
-            })
+            Ok(replicator.enable_with(&message.table, &message.peer, options).await?)
         };
         handle(
             &self.context,
@@ -263,7 +255,7 @@ impl Replication for ReplicationService {
                 return Err(not_replicated(table).into());
             }
             let visible = links.into_iter().filter(|link| authorization.may_see(&link.table));
-            let links = visible.map(|link| wire_link(&self.context, link)).collect();
+            let links = visible.map(|link| with_clock_status(&self.context, link)).collect();
             Ok(v1::ReplicationStatusResponse { links })
         };
         handle(
@@ -417,67 +409,15 @@ fn not_replicated(table: &str) -> Error {
         .action(format!("tidemark replication enable {table} --peer NAME"))
 }
 
-pub(crate) fn wire_link(context: &ServiceContext, link: LinkReport) -> v1::LinkStatus {
-    let (clock_offset_ms, mut warnings) = link_clock_status(&context.clock_verdict, &link.peer);
+/// Completes the replicator's status of a link with what this node knows about the clocks.
+pub(crate) fn with_clock_status(context: &ServiceContext, mut link: v1::LinkStatus) -> v1::LinkStatus {
+    let verdict = &context.clock_verdict;
+    let (clock_offset_ms, mut warnings) = link_clock_status(verdict, &link.peer);
     warnings.extend(Some(link.warning).filter(|warning| !warning.is_empty()));
-    let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, link.outgoing.lag_ms, link.outgoing.lag_exact);
-    v1::LinkStatus {
-        table: link.table,
-        peer: link.peer,
-        state: link.state.as_str_name().to_owned(),
-        cause: link.cause,
-        action: link.action,
-        warning: warnings.join("; "),
-        schema_pending: link.schema_pending,
-        clock_offset_ms,
-        sync: link.sync.map(|sync| v1::SyncStatus {
-            phase: sync.phase,
-            bytes_sent: sync.bytes_sent,
-            fraction_ppm: sync.fraction_ppm,
-            seconds_left: sync.seconds_left,
-            waiting_for: sync.waiting_for,
-        }),
-        salvaged_cells: link.salvaged_cells,
-        incomplete: link.incomplete,
-        broken: link.broken || link.state == StreamState::Expired,
-        outgoing: Some(v1::Outgoing {
-            lag_ms,
-            backlog_records: link.outgoing.backlog_records,
-            backlog_bytes: link.outgoing.backlog_bytes,
-            backlog_node_bytes: link.outgoing.backlog_node_bytes,
-            backlog_budget_bytes: link.outgoing.backlog_budget_bytes,
-            backlog_seconds_left: link.outgoing.backlog_seconds_left,
-            rows_shipped: link.outgoing.rows_shipped,
-            bytes_shipped: link.outgoing.bytes_shipped,
-            acknowledged_through_micros: link.outgoing.acknowledged_micros,
-            lag_exact,
-            rows_quarantined: link.outgoing.rows_quarantined,
-        }),
-        incoming: Some(v1::Incoming {
-            rpo_ms: link.incoming.rpo_ms,
-            applied_through_micros: link.incoming.applied_micros,
-            complete_through_micros: link.incoming.complete_micros,
-            rows_quarantined: link.incoming.rows_quarantined,
-            rows_applied: link.incoming.rows_applied,
-            rpo_exact: link.incoming.rpo_exact,
-        }),
-        streams: link
-            .streams
-            .into_iter()
-            .map(|stream| wire_stream(context, stream))
-            .collect(),
+    (link.clock_offset_ms, link.warning) = (clock_offset_ms, warnings.join("; "));
+    (link.lag_ms, link.lag_exact) = checked_lag(verdict, link.lag_ms, link.lag_exact);
+    for stream in &mut link.streams {
+        (stream.lag_ms, stream.lag_exact) = checked_lag(verdict, stream.lag_ms, stream.lag_exact);
     }
-}
-
-fn wire_stream(context: &ServiceContext, stream: StreamReport) -> v1::StreamStatus {
-    let (lag_ms, lag_exact) = checked_lag(&context.clock_verdict, stream.lag_ms, stream.lag_exact);
-    v1::StreamStatus {
-        tablet: stream.tablet,
-        state: stream.state().as_str_name().to_owned(),
-        lag_ms,
-        lag_exact,
-        backlog_records: stream.backlog_records,
-        backlog_bytes: stream.backlog_bytes,
-        cause: stream.cause,
-    }
+    link
 }

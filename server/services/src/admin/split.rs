@@ -67,9 +67,9 @@ async fn check_backlogs(context: &ServiceContext, name: &str, keys: &BTreeSet<&B
         return Ok(());
     };
     for link in context.replicator.status(Some(name), false).await? {
-        let (bytes, peer) = (link.outgoing.backlog_node_bytes, link.peer);
+        let (bytes, peer) = (link.backlog_node_bytes, link.peer);
         let is_exceeded = |budget: &u64| bytes.saturating_mul(copies) > *budget;
-        if let Some(budget) = link.outgoing.backlog_budget_bytes.filter(is_exceeded) {
+        if let Some(budget) = link.backlog_budget_bytes.filter(is_exceeded) {
             let message = format!(
                 "the split could multiply the backlog of {bytes} bytes for {peer} by {copies}, beyond its budget of \
                  {budget} bytes"

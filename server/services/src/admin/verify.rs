@@ -23,22 +23,10 @@ pub(super) async fn verify(
         resume: request.resume_token,
     };
     let page = context.replicator.verify(&request).await?;
-    let totals = page.totals;
     Ok(v1::VerifyReplicationResponse {
         equal: page.is_equal(),
         differences: page.differences.into_iter().map(wire_difference).collect(),
-        totals: Some(v1::VerifyTotals {
-            cells: totals.cells,
-            rows_differing: totals.rows_differing,
-            changed: totals.changed,
-            missing: totals.missing,
-            extra: totals.extra,
-            rewritten: totals.rewritten,
-            unreadable: totals.unreadable,
-            repaired: totals.repaired,
-            remaining: totals.remaining,
-            bytes_exchanged: totals.bytes_exchanged,
-        }),
+        totals: Some(page.totals),
         tablets_done: page.tablets_done,
         tablets: page.tablets,
         rechecking: page.rechecking,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tidemark_base::schema::epoch_number;
 use tidemark_base::{Error, Result};
-use tidemark_replication::{Candidate, DrStatus};
+use tidemark_proto::v1::TableDrStatus;
 
 /// A status is reused for this long. It costs a survey of every region, so it is refreshed less often than a snapshot.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -33,24 +33,8 @@ impl Console {
     }
 }
 
-fn table(status: &DrStatus) -> Value {
-    json!({
-        "name": status.table,
-        "mode": status.ownership.mode.to_string(),
-        "owner": status.ownership.owner_name,
-        "epoch": epoch_number(status.ownership.epoch),
-        "owner_reachable": status.owner_reachable,
-        "max_rpo_ms": status.max_rpo_ms,
-        "candidates": status.candidates.iter().map(candidate).collect::<Value>(),
-    })
-}
-
-fn candidate(candidate: &Candidate) -> Value {
-    json!({
-        "region": candidate.region,
-        "safe": candidate.safe,
-        "rpo_ms": candidate.rpo_ms,
-        "complete_through_ms": candidate.complete_through_ms,
-        "problems": candidate.problems,
-    })
+fn table(status: &TableDrStatus) -> Value {
+    let mut shown = json!(status);
+    shown["ownership"]["epoch"] = json!(status.ownership.as_ref().map(|owner| epoch_number(owner.epoch)));
+    shown
 }

@@ -56,16 +56,13 @@ impl History {
     pub(super) fn record(&mut self, now: Duration, links: &[v1::LinkStatus]) {
         let mut worst: BTreeMap<&String, Sample> = BTreeMap::new();
         for link in links {
-            let (Some(outgoing), Some(incoming)) = (&link.outgoing, &link.incoming) else {
-                continue;
-            };
             let sample = worst.entry(&link.peer).or_default();
             sample.merge(Sample {
                 at: now,
-                lag_ms: outgoing.lag_ms,
-                rpo_ms: incoming.rpo_ms,
-                backlog_bytes: sample.backlog_bytes.saturating_add(outgoing.backlog_bytes),
-                disturbed: link.state != "STREAMING",
+                lag_ms: link.lag_ms,
+                rpo_ms: link.rpo_ms,
+                backlog_bytes: sample.backlog_bytes.saturating_add(link.backlog_bytes),
+                disturbed: link.state() != v1::StreamState::Streaming,
             });
         }
         for (peer, sample) in worst {
@@ -105,14 +102,15 @@ impl History {
 mod tests {
     use super::*;
     use crate::console::loss::tests::link;
+    use tidemark_proto::v1::StreamState::{Blocked, Streaming};
 
     #[test]
     fn a_sample_has_the_worst_lag_and_the_total_backlog_of_its_peer() {
         let mut history = History::default();
         let links = [
-            link("a", "west", "BLOCKED", 900),
-            link("b", "west", "STREAMING", 5),
-            link("a", "north", "STREAMING", 7),
+            link("a", "west", Blocked, 900),
+            link("b", "west", Streaming, 5),
+            link("a", "north", Streaming, 7),
         ];
         history.record(Duration::from_secs(1), &links);
         let shown = history.to_json(Duration::from_secs(3), RETENTION);
@@ -124,10 +122,10 @@ mod tests {
     #[test]
     fn memory_and_responses_are_bounded_and_keep_peaks() {
         let (mut history, end) = (History::default(), 2 * RETENTION.as_secs());
-        history.record(Duration::ZERO, &[link("a", "removed", "STREAMING", 1)]);
+        history.record(Duration::ZERO, &[link("a", "removed", Streaming, 1)]);
         for second in (0..=end).step_by(4) {
             let lag_ms = if second == end - 40_000 { 9_999 } else { 1 };
-            history.record(Duration::from_secs(second), &[link("a", "west", "STREAMING", lag_ms)]);
+            history.record(Duration::from_secs(second), &[link("a", "west", Streaming, lag_ms)]);
         }
         assert_eq!(history.peers.len(), 1);
         assert_eq!(history.peers["west"].len(), 8_641);

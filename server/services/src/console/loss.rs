@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidemark_proto::v1;
+use tidemark_proto::v1::StreamState::{Blocked, Bootstrapping, Connecting, Expired, Lagging, Paused, Streaming};
 
 /// A table as the catalog records it.
 pub(super) struct TableLinks {
@@ -45,15 +46,14 @@ impl Level {
     /// The level of a link. `is_stale` means that the catalog has not confirmed this node's view.
     pub(super) fn of(link: Option<&v1::LinkStatus>, is_stale: bool) -> Level {
         let Some(link) = link else { return Level::Unknown };
-        let quarantined = link.incoming.as_ref().map_or(0, |incoming| incoming.rows_quarantined)
-            + link.outgoing.as_ref().map_or(0, |outgoing| outgoing.rows_quarantined);
+        let quarantined = link.rows_quarantined + link.peer_rows_quarantined;
         let is_degraded = quarantined > 0 || link.incomplete || !link.warning.is_empty() || !link.action.is_empty();
-        match link.state.as_str() {
+        match link.state() {
             _ if link.broken => Level::Danger,
-            "BLOCKED" | "EXPIRED" => Level::Danger,
+            Blocked | Expired => Level::Danger,
             _ if is_stale => Level::Unknown,
-            "STREAMING" if !is_degraded => Level::Ok,
-            "STREAMING" | "LAGGING" | "PAUSED" | "BOOTSTRAPPING" => Level::Warning,
+            Streaming if !is_degraded => Level::Ok,
+            Streaming | Lagging | Paused | Bootstrapping => Level::Warning,
             _ => Level::Unknown,
         }
     }
@@ -85,12 +85,10 @@ pub(super) fn find<'a>(links: &'a [v1::LinkStatus], table: &str, peer: &str) -> 
 /// INV-43: a survey measures the lag first and may then wait seconds for a silent peer, while the lag grows.
 pub(super) fn aged(mut link: v1::LinkStatus, waited: Duration) -> v1::LinkStatus {
     let waited_ms = waited.as_millis() as u64;
-    if let (Some(outgoing), Some(incoming)) = (&mut link.outgoing, &mut link.incoming)
-        && link.state != "STREAMING"
-    {
-        (incoming.rpo_ms, incoming.rpo_exact) = (incoming.rpo_ms.saturating_add(waited_ms), false);
-        if outgoing.lag_ms > 0 {
-            (outgoing.lag_ms, outgoing.lag_exact) = (outgoing.lag_ms.saturating_add(waited_ms), false);
+    if link.state() != Streaming {
+        (link.rpo_ms, link.rpo_exact) = (link.rpo_ms.saturating_add(waited_ms), false);
+        if link.lag_ms > 0 {
+            (link.lag_ms, link.lag_exact) = (link.lag_ms.saturating_add(waited_ms), false);
         }
     }
     link
@@ -132,7 +130,7 @@ fn of_table(table: &TableLinks, links: &[v1::LinkStatus], is_stale: bool) -> Tab
         } else {
             Level::Ok
         };
-        let is_down = link.is_some_and(|link| ["BLOCKED", "CONNECTING"].contains(&link.state.as_str()));
+        let is_down = link.is_some_and(|link| matches!(link.state(), Blocked | Connecting));
         let unconfirmed_peer = (is_down && loss != Loss::Unknown).then(|| peer.clone());
         (loss, Level::of(link, is_stale).max(floor), text, unconfirmed_peer)
     });
@@ -155,14 +153,14 @@ fn of_table(table: &TableLinks, links: &[v1::LinkStatus], is_stale: bool) -> Tab
 }
 
 fn of_link(peer: &str, has_older_rows: bool, link: Option<&v1::LinkStatus>, is_stale: bool) -> (Loss, String) {
-    let Some((link, outgoing)) = link.and_then(|link| Some((link, link.outgoing.as_ref()?))) else {
+    let Some(link) = link else {
         return (Loss::Unknown, format!("Unknown: no status of the link to {peer}"));
     };
-    match outgoing.lag_ms {
+    match link.lag_ms {
         _ if link.broken => (Loss::Unknown, format!("Unknown: the link to {peer} needs a resync")),
         _ if !has_older_rows => (Loss::Unknown, format!("Unknown: {peer} may lack rows of any age")),
         _ if is_stale => (Loss::Unknown, "Unknown: the catalog is unavailable".to_owned()),
-        0 if outgoing.lag_exact => (Loss::Nothing, format!("Nothing: {peer} has every write")),
+        0 if link.lag_exact => (Loss::Nothing, format!("Nothing: {peer} has every write")),
         lag_ms => {
             let text = format!("Up to {} of writes", duration(lag_ms.max(1)));
             (Loss::Recent(lag_ms.max(1)), text)
@@ -229,18 +227,14 @@ fn duration(ms: u64) -> String {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::console) fn link(table: &str, peer: &str, state: &str, lag_ms: u64) -> v1::LinkStatus {
+    pub(in crate::console) fn link(table: &str, peer: &str, state: v1::StreamState, lag_ms: u64) -> v1::LinkStatus {
         v1::LinkStatus {
             table: table.to_owned(),
             peer: peer.to_owned(),
-            state: state.to_owned(),
-            outgoing: Some(v1::Outgoing {
-                lag_ms,
-                lag_exact: true,
-                backlog_bytes: 100,
-                ..Default::default()
-            }),
-            incoming: Some(Default::default()),
+            state: state.into(),
+            lag_ms,
+            lag_exact: true,
+            backlog_bytes: 100,
             ..Default::default()
         }
     }
@@ -263,14 +257,14 @@ pub(super) mod tests {
     fn a_table_loses_what_its_best_peer_lacks() {
         expect(&[], &[], Level::Ok, "nothing: it has no tables");
         let tables = [table("a", &["north", "west"])];
-        let mut links = [link("a", "north", "BLOCKED", 90_000), link("a", "west", "STREAMING", 0)];
+        let mut links = [link("a", "north", Blocked, 90_000), link("a", "west", Streaming, 0)];
         expect(
             &tables,
             &links,
             Level::Ok,
             "nothing: every write has reached another region",
         );
-        links[1] = link("a", "west", "STREAMING", 1_201);
+        links[1] = link("a", "west", Streaming, 1_201);
         expect(&tables, &links, Level::Ok, "up to 1.3 s of writes to table a");
         expect(
             &tables,
@@ -284,10 +278,7 @@ pub(super) mod tests {
     fn the_sentence_names_every_kind_of_loss() {
         let linked = |name| table(name, &["west"]);
         let tables = [linked("a"), linked("b"), linked("c"), table("d", &[])];
-        let links = [
-            link("a", "west", "STREAMING", 20),
-            link("b", "west", "LAGGING", 120_001),
-        ];
+        let links = [link("a", "west", Streaming, 20), link("b", "west", Lagging, 120_001)];
         let loss = "all of table d, an unknown part of table c and up to 3 min of writes to 2 tables";
         expect(&tables, &links, Level::Danger, loss);
         let summary = summarize("east", &tables, &links, false);
@@ -300,10 +291,10 @@ pub(super) mod tests {
         let loss = "nothing yet, but the replication of table a needs attention";
         let down = format!("{loss}. This assumes that west is intact; its link is down");
         for (state, level, loss) in [
-            ("BLOCKED", Level::Danger, down.as_str()),
-            ("PAUSED", Level::Warning, loss),
-            ("CONNECTING", Level::Unknown, down.as_str()),
-            ("A_FUTURE_STATE", Level::Unknown, loss),
+            (Blocked, Level::Danger, down.as_str()),
+            (Paused, Level::Warning, loss),
+            (Connecting, Level::Unknown, down.as_str()),
+            (v1::StreamState::Unspecified, Level::Unknown, loss),
         ] {
             expect(&[table("a", &["west"])], &[link("a", "west", state, 0)], level, loss);
         }
@@ -311,16 +302,16 @@ pub(super) mod tests {
 
     #[test]
     fn the_wait_for_a_silent_peer_counts_as_lag() {
-        for (state, expected) in [("CONNECTING", (3_060, false)), ("STREAMING", (60, true))] {
+        for (state, expected) in [(Connecting, (3_060, false)), (Streaming, (60, true))] {
             let link = aged(link("a", "west", state, 60), Duration::from_secs(3));
-            assert_eq!(link.outgoing.map(|out| (out.lag_ms, out.lag_exact)), Some(expected));
+            assert_eq!((link.lag_ms, link.lag_exact), expected);
         }
     }
 
     /// INV-43.
     #[test]
     fn the_lag_bounds_nothing_without_a_report_a_complete_copy_or_the_catalog() {
-        let (mut tables, mut links) = ([table("a", &["west"])], [link("a", "west", "STREAMING", 0)]);
+        let (mut tables, mut links) = ([table("a", &["west"])], [link("a", "west", Streaming, 0)]);
         expect(&tables, &[], Level::Unknown, "an unknown part of table a");
 
         let stale = summarize("east", &tables, &links, true);

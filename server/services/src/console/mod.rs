@@ -21,7 +21,7 @@ mod snapshot;
 mod text;
 
 use crate::admin::health::link_health;
-use crate::admin::replication::wire_link;
+use crate::admin::replication::with_clock_status;
 use crate::context::ServiceContext;
 use history::History;
 use parking_lot::Mutex;
@@ -66,7 +66,9 @@ impl Console {
     /// determined. The history is a by-product of these polls.
     pub async fn poll_links(self) -> Vec<LinkHealth> {
         let reports = self.context.replicator.status(None, false).await.unwrap_or_default();
-        let links = reports.iter().map(|report| wire_link(&self.context, report.clone()));
+        let links = reports
+            .iter()
+            .map(|report| with_clock_status(&self.context, report.clone()));
         let links: Vec<_> = links.collect();
         self.history.lock().record(self.context.clock.monotonic(), &links);
         reports.into_iter().map(link_health).collect()

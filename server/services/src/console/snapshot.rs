@@ -3,7 +3,7 @@
 use super::activity::Reports;
 use super::loss::{self, Level, TableLinks};
 use super::text::escape;
-use crate::admin::replication::wire_link;
+use crate::admin::replication::with_clock_status;
 use crate::admin::{cluster, health, nodes};
 use crate::context::ServiceContext;
 use crate::convert;
@@ -37,7 +37,7 @@ pub(super) async fn take(context: &ServiceContext) -> Snapshot {
     );
     let (view, status) = (context.catalog.view(), cluster::status(context, &survey.observed, true));
     let waited = context.clock.monotonic().saturating_sub(started);
-    let links = survey.links.into_iter().map(|link| wire_link(context, link));
+    let links = survey.links.into_iter().map(|link| with_clock_status(context, link));
     let links: Vec<_> = links.map(|link| loss::aged(link, waited)).collect();
     let tables: Vec<TableLinks> = view.tables.values().map(table_links).collect();
     let summary = loss::summarize(&status.region, &tables, &links, listed.stale);
@@ -62,9 +62,9 @@ pub(super) async fn take(context: &ServiceContext) -> Snapshot {
         "sentence": summary.sentence,
         "tables": losses.collect::<Value>(),
         "peers": peers.collect::<Value>(),
-        "problems": survey.health.problems.iter().map(finding).collect::<Value>(),
-        "operations": survey.health.operations.iter().map(finding).collect::<Value>(),
-        "nodes": status.nodes.iter().map(|status| node(status, &listed.nodes)).collect::<Value>(),
+        "problems": survey.health.problems,
+        "operations": survey.health.operations,
+        "nodes": status.nodes.iter().map(|status| node(status, &listed)).collect::<Value>(),
         "tablets": status.tablets.len(),
         "replication_factor": survey.health.replication_factor,
     });
@@ -91,65 +91,23 @@ fn table_links(table: &TableRecord) -> TableLinks {
 }
 
 fn link(peer: &str, status: Option<&v1::LinkStatus>, is_stale: bool) -> Value {
-    let level = Level::of(status, is_stale).name();
-    let parts = status.and_then(|link| Some((link, link.outgoing.as_ref()?, link.incoming.as_ref()?)));
-    let Some((link, outgoing, incoming)) = parts else {
-        return json!({"peer": peer, "level": level, "state": "UNKNOWN"});
-    };
-    json!({
-        "peer": peer,
-        "level": level,
-        "state": link.state,
-        "cause": link.cause,
-        "warning": link.warning,
-        "lag_ms": outgoing.lag_ms,
-        "lag_exact": outgoing.lag_exact,
-        "rpo_ms": incoming.rpo_ms,
-        "rpo_exact": incoming.rpo_exact,
-        "backlog_bytes": outgoing.backlog_bytes,
-        "backlog_seconds_left": outgoing.backlog_seconds_left,
-        "rows_quarantined": outgoing.rows_quarantined + incoming.rows_quarantined,
-        "sync_ppm": link.sync.as_ref().map(|sync| sync.fraction_ppm),
-    })
+    let mut shown = status.map_or_else(|| json!({"peer": peer, "state": "UNKNOWN"}), |link| json!(link));
+    shown["level"] = json!(Level::of(status, is_stale).name());
+    shown
 }
 
-fn finding(finding: &v1::Finding) -> Value {
-    json!({"kind": finding.kind, "object": finding.object, "message": finding.message, "action": finding.action})
-}
-
-fn node(status: &v1::NodeStatus, placements: &[v1::NodePlacement]) -> Value {
-    let node = status.node.clone().unwrap_or_default();
-    let placement = placements.iter().find(|placement| placement.node == status.node);
-    json!({
-        "id": node.id,
-        "address": node.address,
-        "zone": node.zone,
-        "alive": status.alive,
-        "state": status.state,
-        "error": status.error,
-        "version": status.version,
-        "leaders": status.leaders,
-        "disk_used_bytes": status.disk_used_bytes,
-        "disk_free_bytes": status.disk_free_bytes,
-        "replicas": placement.map(|placement| placement.replicas),
-        "incoming": placement.map(|placement| placement.incoming),
-        "waiting_for": placement.map(|placement| &placement.waiting_for),
-    })
+fn node(status: &v1::NodeStatus, listed: &v1::ListNodesResponse) -> Value {
+    let mut shown = json!(status);
+    shown["placement"] = json!(listed.node(status.node));
+    shown
 }
 
 fn tablet(status: &v1::TabletStatus) -> Value {
-    let range = status.range.clone().unwrap_or_default();
-    json!({
-        "id": status.tablet,
-        "table": status.table,
-        "start": escape(&range.start),
-        "end": range.end.as_deref().map(escape),
-        "replicas": status.replicas,
-        "leader": status.leader,
-        "disk_bytes": (status.leader != 0).then_some(status.disk_bytes),
-        "error": status.error,
-        "operation": status.operation,
-    })
+    let mut shown = json!(status);
+    shown["start"] = json!(escape(&status.start));
+    shown["end"] = json!(status.end.as_deref().map(escape));
+    shown["disk_bytes"] = json!((status.leader != 0).then_some(status.disk_bytes));
+    shown
 }
 
 fn schemas(view: &CatalogView, tablets: &[v1::TabletStatus], activity: &Reports) -> Value {

@@ -27,7 +27,7 @@ pub fn table(record: &TableRecord, view: &CatalogView) -> v1::Table {
         state: record.state(view.region).to_string(),
         revision: record.revision,
         tablets: u32::try_from(view.tablets_of(record.id).count()).unwrap_or(u32::MAX),
-        ownership: record.owner().map(super::dr::ownership),
+        ownership: record.owner().map(tidemark_replication::wire_ownership),
         peers: record.links.keys().cloned().collect(),
         split_at: view
             .tablets_of(record.id)

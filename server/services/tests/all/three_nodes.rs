@@ -249,12 +249,7 @@ async fn writes_resume_through_any_node_after_the_leader_died() {
         .await
         .unwrap()
         .into_inner();
-    let down: Vec<_> = status
-        .nodes
-        .iter()
-        .filter(|n| !n.alive)
-        .map(|n| n.node.clone().unwrap().id)
-        .collect();
+    let down: Vec<_> = status.nodes.iter().filter(|n| !n.alive).map(|n| n.node).collect();
     assert_eq!(down, [dead.id.0]);
 }
 

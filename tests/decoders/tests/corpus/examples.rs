@@ -16,7 +16,7 @@ use tidemark_engine::series::{Merger, PointBuilder};
 use tidemark_engine::{EntryBatch, key, range_entry};
 use tidemark_node::identity::Identity;
 use tidemark_replication::batch::{self, BatchRecord};
-use tidemark_replication::{IncomingReport, LinkCounters, NodeReport, RpoReport, ShipCodec, StreamReport, StreamState};
+use tidemark_replication::{IncomingReport, LinkCounters, NodeReport, RpoReport, ShipCodec, StreamState, StreamStatus};
 use tidemark_tablet::{FeedEntry, RemoteBatch, RemotePart, StreamId};
 
 #[test]
@@ -272,7 +272,7 @@ fn compressed_ship_batch(expected: ShipCodec, body_bytes: usize) -> Vec<u8> {
 /// One of each kind of line.
 fn node_report() -> Vec<u8> {
     let (table, peer) = (|| "telemetry".to_owned(), || "west".to_owned());
-    let stream = StreamReport {
+    let stream = StreamStatus {
         table: table(),
         peer: peer(),
         tablet: 7,
@@ -282,14 +282,12 @@ fn node_report() -> Vec<u8> {
         action: "wait".into(),
         lag_ms: u64::MAX,
         lag_exact: true,
-        acked_in_doubt: false,
-        broken: false,
         backlog_records: 1,
         backlog_bytes: 2,
         acked_seq: 3,
         last_seq: 4,
-        acknowledged_micros: -1,
-        rows_quarantined: 0,
+        acknowledged_through_micros: -1,
+        ..StreamStatus::default()
     };
     let link = LinkCounters {
         table: table(),

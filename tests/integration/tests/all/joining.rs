@@ -24,7 +24,7 @@ async fn a_new_node_registers_forwards_and_receives_tablets() {
         east.wait_ready(TIMEOUT).await?;
         wait_for("the node to be listed as live", TIMEOUT, || async {
             let status = cluster.clients[0].admin().cluster_status(false).await?;
-            let node = status.nodes.into_iter().find(|node| node.id == id);
+            let node = status.nodes.into_iter().find(|node| node.node == id);
             let node = node.context("not registered")?;
             ensure!(node.alive, "registered but not live");
             Ok(Some(()))

@@ -60,7 +60,7 @@ async fn an_unknown_family_is_quarantined_while_other_rows_replicate() {
             TIMEOUT,
             || async {
                 let incoming = cluster.link(1).await?;
-                Ok((incoming.complete_micros < incoming.applied_micros).then_some(()))
+                Ok((incoming.complete_through_micros < incoming.applied_through_micros).then_some(()))
             },
         )
         .await?;

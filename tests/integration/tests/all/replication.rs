@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidemark_client::{LinkStatus, RowMutation, ScanRequest, Table, Timestamp, WriterOptions};
+use tidemark_client::{LinkStatus, RowMutation, ScanRequest, StreamState, Table, Timestamp, WriterOptions};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
 use tidemark_integration::command::Tidemark;
@@ -50,7 +50,10 @@ async fn crosses_once(cluster: &TestCluster) -> Result<bool> {
     if cluster.leaders().await? != leaders {
         return Ok(false);
     }
-    ensure!(after.iter().all(|link| link.state == "STREAMING"), "{after:?}");
+    ensure!(
+        after.iter().all(|link| link.state() == StreamState::Streaming),
+        "{after:?}"
+    );
     ensure!(shipped == [1_000, 700], "shipped {shipped:?}");
     Ok(true)
 }
@@ -141,7 +144,7 @@ async fn a_paused_link_keeps_everything_and_resumes() {
         let tidemark = Tidemark::new(&cluster.world.regions[0].addresses())?;
         tidemark.ok(&["replication", "pause", TABLE, "--peer", "west"]).await?;
         wait_for("the link to be paused", TIMEOUT, || async {
-            Ok((cluster.link(0).await?.state == "PAUSED").then_some(()))
+            Ok((cluster.link(0).await?.state() == StreamState::Paused).then_some(()))
         })
         .await?;
         write_rows(&cluster.table(0), "p-", 50, "paused").await?;

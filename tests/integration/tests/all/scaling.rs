@@ -91,7 +91,7 @@ async fn a_dead_node_is_replaced_without_an_operator() {
         let admin = cluster.clients[0].admin();
         let list = admin.list_nodes().await?;
         ensure!(
-            list.node(2).is_some_and(|node| node.liveness == NodeLiveness::Dead),
+            list.node(2).is_some_and(|node| node.liveness() == NodeLiveness::Dead),
             "{list:?}"
         );
         let spec = TableSpec::new("later", [Family::new(FAMILY)])
@@ -109,7 +109,7 @@ async fn a_dead_node_is_replaced_without_an_operator() {
         cluster.world.regions[0].node(1)?.kill()?;
         load.wait_for_writes(100).await?;
         let result = load.end().await?;
-        ensure!(!admin.list_nodes().await?.nodes.iter().any(|node| node.id == 2));
+        ensure!(!admin.list_nodes().await?.nodes.iter().any(|node| node.node == 2));
         ensure_nothing_lost(&result.acknowledged, scan::cells(&cluster.table(0)).await?)
     })
     .await;

@@ -12,7 +12,7 @@ use rdkafka::message::Message;
 use sensors::Stage;
 use std::collections::BTreeSet;
 use std::path::Path;
-use tidemark_client::ScanRequest;
+use tidemark_client::{ScanRequest, StreamState};
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster};
 use tokio::process::Command;
@@ -86,7 +86,7 @@ impl Pipeline {
         let committed = self.broker.committed(GROUP, &self.readings)?;
         self.run(EAST, &format!("replication pause {TABLE}")).await?;
         wait_for("the link to pause", TIMEOUT, || async {
-            Ok((self.cluster.link(EAST).await?.state == "PAUSED").then_some(()))
+            Ok((self.cluster.link(EAST).await?.state() == StreamState::Paused).then_some(()))
         })
         .await?;
         self.produce(stage).await?;

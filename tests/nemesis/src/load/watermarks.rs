@@ -5,7 +5,7 @@ use crate::plan::REGIONS;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_checkers::history::{Record, Watermark};
-use tidemark_client::{Client, LinkStatus};
+use tidemark_client::{Client, LinkStatus, StreamState};
 
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -44,5 +44,5 @@ pub(super) async fn poll(shared: Arc<Shared>, client: Client, region: usize) {
 
 /// The lag, unless the link is blocked. The number is then only a lower bound.
 fn reported_lag(link: &LinkStatus) -> Option<u64> {
-    (link.state != "BLOCKED").then_some(link.lag_ms)
+    (link.state() != StreamState::Blocked).then_some(link.lag_ms)
 }

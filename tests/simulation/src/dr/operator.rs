@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::Writer;
-use tidemark_client::{Admin, ClientError, ErrorKind, FailoverOptions, Reason, ReplicationMode};
+use tidemark_client::{Admin, ClientError, ErrorKind, FailoverOptions, Ownership, Reason, ReplicationMode};
 
 const SWITCHED_OVER: &str = "switchover during the faults";
 const ABORTED: &str = "switchover refused or rolled back";
@@ -205,7 +205,7 @@ pub(crate) async fn await_owner(operator: &sync::Operator, sites: &[Arc<Site>], 
         for client in &operator.clients {
             let status = client.admin().dr_status(&[table]).await?;
             let agrees = status.tables.first().is_some_and(|table| {
-                let ownership = &table.ownership;
+                let ownership = Ownership::of(table);
                 (ownership.epoch, &ownership.owner, ownership.mode) == (writer.epoch, &writer.owner_name, writer.mode)
                     && ownership.switching_to.is_none()
                     && table.owner_reachable

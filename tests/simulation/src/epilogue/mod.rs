@@ -22,7 +22,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tidemark_client::{Client, ClientOptions, LinkStatus, RowMutation, TimestampRange};
+use tidemark_client::{Client, ClientOptions, LinkStatus, RowMutation, StreamState, TimestampRange};
 use turmoil::Sim;
 
 /// The names of the epilogues. A large batch of seeds must cover each.
@@ -173,7 +173,8 @@ impl Epilogue<'_> {
             operator.check_undisturbed().await
         })?;
         let links = links.take();
-        let is_held = |link: &LinkStatus| link.state == "BLOCKED" && link.cause.contains("changed address");
+        let is_held =
+            |link: &LinkStatus| link.state() == StreamState::Blocked && link.cause.contains("changed address");
         ensure!(
             links.len() == self.regions - 1 && links.iter().all(is_held),
             "the clone does not report its links as held: {links:?}"
@@ -335,7 +336,7 @@ impl Operator {
             if let Some(link) = informed.iter().find(|link| link.has_caught_up(lag_max)) {
                 return Err(format!("a link counts as caught up: {link:?}").into());
             }
-            let is_blocked = |link: &&LinkStatus| link.state == "BLOCKED" && link.cause.contains(&cause);
+            let is_blocked = |link: &&LinkStatus| link.state() == StreamState::Blocked && link.cause.contains(&cause);
             if links.iter().filter(is_blocked).count() == 2 * (self.regions - 1) {
                 return Ok(());
             }

@@ -164,8 +164,8 @@ impl Ledger {
         };
         for link in &links {
             self.mark(SEEN_INCOMPLETE, u64::from(link.incomplete));
-            if !link.incomplete && link.complete_micros > 0 {
-                let age_micros = u64::try_from(call_micros - link.complete_micros).unwrap_or(0);
+            if !link.incomplete && link.complete_through_micros > 0 {
+                let age_micros = u64::try_from(call_micros - link.complete_through_micros).unwrap_or(0);
                 promise(&link.peer, REGIONS[region], age_micros.div_ceil(1_000));
             }
             if link.has_caught_up(Duration::MAX) && is_informed(link) {

@@ -9,7 +9,8 @@ use crate::workload::{ADMIN_HOST, connect_patient, rows};
 use std::time::Duration;
 use tidemark_checkers::history::{FinalState, TableState};
 use tidemark_client::{
-    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, TableChange, Timestamp, Verification,
+    Admin, Client, ClientError, FamilyChange, LinkOptions, LinkStatus, Reason, StreamState, TableChange, Timestamp,
+    Verification,
 };
 
 /// A backlog budget that a few writes exceed.
@@ -98,7 +99,10 @@ impl Operator {
         let budget = |bytes| LinkOptions::default().backlog_budget(bytes);
         loop {
             let links = admin.replication_status(Some(table), false).await?;
-            if links.iter().any(|link| link.peer == peer && link.state == "EXPIRED") {
+            if links
+                .iter()
+                .any(|link| link.peer == peer && link.state() == StreamState::Expired)
+            {
                 break;
             }
             admin.pause_replication(table, peer).await?;

@@ -1,6 +1,6 @@
 //! `tidemark dr failover`: promotes a region whose tables' owner is gone, after showing what may be missing.
 
-use super::status::{complete_through, loss, millis};
+use super::status::{complete_through, loss};
 use super::tables::{CONCURRENCY, Tables, conclude};
 use crate::confirm::confirm;
 use crate::context::Context;
@@ -160,7 +160,7 @@ fn print(outcomes: &Outcomes, context: &Context) -> Result<()> {
             outcome.ownership.owner.as_str().into(),
             outcome.ownership.mode.to_string().into(),
             outcome.ownership.epoch_number().into(),
-            outcome.candidate.rpo.map(millis).into(),
+            outcome.candidate.rpo_ms.into(),
             complete_through(&outcome.candidate).into(),
         ])?;
     }

@@ -4,18 +4,17 @@ use super::tables::none_replicated;
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
 use crate::live_region::{self, Need};
-use crate::output::{OutputFormat, Printer};
+use crate::output::{OutputFormat, Record, print_report};
 use crate::syntax::time::format_time;
 use clap::Args;
-use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{Candidate, TableDrStatus};
+use tidemark_client::{Candidate, Ownership, TableDrStatus};
 
 /// The default timeout. The regions are asked twice if an owner lacks a leader.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The table format omits the last column, and prints the problems below the table.
-const COLUMNS: [&str; 12] = [
+/// The table format prints the problems below these columns.
+const COLUMNS: [&str; 11] = [
     "table",
     "mode",
     "owner",
@@ -27,7 +26,6 @@ const COLUMNS: [&str; 12] = [
     "rpo_ms",
     "max_rpo_ms",
     "complete_through",
-    "problems",
 ];
 
 /// Show who owns each table and what a failover would lose; exit with code 0 only if that is within the limit
@@ -65,8 +63,8 @@ pub(super) async fn run(status: Status, context: &Context) -> Result<()> {
             );
         }
     }
-    for TableDrStatus { table, ownership, .. } in &status.tables {
-        if let Some(failback) = &ownership.failback {
+    for report @ TableDrStatus { table, .. } in &status.tables {
+        if let Some(failback) = Ownership::of(report).failback {
             let cause = if failback.drill { "a drill" } else { "a failover" };
             eprintln!(
                 "{table}: not back to normal after {cause}; it belongs in {}: tidemark dr failback {table}",
@@ -83,11 +81,11 @@ fn verdict(tables: &[TableDrStatus], here: &str) -> Option<Failure> {
     let at_risk: Vec<&TableDrStatus> = tables.iter().filter(|table| !table.is_safe()).collect();
     let lost = at_risk.iter().filter(|table| !table.owner_reachable);
     let losses = lost.filter_map(|table| {
-        let (owner, name) = (&table.ownership.owner, &table.table);
+        let (owner, name) = (Ownership::of(table).owner, &table.table);
         let candidate = table.candidates.iter().find(|candidate| candidate.region == here)?;
         Some(format!(
             "{owner}, the owner of {name}, is down or cut off; after a failover to {here}, {}",
-            loss(owner, candidate)
+            loss(&owner, candidate)
         ))
     });
     let losses: Vec<String> = losses.collect();
@@ -109,7 +107,7 @@ fn verdict(tables: &[TableDrStatus], here: &str) -> Option<Failure> {
 
 /// What `candidate` may lack of the writes of `owner`.
 pub(super) fn loss(owner: &str, candidate: &Candidate) -> String {
-    match (complete_through(candidate), candidate.rpo) {
+    match (complete_through(candidate), candidate.rpo_ms.map(Duration::from_millis)) {
         (Some(time), Some(rpo)) => {
             format!("writes that {owner} took since {time} may be missing (an RPO of up to {rpo:.1?})")
         }
@@ -118,22 +116,17 @@ pub(super) fn loss(owner: &str, candidate: &Candidate) -> String {
 }
 
 fn print(tables: &[TableDrStatus], format: OutputFormat) -> Result<()> {
-    let is_table = format == OutputFormat::Table;
-    let width = COLUMNS.len() - usize::from(is_table);
-    let mut printer = Printer::stdout(format, &COLUMNS[..width])?;
-    let mut notes = Vec::new();
+    let (mut records, mut notes) = (Vec::new(), Vec::new());
     for table in tables {
         let none = table.candidates.is_empty().then_some(None);
         for candidate in table.candidates.iter().map(Some).chain(none) {
             let problems = candidate.map_or_else(|| vec![no_candidate(table)], |c| c.problems.clone());
             notes.extend(problems.iter().map(|problem| format!("{}: {problem}", table.table)));
-            let mut record = record(table, candidate, problems);
-            record.truncate(width);
-            printer.push(record)?;
+            records.push(record(table, candidate).with("problems", problems));
         }
     }
-    printer.finish()?;
-    if is_table {
+    print_report(format, &COLUMNS, records)?;
+    if format == OutputFormat::Table {
         for note in notes {
             eprintln!("{note}");
         }
@@ -148,22 +141,20 @@ fn no_candidate(table: &TableDrStatus) -> String {
     )
 }
 
-fn record(table: &TableDrStatus, candidate: Option<&Candidate>, problems: Vec<String>) -> Vec<Value> {
-    let ownership = &table.ownership;
-    vec![
-        table.table.as_str().into(),
-        ownership.mode.to_string().into(),
-        ownership.owner.as_str().into(),
-        ownership.epoch_number().into(),
-        table.owner_reachable.into(),
-        ownership.switching_to.clone().into(),
-        candidate.map(|candidate| candidate.region.as_str()).into(),
-        candidate.is_some_and(|candidate| candidate.safe).into(),
-        candidate.and_then(|candidate| candidate.rpo).map(millis).into(),
-        table.max_rpo.map(millis).into(),
-        candidate.and_then(complete_through).into(),
-        problems.into(),
-    ]
+fn record(table: &TableDrStatus, candidate: Option<&Candidate>) -> Record {
+    let ownership = Ownership::of(table);
+    Record::of(table)
+        .without("ownership")
+        .with("mode", ownership.mode.to_string())
+        .with("epoch", ownership.epoch_number())
+        .with("owner", ownership.owner)
+        .with("switching_to", ownership.switching_to)
+        .without("candidates")
+        .with_part("", candidate)
+        .renamed("region", "candidate")
+        .with("safe", candidate.is_some_and(|candidate| candidate.safe))
+        .without("complete_through_ms")
+        .with("complete_through", candidate.and_then(complete_through))
 }
 
 pub(super) fn millis(duration: Duration) -> u64 {

@@ -12,14 +12,14 @@ pub(crate) use verify::compare;
 
 use crate::context::Context;
 use crate::failure::{ExitStatus, Failure, Result};
-use crate::output::{OutputFormat, Printer, print_record};
-use crate::syntax::time::{duration_arg, format_time};
+use crate::output::{OutputFormat, Printer, Record, print_record, print_report};
+use crate::syntax::time::duration_arg;
 use clap::{Args, Subcommand};
 use futures::StreamExt;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, ClientError, Consistency, ErrorKind, LinkStatus, Ownership};
+use tidemark_client::{Admin, ClientError, Consistency, ErrorKind, LinkStatus, Ownership, StreamState};
 
 /// The default timeout of `wait`.
 const WAIT: Duration = Duration::from_secs(60);
@@ -28,6 +28,18 @@ const POLL: Duration = Duration::from_millis(200);
 const LAST_POLL: Duration = Duration::from_secs(3);
 /// How many tables `wait --all` polls at the same time.
 const WAITS_MAX: usize = 16;
+/// The fields of a link that fit in a table, among them the watermark that operators compare with the time of an
+/// outage.
+const COLUMNS: [&str; 8] = [
+    "table",
+    "peer",
+    "owner",
+    "state",
+    "lag_ms",
+    "backlog_bytes",
+    "rpo_ms",
+    "complete_through",
+];
 
 /// The `replication` subcommands.
 #[derive(Debug, Subcommand)]
@@ -178,19 +190,11 @@ async fn show(status: Status, context: &Context) -> Result<()> {
         return show_tablets(&links, context);
     }
     let tables = admin.list_tables_with(Consistency::Local).await?;
-    let named = fields(context.format, &LinkStatus::default(), None);
-    let columns: Vec<&str> = named.iter().map(|(name, _)| *name).collect();
-    let mut printer = Printer::stdout(context.format, &columns)?;
-    for link in &links {
+    let records = links.iter().map(|link| {
         let table = tables.iter().find(|table| table.name == link.table);
-        printer.push(
-            fields(context.format, link, table.and_then(|table| table.ownership.as_ref()))
-                .into_iter()
-                .map(|(_, value)| value)
-                .collect(),
-        )?;
-    }
-    printer.finish()?;
+        record(context.format, link, table.and_then(|table| table.ownership.as_ref()))
+    });
+    print_report(context.format, &COLUMNS, records)?;
     let notes: Vec<(String, Value)> = links.iter().flat_map(notes).collect();
     if context.format == OutputFormat::Table && !notes.is_empty() {
         println!();
@@ -246,65 +250,19 @@ fn notes(link: &LinkStatus) -> Vec<(String, Value)> {
         .collect()
 }
 
-/// The output fields of a link. The table format shows only those that fit, among them the watermark that operators
-/// compare with the time of an outage.
-fn fields(format: OutputFormat, link: &LinkStatus, ownership: Option<&Ownership>) -> Vec<(&'static str, Value)> {
+/// The output fields of a link: those of the message, the table's owner, and the sync round as `copy_*`.
+fn record(format: OutputFormat, link: &LinkStatus, ownership: Option<&Ownership>) -> Record {
     let sync = link.sync.as_ref();
-    let mut fields = vec![
-        ("table", link.table.as_str().into()),
-        ("peer", link.peer.as_str().into()),
-        ("mode", ownership.map(|ownership| ownership.mode.to_string()).into()),
-        ("owner", ownership.map(|ownership| ownership.owner.as_str()).into()),
-        ("state", link.state.as_str().into()),
-        ("lag_ms", lag_value(format, link.lag_ms, link.lag_exact)),
-        ("lag_exact", link.lag_exact.into()),
-        ("backlog_records", link.backlog_records.into()),
-        ("backlog_bytes", link.backlog_bytes.into()),
-        ("backlog_node_bytes", link.backlog_node_bytes.into()),
-        ("backlog_budget_bytes", link.backlog_budget_bytes.into()),
-        ("backlog_seconds_left", link.backlog_seconds_left.into()),
-        ("acknowledged_through", time(link.acknowledged_micros)),
-        ("rpo_ms", lag_value(format, link.rpo_ms, link.rpo_exact)),
-        ("rpo_exact", link.rpo_exact.into()),
-        ("applied_through", time(link.applied_micros)),
-        ("complete_through", time(link.complete_micros)),
-        ("rows_shipped", link.rows_shipped.into()),
-        ("rows_applied", link.rows_applied.into()),
-        ("rows_quarantined", link.rows_quarantined.into()),
-        ("clock_offset_ms", link.clock_offset_ms.into()),
-        ("incomplete", link.incomplete.into()),
-        ("copy_percent", sync.map(|sync| sync.fraction_ppm / 10_000).into()),
-        ("copy_bytes_sent", sync.map(|sync| sync.bytes_sent).into()),
-        ("copy_seconds_left", sync.and_then(|sync| sync.seconds_left).into()),
-        ("copy_waiting_for", sync.map(|sync| sync.waiting_for.join(", ")).into()),
-        ("salvaged_cells", link.salvaged_cells.into()),
-        ("cause", link.cause.as_str().into()),
-        ("action", link.action.as_str().into()),
-        ("schema_pending", link.schema_pending.clone().into()),
-        ("warning", link.warning.as_str().into()),
-    ];
-    if format == OutputFormat::Table {
-        let shown = [
-            "table",
-            "peer",
-            "owner",
-            "state",
-            "lag_ms",
-            "backlog_bytes",
-            "rpo_ms",
-            "complete_through",
-        ];
-        fields.retain(|(name, _)| shown.contains(name));
-    }
-    fields
-}
-
-/// Formats a watermark, or null if it is unknown.
-fn time(micros: i64) -> Value {
-    match micros {
-        0 => Value::Null,
-        micros => format_time(micros).into(),
-    }
+    Record::of(link)
+        .without("streams")
+        .with("mode", ownership.map(|ownership| ownership.mode.to_string()))
+        .with("owner", ownership.map(|ownership| ownership.owner.as_str()))
+        .with("lag_ms", lag_value(format, link.lag_ms, link.lag_exact))
+        .with("rpo_ms", lag_value(format, link.rpo_ms, link.rpo_exact))
+        .without("sync")
+        .with_part("copy_", sync)
+        .with("copy_percent", sync.map(|sync| sync.fraction_ppm / 10_000))
+        .with("copy_waiting_for", sync.map(|sync| sync.waiting_for.join(", ")))
 }
 
 fn show_tablets(links: &[LinkStatus], context: &Context) -> Result<()> {
@@ -319,23 +277,10 @@ fn show_tablets(links: &[LinkStatus], context: &Context) -> Result<()> {
         "backlog_bytes",
         "cause",
     ];
-    let mut printer = Printer::stdout(context.format, &columns)?;
-    for link in links {
-        for stream in &link.streams {
-            printer.push(vec![
-                link.table.as_str().into(),
-                link.peer.as_str().into(),
-                stream.tablet.into(),
-                stream.state.as_str().into(),
-                lag_value(context.format, stream.lag_ms, stream.lag_exact),
-                stream.lag_exact.into(),
-                stream.backlog_records.into(),
-                stream.backlog_bytes.into(),
-                stream.cause.as_str().into(),
-            ])?;
-        }
-    }
-    printer.finish()
+    let streams = links.iter().flat_map(|link| &link.streams);
+    let records = streams
+        .map(|stream| Record::of(stream).with("lag_ms", lag_value(context.format, stream.lag_ms, stream.lag_exact)));
+    print_report(context.format, &columns, records)
 }
 
 /// Formats a lag. Tables mark an upper bound with `<=`. Other formats keep the number and rely on the `_exact` field.
@@ -366,7 +311,7 @@ fn has_arrived(link: &LinkStatus, max_lag: Duration, waited: Duration) -> bool {
 
 /// An expired link never catches up by itself.
 fn fail_if_expired(links: &[LinkStatus]) -> Result<()> {
-    let Some(link) = links.iter().find(|link| link.state == "EXPIRED") else {
+    let Some(link) = links.iter().find(|link| link.state() == StreamState::Expired) else {
         return Ok(());
     };
     let message = format!(
@@ -462,7 +407,6 @@ async fn wait_for(admin: &Admin, table: &str, wait: &Wait, started: Instant, con
         if started.elapsed() + POLL > timeout {
             let LinkStatus {
                 peer,
-                state,
                 lag_ms,
                 lag_exact,
                 cause,
@@ -474,7 +418,7 @@ async fn wait_for(admin: &Admin, table: &str, wait: &Wait, started: Instant, con
             } else {
                 format!(": {cause}")
             };
-            let lag = describe_lag(*lag_ms, *lag_exact);
+            let (lag, state) = (describe_lag(*lag_ms, *lag_exact), behind.state());
             let message = format!("timed out: {peer} is {lag} behind on {table}, link is {state}{because}");
             return Err(Failure::new(ExitStatus::Unavailable, message)
                 .hint(action.as_str())
@@ -487,44 +431,71 @@ async fn wait_for(admin: &Admin, table: &str, wait: &Wait, started: Instant, con
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+    use tidemark_client::SyncStatus;
 
     #[test]
     fn wait_ends_only_when_the_peer_has_the_earlier_writes() {
-        let link = |state: &str, lag_ms, peer_rows_quarantined| LinkStatus {
+        let link = |state: StreamState, lag_ms, peer_rows_quarantined| LinkStatus {
             state: state.into(),
             lag_ms,
             peer_rows_quarantined,
             ..LinkStatus::default()
         };
         let arrived = |link, waited_ms| has_arrived(&link, Duration::from_secs(1), Duration::from_millis(waited_ms));
-        assert!(arrived(link("STREAMING", 0, 0), 0) && arrived(link("STREAMING", 300, 0), 400));
+        assert!(arrived(link(StreamState::Streaming, 0, 0), 0) && arrived(link(StreamState::Streaming, 300, 0), 400));
         assert!(
-            !arrived(link("STREAMING", 300, 0), 200),
+            !arrived(link(StreamState::Streaming, 300, 0), 200),
             "a write is older than the wait"
         );
-        assert!(!arrived(link("STREAMING", 1_001, 0), 9_000));
-        assert!(!arrived(link("STREAMING", 5, 1), 9_000) && !arrived(link("CONNECTING", 0, 0), 9_000));
+        assert!(!arrived(link(StreamState::Streaming, 1_001, 0), 9_000));
+        assert!(
+            !arrived(link(StreamState::Streaming, 5, 1), 9_000) && !arrived(link(StreamState::Connecting, 0, 0), 9_000)
+        );
     }
 
     #[test]
     fn every_format_shows_complete_through() {
         let link = LinkStatus {
-            complete_micros: 1_386_018_900_000_000,
+            complete_through_micros: 1_386_018_900_000_000,
             ..LinkStatus::default()
         };
-        let complete = ("complete_through", Value::from("2013-12-02T21:15:00Z"));
-        for format in [
-            OutputFormat::Table,
-            OutputFormat::Json,
-            OutputFormat::Jsonl,
-            OutputFormat::Csv,
-        ] {
-            let fields = fields(format, &link, None);
-            assert!(fields.contains(&complete), "{format:?}");
-            let programs = format != OutputFormat::Table;
-            for name in ["acknowledged_through", "applied_through"] {
-                assert_eq!(fields.contains(&(name, Value::Null)), programs, "{format:?} {name}");
-            }
+        assert!(COLUMNS.contains(&"complete_through"));
+        let values = record(OutputFormat::Table, &link, None).values(&["complete_through", "applied_through"]);
+        assert_eq!(json!(values), json!(["2013-12-02T21:15:00Z", null]));
+    }
+
+    /// Scripts read these fields, and their names come from admin.proto.
+    #[test]
+    fn the_json_of_a_link_keeps_its_names_and_types() {
+        let link = LinkStatus {
+            state: StreamState::Bootstrapping.into(),
+            backlog_budget_bytes: Some(9),
+            backlog_seconds_left: Some(8),
+            acknowledged_through_micros: 1_000_000,
+            applied_through_micros: 2_000_000,
+            clock_offset_ms: Some(-7),
+            sync: Some(SyncStatus {
+                fraction_ppm: 370_000,
+                seconds_left: Some(6),
+                waiting_for: vec!["a".into(), "b".into()],
+                ..SyncStatus::default()
+            }),
+            ..LinkStatus::default()
+        };
+        let expected = [
+            json!({"table": "", "peer": "", "state": "BOOTSTRAPPING", "cause": "", "action": "", "warning": ""}),
+            json!({"lag_ms": 0, "lag_exact": false, "rpo_ms": 0, "rpo_exact": false, "clock_offset_ms": -7}),
+            json!({"backlog_records": 0, "backlog_bytes": 0, "backlog_node_bytes": 0}),
+            json!({"backlog_budget_bytes": 9, "backlog_seconds_left": 8}),
+            json!({"acknowledged_through": "1970-01-01T00:00:01Z", "applied_through": "1970-01-01T00:00:02Z"}),
+            json!({"rows_shipped": 0, "rows_applied": 0, "rows_quarantined": 0, "salvaged_cells": 0}),
+            json!({"copy_percent": 37, "copy_bytes_sent": 0, "copy_seconds_left": 6, "copy_waiting_for": "a, b"}),
+            json!({"incomplete": false, "schema_pending": []}),
+        ];
+        for (name, value) in expected.iter().flat_map(|group| group.as_object().unwrap()) {
+            let shown = record(OutputFormat::Json, &link, None).values(&[name.as_str()]);
+            assert_eq!(&shown[0], value, "{name}");
         }
     }
 

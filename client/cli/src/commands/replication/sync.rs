@@ -219,10 +219,10 @@ async fn report_salvage(admin: &Admin, link: &LinkStatus, context: &Context) -> 
 
 /// The size of the region's salvage list. The status of a link that is not shipping may lack some tablet's count.
 async fn salvaged_cells(admin: &Admin, link: &LinkStatus) -> Option<u64> {
-    match link.state.as_str() {
-        "STREAMING" | "LAGGING" => Some(link.salvaged_cells),
-        _ => salvage::count(admin, &link.table).await.ok(),
+    if link.is_shipping() {
+        return Some(link.salvaged_cells);
     }
+    salvage::count(admin, &link.table).await.ok()
 }
 
 async fn salvaged_at(peer: &Peer, table: &str, context: &Context) -> Option<u64> {

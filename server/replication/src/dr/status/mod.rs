@@ -12,36 +12,7 @@ use std::time::Duration;
 use tidemark_base::ReplicationMode;
 use tidemark_catalog::Ownership;
 use tidemark_proto::replication::{LinkFacts, Outage, TableFacts};
-
-/// A table's owner, and whether its other regions could take over now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DrStatus {
-    /// Table name.
-    pub table: String,
-    /// The owner, as this region knows it.
-    pub ownership: Ownership,
-    /// False if the owner did not respond, or has lost the quorum of its catalog or of one of the table's tablets.
-    pub owner_reachable: bool,
-    /// The regions other than the owner, by name.
-    pub candidates: Vec<Candidate>,
-    /// The table's `max-rpo`.
-    pub max_rpo_ms: Option<u64>,
-}
-
-/// A region that could take over from the owner.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Candidate {
-    /// Region name.
-    pub region: String,
-    /// It has a complete copy, can take writes, and lacks no more than the limit. False if any of that is unknown.
-    pub safe: bool,
-    /// The owner's writes of this many milliseconds may be missing there; `None` if unknown.
-    pub rpo_ms: Option<u64>,
-    /// It has every write that the owner made before this time, in milliseconds since the Unix epoch; 0 if unknown.
-    pub complete_through_ms: u64,
-    /// Why it is not safe, each with the next step.
-    pub problems: Vec<String>,
-}
+use tidemark_proto::v1::{self, Candidate, TableDrStatus};
 
 /// What this region would lack after a failover.
 #[derive(Clone, Debug)]
@@ -82,14 +53,14 @@ pub(crate) struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    pub(crate) fn status(&self) -> DrStatus {
+    pub(crate) fn status(&self) -> TableDrStatus {
         let reported = self.responses.keys().filter_map(|region| self.facts(region));
         let linked = reported.flat_map(|facts| &facts.links).map(|link| link.peer.as_str());
         let mut regions: BTreeSet<&str> = self.responses.keys().copied().chain(linked).collect();
         regions.remove(self.owner());
-        DrStatus {
+        TableDrStatus {
             table: self.table.to_owned(),
-            ownership: self.ownership.clone(),
+            ownership: Some(wire_ownership(self.ownership)),
             owner_reachable: self.is_owner_reachable(),
             candidates: regions.into_iter().map(|region| self.candidate(region)).collect(),
             max_rpo_ms: self.max_rpo_ms,
@@ -289,5 +260,25 @@ impl Survey<'_> {
         Some(format!(
             "{problem}; run in {region}: tidemark replication status {table}"
         ))
+    }
+}
+
+/// A table's owner, as reports and responses show it.
+pub fn wire_ownership(ownership: &Ownership) -> v1::Ownership {
+    let mode = match ownership.mode {
+        ReplicationMode::ActiveActive => v1::ReplicationMode::ActiveActive,
+        ReplicationMode::ActivePassive => v1::ReplicationMode::ActivePassive,
+    };
+    let switchover = ownership.switchover.as_ref();
+    v1::Ownership {
+        mode: mode.into(),
+        owner: ownership.owner_name.clone(),
+        epoch: ownership.epoch,
+        switching_to: switchover.map(|switchover| switchover.to.clone()).unwrap_or_default(),
+        failback: ownership.failback.is_pending().then(|| v1::Failback {
+            to: ownership.failback.to.clone(),
+            drill: ownership.failback.drill,
+            throttle_ms: ownership.failback.throttle_ms,
+        }),
     }
 }

@@ -1,6 +1,6 @@
 //! What a region reports about its own ability to take over: the reply to [`crate::PeerCall::DrStatus`].
 
-use crate::status::report::{LinkReport, StreamState};
+use crate::status::report::{LinkStatus, StreamState};
 use std::collections::BTreeSet;
 use tidemark_base::CopyUse;
 use tidemark_catalog::{CatalogView, TableRecord};
@@ -15,7 +15,7 @@ pub(crate) fn continues(now: &Outage, earlier: &Outage) -> bool {
 pub(crate) struct Observation {
     /// When it began, on the wall clock.
     pub(crate) started_ms: u64,
-    pub(crate) links: Vec<LinkReport>,
+    pub(crate) links: Vec<LinkStatus>,
     /// The tablets whose leader can write.
     pub(crate) writable: BTreeSet<u64>,
     /// The tablets that have a leader with a quorum.
@@ -65,45 +65,42 @@ pub(crate) fn table_facts(view: &CatalogView, table: &TableRecord, observed: Opt
     }
 }
 
-pub(super) fn link_facts(here: &str, link: &LinkReport, started_ms: u64) -> LinkFacts {
-    let (table, peer, incoming) = (&link.table, &link.peer, &link.incoming);
+pub(super) fn link_facts(here: &str, link: &LinkStatus, started_ms: u64) -> LinkFacts {
+    let (table, peer) = (&link.table, &link.peer);
     let explain = |problem: String| format!("{problem}; run in {here}: tidemark replication status {table}");
     let mut problems = Vec::new();
     if link.broken {
         problems.push(explain(format!("the link of {here} with {peer} needs a resync")));
     }
-    if incoming.rows_quarantined > 0 {
+    if link.rows_quarantined > 0 {
         problems.push(format!(
             "{} row mutations of {peer} are in quarantine in {here}; run there: tidemark replication quarantine \
              list {table}",
-            incoming.rows_quarantined
+            link.rows_quarantined
         ));
     }
     if !link.schema_pending.is_empty() {
         let pending = link.schema_pending.join(", ");
         problems.push(explain(format!("schema changes are pending: {pending}")));
     }
-    let streams = link.state <= StreamState::Lagging;
-    let state = link.state.as_str_name();
+    let streams = link.is_shipping();
+    let state = link.state();
     let stalled = (!streams).then(|| explain(format!("the link from {here} to {peer} is {state}")));
     // The RPO is kept in memory. After a restart, only the durable watermark tells what is missing.
-    let watermark_ms = u64::try_from(incoming.complete_micros / 1_000).unwrap_or(0);
-    let (rpo_ms, complete_through_ms) = match (incoming.rpo_exact, watermark_ms) {
+    let watermark_ms = u64::try_from(link.complete_through_micros / 1_000).unwrap_or(0);
+    let (rpo_ms, complete_through_ms) = match (link.rpo_exact, watermark_ms) {
         (false, 0) => (None, 0),
-        (false, _) => (
-            Some(incoming.rpo_ms.min(age_ms(watermark_ms, started_ms))),
-            watermark_ms,
-        ),
-        (true, 0) => (Some(incoming.rpo_ms), started_ms.saturating_sub(incoming.rpo_ms)),
-        (true, _) => (Some(incoming.rpo_ms), watermark_ms),
+        (false, _) => (Some(link.rpo_ms.min(age_ms(watermark_ms, started_ms))), watermark_ms),
+        (true, 0) => (Some(link.rpo_ms), started_ms.saturating_sub(link.rpo_ms)),
+        (true, _) => (Some(link.rpo_ms), watermark_ms),
     };
     LinkFacts {
         peer: peer.clone(),
         rpo_ms,
         complete_through_ms,
-        lag_ms: (streams && link.outgoing.lag_exact).then_some(link.outgoing.lag_ms),
+        lag_ms: (streams && link.lag_exact).then_some(link.lag_ms),
         stalled,
-        needs_resync: link.broken || link.state == StreamState::Expired,
+        needs_resync: link.broken || link.state() == StreamState::Expired,
         problems,
     }
 }

@@ -1,35 +1,22 @@
 //! Tests of the decision. East owns the table in epoch 5.
 
 use super::*;
-use crate::status::report::{IncomingTotals, LinkReport, OutgoingReport, StreamState};
+use crate::status::report::{LinkStatus, StreamState};
 
 const NOW_MS: u64 = 1_000_000;
 
-fn link(peer: &str) -> LinkReport {
-    LinkReport {
+fn link(peer: &str) -> LinkStatus {
+    LinkStatus {
         table: "t".into(),
         peer: peer.into(),
-        state: StreamState::Streaming,
-        cause: String::new(),
-        action: String::new(),
-        warning: String::new(),
-        sync: None,
-        salvaged_cells: 0,
-        incomplete: false,
-        broken: false,
-        schema_pending: Vec::new(),
-        outgoing: OutgoingReport::default(),
-        incoming: IncomingTotals {
-            rpo_ms: 300,
-            rpo_exact: true,
-            ..IncomingTotals::default()
-        },
-        streams: Vec::new(),
-        rpo_exceeded: false,
+        state: StreamState::Streaming.into(),
+        rpo_ms: 300,
+        rpo_exact: true,
+        ..LinkStatus::default()
     }
 }
 
-fn facts(here: &str, links: &[LinkReport]) -> TableFacts {
+fn facts(here: &str, links: &[LinkStatus]) -> TableFacts {
     TableFacts {
         epoch: 5,
         links: links
@@ -40,7 +27,7 @@ fn facts(here: &str, links: &[LinkReport]) -> TableFacts {
     }
 }
 
-fn decide(max_rpo_ms: Option<u64>, responses: &[(&str, Response<'_>)]) -> DrStatus {
+fn decide(max_rpo_ms: Option<u64>, responses: &[(&str, Response<'_>)]) -> TableDrStatus {
     decide_again(None, max_rpo_ms, responses).0
 }
 
@@ -49,7 +36,7 @@ fn decide_again(
     earlier_outage: Option<&Outage>,
     max_rpo_ms: Option<u64>,
     responses: &[(&str, Response<'_>)],
-) -> (DrStatus, bool) {
+) -> (TableDrStatus, bool) {
     let ownership = Ownership {
         owner_name: "east".into(),
         epoch: 5,
@@ -76,10 +63,10 @@ fn west(east: &TableFacts, west: &TableFacts, max_rpo_ms: Option<u64>) -> Candid
 fn any_defect_on_either_side_of_the_link_is_unsafe() {
     let (owner, standby) = (facts("east", &[link("west")]), facts("west", &[link("east")]));
     assert_eq!(west(&owner, &standby, None).problems, [""; 0]);
-    let defects: [fn(&mut LinkReport); 4] = [
+    let defects: [fn(&mut LinkStatus); 4] = [
         |link| link.broken = true,
-        |link| link.state = StreamState::Paused,
-        |link| link.incoming.rows_quarantined = 1,
+        |link| link.set_state(StreamState::Paused),
+        |link| link.rows_quarantined = 1,
         |link| link.schema_pending.push("family m in west".into()),
     ];
     for (index, defect) in defects.into_iter().enumerate() {
@@ -107,7 +94,7 @@ fn the_rpo_must_be_known_and_within_the_limit() {
     let owner = facts("east", &[link("west")]);
     let is_safe = |rpo_ms, rpo_exact, max_rpo_ms| {
         let mut to_east = link("east");
-        (to_east.incoming.rpo_ms, to_east.incoming.rpo_exact) = (rpo_ms, rpo_exact);
+        (to_east.rpo_ms, to_east.rpo_exact) = (rpo_ms, rpo_exact);
         west(&owner, &facts("west", &[to_east]), max_rpo_ms).safe
     };
     assert!(is_safe(10_000, true, None) && !is_safe(10_001, true, None));
@@ -138,13 +125,12 @@ fn a_region_that_was_not_asked_or_did_not_respond_is_unsafe() {
 
 #[test]
 fn a_restarted_standby_of_a_lost_owner_shows_its_durable_watermark() {
-    let mut to_east = link("east");
-    to_east.state = StreamState::Blocked;
-    to_east.incoming = IncomingTotals {
+    let to_east = LinkStatus {
+        state: StreamState::Blocked.into(),
         rpo_ms: 900_000,
         rpo_exact: false,
-        complete_micros: (NOW_MS as i64 - 4_000) * 1_000,
-        ..IncomingTotals::default()
+        complete_through_micros: (NOW_MS as i64 - 4_000) * 1_000,
+        ..link("east")
     };
     let standby = facts("west", &[to_east]);
     let responses = [
@@ -186,13 +172,13 @@ fn an_owner_is_gone_only_if_the_same_group_stays_without_a_leader() {
 #[test]
 fn a_switchover_needs_a_link_that_has_not_expired() {
     let standby = facts("west", &[link("east")]);
-    let can_switch_over = |links: &[LinkReport]| {
+    let can_switch_over = |links: &[LinkStatus]| {
         let owner = facts("east", links);
         let responses = [("east", Response::Facts(&owner)), ("west", Response::Facts(&standby))];
         decide_again(None, None, &responses).1
     };
     let mut expired = link("west");
-    expired.state = StreamState::Expired;
+    expired.set_state(StreamState::Expired);
     assert!(can_switch_over(&[link("west")]));
     assert!(!can_switch_over(&[expired]) && !can_switch_over(&[]));
 }

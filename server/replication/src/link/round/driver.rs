@@ -9,7 +9,7 @@ use crate::call::{PeerCall, call_peer};
 use crate::link::admin::{LinkAdmin, known_peer};
 use crate::link::location::Location;
 use crate::protocol::RegionIdentity;
-use crate::status::report::LinkReport;
+use crate::status::report::LinkStatus;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -113,7 +113,7 @@ impl Driver {
     }
 
     /// Adds the warnings about the table's latest round to the status of a link.
-    pub(crate) fn annotate(&self, view: &CatalogView, report: &mut LinkReport) {
+    pub(crate) fn annotate(&self, view: &CatalogView, report: &mut LinkStatus) {
         let Some(table) = view.table(&report.table) else { return };
         if let (Some(round), Some((id, error))) = (table.unfinished_round(), self.failures.lock().get(&table.id))
             && round.id == *id

@@ -21,7 +21,7 @@ use tidemark_catalog::{
 use tidemark_consensus::testing::MemoryNetwork;
 use tidemark_consensus::{ConsensusSettings, Host, HostOptions, MemoryLog};
 use tidemark_replication::{
-    FamilyQuery, LinkReport, NodeReport, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable,
+    FamilyQuery, LinkStatus, NodeReport, PeerConnector, PeerIdentity, PeerLink, RegionIdentity, ReleaseTable,
     ReplicationSettings, Replicator, ReplicatorOptions, Ship, Shipped, TabletAccess,
 };
 use tidemark_replication::{PeerCall, PeerReply, ShipCopy, TabletCall, TabletReply, tablet_call};
@@ -659,13 +659,13 @@ impl Region {
         sum
     }
 
-    pub async fn status(&self, table: &str) -> LinkReport {
+    pub async fn status(&self, table: &str) -> LinkStatus {
         let mut links = self.replicator.status(Some(table), true).await.unwrap();
         assert_eq!(links.len(), 1, "one link");
         links.remove(0)
     }
 
-    pub async fn status_with(&self, table: &str, peer: &str) -> LinkReport {
+    pub async fn status_with(&self, table: &str, peer: &str) -> LinkStatus {
         let links = self.replicator.status(Some(table), true).await.unwrap();
         links
             .into_iter()
@@ -674,7 +674,7 @@ impl Region {
     }
 
     /// Waits until the link's status satisfies `predicate`.
-    pub async fn until_status(&self, table: &str, what: &str, predicate: impl Fn(&LinkReport) -> bool) -> LinkReport {
+    pub async fn until_status(&self, table: &str, what: &str, predicate: impl Fn(&LinkStatus) -> bool) -> LinkStatus {
         let deadline = self.clock.monotonic() + TIMEOUT;
         loop {
             let status = self.status(table).await;
@@ -845,10 +845,7 @@ pub async fn until_equal(table: &str, regions: &[&Region]) {
 async fn settled(table: &str, regions: &[&Region]) -> bool {
     for region in regions {
         let links = region.replicator.status(Some(table), false).await.unwrap();
-        if links
-            .iter()
-            .any(|link| link.outgoing.lag_ms > 0 || !link.outgoing.lag_exact)
-        {
+        if links.iter().any(|link| link.lag_ms > 0 || !link.lag_exact) {
             return false;
         }
     }

@@ -123,8 +123,8 @@ async fn a_link_needs_both_grants_and_survives_their_absence() {
         .await;
         let link = link(node).await;
         assert_eq!(
-            (&link.state.to_lowercase()[..], link.broken),
-            ("blocked", false),
+            (link.state(), link.broken),
+            (v1::StreamState::Blocked, false),
             "{link:?}"
         );
     }

@@ -4,7 +4,7 @@ use super::{EAST, WEST, put_rows};
 use anyhow::{Result, ensure};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
-use tidemark_client::{RowMutation, Timestamp};
+use tidemark_client::{RowMutation, StreamState, Timestamp};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{RegionSpec, WorldOptions};
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, run_test};
@@ -91,7 +91,10 @@ async fn disk_space_returns_after_catching_up_and_after_expiry() {
         overwrite(&cluster, 21).await?;
         wait_for("the link to expire", TIMEOUT, || async {
             let link = cluster.link(EAST).await?;
-            ensure!(link.state == "EXPIRED" && link.action.contains("resync"), "{link:?}");
+            ensure!(
+                link.state() == StreamState::Expired && link.action.contains("resync"),
+                "{link:?}"
+            );
             Ok(Some(()))
         })
         .await?;
@@ -114,8 +117,9 @@ async fn a_quiescent_link_reports_exact_values_and_notices_a_dead_peer() {
         for region in [EAST, WEST] {
             wait_for("the times of an idle link to advance", TIMEOUT, || async {
                 let link = cluster.link(region).await?;
-                let is_exact = link.state == "STREAMING" && link.lag_ms == 0 && link.lag_exact && link.rpo_exact;
-                let through = link.complete_micros.min(link.acknowledged_micros);
+                let is_exact =
+                    link.state() == StreamState::Streaming && link.lag_ms == 0 && link.lag_exact && link.rpo_exact;
+                let through = link.complete_through_micros.min(link.acknowledged_through_micros);
                 ensure!(is_exact && through > idle_micros && link.rpo_ms < 5_000, "{link:?}");
                 Ok(Some(()))
             })

@@ -4,7 +4,9 @@
 use super::{EAST, WEST, both_regions, expect_rows, put_rows, report_failover, row, wait_write_in};
 use anyhow::{Context, Result, ensure};
 use std::time::{Duration, Instant};
-use tidemark_client::{Client, ClientOptions, LinkStatus, Reason, RetryPolicy, RowMutation, Timestamp, TimestampRange};
+use tidemark_client::{
+    Client, ClientOptions, LinkStatus, Reason, RetryPolicy, RowMutation, StreamState, Timestamp, TimestampRange,
+};
 use tidemark_harness::fake_clock::{self, FakeClock};
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{World, WorldOptions};
@@ -165,7 +167,7 @@ async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
         let began = Timestamp::now().as_micros();
         wait_for("west's watermark to advance", TIMEOUT, || async {
             let link = cluster.link(WEST).await?;
-            Ok((link.rpo_exact && link.complete_micros > began).then_some(()))
+            Ok((link.rpo_exact && link.complete_through_micros > began).then_some(()))
         })
         .await?;
         // On a loaded machine, the write below may come after the eight seconds have passed.
@@ -179,7 +181,7 @@ async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
                 .admin()
                 .replication_status(Some(TABLE), true)
                 .await?;
-            let is_paused = |link: &LinkStatus| link.streams.iter().all(|stream| stream.state == "PAUSED");
+            let is_paused = |link: &LinkStatus| link.streams.iter().all(|stream| stream.state() == StreamState::Paused);
             Ok(links.iter().all(is_paused).then_some(()))
         })
         .await?;
@@ -201,11 +203,11 @@ async fn a_corrected_clock_leaves_no_watermark_past_a_missing_write() {
 /// Waits until west's watermarks are known, and checks that they are not after `micros`, or else the present.
 async fn expect_watermarks_before(cluster: &TestCluster, micros: Option<i64>) -> Result<()> {
     let link = wait_for("west's watermarks", TIMEOUT, || async {
-        Ok(Some(cluster.link(WEST).await?).filter(|link| link.complete_micros > 0))
+        Ok(Some(cluster.link(WEST).await?).filter(|link| link.complete_through_micros > 0))
     })
     .await?;
-    let ahead_micros =
-        link.applied_micros.max(link.complete_micros) - micros.unwrap_or_else(|| Timestamp::now().as_micros());
+    let ahead_micros = link.applied_through_micros.max(link.complete_through_micros)
+        - micros.unwrap_or_else(|| Timestamp::now().as_micros());
     ensure!(
         ahead_micros <= 0,
         "a watermark is {ahead_micros} microseconds too late: {link:?}"
@@ -268,7 +270,8 @@ async fn expect_recovery(cluster: &TestCluster) -> Result<()> {
     expect_rows(&east, "meter-", 10).await?;
     for region in [EAST, WEST] {
         let link = cluster.link(region).await?;
-        let ahead_micros = link.complete_micros.max(link.acknowledged_micros) - Timestamp::now().as_micros();
+        let ahead_micros =
+            link.complete_through_micros.max(link.acknowledged_through_micros) - Timestamp::now().as_micros();
         ensure!(ahead_micros < 10_000_000, "a watermark is in the future: {link:?}");
     }
     Ok(())

@@ -131,7 +131,7 @@ async fn clients_leave_a_region_in_which_only_some_tablets_have_no_quorum() {
         // All five nodes are voters of the catalog, so it survives the loss of any two.
         let tablets = cluster.clients[EAST].admin().cluster_status(true).await?.tablets;
         let replicas = |key: &str| {
-            let tablet = tablets.iter().find(|tablet| tablet.range.contains(key.as_bytes()));
+            let tablet = tablets.iter().find(|tablet| tablet.contains(key.as_bytes()));
             tablet.map(|tablet| tablet.replicas.clone()).context("no such tablet")
         };
         let (lost, kept) = (replicas(LOST)?, replicas("a")?);

@@ -182,7 +182,7 @@ async fn roll_back_west(cluster: &mut TestCluster, rows: u64) -> Result<()> {
     put_rows(&cluster.table(WEST), "lost-", rows).await?;
     let later = Timestamp::now().as_micros() + 1_000_000;
     wait_for("east to see west's progress", TIMEOUT, || async {
-        Ok((cluster.link(EAST).await?.complete_micros > later).then_some(()))
+        Ok((cluster.link(EAST).await?.complete_through_micros > later).then_some(()))
     })
     .await?;
     cluster.world.regions[WEST].stop_all(TIMEOUT)?;

@@ -5,7 +5,9 @@ use super::{EAST, WEST, both_regions, expect_rows, put_rows, row, wait_blocked, 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::time::Duration;
-use tidemark_client::{Client, Reason, RetryPolicy, RowMutation, RowRange, Table, Timestamp, TimestampRange};
+use tidemark_client::{
+    Client, Reason, RetryPolicy, RowMutation, RowRange, StreamState, SyncPhase, Table, Timestamp, TimestampRange,
+};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::oracle::Acknowledged;
 use tidemark_harness::ready::{http_get, wait_for};
@@ -55,7 +57,7 @@ async fn wait_mid_copy(cluster: &TestCluster, region: usize) -> Result<()> {
         let is_copying = link
             .sync
             .as_ref()
-            .is_some_and(|sync| sync.phase == "COPYING" && sync.bytes_sent > 0);
+            .is_some_and(|sync| sync.phase() == SyncPhase::Copying && sync.bytes_sent > 0);
         ensure!(is_copying, "{link:?}");
         Ok(Some(()))
     })
@@ -298,7 +300,7 @@ async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
             .cli(EAST)?
             .rejected(&unconfirmed, 2, &["unshipped writes", "--yes"])
             .await?;
-        ensure!(cluster.link(EAST).await?.state == "PAUSED");
+        ensure!(cluster.link(EAST).await?.state() == StreamState::Paused);
         run(&cluster, EAST, "replication disable T --yes").await?;
 
         let unseen = RowMutation::new("deleted-unseen").put("n", "level", Timestamp::from_micros(7_000_000), 2.5);

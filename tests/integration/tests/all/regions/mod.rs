@@ -23,7 +23,9 @@ mod verify;
 
 use anyhow::{Result, ensure};
 use std::time::Duration;
-use tidemark_client::{ClientOptions, ClientOptionsBuilder, Filter, RowMutation, ScanRequest, Table, Timestamp};
+use tidemark_client::{
+    ClientOptions, ClientOptionsBuilder, Filter, RowMutation, ScanRequest, StreamState, Table, Timestamp,
+};
 use tidemark_harness::WorldOptions;
 use tidemark_harness::ready::wait_for;
 use tidemark_integration::cluster::{FAMILY, TABLE, TIMEOUT, TestCluster, is_soak};
@@ -127,7 +129,10 @@ async fn wait_blocked(cluster: &TestCluster, region: usize, cause: &str) -> Resu
     );
     wait_for(&what, TIMEOUT, || async {
         let link = cluster.link(region).await?;
-        ensure!(link.state == "BLOCKED" && link.cause.contains(cause), "{link:?}");
+        ensure!(
+            link.state() == StreamState::Blocked && link.cause.contains(cause),
+            "{link:?}"
+        );
         Ok(Some(()))
     })
     .await

@@ -3,6 +3,7 @@
 use super::{EAST, WEST, expect_rows, put_rows};
 use anyhow::ensure;
 use serde_json::Value;
+use tidemark_client::StreamState;
 use tidemark_harness::ready::wait_for;
 use tidemark_harness::{RegionSpec, WorldOptions};
 use tidemark_integration::cluster::{TABLE, TIMEOUT, TestCluster, run_test};
@@ -46,7 +47,7 @@ async fn verify_names_and_repairs_the_rows_that_one_survivor_lacks() {
                 .iter()
                 .filter(|link| link.peer == "west")
                 .flat_map(|link| &link.streams);
-            Ok((streams.filter(|stream| stream.state == "PAUSED").count() == 2).then_some(()))
+            Ok((streams.filter(|stream| stream.state() == StreamState::Paused).count() == 2).then_some(()))
         })
         .await?;
         north.rejected(&verify(&[]), 3, &["paused", "resume"]).await?;

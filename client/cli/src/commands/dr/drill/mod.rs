@@ -19,7 +19,7 @@ use report::Report;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tidemark_client::{Admin, Client, SwitchoverOutcome, TableDrStatus, Verification};
+use tidemark_client::{Admin, Client, Ownership, SwitchoverOutcome, TableDrStatus, Verification};
 
 /// The timeout of one request. It exceeds a switchover's catch-up timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,9 +71,10 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
     let timeout = context.timeout_or(TIMEOUT);
     let admin = context.admin_with_timeout(timeout).await?;
     let status = status_of(&admin, &drill.table).await?;
-    let (from, to) = (status.ownership.owner.clone(), target(&drill, &status)?);
+    let ownership = Ownership::of(&status);
+    let (from, to) = (ownership.owner.clone(), target(&drill, &status)?);
     // The drill's switchovers would replace the record of where the table belongs.
-    if status.ownership.failback.is_some() {
+    if ownership.failback.is_some() {
         let message = format!(
             "{} is not back to normal after a failover or another drill",
             drill.table
@@ -90,7 +91,8 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
     let create = |path: &PathBuf| File::create(path).map_err(|e| Failure::from(e).at(&path.display().to_string()));
     let file = drill.report.as_ref().map(create).transpose()?;
 
-    let rpo = drill.rpo.or(status.max_rpo).unwrap_or(RPO_DEFAULT);
+    let max_rpo = status.max_rpo_ms.map(Duration::from_millis);
+    let rpo = drill.rpo.or(max_rpo).unwrap_or(RPO_DEFAULT);
     let mut report = Report::new(&drill.table, &from, &to, drill.rto, rpo);
     let connected = async {
         check_ready(&status, &to)?;
@@ -99,7 +101,7 @@ pub(super) async fn run(drill: Drill, context: &Context) -> Result<()> {
         Ok::<_, Failure>(client)
     };
     if let Some(client) = report.step("check", connected.await, |_| format!("{to} can take over")) {
-        rehearse(&drill, &client, status.ownership.epoch, &mut report).await?;
+        rehearse(&drill, &client, ownership.epoch, &mut report).await?;
     }
     report.finish();
     let written = file.map_or(Ok(()), |file| report.write_json(file));
@@ -136,10 +138,11 @@ fn target(drill: &Drill, status: &TableDrStatus) -> Result<String> {
 
 fn check_ready(status: &TableDrStatus, to: &str) -> Result<()> {
     let candidate = status.candidates.iter().find(|candidate| candidate.region == to);
-    if let Some(target) = &status.ownership.switching_to {
+    let ownership = Ownership::of(status);
+    if let Some(target) = &ownership.switching_to {
         Err(failed(format!("a switchover to {target} is in progress")))
     } else if !status.owner_reachable {
-        Err(failed(format!("the owner {} does not respond", status.ownership.owner)))
+        Err(failed(format!("the owner {} does not respond", ownership.owner)))
     } else if let Some(candidate) = candidate.filter(|candidate| !candidate.safe) {
         Err(failed(format!(
             "{to} cannot take over: {}",

@@ -5,7 +5,7 @@ use crate::failure::{ExitStatus, Failure, Result};
 use crate::syntax::size::format_size;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidemark_client::{LinkStatus, TableInfo};
+use tidemark_client::{LinkStatus, StreamState, TableInfo};
 
 /// What one region reports about the table.
 #[derive(Clone, Debug, Default)]
@@ -65,7 +65,7 @@ pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<
     let links: Vec<Link<'_>> = (reports.iter())
         .flat_map(|(region, view)| view.links.iter().map(|link| (*region, link)))
         // An expired link with a region that has left the table holds back neither writes nor a switchover.
-        .filter(|(_, link)| views.contains_key(&link.peer) || link.state != "EXPIRED")
+        .filter(|(_, link)| views.contains_key(&link.peer) || link.state() != StreamState::Expired)
         .collect();
     let between = || links.iter().filter(|(_, link)| views.contains_key(&link.peer));
     let is_unlinked = |view: &View| view.links.iter().all(|link| link.peer != task.owner);
@@ -80,10 +80,10 @@ pub(super) fn obstacle(task: &Task, views: &Views, lag_max: Duration) -> Result<
             String::new(),
         )));
     }
-    if let Some(link) = between().find(|(_, link)| link.broken || link.state == "EXPIRED") {
+    if let Some(link) = between().find(|(_, link)| link.broken || link.state() == StreamState::Expired) {
         return Ok(Some(damaged(task, *link, describe(*link))));
     }
-    if let Some(link @ (region, paused)) = links.iter().find(|(_, link)| link.state == "PAUSED") {
+    if let Some(link @ (region, paused)) = links.iter().find(|(_, link)| link.state() == StreamState::Paused) {
         let resume = format!("tidemark replication resume {} --peer {}", task.table, paused.peer);
         return Err(rejected(describe(*link)).hint(format!("run in region {region}: {resume}")));
     }
@@ -208,7 +208,7 @@ fn behind(task: &Task, links: &[Link<'_>], views: &Views, lag_max: Duration) -> 
 }
 
 fn describe((region, link): Link<'_>) -> String {
-    let mut text = format!("the link from {region} to {} is {}", link.peer, link.state);
+    let mut text = format!("the link from {region} to {} is {}", link.peer, link.state());
     let details = std::iter::once(&link.cause).chain(&link.schema_pending);
     text.extend(
         details
@@ -249,7 +249,7 @@ mod tests {
             let peers: Vec<&str> = REGIONS.into_iter().filter(|peer| *peer != region).collect();
             let link = |peer: &&str| LinkStatus {
                 peer: (*peer).to_owned(),
-                state: "STREAMING".into(),
+                state: StreamState::Streaming.into(),
                 ..LinkStatus::default()
             };
             let (mut table, links) = (table(&peers), peers.iter().map(link).collect());
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn what_the_operator_has_changed_is_not_overridden() {
         assert_eq!(
-            verdict(|views| of(views, "west").links[0].state = "PAUSED".into()),
+            verdict(|views| of(views, "west").links[0].set_state(StreamState::Paused)),
             Err(())
         );
         assert_eq!(verdict(|views| ownership(views, "west").failback = None), Err(()));
