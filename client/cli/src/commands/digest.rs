@@ -20,7 +20,7 @@ Examples:
     after_help = "\
 To compare two regions, stop all writers, run tidemark replication wait in both, and pass the same --now to both. \
 If cells expire meanwhile, that time must be after the end of both digests, such as an hour ahead. \
-A large table is read in chunks, and --timeout applies to each chunk."
+A digest may run for longer than --timeout, which applies to each interruption."
 )]
 pub(crate) struct Digest {
     /// Table name

@@ -2,12 +2,10 @@
 
 use crate::rpc::placement::Placement;
 use crate::rpc::retry::Idempotency;
-use crate::rpc::routing::RoutingView;
 use crate::table::Table;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::Arc;
 use tidemark_base::Reason;
 use tokio::time::Instant;
 
@@ -20,20 +18,6 @@ impl Table {
         self.shared
             .probed_placement(&self.name, self.region, idempotency, deadline)
             .await
-    }
-
-    /// The table's routing view for reads, if it can be fetched before the deadline.
-    pub(crate) async fn try_routing(&self, deadline: Instant) -> Option<Arc<RoutingView>> {
-        loop {
-            let route = self.placement(Idempotency::ReadOnly, deadline).await.table;
-            let view = self
-                .shared
-                .request_routing(route, &self.name, Idempotency::ReadOnly, None, deadline);
-            match view.await {
-                Err(failure) if failure.error.reason() == Reason::FailedOver && Instant::now() < deadline => {}
-                view => return view.ok(),
-            }
-        }
     }
 
     /// Groups the indexes of rows by region, and by tablet where the routing is known. Groups keep the order.

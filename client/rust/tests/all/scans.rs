@@ -238,14 +238,14 @@ async fn a_scan_of_a_missing_table_ends_with_its_error() {
 }
 
 #[tokio::test]
-async fn a_digest_that_times_out_is_split_into_chunks() {
+async fn an_interrupted_digest_adds_each_row_once() {
     let region = FakeRegion::start("east", 1, &["row-050"]);
     region.fill(100);
     let table = client_until(&region, Duration::from_secs(4)).await.table("t");
     let whole = table.digest(Vec::new(), Some(Timestamp::from_micros(7))).await.unwrap();
     assert_eq!((whole.rows, whole.cells), (100, 300));
-    // Fewer rows than one tablet has.
-    region.state.lock().digest_rows_max = 30;
+    region.state.lock().scan_breaks = vec![0, 1, 30, 2, 0].into();
+    region.state.lock().scan_ends = vec![4, 0, 1, 20].into();
     let mut seen = Vec::new();
     let observer = |sum: &Digest| seen.push(sum.rows);
     let pieces = table

@@ -10,12 +10,10 @@
 use crate::context::ServiceContext;
 use crate::convert::aggregate::{self as convert, wire_group, wire_position};
 use crate::convert::wire_range;
-use crate::data::query::{Part, Query, Responses, Selection, Sink, truncated};
+use crate::data::query::{Part, Query, Responses, Selection, Sink, Walk, receive};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Forwarding, at_leader, forwarded_request};
-use futures::stream::{FuturesUnordered, StreamExt};
-use std::collections::VecDeque;
+use crate::rpc::forward::forwarded_request;
 use tidemark_base::ReadSpec;
 use tidemark_base::aggregate::{AggregateSpec, Aggregates, PassResult, Passes, Window, pack_groups, unpack_groups};
 use tidemark_base::limits::{AGGREGATE_PASS_BYTES_MAX, AGGREGATE_TABLET_CONCURRENCY};
@@ -112,29 +110,21 @@ impl Aggregation {
         };
         let all = Aggregates::new(self.spec.clone(), &self.query.table.schema, window);
         let mut all = all.with_budget(tablets * bytes_max);
-        let mut parts = VecDeque::from(self.query.parts.clone());
-        let mut running = FuturesUnordered::new();
+        let mut walk = Walk::new(&self.query, AGGREGATE_TABLET_CONCURRENCY, false);
         loop {
-            while running.len() < AGGREGATE_TABLET_CONCURRENCY
-                && let Some(part) = parts.pop_front()
-            {
-                if let Some(part) = Part::of(&part.tablet, &part.ranges, &all.rows()) {
-                    let window = all.window().clone();
-                    running.push(async move { (self.tablet(&part, window, bytes_max).await, part) });
-                }
-            }
-            match running.next().await {
-                Some((Ok(result), _)) => all.merge(result),
-                Some((Err(failure), part)) => {
-                    let children = self.query.after_split(&part, failure)?;
-                    children.into_iter().rev().for_each(|child| parts.push_front(child));
-                }
+            let (rows, window) = (all.rows(), all.window());
+            let start = |part: &Part| {
+                let part = Part::of(&part.tablet, &part.ranges, &rows)?;
+                Some(self.tablet(part, window.clone(), bytes_max))
+            };
+            match walk.next(start).await? {
+                Some((_, result)) => all.merge(result),
                 None => return Ok(all.finish()),
             }
         }
     }
 
-    async fn tablet(&self, part: &Part, window: Window, bytes_max: usize) -> Result<PassResult, Failure> {
+    async fn tablet(&self, part: Part, window: Window, bytes_max: usize) -> Result<PassResult, Failure> {
         let query = &self.query;
         let local = |replica: Tablet| {
             let schema = replica.schema().unwrap_or_else(|| query.table.schema.clone());
@@ -162,12 +152,10 @@ impl Aggregation {
             };
             async move {
                 let request = forwarded_request(&query.context, request, hop);
-                receive(client.aggregate(request).await?.into_inner()).await
+                receive_pass(client.aggregate(request).await?.into_inner()).await
             }
         };
-        let policy = Forwarding::read(query.replicas);
-        let (result, _) = at_leader(&query.context, &query.call, &part.tablet, policy, local, remote).await?;
-        Ok(result)
+        query.read_part(&part, local, remote).await
     }
 
     /// Sends the result of a pass, in at least one message.
@@ -203,17 +191,14 @@ impl Aggregation {
 }
 
 /// Collects a single pass from another node.
-async fn receive(mut messages: Streaming<v1::AggregateResponse>) -> Result<PassResult, Status> {
-    let mut groups = Vec::new();
-    loop {
-        let message = messages.message().await?.ok_or_else(truncated)?;
+async fn receive_pass(messages: Streaming<v1::AggregateResponse>) -> Result<PassResult, Status> {
+    let (mut groups, mut end) = (Vec::new(), None);
+    let add = |message: v1::AggregateResponse| {
         unpack_groups(&message.packed, |key, stats| groups.push((key, stats)))
             .map_err(|e| Status::internal(format!("another node sent {e}")))?;
-        if message.complete {
-            // Dropping an open stream would reset it, and the server limits resets.
-            let _ = messages.message().await;
-            let end = message.resume_at.map(convert::position);
-            return Ok(PassResult { groups, end });
-        }
-    }
+        end = message.resume_at.map(convert::position);
+        Ok(message.complete)
+    };
+    receive(messages, add).await?;
+    Ok(PassResult { groups, end })
 }

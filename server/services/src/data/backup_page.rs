@@ -5,9 +5,8 @@ use crate::convert::{row_ranges, wire_family, wire_range};
 use crate::rpc::admission::ScanPermit;
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader_of_row, forwarded_request};
 use tidemark_base::{CommitTs, Error, ErrorKind, Hlc, Reason, RegionId, RowRange};
-use tidemark_catalog::TabletRecord;
 use tidemark_proto::v1;
 use tidemark_tablet::{BackupMark, BackupPage, BackupPageRequest, BackupPosition, BackupRecord, Tablet};
 
@@ -23,38 +22,8 @@ pub async fn read_backup_page(
     if rows.is_empty() {
         return Err(Error::invalid(Reason::RequestInvalid, "the range to read is empty").into());
     }
-    let mut table = table_with_id(context, &request.table, request.table_id).await?;
-    loop {
-        let first = table.view.overlapping(table.id, &rows).into_iter().next().cloned();
-        let tablet = first.ok_or_else(|| Error::internal("no tablet holds the row"))?;
-        match page(context, call, &request, &tablet, &rows).await {
-            Ok(response) => return Ok(response),
-            Err(failure) => table = context.after_split(call, &table, tablet.id, failure)?,
-        }
-    }
-}
-
-/// Fails with `TABLE_NOT_FOUND` if the name now belongs to a table with another ID.
-pub(super) async fn table_with_id(context: &ServiceContext, name: &str, id: u64) -> Result<TableView, Failure> {
-    let resolve = |table: &TableView| -> Result<TableView, Failure> {
-        if table.id.0 == id {
-            return Ok(table.clone());
-        }
-        let message = format!("the name {} now belongs to another table", table.name);
-        let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
-        Err(error.action("start the backup or restore again").into())
-    };
-    context.with_table(name, resolve).await
-}
-
-async fn page(
-    context: &ServiceContext,
-    call: &Call,
-    request: &v1::ReadBackupPageRequest,
-    tablet: &TabletRecord,
-    rows: &RowRange,
-) -> Result<v1::ReadBackupPageResponse, Failure> {
-    let permit = &ScanPermit::default();
+    let table = table_with_id(context, &request.table, request.table_id).await?;
+    let (request, rows, permit) = (&request, &rows, &ScanPermit::default());
     let local = |replica: Tablet| async move {
         context.read_index_waiters.confirm(&replica).await?;
         let permit = permit.take(&context.admission, &call.principal).await?;
@@ -75,8 +44,21 @@ async fn page(
         Ok(client.read_backup_page(request).await?.into_inner())
     };
     let policy = Forwarding::read(ReplicaChoice::Leader);
-    let (response, _) = at_leader(context, call, tablet, policy, local, remote).await?;
+    let (response, _) = at_leader_of_row(context, call, (table, &rows.start[..]), policy, local, remote).await?;
     Ok(response)
+}
+
+/// Fails with `TABLE_NOT_FOUND` if the name now belongs to a table with another ID.
+pub(super) async fn table_with_id(context: &ServiceContext, name: &str, id: u64) -> Result<TableView, Failure> {
+    let resolve = |table: &TableView| -> Result<TableView, Failure> {
+        if table.id.0 == id {
+            return Ok(table.clone());
+        }
+        let message = format!("the name {} now belongs to another table", table.name);
+        let error = Error::new(ErrorKind::NotFound, Reason::TableNotFound, message);
+        Err(error.action("start the backup or restore again").into())
+    };
+    context.with_table(name, resolve).await
 }
 
 fn mark(wire: &v1::BackupMark) -> BackupMark {

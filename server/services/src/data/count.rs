@@ -2,11 +2,10 @@
 
 use crate::context::ServiceContext;
 use crate::convert::wire_range;
-use crate::data::query::{Part, Query, Responses, Selection, truncated};
+use crate::data::query::{Part, Query, Responses, Selection, Walk, receive};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Forwarding, at_leader, forwarded_request};
-use futures::stream::{self, StreamExt, TryStreamExt};
+use crate::rpc::forward::forwarded_request;
 use tidemark_base::ReadSpec;
 use tidemark_base::aggregate::Counter;
 use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
@@ -40,47 +39,30 @@ pub async fn count(
 
 /// The number of rows and cells.
 async fn total(query: &Query, request: &v1::CountRequest) -> Result<(u64, u64), Failure> {
-    if request.rows_limit > 0 {
-        return count_in_order(query, request, query.parts.clone()).await;
-    }
-    let counts = stream::iter(query.parts.clone()).map(|part| count_in_order(query, request, vec![part]));
-    let counts: Vec<_> = counts
-        .buffer_unordered(AGGREGATE_TABLET_CONCURRENCY)
-        .try_collect()
-        .await?;
-    Ok(counts.into_iter().fold((0, 0), add))
-}
-
-fn add(total: (u64, u64), part: (u64, u64)) -> (u64, u64) {
-    (total.0 + part.0, total.1 + part.1)
-}
-
-/// Counts one part at a time, because each tablet's limit depends on the tablets before it.
-async fn count_in_order(query: &Query, request: &v1::CountRequest, parts: Vec<Part>) -> Result<(u64, u64), Failure> {
-    let as_stack = |mut parts: Vec<Part>| {
-        if !request.reverse {
-            parts.reverse();
-        }
-        parts
+    let limit = (request.rows_limit > 0).then_some(request.rows_limit);
+    // Each tablet's limit depends on the tablets before it.
+    let concurrency = if limit.is_some() {
+        1
+    } else {
+        AGGREGATE_TABLET_CONCURRENCY
     };
-    let (mut stack, mut total) = (as_stack(parts), (0, 0));
-    while let Some(part) = stack.pop() {
-        let left = (request.rows_limit > 0).then(|| request.rows_limit.saturating_sub(total.0));
-        if left == Some(0) {
-            break;
-        }
-        match count_part(query, request, &part, left).await {
-            Ok(counts) => total = add(total, counts),
-            Err(failure) => stack.extend(as_stack(query.after_split(&part, failure)?)),
-        }
+    let mut walk = Walk::new(query, concurrency, request.reverse);
+    let (mut rows, mut cells) = (0, 0);
+    loop {
+        let left = limit.map(|limit| limit.saturating_sub(rows));
+        let start = |part: &Part| (left != Some(0)).then(|| count_part(query, request, part.clone(), left));
+        let Some((_, counts)) = walk.next(start).await? else {
+            return Ok((rows, cells));
+        };
+        rows += counts.0;
+        cells += counts.1;
     }
-    Ok(total)
 }
 
 async fn count_part(
     query: &Query,
     request: &v1::CountRequest,
-    part: &Part,
+    part: Part,
     rows_limit: Option<u64>,
 ) -> Result<(u64, u64), Failure> {
     let local = |replica| {
@@ -107,18 +89,14 @@ async fn count_part(
         };
         async move {
             let request = forwarded_request(&query.context, request, hop);
-            let mut messages = client.count(request).await?.into_inner();
-            loop {
-                let message = messages.message().await?.ok_or_else(truncated)?;
-                if message.complete {
-                    // Dropping an open stream would reset it, and the server limits resets.
-                    let _ = messages.message().await;
-                    return Ok((message.rows, message.cells));
-                }
-            }
+            let mut counts = (0, 0);
+            let add = |message: v1::CountResponse| {
+                counts = (message.rows, message.cells);
+                Ok(message.complete)
+            };
+            receive(client.count(request).await?.into_inner(), add).await?;
+            Ok(counts)
         }
     };
-    let policy = Forwarding::read(query.replicas);
-    let (counts, _) = at_leader(&query.context, &query.call, &part.tablet, policy, local, remote).await?;
-    Ok(counts)
+    query.read_part(&part, local, remote).await
 }

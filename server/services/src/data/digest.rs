@@ -1,177 +1,138 @@
-//! `Digest`: sums the digests of the tablets that overlap the requested ranges.
+//! `Digest`: streams the digests of the tablets that overlap the requested ranges, for the caller to add up.
 //!
-//! The sum is order-independent, so it does not depend on how a region splits the table into tablets.
+//! The sum is order-independent, so it does not depend on how a region splits the table into tablets. A tablet's digest
+//! is sent only after those of all tablets before it, so that one row key says where to resume.
 
-use crate::context::{ServiceContext, TableView};
-use crate::convert::{row_ranges, wire_range};
-use crate::data::query::clip;
-use crate::data::read::replica_choice;
-use crate::rpc::admission::ScanPermit;
+use crate::context::ServiceContext;
+use crate::convert::wire_range;
+use crate::data::query::{Part, Query, Responses, Selection, Sink, Walk, receive};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
-use futures::stream::{self, StreamExt, TryStreamExt};
-use tidemark_base::{Error, ReadSpec, RowRange};
-use tidemark_catalog::TabletRecord;
+use crate::rpc::forward::forwarded_request;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use tidemark_base::RowRange;
+use tidemark_base::limits::AGGREGATE_TABLET_CONCURRENCY;
 use tidemark_proto::v1;
-use tidemark_tablet::Tablet;
+use tidemark_tablet::{RangeDigest, Tablet};
+use tonic::Status;
 
-/// Number of tablets digested concurrently.
-const TABLET_CONCURRENCY: usize = 4;
-
-/// Row and cell counts and hashes, accumulated with wrapping addition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sum {
-    rows: u64,
-    cells: u64,
-    content_hash: u128,
-    commit_ts_hash: u128,
-}
-
-impl Sum {
-    fn add(&mut self, other: Sum) {
-        self.rows += other.rows;
-        self.cells += other.cells;
-        self.content_hash = self.content_hash.wrapping_add(other.content_hash);
-        self.commit_ts_hash = self.commit_ts_hash.wrapping_add(other.commit_ts_hash);
-    }
-
-    fn wire(self) -> v1::DigestResponse {
-        v1::DigestResponse {
-            rows: self.rows,
-            cells: self.cells,
-            content_hash: self.content_hash.to_le_bytes().to_vec().into(),
-            commit_ts_hash: self.commit_ts_hash.to_le_bytes().to_vec().into(),
-        }
-    }
-
-    fn from_wire(response: &v1::DigestResponse) -> tidemark_base::Result<Sum> {
-        let hash = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).map(u128::from_le_bytes);
-        match (hash(&response.content_hash), hash(&response.commit_ts_hash)) {
-            (Ok(content_hash), Ok(commit_ts_hash)) => Ok(Sum {
-                rows: response.rows,
-                cells: response.cells,
-                content_hash,
-                commit_ts_hash,
-            }),
-            _ => Err(Error::internal(
-                "another node returned a digest hash that is not 16 bytes long",
-            )),
-        }
-    }
-}
+/// The method's name in metrics.
+pub const METHOD: &str = "Data.Digest";
 
 /// Handles `Digest`.
 pub async fn digest(
     context: &ServiceContext,
     call: &Call,
     request: v1::DigestRequest,
-) -> Result<v1::DigestResponse, Failure> {
-    let mut spec = ReadSpec {
-        ranges: row_ranges(&request.ranges)?,
-        ..ReadSpec::default()
-    };
-    spec.normalize()?;
-    if spec.ranges.is_empty() {
-        spec.ranges.push(RowRange::all());
-    }
-    // Fix the time here, so that all tablets evaluate expiry at the same instant.
-    let now_micros = match request.now_micros {
-        0 => context.clock.now_micros(),
-        given => given,
-    };
-    let prepare = |table: &TableView| -> Result<_, Failure> {
-        let parts = |tablet: &TabletRecord| {
-            let clipped = clip(&spec.ranges, &tablet.range).into_iter();
-            clipped.map(|range| (tablet.clone(), range)).collect::<Vec<_>>()
-        };
-        let parts: Vec<_> = table.view.tablets_of(table.id).map(parts).collect();
-        Ok((table.clone(), parts))
-    };
-    let (table, parts) = context.with_table(&request.table, prepare).await?;
-    let whole = v1::DigestRequest {
-        table: table.name.clone(),
-        ranges: Vec::new(),
-        now_micros,
+) -> Result<Responses<v1::DigestResponse>, Failure> {
+    let selection = Selection {
+        table: &request.table,
+        ranges: &request.ranges,
+        filter: None,
         consistency: request.consistency,
+        now_micros: 0,
     };
-    let permit = ScanPermit::default();
-    let each = parts
-        .into_iter()
-        .map(|ranges| across_splits(context, call, &permit, &table, &whole, ranges));
-    let sums: Vec<Sum> = stream::iter(each)
-        .buffer_unordered(TABLET_CONCURRENCY)
-        .try_collect()
-        .await?;
-    let mut total = Sum::default();
-    sums.into_iter().for_each(|sum| total.add(sum));
-    Ok(total.wire())
+    let mut query = Query::plan(context, call, selection).await?;
+    // All tablets evaluate expiry at the same instant, even a past one. Each of them checks INV-105.
+    if request.now_micros != 0 {
+        query.now_micros = request.now_micros;
+    }
+    let rest = RowRange {
+        start: request.start_at.clone(),
+        end: None,
+    };
+    query.parts = Vec::from_iter(
+        query
+            .parts
+            .iter()
+            .filter_map(|part| Part::of(&part.tablet, &part.ranges, &rest)),
+    );
+    let work = move |query, out| run(query, request, out);
+    Ok(query.respond(METHOD, v1::DigestResponse::default, work).await)
 }
 
-/// Digests the ranges of a tablet one at a time, or those of the tablets that have replaced it.
-async fn across_splits(
-    context: &ServiceContext,
-    call: &Call,
-    permit: &ScanPermit,
-    table: &TableView,
-    whole: &v1::DigestRequest,
-    mut pending: Vec<(TabletRecord, RowRange)>,
-) -> Result<Sum, Failure> {
-    let mut total = Sum::default();
-    while let Some((tablet, range)) = pending.pop() {
-        match part(context, call, permit, whole, &tablet, &range).await {
-            Ok(sum) => total.add(sum),
-            Err(failure) => {
-                let table = context.after_split(call, table, tablet.id, failure)?;
-                let children = table.view.overlapping(table.id, &range).into_iter();
-                pending.extend(children.map(|child| (child.clone(), range.intersect(&child.range))));
+async fn run(query: Query, request: v1::DigestRequest, out: Sink<v1::DigestResponse>) -> Result<(), Failure> {
+    let (query, request) = (&query, &request);
+    let start = |part: &Part| Some(digest_part(query, request, part.clone()));
+    let mut walk = Walk::new(query, AGGREGATE_TABLET_CONCURRENCY, false);
+    // By the first row of their tablet.
+    let mut unsent = BTreeMap::new();
+    while let Some((part, digest)) = walk.next(start).await? {
+        unsent.insert(part.tablet.range.start, digest);
+        if let Some(resume_at) = walk.first_unfinished_row() {
+            let later = unsent.split_off(&resume_at);
+            let earlier = std::mem::replace(&mut unsent, later);
+            if !earlier.is_empty() {
+                out.send(message(earlier.into_values(), Some(resume_at))).await?;
             }
         }
     }
-    Ok(total)
+    Ok(out.send(message(unsent.into_values(), None)).await?)
 }
 
-async fn part(
-    context: &ServiceContext,
-    call: &Call,
-    permit: &ScanPermit,
-    whole: &v1::DigestRequest,
-    tablet: &TabletRecord,
-    range: &RowRange,
-) -> Result<Sum, Failure> {
-    let (now_micros, replicas) = (whole.now_micros, replica_choice(whole.consistency)?);
-    let local = |replica: Tablet| {
-        let range = range.clone();
-        async move {
-            if replicas == ReplicaChoice::Leader {
-                context.read_index_waiters.confirm(&replica).await?;
-            }
-            let permit = permit.take(&context.admission, &call.principal).await?;
-            let digest = replica.digest(range, now_micros, permit).await?;
-            let sum = Sum {
-                rows: digest.rows,
-                cells: digest.cells,
-                content_hash: digest.content_hash,
-                commit_ts_hash: digest.commit_ts_hash,
-            };
-            Ok(sum.wire())
+async fn digest_part(query: &Query, request: &v1::DigestRequest, part: Part) -> Result<RangeDigest, Failure> {
+    let ranges = &part.ranges;
+    let local = |replica: Tablet| async move {
+        let permit = query.admit(&replica).await?;
+        let mut sum = RangeDigest::default();
+        for range in ranges {
+            sum.add(replica.digest(range.clone(), query.now_micros, permit.clone()).await?);
         }
+        Ok(sum)
     };
     let remote = |mut client: v1::data_client::DataClient<_>, hop| {
         let request = v1::DigestRequest {
-            ranges: vec![wire_range(range)],
-            ..whole.clone()
+            table: request.table.clone(),
+            ranges: ranges.iter().map(wire_range).collect(),
+            now_micros: query.now_micros,
+            consistency: request.consistency,
+            start_at: Bytes::new(),
         };
         async move {
-            Ok(client
-                .digest(forwarded_request(context, request, hop))
-                .await?
-                .into_inner())
+            let request = forwarded_request(&query.context, request, hop);
+            let mut sum = RangeDigest::default();
+            let add = |message: v1::DigestResponse| {
+                sum.add(digest_of(&message)?);
+                Ok(message.complete)
+            };
+            receive(client.digest(request).await?.into_inner(), add).await?;
+            Ok(sum)
         }
     };
-    let policy = Forwarding::read(replicas);
-    let (response, _) = at_leader(context, call, tablet, policy, local, remote).await?;
-    Ok(Sum::from_wire(&response)?)
+    query.read_part(&part, local, remote).await
+}
+
+/// The message with the sum of `digests`. It is the last one unless it has a row to resume at.
+fn message(digests: impl IntoIterator<Item = RangeDigest>, resume_at: Option<Bytes>) -> v1::DigestResponse {
+    let mut sum = RangeDigest::default();
+    digests.into_iter().for_each(|digest| sum.add(digest));
+    v1::DigestResponse {
+        rows: sum.rows,
+        cells: sum.cells,
+        content_hash: sum.content_hash.to_le_bytes().to_vec().into(),
+        commit_ts_hash: sum.commit_ts_hash.to_le_bytes().to_vec().into(),
+        complete: resume_at.is_none(),
+        resume_at: resume_at.unwrap_or_default(),
+    }
+}
+
+/// What another node's message adds to the sum. A keepalive adds nothing.
+fn digest_of(message: &v1::DigestResponse) -> Result<RangeDigest, Status> {
+    if *message == v1::DigestResponse::default() {
+        return Ok(RangeDigest::default());
+    }
+    let hash = |bytes: &[u8]| {
+        <[u8; 16]>::try_from(bytes)
+            .map(u128::from_le_bytes)
+            .map_err(|_| Status::internal("another node sent a digest hash that is not 16 bytes long"))
+    };
+    Ok(RangeDigest {
+        rows: message.rows,
+        cells: message.cells,
+        content_hash: hash(&message.content_hash)?,
+        commit_ts_hash: hash(&message.commit_ts_hash)?,
+    })
 }
 
 #[cfg(test)]
@@ -180,23 +141,16 @@ mod tests {
 
     #[test]
     fn sums_wrap_and_round_trip() {
-        let mut sum = Sum {
-            rows: 1,
-            cells: 2,
-            content_hash: u128::MAX,
-            commit_ts_hash: 5,
+        let of = |rows, cells, content_hash, commit_ts_hash| RangeDigest {
+            rows,
+            cells,
+            content_hash,
+            commit_ts_hash,
         };
-        sum.add(Sum {
-            rows: 1,
-            cells: 1,
-            content_hash: 3,
-            commit_ts_hash: 1,
-        });
-        assert_eq!(
-            (sum.rows, sum.cells, sum.content_hash, sum.commit_ts_hash),
-            (2, 3, 2, 6)
-        );
-        assert_eq!(Sum::from_wire(&sum.wire()).unwrap(), sum);
-        assert!(Sum::from_wire(&v1::DigestResponse::default()).is_err());
+        let mut sum = message([of(1, 2, u128::MAX, 5), of(1, 1, 3, 1)], None);
+        assert_eq!(digest_of(&sum).unwrap(), of(2, 3, 2, 6));
+        assert_eq!(digest_of(&v1::DigestResponse::default()).unwrap(), of(0, 0, 0, 0));
+        sum.content_hash.clear();
+        assert!(digest_of(&sum).is_err());
     }
 }

@@ -1,5 +1,12 @@
-//! What `Aggregate`, `Count` and Arrow Flight share: reducing cells on each tablet's replica, and a response stream
-//! with keepalives.
+//! The driver of reads over key ranges: `Scan`, `Aggregate`, `Count`, `Digest` and Arrow Flight.
+//!
+//! ```text
+//! Query::plan     validates the request and divides its ranges into one part per tablet
+//! PartQueue       hands out the parts in order; the part of a tablet that has split is replaced by its children's
+//! Walk            reads a few parts at a time, and yields a part's result only once it is whole
+//! Query::respond  streams the messages, with keepalives
+//! ```
+//! A part that fails contributes nothing, so each row counts once however often its tablet splits or changes leader.
 //!
 //! The work is one future. It is dropped when the caller disconnects or the deadline passes, which cancels the local
 //! scans and resets the streams from other nodes, so that those stop too.
@@ -7,19 +14,25 @@
 use crate::context::{ServiceContext, TableView};
 use crate::convert::{read_filter, row_ranges};
 use crate::data::read::replica_choice;
-use crate::rpc::admission::ScanPermit;
+use crate::rpc::admission::{Permit, ScanPermit};
 use crate::rpc::call::{Call, STALL_TIMEOUT, start_stream};
 use crate::rpc::errors::Failure;
-use crate::rpc::forward::ReplicaChoice;
+use crate::rpc::forward::{Forwarding, Hop, ReplicaChoice, at_leader, tablet_split};
+use bytes::Bytes;
+use futures::future::{Join, Ready, join, ready};
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::aggregate::Accumulator;
-use tidemark_base::{Error, ErrorKind, ReadFilter, ReadSpec, Reason, Result, RowRange};
+use tidemark_base::{Error, ErrorKind, ReadFilter, ReadSpec, Reason, Result, RowRange, TabletId};
 use tidemark_catalog::TabletRecord;
-use tidemark_proto::v1;
+use tidemark_proto::v1::{self, data_client::DataClient};
 use tidemark_tablet::Tablet;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 
 /// Number of messages buffered for the caller.
 const MESSAGES_BUFFERED: usize = 2;
@@ -53,14 +66,6 @@ pub struct Part {
 }
 
 impl Part {
-    /// The parts of the same ranges in a later view, in key order.
-    pub fn divide(&self, table: &TableView) -> Vec<Part> {
-        let tablets = table.view.overlapping(table.id, &self.tablet.range).into_iter();
-        tablets
-            .filter_map(|tablet| Part::of(tablet, &self.ranges, &tablet.range))
-            .collect()
-    }
-
     /// The part of `ranges` that lies in `rows`, if any.
     pub fn of(tablet: &TabletRecord, ranges: &[RowRange], rows: &RowRange) -> Option<Part> {
         let ranges = clip(ranges, rows);
@@ -73,7 +78,7 @@ impl Part {
 
 /// The parts of normalised ranges that lie in `rows`. It searches, because thousands of ranges meet thousands of
 /// tablets.
-pub(crate) fn clip(ranges: &[RowRange], rows: &RowRange) -> Vec<RowRange> {
+fn clip(ranges: &[RowRange], rows: &RowRange) -> Vec<RowRange> {
     let before = ranges.partition_point(|range| range.end.as_ref().is_some_and(|end| *end <= rows.start));
     let starts_inside = |range: &&RowRange| rows.end.as_ref().is_none_or(|end| range.start < *end);
     let parts = ranges[before..]
@@ -109,23 +114,41 @@ impl Query {
         call: &Call,
         selection: Selection<'_>,
     ) -> std::result::Result<Query, Failure> {
+        Query::plan_for(context, call, selection, None).await
+    }
+
+    /// Like [`Query::plan`], but leaves out all tablets except `only`, if that is set.
+    pub(super) async fn plan_for(
+        context: &ServiceContext,
+        call: &Call,
+        selection: Selection<'_>,
+        only: Option<TabletId>,
+    ) -> std::result::Result<Query, Failure> {
         let replicas = replica_choice(selection.consistency)?;
         let mut spec = ReadSpec {
             ranges: row_ranges(selection.ranges)?,
             ..ReadSpec::default()
         };
         spec.normalize()?;
-        if spec.ranges.is_empty() {
-            spec.ranges.push(RowRange::all());
-        }
+        let all = [RowRange::all()];
+        let ranges = if spec.ranges.is_empty() {
+            &all[..]
+        } else {
+            &spec.ranges[..]
+        };
         let prepare = |table: &TableView| {
-            let part = |tablet: &TabletRecord| Part::of(tablet, &spec.ranges, &tablet.range);
+            let filter = read_filter(selection.filter, &table.schema, &table.name)?;
+            let part = |tablet: &TabletRecord| Part::of(tablet, ranges, &tablet.range);
+            let parts = match only {
+                Some(id) => Vec::from_iter(part(tablet_of(table, id)?)),
+                None => table.view.tablets_of(table.id).filter_map(part).collect(),
+            };
             Ok(Query {
                 context: context.clone(),
                 call: call.clone(),
                 table: table.clone(),
-                filter: read_filter(selection.filter, &table.schema, &table.name)?,
-                parts: table.view.tablets_of(table.id).filter_map(part).collect(),
+                filter,
+                parts,
                 replicas,
                 now_micros: selection.now_micros.max(context.clock.now_micros()),
                 permit: ScanPermit::default(),
@@ -134,12 +157,33 @@ impl Query {
         context.with_table(selection.table, prepare).await
     }
 
-    /// The parts that replace `part`, in key order, if `failure` says that its tablet has split.
-    pub fn after_split(&self, part: &Part, failure: Failure) -> std::result::Result<Vec<Part>, Failure> {
-        let table = self
-            .context
-            .after_split(&self.call, &self.table, part.tablet.id, failure)?;
-        Ok(part.divide(&table))
+    /// Reads a part on a replica that the consistency level allows. See [`at_leader`] for `local` and `remote`.
+    pub(super) async fn read_part<T, LF, RF>(
+        &self,
+        part: &Part,
+        local: impl Fn(Tablet) -> LF,
+        remote: impl Fn(DataClient<Channel>, Hop) -> RF,
+    ) -> std::result::Result<T, Failure>
+    where
+        LF: Future<Output = Result<T>>,
+        RF: Future<Output = std::result::Result<T, Status>>,
+    {
+        let policy = Forwarding::read(self.replicas);
+        let (result, _) = at_leader(&self.context, &self.call, &part.tablet, policy, local, remote).await?;
+        Ok(result)
+    }
+
+    /// Waits until a local replica may be read: for its read index if necessary, and only then for the scan permit.
+    pub(super) async fn admit(&self, replica: &Tablet) -> Result<Arc<Permit>> {
+        if self.replicas == ReplicaChoice::Leader {
+            self.context.read_index_waiters.confirm(replica).await?;
+        }
+        self.permit().await
+    }
+
+    /// The scan permit, which the parts that are being read share.
+    pub(super) async fn permit(&self) -> Result<Arc<Permit>> {
+        self.permit.take(&self.context.admission, &self.call.principal).await
     }
 
     /// Adds the cells of a local replica to an accumulator from `new`.
@@ -147,10 +191,7 @@ impl Query {
     where
         A: Accumulator + Send + 'static,
     {
-        if self.replicas == ReplicaChoice::Leader {
-            self.context.read_index_waiters.confirm(&replica).await?;
-        }
-        let permit = self.permit.take(&self.context.admission, &self.call.principal).await?;
+        let permit = self.admit(&replica).await?;
         // INV-105: a request can run for a day.
         let now_micros = self.now_micros.max(replica.now_micros());
         replica.aggregate(spec, now_micros, new, permit).await
@@ -182,6 +223,142 @@ impl Query {
         })
         .await;
         ReceiverStream::new(receiver)
+    }
+}
+
+/// The tablet that a request names.
+fn tablet_of(table: &TableView, id: TabletId) -> Result<&TabletRecord> {
+    if table.view.retired.contains_key(&id) {
+        return Err(tablet_split(id));
+    }
+    let found = table.view.tablets_of(table.id).find(|tablet| tablet.id == id);
+    found.ok_or_else(|| {
+        let message = format!("table {} has no tablet {}", table.name, id.0);
+        Error::new(ErrorKind::NotFound, Reason::TabletNotFound, message)
+            .action("refresh the table's routing, or omit the tablet")
+    })
+}
+
+/// The parts that remain to be read.
+pub(super) struct PartQueue {
+    /// The next one is at the front, or with `reverse` at the back.
+    parts: VecDeque<Part>,
+    reverse: bool,
+}
+
+impl PartQueue {
+    /// `parts` must be in key order. With `reverse`, the last is read first.
+    pub(super) fn new(parts: Vec<Part>, reverse: bool) -> PartQueue {
+        let parts = parts.into();
+        PartQueue { parts, reverse }
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Part> {
+        if self.reverse {
+            self.parts.pop_back()
+        } else {
+            self.parts.pop_front()
+        }
+    }
+
+    /// Makes `part` the next one.
+    pub(super) fn put_back(&mut self, part: Part) {
+        if self.reverse {
+            self.parts.push_back(part);
+        } else {
+            self.parts.push_front(part);
+        }
+    }
+
+    /// Continues with the children of `part` if `failure` says that its tablet has split. Otherwise returns `failure`.
+    pub(super) fn follow_split(
+        &mut self,
+        query: &Query,
+        part: &Part,
+        failure: Failure,
+    ) -> std::result::Result<(), Failure> {
+        let table = query
+            .context
+            .after_split(&query.call, &query.table, part.tablet.id, failure)?;
+        let mut children = table.view.overlapping(table.id, &part.tablet.range);
+        if !self.reverse {
+            children.reverse();
+        }
+        children
+            .into_iter()
+            .filter_map(|child| Part::of(child, &part.ranges, &child.range))
+            .for_each(|child| self.put_back(child));
+        Ok(())
+    }
+}
+
+/// Reads all parts of a query, a few at a time. `F` reads one part.
+pub(super) struct Walk<'a, F: Future> {
+    query: &'a Query,
+    waiting: PartQueue,
+    concurrency: usize,
+    /// The parts of `reads`.
+    started: BTreeMap<TabletId, Part>,
+    reads: FuturesUnordered<Join<Ready<TabletId>, F>>,
+}
+
+impl<'a, T, F: Future<Output = std::result::Result<T, Failure>>> Walk<'a, F> {
+    /// Starts the parts in key order, or with `reverse` in descending order.
+    pub(super) fn new(query: &'a Query, concurrency: usize, reverse: bool) -> Self {
+        Walk {
+            query,
+            waiting: PartQueue::new(query.parts.clone(), reverse),
+            concurrency,
+            started: BTreeMap::new(),
+            reads: FuturesUnordered::new(),
+        }
+    }
+
+    /// The next part to finish, with its result. `start` begins to read a part, or returns `None` to skip it. It is
+    /// passed to each call so that it can depend on the results so far.
+    pub(super) async fn next(
+        &mut self,
+        mut start: impl FnMut(&Part) -> Option<F>,
+    ) -> std::result::Result<Option<(Part, T)>, Failure> {
+        loop {
+            while self.reads.len() < self.concurrency
+                && let Some(part) = self.waiting.pop()
+            {
+                if let Some(read) = start(&part) {
+                    self.reads.push(join(ready(part.tablet.id), read));
+                    self.started.insert(part.tablet.id, part);
+                }
+            }
+            let Some((tablet, outcome)) = self.reads.next().await else {
+                return Ok(None);
+            };
+            let part = self.started.remove(&tablet).expect("each read has its part");
+            match outcome {
+                Ok(result) => return Ok(Some((part, result))),
+                Err(failure) => self.waiting.follow_split(self.query, &part, failure)?,
+            }
+        }
+    }
+
+    /// The least row of the tablets whose results are still to come.
+    pub(super) fn first_unfinished_row(&self) -> Option<Bytes> {
+        let parts = self.started.values().chain(&self.waiting.parts);
+        parts.map(|part| &part.tablet.range.start).min().cloned()
+    }
+}
+
+/// Reads another node's response, until `add` returns true for the message that completes it.
+pub(super) async fn receive<T>(
+    mut messages: Streaming<T>,
+    mut add: impl FnMut(T) -> std::result::Result<bool, Status>,
+) -> std::result::Result<(), Status> {
+    loop {
+        let message = messages.message().await?.ok_or_else(truncated)?;
+        if add(message)? {
+            // Dropping an open stream would reset it, and the server limits resets.
+            let _ = messages.message().await;
+            return Ok(());
+        }
     }
 }
 
@@ -226,4 +403,27 @@ fn timed_out(after: Duration) -> Error {
     let message = format!("the request timed out on the server after {} ms", after.as_millis());
     Error::new(ErrorKind::DeadlineExceeded, Reason::DeadlineExceeded, message)
         .action("use a longer deadline, or select fewer rows or a shorter time range")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(start: &str, end: Option<&str>) -> RowRange {
+        RowRange {
+            start: start.to_owned().into(),
+            end: end.map(|end| end.to_owned().into()),
+        }
+    }
+
+    #[test]
+    fn ranges_are_clipped_to_the_tablet() {
+        let tablet = range("f", Some("p"));
+        let ranges = [range("a", Some("c")), range("d", Some("g")), range("o", None)];
+        assert_eq!(
+            clip(&ranges, &tablet),
+            vec![range("f", Some("g")), range("o", Some("p"))]
+        );
+        assert!(clip(&[range("", Some(""))], &tablet).is_empty());
+    }
 }

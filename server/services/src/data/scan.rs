@@ -10,19 +10,18 @@
 //! read for a minute, or on the first error. The error is always delivered as the last message, however late the client
 //! reads it, and the client can resume with the last token (ADR 27).
 
-use crate::context::{ServiceContext, TableView, has_split};
-use crate::convert::{read_filter, row_ranges};
-use crate::data::query::{Part, clip};
-use crate::data::read::{FamilyNames, blocking, replica_choice};
+use crate::context::{ServiceContext, has_split};
+use crate::data::query::{Part, PartQueue, Query, Selection};
+use crate::data::read::{FamilyNames, blocking};
 use crate::data::scan_message::Assembler;
 use crate::data::scan_position::{ScanPosition, TabletRead};
 use crate::data::scan_sink::{ClientSink, MESSAGES_BUFFERED, Message, relay};
-use crate::rpc::admission::{Permit, ScanPermit};
+use crate::rpc::admission::Permit;
 use crate::rpc::call::{Call, DATA_TIMEOUT, spawn_stream};
 use crate::rpc::damage::await_successor;
 use crate::rpc::errors::{Failure, from_status};
-use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request, tablet_split};
-use std::collections::{BTreeSet, VecDeque};
+use crate::rpc::forward::{Forwarding, ReplicaChoice, at_leader, forwarded_request};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, ReadSpec, Reason, Result, TabletId};
@@ -40,7 +39,7 @@ pub async fn scan(
     call: &Call,
     request: v1::ScanRequest,
 ) -> std::result::Result<ReceiverStream<Message>, Failure> {
-    let mut scan = Scan::plan(context.clone(), call.clone(), request).await?;
+    let mut scan = Scan::plan(context, call, request).await?;
     // Open the first tablet before the stream starts, so that the most common errors are returned as a plain status.
     let first = scan.open_next(call).await?;
     // One extra slot is reserved for the final status.
@@ -51,7 +50,7 @@ pub async fn scan(
             sender,
             scan.request.resume_token.clone(),
             admission,
-            scan.call.principal.clone(),
+            scan.query.call.principal.clone(),
         );
         let outcome = scan.run(first, out).await;
         if let Err(failure) = &outcome {
@@ -77,47 +76,46 @@ struct OpenSegment {
 }
 
 struct Scan {
-    context: ServiceContext,
-    call: Call,
+    query: Query,
     request: v1::ScanRequest,
-    table: TableView,
+    /// The filter, direction and limit. Each segment has its own ranges.
     spec: ReadSpec,
-    replicas: ReplicaChoice,
-    segments: VecDeque<Part>,
+    segments: PartQueue,
     /// The replicas that have failed this scan with `REPLICA_DAMAGED`.
     damaged: BTreeSet<(TabletId, NodeId)>,
-    permit: ScanPermit,
     /// The position at the start of the current segment. `request` has the same token.
     position: ScanPosition,
 }
 
 impl Scan {
-    async fn plan(context: ServiceContext, call: Call, request: v1::ScanRequest) -> std::result::Result<Scan, Failure> {
-        let replicas = replica_choice(request.consistency)?;
-        let mut spec = ReadSpec {
-            ranges: row_ranges(&request.ranges)?,
+    async fn plan(
+        context: &ServiceContext,
+        call: &Call,
+        request: v1::ScanRequest,
+    ) -> std::result::Result<Scan, Failure> {
+        let selection = Selection {
+            table: &request.table,
+            ranges: &request.ranges,
+            filter: request.filter.as_ref(),
+            consistency: request.consistency,
+            now_micros: 0,
+        };
+        let only = (request.tablet != 0).then_some(TabletId(request.tablet));
+        let mut query = Query::plan_for(context, call, selection, only).await?;
+        // The filter and the parts are moved, because a copy would add to the cost of every short scan.
+        let spec = ReadSpec {
+            filter: std::mem::take(&mut query.filter),
             reverse: request.reverse,
             rows_limit: (request.rows_limit > 0).then_some(request.rows_limit),
             ..ReadSpec::default()
         };
-        spec.normalize()?;
-        let prepare = |table: &TableView| -> std::result::Result<_, Failure> {
-            let filter = read_filter(request.filter.as_ref(), &table.schema, &table.name)?;
-            Ok((table.clone(), filter, segments(table, &spec, request.tablet)?))
-        };
-        let (table, filter, segments) = context.with_table(&request.table, prepare).await?;
-        spec.filter = filter;
         Ok(Scan {
             position: ScanPosition::of(&request)?,
-            segments: segments.into(),
+            segments: PartQueue::new(std::mem::take(&mut query.parts), request.reverse),
             damaged: BTreeSet::new(),
-            context,
-            call,
+            query,
             request,
-            table,
             spec,
-            replicas,
-            permit: ScanPermit::default(),
         })
     }
 
@@ -132,7 +130,7 @@ impl Scan {
         {
             let node = match &source {
                 Source::Remote(_, Some(redirect)) => NodeId(redirect.node),
-                _ => self.context.identity.node,
+                _ => self.query.context.identity.node,
             };
             let outcome = match source {
                 Source::Local(tablet) => self
@@ -151,12 +149,12 @@ impl Scan {
                 if !has_successor || out.row_continues {
                     return Err(failure);
                 }
-                self.segments.push_front(segment);
+                self.segments.put_back(segment);
             }
             out.release_slot();
             self.position.advance(&out.token)?;
             self.request.resume_token = out.token.clone();
-            next = self.open_next(&self.call.renewed(DATA_TIMEOUT)).await?;
+            next = self.open_next(&self.query.call.renewed(DATA_TIMEOUT)).await?;
         }
         Ok(())
     }
@@ -164,38 +162,31 @@ impl Scan {
     /// True if a segment that failed on `node` can continue elsewhere: on the tablet's children, or on the replica that
     /// takes over from a damaged one.
     async fn has_successor(&mut self, segment: &Part, node: NodeId, error: &Error) -> Result<bool> {
-        if has_split(&self.context.catalog.view(), self.table.id, segment.tablet.id) {
+        let Query {
+            context, call, table, ..
+        } = &self.query;
+        if has_split(&context.catalog.view(), table.id, segment.tablet.id) {
             return Ok(is_replica_failure(error));
         }
-        let is_damaged = error.reason() == Reason::ReplicaDamaged && !self.call.forwarded;
+        let is_damaged = error.reason() == Reason::ReplicaDamaged && !call.forwarded;
         if !is_damaged || !self.damaged.insert((segment.tablet.id, node)) {
             return Ok(false);
         }
-        let call = self.call.renewed(DATA_TIMEOUT);
-        await_successor(&self.context, &call, &segment.tablet, node, error.clone()).await?;
+        let call = call.renewed(DATA_TIMEOUT);
+        await_successor(context, &call, &segment.tablet, node, error.clone()).await?;
         Ok(true)
     }
 
     /// Opens the next segment that has something left to read.
     async fn open_next(&mut self, call: &Call) -> std::result::Result<Option<OpenSegment>, Failure> {
-        while let Some(segment) = self.segments.pop_front() {
+        while let Some(segment) = self.segments.pop() {
             let Some(read) = self.position.remaining(&self.spec, &segment.ranges) else {
                 continue;
             };
-            let failure = match self.open(&segment, read, call).await {
+            match self.open(&segment, read, call).await {
                 Ok(open) => return Ok(Some(open)),
-                Err(failure) => failure,
-            };
-            let mut children = segment.divide(&self.context.after_split(
-                call,
-                &self.table,
-                segment.tablet.id,
-                failure,
-            )?);
-            if !self.spec.reverse {
-                children.reverse();
+                Err(failure) => self.segments.follow_split(&self.query, &segment, failure)?,
             }
-            children.into_iter().for_each(|child| self.segments.push_front(child));
         }
         Ok(None)
     }
@@ -203,13 +194,14 @@ impl Scan {
     /// Finds the replica that serves a segment and, for a linearizable scan, waits for its read index. The scan permit
     /// is acquired only afterwards.
     async fn open(&self, segment: &Part, read: TabletRead, call: &Call) -> std::result::Result<OpenSegment, Failure> {
+        let context = &self.query.context;
         // A local read would choose the damaged replica again, until the node has reported it.
-        let replicas = if self.damaged.contains(&(segment.tablet.id, self.context.identity.node)) {
+        let replicas = if self.damaged.contains(&(segment.tablet.id, context.identity.node)) {
             ReplicaChoice::Leader
         } else {
-            self.replicas
+            self.query.replicas
         };
-        let read_index_waiters = &self.context.read_index_waiters;
+        let read_index_waiters = &context.read_index_waiters;
         let local = |replica: Tablet| async move {
             if replicas == ReplicaChoice::Leader {
                 read_index_waiters.confirm(&replica).await?;
@@ -223,19 +215,19 @@ impl Scan {
             };
             async move {
                 let stream = client
-                    .scan(forwarded_request(&self.context, request, hop))
+                    .scan(forwarded_request(context, request, hop))
                     .await?
                     .into_inner();
                 Ok(Source::Remote(Box::new(stream), None))
             }
         };
         let policy = Forwarding::read(replicas);
-        let (source, redirect) = at_leader(&self.context, call, &segment.tablet, policy, local, remote).await?;
+        let (source, redirect) = at_leader(context, call, &segment.tablet, policy, local, remote).await?;
         let source = match source {
             Source::Remote(stream, _) => Source::Remote(stream, redirect),
             local_source => local_source,
         };
-        let permit = self.permit.take(&self.context.admission, &call.principal).await?;
+        let permit = self.query.permit().await?;
         Ok(OpenSegment {
             segment: segment.clone(),
             read,
@@ -254,11 +246,11 @@ impl Scan {
     ) -> Result<()> {
         let (sender, receiver) = blocking_channel(2);
         let row_continues = read.spec.resume_after.is_some();
-        let names = FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.table.schema));
+        let names = FamilyNames::of(tablet.schema().as_deref().unwrap_or(&self.query.table.schema));
         let reader = Reader {
             assembler: Assembler::new(self.request.packed, names, self.position.request, &read),
             spec: read.spec,
-            clock: self.context.clock.clone(),
+            clock: self.query.context.clock.clone(),
             tablet,
         };
         let reading = tokio::spawn(blocking(move || {
@@ -284,42 +276,6 @@ async fn relay_remote(
         out.send(message).await?;
     }
     Ok(())
-}
-
-/// The tablets that a scan visits, in scan order, each with its part of the ranges.
-fn segments(table: &TableView, spec: &ReadSpec, only: u64) -> std::result::Result<Vec<Part>, Failure> {
-    if table.view.retired.contains_key(&TabletId(only)) {
-        return Err(tablet_split(TabletId(only)).into());
-    }
-    let mut segments = Vec::new();
-    let mut known = only == 0;
-    for tablet in table
-        .view
-        .tablets_of(table.id)
-        .filter(|tablet| only == 0 || tablet.id.0 == only)
-    {
-        known = true;
-        let ranges = if spec.ranges.is_empty() {
-            vec![tablet.range.clone()]
-        } else {
-            clip(&spec.ranges, &tablet.range)
-        };
-        if !ranges.is_empty() {
-            segments.push(Part {
-                tablet: tablet.clone(),
-                ranges,
-            });
-        }
-    }
-    if !known {
-        let message = format!("table {} has no tablet {only}", table.name);
-        let error = Error::new(ErrorKind::NotFound, Reason::TabletNotFound, message);
-        return Err(error.action("refresh the table's routing, or omit the tablet").into());
-    }
-    if spec.reverse {
-        segments.reverse();
-    }
-    Ok(segments)
 }
 
 /// True if the replica that was being read has stopped or become unreachable.
@@ -386,25 +342,6 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidemark_base::RowRange;
-
-    fn range(start: &str, end: Option<&str>) -> RowRange {
-        RowRange {
-            start: start.to_owned().into(),
-            end: end.map(|end| end.to_owned().into()),
-        }
-    }
-
-    #[test]
-    fn ranges_are_clipped_to_the_tablet() {
-        let tablet = range("f", Some("p"));
-        let ranges = [range("a", Some("c")), range("d", Some("g")), range("o", None)];
-        assert_eq!(
-            clip(&ranges, &tablet),
-            vec![range("f", Some("g")), range("o", Some("p"))]
-        );
-        assert!(clip(&[range("", Some(""))], &tablet).is_empty());
-    }
 
     #[test]
     fn an_interrupted_scan_may_be_resumed() {

@@ -34,7 +34,7 @@ pub const DATA_TIMEOUT: Duration = Duration::from_secs(30);
 pub const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum timeout of a request that may read a whole table.
 const FULL_SCAN_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
-/// Default and maximum duration of an aggregation or a count. Their keepalives show the caller that they are running.
+/// Default and maximum duration of an aggregation, count or digest. Keepalives show the caller that it is running.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// A stream is aborted if its client reads nothing for this long, because it holds a thread and a storage snapshot, or
 /// part of the node's write budget.

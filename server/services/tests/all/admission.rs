@@ -93,7 +93,9 @@ fn an_abandoned_aggregate_or_digest_holds_its_permit_until_it_ends() {
                         .then(|stream| stream.unwrap().for_each(|_| async {}))
                         .boxed_local()
                 } else {
-                    digest(context, &call, digested.clone()).map(drop).boxed_local()
+                    digest(context, &call, digested.clone())
+                        .then(|stream| stream.unwrap().for_each(|_| async {}))
+                        .boxed_local()
                 }
             };
             // Occupy the only blocking thread, so that the scan cannot finish.

@@ -73,7 +73,7 @@ async fn read_in_every_way(node: &Node) {
             table: "t".into(),
             ..Default::default()
         };
-        node.data().digest(request).await.unwrap().into_inner().cells
+        digest_total(node.data().digest(request).await).await.unwrap().cells
     };
     let get = async {
         format_cells(

@@ -34,7 +34,7 @@ async fn digest(node: &Node) -> v1::DigestResponse {
         now_micros: 1,
         ..v1::DigestRequest::default()
     };
-    node.data().digest(request).await.unwrap().into_inner()
+    digest_total(node.data().digest(request).await).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -163,7 +163,7 @@ fn reads() {
         table: "telemetry".into(),
         ranges: vec![range()],
         now_micros: 7,
-        consistency: 0,
+        ..v1::DigestRequest::default()
     };
     corpus::holds(&[
         example("data-request", "read", &read),

@@ -117,8 +117,6 @@ pub struct State {
     /// The replication status to report. `statuses` counts the requests for it.
     pub links: Vec<v1::LinkStatus>,
     pub statuses: usize,
-    /// A digest request for more rows than this hangs. 0 means no limit.
-    pub digest_rows_max: usize,
     /// Row keys whose mutations fail permanently.
     pub poison: Vec<Vec<u8>>,
 }
@@ -602,12 +600,7 @@ impl v1::data_server::Data for Node {
             complete: true,
             ..v1::AggregateResponse::default()
         }));
-        if let Some(after) = state.scan_breaks.pop_front() {
-            messages.truncate(after);
-            messages.push(Err(Status::unavailable("the connection broke")));
-        } else if let Some(after) = state.scan_ends.pop_front() {
-            messages.truncate(after);
-        }
+        state.interrupt(&mut messages);
         Ok(Response::new(tokio_stream::iter(messages)))
     }
 
@@ -639,33 +632,49 @@ impl v1::data_server::Data for Node {
         Err(Status::unimplemented("load"))
     }
 
-    /// Uses a simpler hash than real servers, but also sums over cells.
-    async fn digest(&self, request: Request<v1::DigestRequest>) -> Result<Response<v1::DigestResponse>, Status> {
-        let ranges = row_ranges(&request.into_inner().ranges);
-        let (mut rows, mut cells, mut sum) = (0, 0, 0_u128);
-        let too_many = {
-            let state = self.state.lock();
-            for (_, columns) in state
-                .rows
-                .iter()
-                .filter(|(row, _)| ranges.iter().any(|r| r.contains(row)))
-            {
-                rows += 1;
-                cells += columns.len() as u64;
-                let values = columns.values().flatten();
-                sum = values.fold(sum, |sum, byte| sum.wrapping_add(u128::MAX / 3 + u128::from(*byte)));
-            }
-            state.digest_rows_max > 0 && rows > state.digest_rows_max
-        };
-        if too_many {
-            std::future::pending::<()>().await;
-        }
-        Ok(Response::new(v1::DigestResponse {
-            rows: rows as u64,
-            cells,
-            content_hash: sum.to_le_bytes().to_vec().into(),
+    type DigestStream = tokio_stream::Iter<std::vec::IntoIter<Result<v1::DigestResponse, Status>>>;
+
+    /// Returns one message per row, with a simpler hash than real servers. Streams break and end like those of scans.
+    async fn digest(&self, request: Request<v1::DigestRequest>) -> Result<Response<Self::DigestStream>, Status> {
+        let request = request.into_inner();
+        let ranges = row_ranges(&request.ranges);
+        let mut state = self.state.lock();
+        let part = |rows: u64, cells: usize, hash: u128| v1::DigestResponse {
+            rows,
+            cells: cells as u64,
+            content_hash: hash.to_le_bytes().to_vec().into(),
             commit_ts_hash: vec![0_u8; 16].into(),
-        }))
+            ..v1::DigestResponse::default()
+        };
+        let mut messages = vec![Ok(v1::DigestResponse::default())];
+        for (row, columns) in &state.rows {
+            if row[..] >= request.start_at[..] && ranges.iter().any(|range| range.contains(row)) {
+                let bytes = columns.values().flatten();
+                let hash = bytes.fold(0_u128, |sum, byte| sum.wrapping_add(u128::MAX / 3 + u128::from(*byte)));
+                messages.push(Ok(v1::DigestResponse {
+                    resume_at: [&row[..], b"\0"].concat().into(),
+                    ..part(1, columns.len(), hash)
+                }));
+            }
+        }
+        messages.push(Ok(v1::DigestResponse {
+            complete: true,
+            ..part(0, 0, 0)
+        }));
+        state.interrupt(&mut messages);
+        Ok(Response::new(tokio_stream::iter(messages)))
+    }
+}
+
+impl State {
+    /// Breaks or ends the stream of a query early, if the test has asked for that.
+    fn interrupt<T>(&mut self, messages: &mut Vec<Result<T, Status>>) {
+        if let Some(after) = self.scan_breaks.pop_front() {
+            messages.truncate(after);
+            messages.push(Err(Status::unavailable("the connection broke")));
+        } else if let Some(after) = self.scan_ends.pop_front() {
+            messages.truncate(after);
+        }
     }
 }
 

@@ -113,6 +113,24 @@ pub async fn drain(mut stream: tonic::Streaming<v1::ScanResponse>) -> Result<Vec
     Ok(messages)
 }
 
+/// Adds up the messages of a `Digest` response, which must be complete unless it fails.
+pub async fn digest_total(
+    response: Result<tonic::Response<tonic::Streaming<v1::DigestResponse>>, tonic::Status>,
+) -> Result<v1::DigestResponse, tonic::Status> {
+    let number = |hash: &[u8]| hash.try_into().map_or(0, u128::from_le_bytes);
+    let sum = |a: &[u8], b: &[u8]| number(a).wrapping_add(number(b)).to_le_bytes().to_vec();
+    let (mut stream, mut total) = (response?.into_inner(), v1::DigestResponse::default());
+    while let Some(message) = stream.message().await? {
+        total.rows += message.rows;
+        total.cells += message.cells;
+        total.content_hash = sum(&total.content_hash, &message.content_hash).into();
+        total.commit_ts_hash = sum(&total.commit_ts_hash, &message.commit_ts_hash).into();
+        total.complete |= message.complete;
+    }
+    assert!(total.complete);
+    Ok(total)
+}
+
 /// All rows of a scan's messages.
 pub fn rows_of(messages: Vec<v1::ScanResponse>) -> Vec<v1::Row> {
     messages.into_iter().flat_map(|message| message.rows).collect()
