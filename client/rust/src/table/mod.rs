@@ -10,6 +10,7 @@ mod grouping;
 pub(crate) mod mutate_rows;
 pub(crate) mod peer_wait;
 mod query;
+mod recovery;
 pub(crate) mod scan;
 pub(crate) mod scan_stream;
 

@@ -1,4 +1,4 @@
-//! The retry loop of aggregations and counts, whose responses are streams with keepalives.
+//! Aggregations, counts and digests, which one node coordinates, and whose responses are streams with keepalives.
 //!
 //! The request timeout applies to each message and the retry deadline to each interruption, so a query may run for as
 //! long as its server keeps responding. Keepalives are neither progress nor evidence that the region is serving: a node
@@ -6,14 +6,14 @@
 
 use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::rpc::placement::Route;
-use crate::rpc::retry::{Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter};
+use crate::rpc::retry::Idempotency;
 use crate::rpc::target::Target;
 use crate::table::Table;
+use crate::table::recovery::{Recovery, ResolvedBy};
 use crate::table::scan::ScanRequest;
 use bytes::Bytes;
 use std::time::Duration;
 use tidemark_base::{ErrorKind, Reason};
-use tokio::time::Instant;
 use tonic::{Response, Status, Streaming};
 
 /// How long a query may send only keepalives. The servers have the same limit.
@@ -39,10 +39,7 @@ pub(super) struct Query<R: QueryRequest> {
     request: R,
     /// The start of the first range. Its tablet's leader coordinates the query, which saves small queries a hop.
     first_row: Option<Bytes>,
-    /// The region that the query is pinned to, if any.
-    region: Option<usize>,
-    /// Whether the query may continue in another region after it has received results.
-    failover: bool,
+    recovery: Recovery,
     open: Option<(Route, Target, Streaming<R::Message>)>,
     complete: bool,
     /// The outcome of validating the scan's ranges, which the first call of `next` reports.
@@ -60,8 +57,7 @@ impl<R: QueryRequest> Query<R> {
                 .first()
                 .map(|range| range.start.clone())
                 .filter(|row| !row.is_empty()),
-            region: table.region,
-            failover: scan.failover,
+            recovery: Recovery::new(table, scan, ResolvedBy::Server),
             open: None,
             // A server treats an empty list of ranges as the whole table.
             complete: scan.ranges.is_empty(),
@@ -72,57 +68,27 @@ impl<R: QueryRequest> Query<R> {
     /// The next message other than a keepalive; `None` only after the complete response.
     pub(super) async fn next(&mut self) -> Result<Option<R::Message>> {
         std::mem::replace(&mut self.valid, Ok(()))?;
-        let (mut failures, mut deadline, mut stale) = (0, None, None);
-        let mut previous = None;
         while !self.complete {
-            let failure = match self.attempt(&mut stale, deadline).await {
+            match self.attempt().await {
                 Ok(message) => return Ok(Some(message)),
-                Err(failure) => failure,
-            };
-            failures += 1;
-            let shared = &self.table.shared;
-            let deadline = *deadline.get_or_insert_with(|| shared.deadline());
-            let decision = decide_retry(Idempotency::ReadOnly, &failure, &mut RejectedView::default(), None);
-            let pause = backoff_after(failures, &shared.options.retry, failure.error.retry_after(), jitter());
-            if decision != RetryDecision::Retry || Instant::now() + pause >= deadline {
-                // An attempt that the deadline has cut short does not say why the query was retried.
-                let is_cut_short = failure.error.reason() == Reason::RpcTimeout && Instant::now() >= deadline;
-                let error = previous.filter(|_| is_cut_short).unwrap_or(failure.error);
-                return Err(error.with_attempts(failures));
+                Err(failure) => self.recovery.back_off(&self.table, failure).await?,
             }
-            previous = Some(failure.error);
-            tokio::time::sleep(pause).await;
         }
         Ok(None)
     }
 
-    /// Receives one message, from a new stream if none is open. `stale` is the region and revision of the routing
-    /// view that the last attempt used.
-    async fn attempt(
-        &mut self,
-        stale: &mut Option<(usize, u64)>,
-        deadline: Option<Instant>,
-    ) -> std::result::Result<R::Message, Failure> {
+    /// Receives one message, from a new stream if none is open.
+    async fn attempt(&mut self) -> std::result::Result<R::Message, Failure> {
         let shared = self.table.shared.clone();
         let timeout = shared.options.request_timeout;
         let (route, target, stream) = match self.open.take() {
-            Some((route, target, stream)) => (route, target, Some(stream)),
+            Some((route, target, stream)) => (self.recovery.route(route), target, Some(stream)),
             None => {
-                let deadline = deadline.unwrap_or_else(|| shared.deadline());
-                let placement = shared.probed_placement(&self.table.name, self.region, Idempotency::ReadOnly, deadline);
-                let route = placement.await.table;
-                let region = route.region;
-                let revision = stale.filter(|(of, _)| *of == region).map(|(_, revision)| revision);
-                let view = shared.request_routing(route, &self.table.name, Idempotency::ReadOnly, revision, deadline);
-                let view = view.await?;
-                *stale = Some((region, view.revision));
+                let (route, view) = self.recovery.locate(&self.table).await?;
                 // After a failure any node will do: it finds the leaders itself.
                 let row = self.first_row.take();
-                (
-                    route,
-                    shared.target(region, Some(view), row.as_deref(), QUERY_TIMEOUT)?,
-                    None,
-                )
+                let target = shared.target(route.region, Some(view), row.as_deref(), QUERY_TIMEOUT)?;
+                (route, target, None)
             }
         };
         let opening = self.request.send(&target);
@@ -139,10 +105,8 @@ impl<R: QueryRequest> Query<R> {
             }
         };
         let (mut stream, message) = shared.run_rpc(&target, route, Idempotency::ReadOnly, rpc).await?;
-        if !self.failover {
-            self.region = Some(target.region);
-        }
-        let route = self.region.map_or(route, |pinned| shared.default_route(Some(pinned)));
+        self.recovery.record_response(route);
+        self.recovery.record_progress();
         self.complete = self.request.advance(&message);
         if self.complete {
             // Dropping an open stream would reset it, and servers limit resets.

@@ -14,14 +14,13 @@ use crate::error::{ClientError, Delivery, Failure, Result};
 use crate::model::filter::wire_range;
 use crate::model::row::{Row, unpack};
 use crate::rpc::call::no_tablet;
-use crate::rpc::placement::{Route, Via};
-use crate::rpc::retry::{
-    Idempotency, RejectedView, RetryDecision, backoff_after, decide_retry, jitter, suggests_stale_routing,
-};
+use crate::rpc::placement::Route;
+use crate::rpc::retry::Idempotency;
 use crate::rpc::routing::RoutingView;
 use crate::rpc::shared::Shared;
 use crate::rpc::target::Target;
 use crate::table::Table;
+use crate::table::recovery::{Recovery, ResolvedBy};
 use crate::table::scan::ScanRequest;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -32,7 +31,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tidemark_base::{ErrorKind, Reason, RowRange};
 use tidemark_proto::v1;
-use tokio::time::Instant;
 
 /// A stream of rows in key order. It ends after the first error. Each row is atomic, but a scan is not a snapshot.
 ///
@@ -142,17 +140,7 @@ struct Scanner {
     ready: VecDeque<RowChunk>,
     /// With `whole_rows`, the row that continues in the next message.
     partial_row: Option<Row>,
-    /// The region that the scan is pinned to, if any.
-    region: Option<usize>,
-    /// The region and revision of the current routing view. `stale` is the revision that last failed.
-    revision: Option<(usize, u64)>,
-    stale: Option<u64>,
-    rejected_view: RejectedView,
-    /// Failures since the last progress.
-    failures: u32,
-    /// The retry deadline, set at the first failure after progress. If it ran from the last progress, it would include
-    /// the caller's processing time, and a slow caller would lose the scan at its first interruption.
-    deadline: Option<Instant>,
+    recovery: Recovery,
 }
 
 impl Scanner {
@@ -165,12 +153,7 @@ impl Scanner {
             current: None,
             ready: VecDeque::new(),
             partial_row: None,
-            region: table.region,
-            revision: None,
-            stale: None,
-            rejected_view: RejectedView::default(),
-            failures: 0,
-            deadline: None,
+            recovery: Recovery::new(&table, &request, ResolvedBy::Client),
             table,
             request,
         }
@@ -196,7 +179,8 @@ impl Scanner {
                 return Ok(None);
             }
             if let Err(failure) = self.step().await {
-                self.recover(failure).await?;
+                (self.current, self.partial_row) = (None, None);
+                self.recovery.back_off(&self.table, failure).await?;
             }
         }
     }
@@ -208,19 +192,14 @@ impl Scanner {
             self.current = opened;
             return Ok(());
         };
-        // The scan may fail over until it is pinned to a region.
-        let route = self
-            .region
-            .map_or(current.route, |region| Route::new(region, Via::Pinned));
+        let route = self.recovery.route(current.route);
         let rpc = async { Ok(current.stream.message().await?) };
         let message = self
             .table
             .shared
             .run_rpc(&current.target, route, Idempotency::ReadOnly, rpc)
             .await?;
-        if !self.request.failover {
-            self.region = Some(route.region);
-        }
+        self.recovery.record_response(route);
         match message {
             Some(message) => self.handle_message(message)?,
             None if current.row_continues => return Err(truncated_row(&self.table.shared, &current.target)),
@@ -229,9 +208,7 @@ impl Scanner {
         // Part of a row is progress only if it is delivered. Otherwise it is resent after a failure, so a row that
         // never completes would be retried forever.
         if !self.ready.is_empty() || self.current.as_ref().is_none_or(|current| !current.row_continues) {
-            self.failures = 0;
-            self.rejected_view = RejectedView::default();
-            self.deadline = None;
+            self.recovery.record_progress();
         }
         Ok(())
     }
@@ -239,14 +216,7 @@ impl Scanner {
     /// Opens a stream to the next tablet that overlaps the remaining ranges.
     async fn open_tablet(&mut self) -> std::result::Result<Option<TabletStream>, Failure> {
         let shared = &self.table.shared;
-        let deadline = self.deadline.unwrap_or_else(|| shared.deadline());
-        let placement = shared.probed_placement(&self.table.name, self.region, Idempotency::ReadOnly, deadline);
-        let route = placement.await.table;
-        let region = route.region;
-        let view = shared
-            .request_routing(route, &self.table.name, Idempotency::ReadOnly, self.stale, deadline)
-            .await?;
-        self.revision = Some((region, view.revision));
+        let (route, view) = self.recovery.locate(&self.table).await?;
         let overlaps = |at: &usize| !view.ranges_in_tablet(*at, &self.ranges).is_empty();
         let tablets = 0..view.tablets.len();
         let tablet = if self.request.reverse {
@@ -258,7 +228,7 @@ impl Scanner {
             return Err(no_tablet(&self.table.name));
         };
         let timeout = shared.options.request_timeout;
-        let target = shared.target_of(region, Some(view.clone()), Some(tablet), timeout)?;
+        let target = shared.target_of(route.region, Some(view.clone()), Some(tablet), timeout)?;
         let request = v1::ScanRequest {
             table: self.table.name.to_string(),
             // The token is valid only with the original ranges and limit. The server works out what remains.
@@ -353,30 +323,6 @@ impl Scanner {
             *range = range.intersect(&rest);
         }
         self.ranges.retain(|range| !range.is_empty());
-    }
-
-    /// Backs off before a retry, or returns the error that ends the scan.
-    async fn recover(&mut self, failure: Failure) -> Result<()> {
-        self.partial_row = None;
-        self.current = None;
-        self.failures += 1;
-        let error: ClientError = failure.error.clone().with_attempts(self.failures);
-        if decide_retry(Idempotency::ReadOnly, &failure, &mut self.rejected_view, self.revision) != RetryDecision::Retry
-        {
-            return Err(error);
-        }
-        if suggests_stale_routing(&failure) {
-            self.stale = self.revision.map(|(_, revision)| revision);
-        }
-        let shared = &self.table.shared;
-        let deadline = *self.deadline.get_or_insert_with(|| shared.deadline());
-        let backoff = backoff_after(self.failures, &shared.options.retry, error.retry_after(), jitter());
-        if Instant::now() + backoff >= deadline {
-            shared.defer_refresh(&self.table.name, self.revision, &failure);
-            return Err(error);
-        }
-        tokio::time::sleep(backoff).await;
-        Ok(())
     }
 }
 
