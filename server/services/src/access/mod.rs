@@ -15,7 +15,7 @@ pub(crate) mod imports;
 mod layer;
 mod requests;
 mod revocable;
-mod rules;
+pub(crate) mod rules;
 pub(crate) mod who_am_i;
 
 pub use authorization::{Authorization, authorize_later};

@@ -62,6 +62,11 @@ const NODE: Rule = only(Need::Node);
 
 macro_rules! rules {
     ($($package:literal $service:ident { $($($method:ident)|+ => $rule:expr,)* })*) => {
+        /// The HTTP paths of all methods.
+        #[cfg(test)]
+        pub(crate) const PATHS: &[&str] =
+            &[$($($(concat!("/", $package, ".", stringify!($service), "/", stringify!($method)),)+)*)*];
+
         /// The name and rule of the method with this HTTP path.
         pub(super) fn find(path: &str) -> Option<(&'static str, Rule)> {
             match path {

@@ -6,8 +6,9 @@
 //! response frames    charged until they are written to the socket
 //! response stream    charged an estimate of its queue while the client does not read
 //! ```
-//! Requests from this region's nodes are exempt: Raft must not wait for clients, and a forwarded request has been
-//! accounted for by the node that received it.
+//! Every request passes the [`MessageMeter`] before it is decoded. One from this region's nodes reserves only what an
+//! unusual number of elements expands to: Raft must not wait for clients, and a forwarded request has been accounted
+//! for by the node that received it.
 
 use crate::context::ServiceContext;
 use crate::node_info::NodeIdentity;
@@ -49,14 +50,14 @@ pub(crate) fn layer(context: &ServiceContext, inner: HttpService) -> HttpService
     let (identity, turns) = (Arc::new(context.identity.clone()), context.admission.turns.clone());
     HttpService::new(tower::service_fn(move |request: http::Request<Body>| {
         let Some(connection) = request.extensions().get::<Arc<Connection>>() else {
-            return Either::Left(inner.clone().oneshot(request));
+            return Either::Left(Either::Left(inner.clone().oneshot(request)));
         };
         let rank = rank(&identity, connection, &request);
         connection.promote(rank);
-        if rank == Rank::Node {
-            return Either::Left(inner.clone().oneshot(request));
-        }
         let open = connection.begin_request();
+        if rank == Rank::Node {
+            return Either::Left(Either::Right(serve_node(inner.clone(), request, open)));
+        }
         Either::Right(if open.try_reserve(head_bytes(&request)) {
             Either::Left(serve(inner.clone(), request, open, OffThread::new(turns.clone())))
         } else {
@@ -98,6 +99,19 @@ fn head_bytes(request: &http::Request<Body>) -> usize {
     REQUEST_BYTES + path + headers.sum::<usize>()
 }
 
+/// Serves a request from a node of this region, always on the request threads.
+async fn serve_node(
+    inner: HttpService,
+    request: http::Request<Body>,
+    open: Arc<Request>,
+) -> Result<http::Response<Body>, Infallible> {
+    let (method, off_thread) = (Method::of(request.uri().path()), OffThread::default());
+    let request =
+        request.map(|body| RequestBody::wrap(body, method, open.clone(), MessageMeter::excess_bytes, off_thread));
+    // `open` keeps the reservation while the handler has the decoded message.
+    inner.oneshot(request).await
+}
+
 async fn serve(
     inner: HttpService,
     mut request: http::Request<Body>,
@@ -110,16 +124,8 @@ async fn serve(
         request.extensions_mut().insert(off_thread.clone());
         request.extensions_mut().insert(StreamMemory(Some(open.clone()), 0));
     }
-    let request = request.map(|body| {
-        Body::new(RequestBody {
-            body,
-            open: open.clone(),
-            meter: MessageMeter::new(method),
-            reserved: 0,
-            off_thread: off_thread.clone(),
-            held: None,
-        })
-    });
+    let request =
+        request.map(|body| RequestBody::wrap(body, method, open.clone(), MessageMeter::peak_bytes, off_thread.clone()));
     let response = off_thread.run(inner.oneshot(request)).await?;
     open.set_responding();
     Ok(response.map(|body| {
@@ -162,6 +168,8 @@ struct RequestBody {
     body: Body,
     open: Arc<Request>,
     meter: MessageMeter,
+    /// The memory that the request must have reserved.
+    cost: fn(&MessageMeter) -> usize,
     reserved: usize,
     off_thread: OffThread,
     /// The frame with which the request turned large. It is decoded in the next poll, which is off the thread.
@@ -169,9 +177,27 @@ struct RequestBody {
 }
 
 impl RequestBody {
+    fn wrap(
+        body: Body,
+        method: Method,
+        open: Arc<Request>,
+        cost: fn(&MessageMeter) -> usize,
+        off_thread: OffThread,
+    ) -> Body {
+        Body::new(RequestBody {
+            body,
+            open,
+            meter: MessageMeter::new(method),
+            cost,
+            reserved: 0,
+            off_thread,
+            held: None,
+        })
+    }
+
     fn admit(&mut self, data: &[u8]) -> Result<(), Error> {
         self.meter.measure(data)?;
-        let more = self.meter.peak_bytes() - self.reserved;
+        let more = (self.cost)(&self.meter).saturating_sub(self.reserved);
         if more > 0 && !self.open.try_reserve(more) {
             return Err(busy());
         }

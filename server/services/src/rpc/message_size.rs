@@ -30,13 +30,20 @@ const JSON_FACTOR: usize = 4;
 const PREFIX_BYTES: u32 = 5;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
-    Schema::of(&FileDescriptorSet::decode(tidemark_proto::DESCRIPTORS).expect("the build script wrote the descriptors"))
+    let sets = [
+        tidemark_proto::DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+    ];
+    let decode = |set: &[u8]| FileDescriptorSet::decode(set).expect("the build generates valid descriptors");
+    let file = sets.into_iter().flat_map(|set| decode(set).file).collect();
+    Schema::of(&FileDescriptorSet { file })
 });
 
 /// What the limits need to know about a gRPC method.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Method {
-    /// The request's type in the schema; `None` if its fields are not counted.
+    /// The request's type in the schema; `None` for an unknown method, whose request is never decoded.
     request: Option<usize>,
     pub(crate) streams_requests: bool,
     pub(crate) streams_responses: bool,
@@ -54,10 +61,9 @@ enum Content {
 
 impl Method {
     pub(crate) fn of(path: &str) -> Method {
-        SCHEMA.methods.get(path).copied().unwrap_or_else(|| Method {
+        SCHEMA.methods.get(path).copied().unwrap_or(Method {
             request: None,
-            // While its responses are not read, its requests fill the receive window.
-            streams_responses: path.starts_with("/grpc.reflection."),
+            streams_responses: false,
             streams_requests: false,
             content: Content::Plain,
         })
@@ -131,7 +137,7 @@ impl Schema {
 
     /// Adds Arrow Flight, whose requests have one repeated field: the path of a descriptor.
     fn add_flight(&mut self) {
-        let (descriptor, data) = (self.types.len(), self.types.len() + 1);
+        let [descriptor, data, flat] = [0, 1, 2].map(|at| self.types.len() + at);
         let path = Field {
             is_repeated: true,
             ..Field::default()
@@ -140,18 +146,21 @@ impl Schema {
             message: Some(descriptor),
             ..Field::default()
         };
-        self.types
-            .extend([BTreeMap::from([(3, path)]), BTreeMap::from([(1, nested)])]);
+        self.types.extend([
+            BTreeMap::from([(3, path)]),
+            BTreeMap::from([(1, nested)]),
+            BTreeMap::new(),
+        ]);
         for (name, streams_responses) in FLIGHT_METHODS {
             let request = match name {
-                "GetFlightInfo" | "PollFlightInfo" | "GetSchema" => Some(descriptor),
-                "DoPut" | "DoExchange" => Some(data),
-                _ => None,
+                "GetFlightInfo" | "PollFlightInfo" | "GetSchema" => descriptor,
+                "DoPut" | "DoExchange" => data,
+                _ => flat,
             };
             self.methods.insert(
                 format!("{FLIGHT_PATH}{name}"),
                 Method {
-                    request,
+                    request: Some(request),
                     streams_responses,
                     streams_requests: name == "DoPut",
                     content: if name == "DoPut" { Content::Arrow } else { Content::Json },
@@ -184,6 +193,7 @@ pub(crate) struct MessageMeter {
     elements: usize,
     messages: u64,
     peak_bytes: usize,
+    peak_elements: usize,
 }
 
 impl MessageMeter {
@@ -198,12 +208,18 @@ impl MessageMeter {
             elements: 0,
             messages: 0,
             peak_bytes: 0,
+            peak_elements: 0,
         }
     }
 
     /// The memory of the largest message so far, encoded and decoded. tonic keeps its buffer until the request ends.
     pub(crate) fn peak_bytes(&self) -> usize {
         self.peak_bytes
+    }
+
+    /// The most memory that the elements of a message so far take once decoded, beyond that of a small request's.
+    pub(crate) fn excess_bytes(&self) -> usize {
+        self.peak_elements.saturating_sub(LARGE_ELEMENTS) * ELEMENT_BYTES
     }
 
     /// True if the current message should not be handled on a request thread.
@@ -339,6 +355,7 @@ impl MessageMeter {
             let message = format!("the request has more than {ELEMENTS_MAX} elements in repeated fields");
             return Err(Error::invalid(Reason::RequestTooLarge, message).action("split the request"));
         }
+        self.peak_elements = self.peak_elements.max(self.elements);
         let copies = match self.method.content {
             Content::Plain => 0,
             Content::Json => self.length.min(LARGE_BYTES) * JSON_FACTOR,
@@ -407,6 +424,26 @@ mod tests {
         }
         let packed = write(&[], empty_elements);
         assert_eq!(measure(&framed(&packed), 4_096), Ok((packed.len(), 1)));
+    }
+
+    /// INV-66. A method without an access rule cannot be called.
+    #[test]
+    fn the_request_type_of_every_method_is_known() {
+        for path in crate::access::rules::PATHS {
+            assert!(Method::of(path).request.is_some(), "add {path} to the schema");
+        }
+    }
+
+    /// INV-66.
+    #[test]
+    fn only_many_elements_are_an_excess() {
+        let excess = |message: &[u8]| {
+            let mut meter = MessageMeter::new(Method::of("/tidemark.v1.Data/Write"));
+            meter.measure(&framed(message)).unwrap();
+            meter.excess_bytes()
+        };
+        assert_eq!(excess(&write(&[LARGE_ELEMENTS - 1], vec![0; LARGE_BYTES])), 0);
+        assert_eq!(excess(&write(&[LARGE_ELEMENTS], Vec::new())), ELEMENT_BYTES);
     }
 
     #[test]

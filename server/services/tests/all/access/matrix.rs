@@ -135,6 +135,7 @@ struct Rpc {
     method: String,
     path: String,
     input: String,
+    streams_requests: bool,
     allowed: Vec<Role>,
 }
 
@@ -169,6 +170,7 @@ impl Protos {
                         method: method.name().into(),
                         path,
                         input: method.input_type().into(),
+                        streams_requests: method.client_streaming(),
                         allowed: row.2.concat(),
                     });
                 }
@@ -335,5 +337,26 @@ fn the_expectations_and_the_reference_page_list_every_rpc() {
     assert_eq!(listed, protos.rpcs.len());
     for rpc in protos.rpcs.iter().filter(|rpc| rpc.service != "Internode") {
         assert!(page.contains(&format!("`{}`", rpc.method)), "document {}", rpc.path);
+    }
+}
+
+/// INV-66. prost skips a group with an unknown number, so only the meter rejects one. Handlers of request streams
+/// report the rejection in ways of their own, and are left out.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_request_is_metered_whoever_sends_it() {
+    const EMPTY_GROUP: &[u8] = &[0xc3, 0x3e, 0xc4, 0x3e];
+    let (protos, security) = (Protos::load(), Security::create());
+    let world = World::start_secure(&security, "east", RegionId(1), 1).await;
+    for (role, client) in callers(&security, &world.nodes[0]).await {
+        if ![OwnNode, GrantedPeer, AdminCertificate].contains(&role) {
+            continue;
+        }
+        for rpc in &protos.rpcs {
+            if rpc.allowed.contains(&role) && !rpc.streams_requests {
+                let outcome = client.call_raw(&rpc.path, Bytes::from_static(EMPTY_GROUP)).await;
+                let reason = outcome.err().map(|error| error.reason());
+                assert_eq!(reason, Some(Reason::MessageMalformed), "{role:?} {}", rpc.path);
+            }
+        }
     }
 }
