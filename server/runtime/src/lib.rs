@@ -11,6 +11,7 @@
 //! blocking  blocking work: on a thread pool, or inline for deterministic simulation
 //! yielding  lets long blocking work give way to short requests
 //! budget    a semaphore counted in bytes, for back-pressure
+//! token_bucket  a limit on bytes per second
 //! fs        atomic, durable file replacement
 //! disk_calls  finds threads that hang in a read of the disk
 //! metrics   the metrics registry, with a cap on label sets and collection at scrape time
@@ -35,6 +36,7 @@ pub mod metrics;
 pub mod mutants;
 pub mod rng;
 pub mod tasks;
+pub mod token_bucket;
 pub mod yielding;
 
 pub use blocking::spawn_blocking;
@@ -47,5 +49,6 @@ pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, H
 pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::RngSource;
 pub use tasks::{FatalHook, Tasks};
+pub use token_bucket::TokenBucket;
 pub use tokio_util::sync::CancellationToken;
 pub use yielding::Yielder;

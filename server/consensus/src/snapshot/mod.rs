@@ -1,8 +1,8 @@
 //! Snapshot transfer: copies a checkpoint to another node in a pipeline of checksummed chunks.
 //!
 //! This module defines the messages and the snapshot directory. `send` and `receive` are the two sides, `reservation`
-//! limits concurrent incoming snapshots, `throttle` limits the outgoing rate, and `interrupted` keeps a checkpoint so
-//! that its transfer can be resumed. `group::install` verifies what was received.
+//! limits concurrent incoming snapshots, and `interrupted` keeps a checkpoint so that its transfer can be resumed.
+//! `group::install` verifies what was received.
 //!
 //! ```text
 //! offer := session u64 | sender u64 | estimated bytes u64               response: empty
@@ -20,13 +20,11 @@ pub(crate) mod interrupted;
 pub(crate) mod receive;
 pub(crate) mod reservation;
 pub(crate) mod send;
-mod throttle;
 
 use crate::codec;
 use crate::log::Vote;
 use crate::metrics::ConsensusMetrics;
 use crate::snapshot::reservation::Reservations;
-use crate::snapshot::throttle::Throttle;
 use crate::transport::TransportError;
 use crate::types::AppliedState;
 use bytes::Bytes;
@@ -34,12 +32,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tidemark_base::codec::{Malformed, Reader};
 use tidemark_base::{GroupId, NodeId};
-use tidemark_runtime::SharedClock;
+use tidemark_runtime::{SharedClock, TokenBucket};
 
 /// Housekeeping rounds (about a minute) for which both sides keep the files of an interrupted transfer.
 const KEEP_ROUNDS: u32 = 120;
+/// An idle node saves up at most this much of its rate, which makes up for timers that fire late.
+const THROTTLE_BURST: Duration = Duration::from_millis(20);
 /// Maximum number of files in a snapshot.
 const FILES_MAX: usize = 100_000;
 /// Maximum length of a relative file name, in bytes.
@@ -67,7 +68,8 @@ pub(crate) enum SnapshotError {
 pub(crate) struct NodeSnapshots {
     root: PathBuf,
     next_id: AtomicU64,
-    throttle: Throttle,
+    /// Limits the rate of all outgoing transfers together.
+    bucket: tokio::sync::Mutex<TokenBucket>,
     clock: SharedClock,
     pub(crate) reservations: Arc<Reservations>,
     /// The size of each group's last snapshot, if it did not fit on the disk.
@@ -76,7 +78,8 @@ pub(crate) struct NodeSnapshots {
 }
 
 impl NodeSnapshots {
-    /// `first_id` should be random, so that a restarted node does not reuse the IDs of its transfers.
+    /// `first_id` should be random, so that a restarted node does not reuse the IDs of its transfers. A `rate_bytes` of
+    /// 0 means no limit.
     pub(crate) fn new(
         root: PathBuf,
         first_id: u64,
@@ -84,10 +87,12 @@ impl NodeSnapshots {
         clock: SharedClock,
         metrics: Arc<ConsensusMetrics>,
     ) -> Arc<Self> {
+        let mut bucket = TokenBucket::new(THROTTLE_BURST);
+        bucket.set_rate((rate_bytes > 0).then_some(rate_bytes), clock.monotonic());
         Arc::new(NodeSnapshots {
             root,
             next_id: AtomicU64::new(first_id),
-            throttle: Throttle::new(rate_bytes),
+            bucket: bucket.into(),
             too_large: parking_lot::Mutex::default(),
             clock,
             reservations: Arc::default(),
@@ -99,6 +104,15 @@ impl NodeSnapshots {
     pub(crate) fn for_tests(root: &Path) -> Arc<Self> {
         let clock = tidemark_runtime::ManualClock::new(0).shared();
         NodeSnapshots::new(root.to_path_buf(), 9, 0, clock, Arc::default())
+    }
+
+    /// Waits until `bytes` may be sent. Callers take turns, so a cancelled transfer leaves at most one chunk of debt.
+    async fn throttle(&self, bytes: u64) {
+        let mut bucket = self.bucket.lock().await;
+        let delay = bucket.take(bytes, self.clock.monotonic());
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
     }
 
     fn next_id(&self) -> u64 {

@@ -158,7 +158,7 @@ impl Transfer<'_> {
         len: u64,
     ) -> Result<(), SnapshotError> {
         let snapshots = &self.connection.network.snapshots;
-        snapshots.throttle.admit(len).await;
+        snapshots.throttle(len).await;
         let (id, path) = (self.id, dir.path().join(name));
         let chunk = blocking(move || {
             let mut data = vec![0; len as usize];

@@ -16,7 +16,7 @@
 //! |---|---|
 //! | `copier` | runs one task per tablet and peer, and reports their progress |
 //! | `task` | one copy |
-//! | `pacing` | the rate limit, entry batch sizes, retry delays and the estimate of the time left |
+//! | `pacing` | entry batch sizes, retry delays and the estimate of the time left |
 //! | `target` | the receiving side |
 //! | `salvage` | reads and clears a table's salvage list |
 

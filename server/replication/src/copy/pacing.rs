@@ -1,5 +1,5 @@
-//! How fast a copy goes: the rate limit, entry batch sizes, retry delays and the estimate of the time left. Pure; all
-//! times are monotonic.
+//! How fast a copy goes: entry batch sizes, retry delays and the estimate of the time left. Pure; all times are
+//! monotonic.
 
 use crate::settings::{COPY_ENTRY_BATCH_BYTES_MIN, ReplicationSettings};
 use crate::status::cause::{Backoff, Cause};
@@ -7,8 +7,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, Reason};
 
-/// An idle copy saves up at most this much of its rate.
-const BURST: Duration = Duration::from_millis(250);
 /// Entry batches are sized to be acknowledged within this time, so that a slow link shows progress and a failure loses
 /// little.
 const ENTRY_BATCH_TIME_TARGET: Duration = Duration::from_secs(2);
@@ -17,44 +15,6 @@ const SPEED_WINDOW: Duration = Duration::from_secs(60);
 /// Bounds of the delay while a copy waits for something that clears by itself.
 const WAIT_DELAY_MIN: Duration = Duration::from_millis(10);
 const WAIT_DELAY_MAX: Duration = Duration::from_secs(1);
-
-/// A token bucket that may go into debt, so that an entry batch of any size can pass.
-#[derive(Debug, Default)]
-pub(super) struct TokenBucket {
-    /// Bytes per second; `None` = unlimited.
-    rate: Option<u64>,
-    tokens: f64,
-    filled_at: Duration,
-}
-
-impl TokenBucket {
-    pub(super) fn rate(&self) -> Option<u64> {
-        self.rate
-    }
-
-    pub(super) fn set_rate(&mut self, rate: Option<u64>, now: Duration) {
-        self.fill(now);
-        self.rate = rate.map(|rate| rate.max(1));
-    }
-
-    /// Takes `bytes`, or returns the time until the debt is paid at the current rate.
-    pub(super) fn take(&mut self, bytes: usize, now: Duration) -> Result<(), Duration> {
-        self.fill(now);
-        match self.rate {
-            Some(rate) if self.tokens < 0.0 => return Err(Duration::from_secs_f64(-self.tokens / rate as f64)),
-            Some(_) => self.tokens -= bytes as f64,
-            None => {}
-        }
-        Ok(())
-    }
-
-    fn fill(&mut self, now: Duration) {
-        let elapsed = now.saturating_sub(std::mem::replace(&mut self.filled_at, now));
-        self.tokens = self.rate.map_or(0.0, |rate| {
-            (self.tokens + elapsed.as_secs_f64() * rate as f64).min(BURST.as_secs_f64() * rate as f64)
-        });
-    }
-}
 
 /// The size of a link's next entry batch, which follows the time that the previous ones took.
 #[derive(Debug)]
@@ -183,38 +143,6 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-
-    #[test]
-    fn the_bucket_holds_the_rate_with_entry_batches_of_any_size() {
-        for entry_batch in [100, 1_000, 50_000] {
-            let (mut bucket, mut now, mut sent) = (TokenBucket::default(), 100 * SECOND, 0);
-            bucket.set_rate(Some(1_000), now);
-            // Idle time is not saved up.
-            now += 900 * SECOND;
-            while now < 1_100 * SECOND {
-                match bucket.take(entry_batch, now) {
-                    Ok(()) => sent += entry_batch,
-                    Err(delay) => now += delay.max(Duration::from_millis(1)),
-                }
-            }
-            assert!(
-                (100_000..=100_250 + entry_batch).contains(&sent),
-                "{sent} in entry batches of {entry_batch}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_new_rate_applies_to_the_debt() {
-        let mut bucket = TokenBucket::default();
-        bucket.set_rate(Some(1), SECOND);
-        assert_eq!(bucket.take(1_000, SECOND), Ok(()));
-        assert_eq!(bucket.take(1, SECOND), Err(1_000 * SECOND));
-        bucket.set_rate(Some(1_000), SECOND);
-        assert_eq!(bucket.take(1, SECOND), Err(SECOND));
-        bucket.set_rate(None, SECOND);
-        assert_eq!(bucket.take(usize::MAX, SECOND), Ok(()));
-    }
 
     #[test]
     fn entry_batches_follow_the_speed_of_the_link() {

@@ -4,7 +4,7 @@
 //! cell that it covers. The next entry batch is read meanwhile. A failed attempt releases its slot and its memory, and
 //! the next one starts after the last acknowledged entry batch.
 
-use super::pacing::{EntryBatchSize, Setback, Speedometer, TokenBucket};
+use super::pacing::{EntryBatchSize, Setback, Speedometer};
 use super::{CopyScope, ShipCopy, compute, corrupt_entry_batch};
 use crate::batch::compress;
 use crate::call::{PeerCall, call_peer};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, RegionId};
 use tidemark_proto::replication::FilterResponse;
-use tidemark_runtime::{ByteBudget, Counter, Permit, RngSource, SharedClock};
+use tidemark_runtime::{ByteBudget, Counter, Permit, RngSource, SharedClock, TokenBucket};
 use tidemark_tablet::{CopyFilter, CopyProgress, Tablet};
 use tokio::sync::Semaphore;
 
@@ -32,6 +32,8 @@ const ENTRY_BATCH_EXCESS_BYTES: usize = 9 << 20;
 const FLUSH_BYTES_MIN: u64 = 64 << 10;
 /// How often an entry batch is resent to a busy peer before its memory is released.
 const BUSY_RESENDS_MAX: u32 = 5;
+/// An idle copy saves up at most this much of its rate.
+const THROTTLE_BURST: Duration = Duration::from_millis(250);
 /// How often a throttled copy checks whether the rate has changed.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -52,7 +54,7 @@ impl LinkShare {
             slots: Semaphore::new(TABLETS_PER_LINK),
             empty_slots: Semaphore::new(EMPTY_TABLETS_PER_LINK),
             turn: tokio::sync::Mutex::default(),
-            bucket: Mutex::default(),
+            bucket: Mutex::new(TokenBucket::new(THROTTLE_BURST)),
             entry_batch_size: Mutex::new(EntryBatchSize::new(settings.copy_entry_batch_bytes_max)),
             speed: Mutex::new(Speedometer::new(now)),
         }
@@ -284,7 +286,7 @@ impl CopyTask {
     async fn throttle(&self, bytes: usize) {
         let _turn = self.share.turn.lock().await;
         loop {
-            let taken = self.share.bucket.lock().take(bytes, self.clock.monotonic());
+            let taken = self.share.bucket.lock().try_take(bytes as u64, self.clock.monotonic());
             let Err(delay) = taken else { return };
             tokio::time::sleep(delay.clamp(Duration::from_millis(1), THROTTLE_POLL_INTERVAL)).await;
         }

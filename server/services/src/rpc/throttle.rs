@@ -1,6 +1,7 @@
 //! [`Throttle`]: spaces out writes to a rate that storage can sustain (INV-74).
 //!
 //! Each write starts when the previous ones have been paid for at the current rate, so writes start in arrival order.
+//! Unlike a token bucket, it keeps its debt as time: a drop in the rate must not lengthen the waits already granted.
 
 use std::time::Duration;
 
