@@ -155,20 +155,7 @@ impl Protocol for Http1 {
             .header_read_timeout(None)
             .max_buf_size(BUFFER_BYTES)
             .serve_connection(TokioIo::new(socket), service);
-        let mut serving = Box::pin(serving);
-        Box::pin(async move {
-            let ended = tokio::select! {
-                biased;
-                ended = serving.as_mut() => ended,
-                () = connection.closing() => {
-                    serving.as_mut().graceful_shutdown();
-                    serving.await
-                }
-            };
-            if let Err(error) = ended {
-                tracing::debug!(%error, "line protocol connection ended");
-            }
-        })
+        connection.drive("line protocol", serving, |serving| serving.graceful_shutdown())
     }
 
     fn drain_timeout(&self) -> Duration {

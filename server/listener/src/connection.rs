@@ -12,8 +12,10 @@
 use crate::limits::ANONYMOUS_BYTES;
 use crate::report::CloseReason;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
@@ -109,6 +111,34 @@ impl Connection {
     /// Completes when the protocol should stop taking requests, finish the open ones and close the connection.
     pub async fn closing(&self) {
         self.closing.cancelled().await;
+    }
+
+    /// Drives a protocol's connection to its end, and calls `shut_down` on it once [`Connection::closing`] completes.
+    pub fn drive<F, E>(
+        self: Arc<Self>,
+        protocol: &'static str,
+        serving: F,
+        shut_down: fn(Pin<&mut F>),
+    ) -> BoxFuture<'static, ()>
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: std::fmt::Display + Send + 'static,
+    {
+        let mut serving = Box::pin(serving);
+        Box::pin(async move {
+            let ended = tokio::select! {
+                biased;
+                ended = serving.as_mut() => ended,
+                () = self.closing() => {
+                    shut_down(serving.as_mut());
+                    serving.await
+                }
+            };
+            // Disconnects and malformed requests are the client's problem, so they are logged only at debug level.
+            if let Err(error) = ended {
+                tracing::debug!(protocol, %error, "a connection failed");
+            }
+        })
     }
 
     /// Raises the connection's rank. Call it for a request.

@@ -23,7 +23,7 @@ use tokio::time::MissedTickBehavior;
 
 /// The protocol that a listener's connections speak.
 pub trait Protocol: Send + Sync + 'static {
-    /// Serves one connection, and closes it gracefully once [`Connection::closing`] completes.
+    /// Serves one connection, and closes it gracefully when asked; see [`Connection::drive`].
     fn serve(&self, accepted: Accepted) -> BoxFuture<'static, ()>;
 
     /// How long open requests may take to finish at shutdown.

@@ -84,20 +84,7 @@ impl Protocol for Http1 {
             .max_headers(self.limits.headers_max)
             .max_buf_size(self.limits.header_bytes_max)
             .serve_connection(TokioIo::new(socket), service);
-        let mut serving = Box::pin(serving);
-        Box::pin(async move {
-            let ended = tokio::select! {
-                ended = serving.as_mut() => ended,
-                () = connection.closing() => {
-                    serving.as_mut().graceful_shutdown();
-                    serving.await
-                }
-            };
-            // Disconnects and malformed requests are the client's problem, so they are logged only at debug level.
-            if let Err(error) = ended {
-                tracing::debug!(%error, "admin connection ended");
-            }
-        })
+        connection.drive("admin", serving, |serving| serving.graceful_shutdown())
     }
 
     fn drain_timeout(&self) -> Duration {

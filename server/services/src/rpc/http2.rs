@@ -73,20 +73,7 @@ impl Protocol for Http2 {
             .max_local_error_reset_streams(RESETS_MAX)
             .max_header_list_size(HEADER_BYTES_MAX)
             .serve_connection(TokioIo::new(socket), service);
-        let mut serving = Box::pin(serving);
-        Box::pin(async move {
-            let ended = tokio::select! {
-                biased;
-                ended = serving.as_mut() => ended,
-                () = connection.closing() => {
-                    serving.as_mut().graceful_shutdown();
-                    serving.await
-                }
-            };
-            if let Err(error) = ended {
-                tracing::debug!(%error, "a gRPC connection failed");
-            }
-        })
+        connection.drive("gRPC", serving, |serving| serving.graceful_shutdown())
     }
 
     fn drain_timeout(&self) -> Duration {
