@@ -213,11 +213,11 @@ impl ReadFilter {
                 out.extend_from_slice(&[1, *op as u8]);
                 put_slice(out, operand);
             }
-            ValueFilter::Number(op, Number::Int64(operand)) => {
+            ValueFilter::Number(op, Number::Integer(operand)) => {
                 out.extend_from_slice(&[3, *op as u8]);
                 out.extend_from_slice(&operand.to_le_bytes());
             }
-            ValueFilter::Number(op, Number::Float64(operand)) => {
+            ValueFilter::Number(op, Number::Float(operand)) => {
                 out.extend_from_slice(&[4, *op as u8]);
                 out.extend_from_slice(&operand.to_le_bytes());
             }

@@ -236,20 +236,20 @@ impl<const N: usize> From<[u8; N]> for Value {
     }
 }
 
-/// A number of either numeric type. `==` compares representations; [`Number::compare`] compares numerically.
+/// An exact integer or a float. `==` tells the two apart and lets a NaN equal itself; [`Number::compare`] is numeric.
 #[derive(Clone, Copy, Debug)]
 pub enum Number {
-    /// An integer.
-    Int64(i64),
-    /// A floating-point number.
-    Float64(f64),
+    /// An integer. A single value is below 2^64 in magnitude, so no sum can overflow.
+    Integer(i128),
+    /// A float, possibly infinite. Among aggregates only a sum can be NaN, when it includes both infinities.
+    Float(f64),
 }
 
 impl PartialEq for Number {
     fn eq(&self, other: &Number) -> bool {
         match (self, other) {
-            (Number::Int64(a), Number::Int64(b)) => a == b,
-            (Number::Float64(a), Number::Float64(b)) => a.to_bits() == b.to_bits(),
+            (Number::Integer(a), Number::Integer(b)) => a == b,
+            (Number::Float(a), Number::Float(b)) => a == b || a.to_bits() == b.to_bits(),
             _ => false,
         }
     }
@@ -257,20 +257,27 @@ impl PartialEq for Number {
 
 impl Eq for Number {}
 
+impl From<i64> for Number {
+    #[inline]
+    fn from(integer: i64) -> Number {
+        Number::Integer(integer.into())
+    }
+}
+
 impl Number {
-    /// Parses decimal text: exactly if it is a 64-bit integer, and otherwise as the nearest float.
+    /// Parses text as filters do: exactly if it is an `int64`, and otherwise as a `float64`, which may be `NaN`.
     pub fn parse(text: &[u8]) -> Option<Number> {
         let word = std::str::from_utf8(text).ok()?.trim();
-        let integer = word.parse().ok().map(Number::Int64);
-        integer.or_else(|| parse_float(word).map(Number::Float64))
+        let integer = word.parse::<i64>().ok().map(Number::from);
+        integer.or_else(|| parse_float(word).map(Number::Float))
     }
 
     /// Reads a stored value of a numeric column, or decimal text of an untyped one.
     #[inline]
     pub fn read(column: ValueType, stored: &[u8]) -> Option<Number> {
         match column {
-            ValueType::Float64 => Some(Number::Float64(f64::from_be_bytes(stored.try_into().ok()?))),
-            ValueType::Int64 => Some(Number::Int64(i64::from_be_bytes(stored.try_into().ok()?))),
+            ValueType::Float64 => Some(Number::Float(f64::from_be_bytes(stored.try_into().ok()?))),
+            ValueType::Int64 => Some(Number::from(i64::from_be_bytes(stored.try_into().ok()?))),
             ValueType::Bytes => Number::parse(stored),
             ValueType::Bool | ValueType::String => None,
         }
@@ -280,13 +287,58 @@ impl Number {
     #[inline]
     pub fn compare(self, other: Number) -> Option<Ordering> {
         match (self, other) {
-            (Number::Int64(a), Number::Int64(b)) => Some(a.cmp(&b)),
-            (Number::Float64(a), Number::Float64(b)) => a.partial_cmp(&b),
-            // Rounding preserves order, so only a tie needs a closer look. Then `b` is a whole number within 2^63.
-            (Number::Int64(a), Number::Float64(b)) => {
-                Some((a as f64).partial_cmp(&b)?.then(i128::from(a).cmp(&(b as i128))))
+            (Number::Integer(a), Number::Integer(b)) => Some(a.cmp(&b)),
+            (Number::Float(a), Number::Float(b)) => a.partial_cmp(&b),
+            // Rounding preserves order, so only a tie needs a closer look. Then `b` is a whole number.
+            (Number::Integer(a), Number::Float(b)) => {
+                Some((a as f64).partial_cmp(&b)?.then_with(|| a.cmp(&(b as i128))))
             }
-            (Number::Float64(_), Number::Int64(_)) => other.compare(self).map(Ordering::reverse),
+            (Number::Float(_), Number::Integer(_)) => other.compare(self).map(Ordering::reverse),
+        }
+    }
+
+    /// Parses text such as `-21.5` or `1e3` as aggregates do. Integers below 2^64 in magnitude are exact. Words such as
+    /// `inf`, and numbers beyond the range of a float, are not numbers.
+    pub fn from_decimal(text: &[u8]) -> Option<Number> {
+        let text = std::str::from_utf8(text).ok()?.trim();
+        match text.parse::<i128>() {
+            Ok(integer) if integer.unsigned_abs() <= u128::from(u64::MAX) => Some(Number::Integer(integer)),
+            _ => text
+                .parse()
+                .ok()
+                .filter(|float: &f64| float.is_finite())
+                .map(Number::Float),
+        }
+    }
+
+    /// The nearest float.
+    pub fn to_f64(self) -> f64 {
+        match self {
+            Number::Integer(integer) => integer as f64,
+            Number::Float(float) => float,
+        }
+    }
+
+    /// Orders by exact value, and an integer before the equal float, so that no result depends on the order of cells.
+    #[inline]
+    pub fn total_cmp(self, other: Number) -> Ordering {
+        match (self, other) {
+            (Number::Integer(a), Number::Integer(b)) => a.cmp(&b),
+            (Number::Float(a), Number::Float(b)) => a.total_cmp(&b),
+            (Number::Integer(a), Number::Float(b)) => {
+                let rounded = (a as f64).total_cmp(&b);
+                rounded.then_with(|| a.cmp(&(b as i128))).then(Ordering::Less)
+            }
+            (Number::Float(_), Number::Integer(_)) => other.total_cmp(self).reverse(),
+        }
+    }
+}
+
+impl fmt::Display for Number {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Number::Integer(integer) => integer.fmt(f),
+            Number::Float(float) => Value::Float64(*float).fmt(f),
         }
     }
 }
@@ -359,27 +411,27 @@ mod tests {
 
     #[test]
     fn numbers_compare_exactly() {
-        use Number::{Float64, Int64};
+        use Number::{Float, Integer};
         let ascending = [
-            Float64(f64::NEG_INFINITY),
-            Int64(i64::MIN),
-            Float64(-0.5),
-            Int64(0),
-            Float64(9_007_199_254_740_992.0),
-            Int64((1 << 53) + 1),
-            Int64(i64::MAX - 1),
-            Int64(i64::MAX),
-            Float64(9_223_372_036_854_775_808.0),
-            Float64(f64::INFINITY),
+            Float(f64::NEG_INFINITY),
+            Integer(i64::MIN.into()),
+            Float(-0.5),
+            Integer(0),
+            Float(9_007_199_254_740_992.0),
+            Integer((1 << 53) + 1),
+            Integer((i64::MAX - 1).into()),
+            Integer(i64::MAX.into()),
+            Float(9_223_372_036_854_775_808.0),
+            Float(f64::INFINITY),
         ];
         for (i, a) in ascending.into_iter().enumerate() {
-            assert_eq!(a.compare(Float64(f64::NAN)), None);
+            assert_eq!(a.compare(Float(f64::NAN)), None);
             for (j, b) in ascending.into_iter().enumerate() {
                 assert_eq!(a.compare(b), Some(i.cmp(&j)), "{a:?} {b:?}");
             }
         }
-        assert_eq!(Int64(0).compare(Float64(-0.0)), Some(Ordering::Equal));
-        assert_eq!(Number::parse(b"9007199254740993"), Some(Int64((1 << 53) + 1)));
+        assert_eq!(Integer(0).compare(Float(-0.0)), Some(Ordering::Equal));
+        assert_eq!(Number::parse(b"9007199254740993"), Some(Integer((1 << 53) + 1)));
         assert_eq!(Number::read(ValueType::Bytes, &21.5f64.to_be_bytes()), None);
     }
 

@@ -48,8 +48,8 @@ impl Assignment {
 pub(crate) fn infer(text: Vec<u8>) -> Result<Value> {
     let is_numeral = text.iter().any(u8::is_ascii_digit) || matches!(&text[..], b"NaN" | b"Infinity" | b"-Infinity");
     Ok(match (Number::parse(&text).filter(|_| is_numeral), &text[..]) {
-        (Some(Number::Int64(number)), _) => number.into(),
-        (Some(Number::Float64(number)), _) => number.into(),
+        (Some(Number::Integer(number)), _) => i64::try_from(number).expect("`parse` returns an int64").into(),
+        (Some(Number::Float(number)), _) => number.into(),
         (None, b"true") => true.into(),
         (None, b"false") => false.into(),
         (None, _) if is_mistyped_number(&text) => {

@@ -17,9 +17,10 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use crate::value::Number;
 pub use buckets::{Buckets, Interval, time_zone};
 pub use groups::{AggregateSpec, Aggregates, GroupKey, PassResult, Window};
-pub use number::{Decoding, Number, NumberForm};
+pub use number::{Decoding, NumberForm};
 pub use packed::{pack_groups, unpack_groups};
 pub use passes::Passes;
 pub use stats::{Sample, SampleValue, Stats, Sum, Summary};

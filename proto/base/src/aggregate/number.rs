@@ -1,64 +1,6 @@
-//! The numbers that aggregates work with, and how a column's values are read as numbers.
+//! How aggregates read a column's values as numbers.
 
-use crate::value::{Value, ValueType};
-use std::cmp::Ordering;
-use std::fmt;
-
-/// An exact integer or a float.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Number {
-    /// An integer. A single value is below 2^64 in magnitude, so no sum can overflow.
-    Integer(i128),
-    /// A float, possibly infinite. Only a sum can be NaN, when it includes both infinities.
-    Float(f64),
-}
-
-impl Number {
-    /// Parses decimal text such as `-21.5` or `1e3`. Integers below 2^64 in magnitude are exact. Words such as `inf`,
-    /// and numbers beyond the range of a float, are not numbers.
-    pub fn from_decimal(text: &[u8]) -> Option<Number> {
-        let text = std::str::from_utf8(text).ok()?.trim();
-        match text.parse::<i128>() {
-            Ok(integer) if integer.unsigned_abs() <= u128::from(u64::MAX) => Some(Number::Integer(integer)),
-            _ => text
-                .parse()
-                .ok()
-                .filter(|float: &f64| float.is_finite())
-                .map(Number::Float),
-        }
-    }
-
-    /// The nearest float.
-    pub fn to_f64(self) -> f64 {
-        match self {
-            Number::Integer(integer) => integer as f64,
-            Number::Float(float) => float,
-        }
-    }
-
-    /// Orders by exact value, and an integer before the equal float, so that no result depends on the order of cells.
-    #[inline]
-    pub fn total_cmp(self, other: Number) -> Ordering {
-        match (self, other) {
-            (Number::Integer(a), Number::Integer(b)) => a.cmp(&b),
-            (Number::Float(a), Number::Float(b)) => a.total_cmp(&b),
-            (Number::Integer(a), Number::Float(b)) => {
-                let rounded = (a as f64).total_cmp(&b);
-                rounded.then_with(|| a.cmp(&(b as i128))).then(Ordering::Less)
-            }
-            (Number::Float(_), Number::Integer(_)) => other.total_cmp(self).reverse(),
-        }
-    }
-}
-
-impl fmt::Display for Number {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Number::Integer(integer) => integer.fmt(f),
-            Number::Float(float) => Value::Float64(*float).fmt(f),
-        }
-    }
-}
+use crate::value::{Number, ValueType};
 
 /// How the values of untyped columns are read as numbers. Typed columns are always read by their type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -12,11 +12,11 @@
 //! Numbers are little endian. All names are empty before the first group.
 
 use super::groups::GroupKey;
-use super::number::Number;
 use super::stats::{Sample, SampleValue, Stats, Sum};
 use super::table::Interner;
 use crate::codec::{Malformed, Reader, put_slice, put_varint, same_name};
 use crate::limits;
+use crate::value::Number;
 use bytes::Bytes;
 
 const MAGIC: [u8; 2] = [b'G', 1];

@@ -1,6 +1,6 @@
 //! The statistics of one group, and how values and partial results are added to them.
 
-use super::number::Number;
+use crate::value::Number;
 use std::cmp::Ordering;
 
 /// A compensated sum of floats: the rounding error of each addition is accumulated separately.

@@ -2,7 +2,7 @@
 
 use crate::api::EngineError;
 use crate::read::pattern::Pattern;
-use tidemark_base::aggregate::{self, Decoding};
+use tidemark_base::aggregate::Decoding;
 use tidemark_base::read::{CompareOp, ValueFilter};
 use tidemark_base::value::{Number, column_name, excerpt};
 use tidemark_base::{FamilySettings, ValueType};
@@ -22,11 +22,8 @@ impl Comparison {
     }
 
     /// The outcome for all numbers from a minimum to a maximum; `None` if it may differ between them.
-    pub(crate) fn holds_between(&self, extremes: [aggregate::Number; 2]) -> Option<bool> {
-        let [least, greatest] = extremes.map(|number| match number {
-            aggregate::Number::Float(float) => Number::Float64(float).compare(self.operand),
-            aggregate::Number::Integer(integer) => Number::Int64(integer as i64).compare(self.operand),
-        });
+    pub(crate) fn holds_between(&self, extremes: [Number; 2]) -> Option<bool> {
+        let [least, greatest] = extremes.map(|number| number.compare(self.operand));
         (least == greatest).then(|| self.op.holds(least))
     }
 }
@@ -125,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_number_is_compared_with_numbers_and_decimal_text() {
-        let above = ValueFilter::Number(Greater, Number::Int64(100));
+        let above = ValueFilter::Number(Greater, Number::Integer(100));
         for value in [Value::from(104.5), 101.into(), "1e3".into(), f64::INFINITY.into()] {
             assert_eq!(matches(&above, value), Some(true));
         }
@@ -139,7 +136,7 @@ mod tests {
         assert_eq!(matches(&above, 120f64.to_be_bytes()), None);
         assert_eq!(matches(&above, ""), None);
         assert_eq!(
-            matches(&ValueFilter::Number(NotEqual, Number::Int64(1)), f64::NAN),
+            matches(&ValueFilter::Number(NotEqual, Number::Integer(1)), f64::NAN),
             Some(true)
         );
     }

@@ -16,7 +16,7 @@ use tidemark_base::aggregate::{
 };
 use tidemark_base::read::{CompareOp, QualifierFilter, ReadSpec, ValueFilter};
 use tidemark_base::{
-    ColumnTypes, CommitTs, FamilySettings, Hlc, ReadFilter, RegionId, TableSchema, TimestampRange, ValueType, value,
+    ColumnTypes, CommitTs, FamilySettings, Hlc, ReadFilter, RegionId, TableSchema, TimestampRange, ValueType,
 };
 
 const POINTS: i64 = 300;
@@ -137,8 +137,8 @@ fn any_filter() -> impl Strategy<Value = ReadFilter> {
     use CompareOp::{Equal, Greater, GreaterOrEqual, Less, NotEqual};
     let op = prop::sample::select(vec![Equal, NotEqual, Less, Greater, GreaterOrEqual]);
     let operand = prop_oneof![
-        (-700i64..700).prop_map(value::Number::Int64),
-        prop::sample::select(vec![0.0, 10.0, 30.5, 100.0, f64::NAN]).prop_map(value::Number::Float64),
+        (-700i64..700).prop_map(Number::from),
+        prop::sample::select(vec![0.0, 10.0, 30.5, 100.0, f64::NAN]).prop_map(Number::Float),
     ];
     let value = prop::option::of((op, operand));
     let timestamps = prop::option::of((-9..2 * POINTS, 0..2 * POINTS));
@@ -219,7 +219,7 @@ fn two_values_with_one_commit_timestamp_are_an_error() {
 fn a_scan_skips_the_time_blocks_that_their_summaries_rule_out() {
     const LENGTH: i64 = 2 * POINTS;
     let filter = ReadFilter {
-        value: ValueFilter::Number(CompareOp::Greater, value::Number::Int64(100)),
+        value: ValueFilter::Number(CompareOp::Greater, Number::Integer(100)),
         ..ReadFilter::default()
     };
     let Query { schema, filter, .. } = Query::new(ValueType::Float64, filter, 1);

@@ -4,7 +4,6 @@ use super::{ByteOrder, ColumnRef, DecodeScratch};
 use std::ops::Range;
 use tidemark_base::aggregate::{Decoding, Number, Values};
 use tidemark_base::codec::Malformed;
-use tidemark_base::value;
 
 /// Buffers for the values of one column.
 #[derive(Default)]
@@ -67,14 +66,14 @@ impl Decoded {
         &mut self,
         decoding: Decoding,
         (timestamps, range): (&[i64], Range<usize>),
-        keep: impl Fn(value::Number) -> bool,
+        keep: impl Fn(Number) -> bool,
     ) -> (&[i64], Values<'_>) {
         self.kept.clear();
         for at in range {
             let to = self.kept.len();
             match decoding {
-                Decoding::Float if keep(value::Number::Float64(self.floats[at])) => self.floats[to] = self.floats[at],
-                Decoding::Integer if keep(value::Number::Int64(self.integers[at])) => {
+                Decoding::Float if keep(Number::Float(self.floats[at])) => self.floats[to] = self.floats[at],
+                Decoding::Integer if keep(Number::from(self.integers[at])) => {
                     self.integers[to] = self.integers[at];
                 }
                 _ => continue,

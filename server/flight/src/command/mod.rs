@@ -122,8 +122,8 @@ impl Condition {
         let op = self.op.into();
         match &self.value {
             Operand::Bool(flag) => ValueFilter::Bool(op, *flag),
-            Operand::Integer(number) => ValueFilter::Number(op, Number::Int64(*number)),
-            Operand::Float(number) => ValueFilter::Number(op, Number::Float64(*number)),
+            Operand::Integer(number) => ValueFilter::Number(op, Number::from(*number)),
+            Operand::Float(number) => ValueFilter::Number(op, Number::Float(*number)),
             Operand::Bytes(Key(bytes)) => ValueFilter::Compare(op, bytes.clone()),
         }
     }

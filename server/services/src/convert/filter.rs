@@ -147,8 +147,8 @@ fn comparison(compare: &v1::Compare) -> Result<ValueFilter> {
     use v1::compare::Data;
     let op = compare_op(compare.op)?;
     let operand = match compare.data.clone() {
-        Some(Data::Float64Operand(number)) => return Ok(ValueFilter::Number(op, Number::Float64(number))),
-        Some(Data::Int64Operand(number)) => return Ok(ValueFilter::Number(op, Number::Int64(number))),
+        Some(Data::Float64Operand(number)) => return Ok(ValueFilter::Number(op, Number::Float(number))),
+        Some(Data::Int64Operand(number)) => return Ok(ValueFilter::Number(op, Number::from(number))),
         Some(Data::BoolOperand(flag)) => return Ok(ValueFilter::Bool(op, flag)),
         Some(Data::StringOperand(text)) => text.into(),
         Some(Data::Operand(bytes)) => bytes,

@@ -196,7 +196,7 @@ mod tests {
             check_value_filter(&filter, &schema).is_ok()
         };
         let columns = [None, Some("t"), Some("state")];
-        let number = ValueFilter::Number(CompareOp::Less, Number::Int64(1));
+        let number = ValueFilter::Number(CompareOp::Less, Number::Integer(1));
         assert_eq!(columns.map(|column| passes(&number, column)), [true, true, false]);
         let text = ValueFilter::Compare(CompareOp::Less, "1".into());
         assert_eq!(columns.map(|column| passes(&text, column)), [true, false, true]);

@@ -153,8 +153,8 @@ fn any_column() -> impl Strategy<Value = Column> {
 fn any_condition() -> impl Strategy<Value = Condition> {
     use CompareOp::{Equal, Greater, GreaterOrEqual, Less, LessOrEqual, NotEqual};
     let op = select(vec![Equal, NotEqual, Less, LessOrEqual, Greater, GreaterOrEqual]);
-    let floats = [1.5, 0.0, LARGE as f64, f64::NAN].map(Number::Float64);
-    let number = select([&floats[..], &[Number::Int64(LARGE), Number::Int64(2)][..]].concat());
+    let floats = [1.5, 0.0, LARGE as f64, f64::NAN].map(Number::Float);
+    let number = select([&floats[..], &[Number::from(LARGE), Number::Integer(2)][..]].concat());
     (any_column(), op, number, any::<bool>()).prop_map(|(column, op, number, flag)| Condition {
         filter: match column.value_type {
             ValueType::Bool => ValueFilter::Bool(op, flag),
