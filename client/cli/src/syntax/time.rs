@@ -130,24 +130,9 @@ pub(crate) fn format_time(timestamp: i64) -> String {
     }
 }
 
-/// Formats a duration in the syntax that [`duration`] parses. The largest unit is days, because months vary in length.
+/// Formats a duration in the syntax that [`duration`] parses.
 pub(crate) fn format_duration(duration: Duration) -> String {
-    let units = [
-        ("d", 86_400_000),
-        ("h", 3_600_000),
-        ("m", 60_000),
-        ("s", 1_000),
-        ("ms", 1),
-    ];
-    let mut rest_ms = duration.as_millis();
-    let mut out = String::new();
-    for (unit, ms) in units {
-        if rest_ms >= ms {
-            out.push_str(&format!("{}{unit}", rest_ms / ms));
-            rest_ms %= ms;
-        }
-    }
-    if out.is_empty() { "0s".to_owned() } else { out }
+    tidemark_base::schema::format_duration(i64::try_from(duration.as_micros()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -245,7 +230,7 @@ mod tests {
 
     #[test]
     fn durations_are_shown_as_they_are_typed() {
-        for text in ["90d", "1d12h", "1h30m", "5s", "250ms", "365d", "0s"] {
+        for text in ["90d", "1d12h", "1h30m", "5s", "250ms", "1ms5us", "365d", "0s"] {
             assert_eq!(format_duration(duration(text).unwrap()), text);
         }
     }
