@@ -6,7 +6,6 @@ use crate::error::{BackupError, Result};
 use crate::id::BackupId;
 use crate::index::Index;
 use crate::store::{Store, checksum};
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -146,9 +145,11 @@ impl StoredFamily {
                 _ => None,
             },
             value_type: family.types.default.to_string(),
-            column_types: overrides.map(|(name, kind)| (hex(name), kind.to_string())).collect(),
+            column_types: overrides
+                .map(|(name, kind)| (hex::encode(name), kind.to_string()))
+                .collect(),
             added_types: (family.types.added.iter())
-                .map(|(name, added)| (hex(name), added.value_type.to_string()))
+                .map(|(name, added)| (hex::encode(name), added.value_type.to_string()))
                 .collect(),
             auto_types: family.types.is_automatic,
             is_default: family.types.is_default_family,
@@ -159,11 +160,15 @@ impl StoredFamily {
     pub(crate) fn settings(&self) -> Option<Family> {
         let mut types = ColumnTypes::all(self.value_type.parse::<ValueType>().ok()?);
         for (qualifier, kind) in &self.column_types {
-            types.overrides.insert(unhex(qualifier)?, kind.parse().ok()?);
+            types
+                .overrides
+                .insert(hex::decode(qualifier).ok()?.into(), kind.parse().ok()?);
         }
         for (qualifier, kind) in &self.added_types {
             let value_type: ValueType = kind.parse().ok()?;
-            types.added.insert(unhex(qualifier)?, value_type.into());
+            types
+                .added
+                .insert(hex::decode(qualifier).ok()?.into(), value_type.into());
         }
         (types.is_automatic, types.is_default_family) = (self.auto_types, self.is_default);
         let block = self.block_ms.map(Duration::from_millis);
@@ -287,33 +292,22 @@ pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, 
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|&byte| [byte >> 4, byte & 15]);
-    digits
-        .filter_map(|digit| char::from_digit(u32::from(digit), 16))
-        .collect()
-}
-
-fn unhex(text: &str) -> Option<Bytes> {
-    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
-    bytes.map(Bytes::from)
-}
-
 /// A row range as `[start, end]` in hexadecimal, with `null` for no end.
 pub(crate) mod hex_range {
-    use super::{hex, unhex};
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use tidemark_base::RowRange;
 
     pub(crate) fn serialize<S: Serializer>(range: &RowRange, serializer: S) -> Result<S::Ok, S::Error> {
-        (hex(&range.start), range.end.as_deref().map(hex)).serialize(serializer)
+        (hex::encode(&range.start), range.end.as_deref().map(hex::encode)).serialize(serializer)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RowRange, D::Error> {
         let (start, end) = <(String, Option<String>)>::deserialize(deserializer)?;
-        let key = |text: String| unhex(&text).ok_or_else(|| D::Error::custom("a row key is not hexadecimal"));
+        let key = |text: String| match hex::decode(text) {
+            Ok(key) => Ok(bytes::Bytes::from(key)),
+            Err(_) => Err(D::Error::custom("a row key is not hexadecimal")),
+        };
         Ok(RowRange {
             start: key(start)?,
             end: end.map(key).transpose()?,

@@ -39,9 +39,9 @@ impl Progress {
         else {
             return failure;
         };
-        let hex: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
+        let token = hex::encode(token);
         failure.replace_hint(format!(
-            "for the remaining cells, repeat the command with --resume {hex}"
+            "for the remaining cells, repeat the command with --resume {token}"
         ))
     }
 }
@@ -49,11 +49,12 @@ impl Progress {
 /// Makes `request` continue from the value of `--resume`.
 pub(crate) fn resumed(request: ScanRequest, token: Option<&str>) -> Result<ScanRequest> {
     let Some(token) = token else { return Ok(request) };
-    let byte = |at| u8::from_str_radix(token.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..token.len()).step_by(2).map(byte).collect();
-    let bytes = bytes.filter(|bytes| !bytes.is_empty()).ok_or_else(|| {
-        Failure::usage("the value of --resume is not a resume token").hint("copy it from the interrupted command")
-    })?;
+    let bytes = hex::decode(token)
+        .ok()
+        .filter(|bytes| !bytes.is_empty())
+        .ok_or_else(|| {
+            Failure::usage("the value of --resume is not a resume token").hint("copy it from the interrupted command")
+        })?;
     Ok(request.resume(bytes))
 }
 

@@ -39,7 +39,7 @@ impl RequestId {
 
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -52,11 +52,8 @@ impl Serialize for RequestId {
 impl<'de> Deserialize<'de> for RequestId {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        match u128::from_str_radix(&text, 16) {
-            Ok(value) if is_hex => Ok(RequestId(value.to_be_bytes())),
-            _ => Err(serde::de::Error::custom("a request id must have 32 hex digits")),
-        }
+        let id = hex::FromHex::from_hex(text).map(RequestId);
+        id.map_err(|_| serde::de::Error::custom("a request id must have 32 hex digits"))
     }
 }
 

@@ -220,8 +220,7 @@ mod tests {
             expected.extend_from_slice(&sum.to_le_bytes());
         }
         assert_eq!(encode_batch(&sample()), expected);
-        let hex: String = expected.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, GOLDEN_HEX);
+        assert_eq!(hex::encode(&expected), GOLDEN_HEX);
         assert_eq!(decode_batch(&expected.into()).unwrap(), sample());
     }
 

@@ -419,8 +419,8 @@ impl Run {
             name: name.to_owned(),
             rows: digest.rows,
             cells: digest.cells,
-            content_hash: hex(&digest.content_hash),
-            commit_ts_hash: hex(&digest.commit_ts_hash),
+            content_hash: hex::encode(digest.content_hash),
+            commit_ts_hash: hex::encode(digest.commit_ts_hash),
             ..counts
         })
     }
@@ -480,12 +480,8 @@ fn describe(digest: &Digest) -> String {
         "{} rows {} cells {}",
         digest.rows,
         digest.cells,
-        hex(&digest.content_hash)
+        hex::encode(digest.content_hash)
     )
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -146,8 +146,8 @@ impl Operator {
                 state.tables.push(TableState {
                     table: table.to_owned(),
                     rows: rows.iter().filter_map(|row| seen(table, row, now_micros)).collect(),
-                    content_hash: Some(hex(&digest.content_hash)),
-                    commit_ts_hash: Some(hex(&digest.commit_ts_hash)),
+                    content_hash: Some(hex::encode(digest.content_hash)),
+                    commit_ts_hash: Some(hex::encode(digest.commit_ts_hash)),
                 });
             }
         }
@@ -202,8 +202,4 @@ fn seen(table: &str, row: &Row, now_micros: i64) -> Option<SeenRow> {
     }
     let row = (&row.key).into();
     (!cells.is_empty()).then_some(SeenRow { row, cells })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }

@@ -7,7 +7,6 @@ use crate::syntax::consistency::ConsistencyFlag;
 use crate::syntax::time::{format_time, parse_time};
 use clap::Args;
 use indicatif::ProgressBar;
-use std::fmt::Write;
 use tidemark_client::Timestamp;
 
 /// Hash a table's visible cells, to compare regions
@@ -50,16 +49,8 @@ pub(crate) async fn run(digest: Digest, context: &Context) -> Result<()> {
         ("now", format_time(now).into()),
         ("rows", found.rows.into()),
         ("cells", found.cells.into()),
-        ("content_hash", hex(&found.content_hash).into()),
-        ("commit_ts_hash", hex(&found.commit_ts_hash).into()),
+        ("content_hash", hex::encode(found.content_hash).into()),
+        ("commit_ts_hash", hex::encode(found.commit_ts_hash).into()),
     ];
     print_record(context.format, &fields)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut out = String::new();
-    for byte in bytes {
-        write!(out, "{byte:02x}").expect("writing to a string cannot fail");
-    }
-    out
 }

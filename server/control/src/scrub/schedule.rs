@@ -35,19 +35,17 @@ impl Progress {
     }
 
     fn to_note(&self) -> String {
-        let cursor: String = self.cursor.iter().map(|byte| format!("{byte:02x}")).collect();
         let stage = if self.is_comparing { "cells" } else { "files" };
-        format!("{} {stage} {cursor}\n", self.due_ms)
+        format!("{} {stage} {}\n", self.due_ms, hex::encode(&self.cursor))
     }
 
     fn from_note(note: &str) -> Option<Progress> {
         let mut fields = note.strip_suffix('\n')?.split(' ');
-        let (due_ms, stage, hex) = (fields.next()?.parse().ok()?, fields.next()?, fields.next()?);
-        let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+        let (due_ms, stage, cursor) = (fields.next()?.parse().ok()?, fields.next()?, fields.next()?);
         Some(Progress {
             due_ms,
             is_comparing: stage == "cells",
-            cursor: (0..hex.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>()?.into(),
+            cursor: hex::decode(cursor).ok()?.into(),
         })
     }
 }

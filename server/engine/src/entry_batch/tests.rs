@@ -117,8 +117,7 @@ fn golden() {
         03 01 01 32 00000000 1e  00000000 0000000000000009 0001 0100000000000000 0200000000000000";
     let entry_batch = EntryBatch::from_entries(&entries);
     let content = &entry_batch.bytes()[..entry_batch.bytes().len() - CHECKSUM_BYTES];
-    let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(hex, expected.replace(' ', ""));
+    assert_eq!(hex::encode(content), expected.replace(' ', ""));
     assert_eq!(*entry_batch.bytes(), with_checksum(content));
 }
 

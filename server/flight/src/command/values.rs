@@ -23,16 +23,12 @@ impl TryFrom<KeyJson> for Key {
     type Error = &'static str;
 
     fn try_from(json: KeyJson) -> Result<Key, &'static str> {
-        let hex = match json {
-            KeyJson::Text(text) => return Ok(Key(text.into())),
-            KeyJson::Hex { hex } => hex,
-        };
-        let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
-        let byte = |pair: &[u8]| Some((digit(pair.first())? * 16 + digit(pair.get(1))?) as u8);
-        let bytes: Option<Bytes> = hex.as_bytes().chunks(2).map(byte).collect();
-        bytes
-            .map(Key)
-            .ok_or("\"hex\" must have two hexadecimal digits per byte")
+        match json {
+            KeyJson::Text(text) => Ok(Key(text.into())),
+            KeyJson::Hex { hex } => hex::decode(hex)
+                .map(|bytes| Key(bytes.into()))
+                .map_err(|_| "\"hex\" must have two hexadecimal digits per byte"),
+        }
     }
 }
 
@@ -40,11 +36,9 @@ impl From<Key> for KeyJson {
     fn from(Key(bytes): Key) -> KeyJson {
         match std::str::from_utf8(&bytes) {
             Ok(text) => KeyJson::Text(text.to_owned()),
-            Err(_) => {
-                let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-                let hex = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
-                KeyJson::Hex { hex }
-            }
+            Err(_) => KeyJson::Hex {
+                hex: hex::encode(&bytes),
+            },
         }
     }
 }

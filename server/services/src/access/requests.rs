@@ -152,7 +152,7 @@ inspect! { m;
     })),
     v1::RevokeTokenRequest => cluster().action(json!({"token": without_secret(&m.token)})),
     v1::RevokeCertificateRequest => cluster().action(json!({
-        "fingerprint": String::from_iter(m.fingerprint.iter().take(32).map(|byte| format!("{byte:02x}"))),
+        "fingerprint": hex::encode(&m.fingerprint[..m.fingerprint.len().min(32)]),
     })),
 
     region::IdentifyRequest | region::PullAccessRequest => cluster().sent_by(&m.from),
