@@ -348,9 +348,9 @@ fn mismatch(text: &str, value_type: ValueType) -> MappingError {
         "TYPE_MISMATCH: {} is not a value of type {value_type}",
         excerpt(text)
     ));
-    match text.len() <= 12 && text.parse::<f64>().is_err() {
-        true if ValueType::Bool.parse(text).is_ok() => error,
-        true => error.hint(format!("if it marks a missing reading, add --missing {}", quote(text))),
-        false => error,
+    if text.len() <= 12 && text.parse::<f64>().is_err() && ValueType::Bool.parse(text).is_err() {
+        error.hint(format!("if it marks a missing reading, add --missing {}", quote(text)))
+    } else {
+        error
     }
 }

@@ -210,10 +210,12 @@ impl Connection {
     pub fn has_room(&self, bytes: usize) -> bool {
         let (budget, is_trusted) = (&self.budget, self.is_trusted());
         let held = self.held.load(Relaxed) + bytes;
-        let ceiling = match is_trusted {
-            true if held > budget.small_share() => budget.limit / 4 * 3,
-            false if held > ANONYMOUS_BYTES => budget.limit / 4,
-            _ => budget.limit,
+        let ceiling = if is_trusted && held > budget.small_share() {
+            budget.limit / 4 * 3
+        } else if !is_trusted && held > ANONYMOUS_BYTES {
+            budget.limit / 4
+        } else {
+            budget.limit
         };
         let has_room = budget.used() + bytes <= ceiling;
         if !has_room && is_trusted {

@@ -140,10 +140,10 @@ impl Scope {
 }
 
 async fn revoke(command: Revoke, context: &Context) -> Result<()> {
-    let imported = match (command.keep_imported, command.drop_imported) {
-        (true, _) => Some(ImportedGrants::Keep),
-        (_, true) => Some(ImportedGrants::Drop),
-        _ => None,
+    let imported = if command.keep_imported {
+        Some(ImportedGrants::Keep)
+    } else {
+        command.drop_imported.then_some(ImportedGrants::Drop)
     };
     let (from, permissions, scope) = (&command.from, &command.permissions, &command.scope);
     if imported.is_some() && !from.starts_with("region:") {

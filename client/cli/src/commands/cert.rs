@@ -184,10 +184,12 @@ impl Target {
 fn print(file: &Path, certificate: &Certificate, format: OutputFormat) -> Result<()> {
     let time = |seconds: i64| format_time(seconds.saturating_mul(1_000_000));
     let now = jiff::Timestamp::now().as_second();
-    let status = match (certificate.not_before <= now, now <= certificate.not_after) {
-        (false, _) => "not valid yet".to_owned(),
-        (_, false) => "expired".to_owned(),
-        _ => format!("expires in {} days", (certificate.not_after - now + 43_200) / 86_400),
+    let status = if now < certificate.not_before {
+        "not valid yet".to_owned()
+    } else if now > certificate.not_after {
+        "expired".to_owned()
+    } else {
+        format!("expires in {} days", (certificate.not_after - now + 43_200) / 86_400)
     };
     let role = match &certificate.identity {
         _ if certificate.is_ca => "ca",

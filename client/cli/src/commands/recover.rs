@@ -55,12 +55,12 @@ pub(crate) async fn run(command: Recover, context: &Context) -> Result<()> {
     done.tablets.extend(earlier);
     done.tablets.sort_by_key(|tablet| tablet.id);
     print(&done.tablets, context)?;
-    match done.damaged_tables.is_empty() {
-        true if done.tablets.is_empty() && plan.catalog_node.is_none() => {
-            eprintln!("nothing was left to recover; every tablet has a leader. Next:");
-        }
-        true => eprintln!("recovered; every tablet has a leader. Next:"),
-        false => eprintln!("recovered, except for the tablets that cannot start. Next:"),
+    if !done.damaged_tables.is_empty() {
+        eprintln!("recovered, except for the tablets that cannot start. Next:");
+    } else if done.tablets.is_empty() && plan.catalog_node.is_none() {
+        eprintln!("nothing was left to recover; every tablet has a leader. Next:");
+    } else {
+        eprintln!("recovered; every tablet has a leader. Next:");
     }
     if command.lost.is_empty() {
         eprintln!("  - wait for the new replicas: tidemark cluster health --wait 30m")

@@ -95,10 +95,12 @@ async fn list(all: bool, context: &Context) -> Result<()> {
     let list = context.admin().await?.list_access().await?;
     let mut printer = Printer::stdout(context.format, &["name", "id", "state", "created", "expires", "source"])?;
     for token in list.tokens.into_iter().filter(|token| all || !token.is_revoked) {
-        let state = match (token.is_revoked, token.is_expired) {
-            (true, _) => "revoked",
-            (_, true) => "expired",
-            _ => "active",
+        let state = if token.is_revoked {
+            "revoked"
+        } else if token.is_expired {
+            "expired"
+        } else {
+            "active"
         };
         printer.push(vec![
             token.name.into(),

@@ -100,11 +100,13 @@ pub(crate) fn classify(tables: &[String], responses: &BTreeMap<u64, v1::ProbeRes
         }
     }
     for table in &newest.tables {
-        let presence = match table.incomplete || table.rolled_back {
+        let presence = if table.replica_sets.is_empty() {
             // Every table has a tablet.
-            _ if table.replica_sets.is_empty() => Presence::Denied,
-            true => Presence::Incomplete,
-            false => Presence::Complete,
+            Presence::Denied
+        } else if table.incomplete || table.rolled_back {
+            Presence::Incomplete
+        } else {
+            Presence::Complete
         };
         report.tables.insert(table.name.clone(), Some(presence));
         if !table.history.is_empty() {

@@ -72,10 +72,12 @@ impl ColumnDictionary {
                     .get(at.clone())
                     .is_some_and(|known| same_name(known, qualifier))
         };
-        let found = match self.entries.get(expected).is_some_and(matches) {
-            true => Some(expected),
-            false if self.misses > ColumnDictionary::MISSES_MAX => None,
-            false => self.entries.iter().position(matches),
+        let found = if self.entries.get(expected).is_some_and(matches) {
+            Some(expected)
+        } else if self.misses > ColumnDictionary::MISSES_MAX {
+            None
+        } else {
+            self.entries.iter().position(matches)
         };
         let index = match found {
             Some(index) => index,

@@ -115,12 +115,11 @@ fn choose([earlier, later]: [i128; 2], latest: Option<Latest>) -> Option<(i128, 
     let (first, second, last) = (earlier / 1_000, later / 1_000, i128::from(latest.micros));
     let is_same_night = (last - first).abs() <= 2 * (second - first);
     let is_descending = latest.is_descending.filter(|_| is_same_night).unwrap_or(last > second);
-    let nanos = match is_descending {
-        false if first > last => earlier,
-        false if second >= last => later,
-        true if second < last => later,
-        true if first <= last => earlier,
-        _ => return None,
+    // Take the first of the two instants that continues in the direction of the rows.
+    let nanos = if is_descending {
+        (second < last).then_some(later).or((first <= last).then_some(earlier))
+    } else {
+        (first > last).then_some(earlier).or((second >= last).then_some(later))
     };
-    Some((nanos, is_descending))
+    Some((nanos?, is_descending))
 }

@@ -114,10 +114,12 @@ fn damaged(inputs: &Inputs<'_>, groups: &Groups, node: NodeId, pong: &Pong) -> V
                 && !inputs.observed.pong(*other).is_some_and(lacks_data)
         };
         let has_source = group.leader.is_some_and(|leader| group.fault(leader).is_none());
-        let outlook = match group.voters.iter().any(may_be_intact) {
-            false => Outlook::NoCopy,
-            true if has_source && group.can_spare(node) => Outlook::Heals,
-            true => Outlook::Waits,
+        let outlook = if !group.voters.iter().any(may_be_intact) {
+            Outlook::NoCopy
+        } else if has_source && group.can_spare(node) {
+            Outlook::Heals
+        } else {
+            Outlook::Waits
         };
         by_outlook.entry(outlook).or_default().push(*id);
     }

@@ -82,11 +82,13 @@ impl Scrubber {
         while let Some(tablet) = self.tablets.get(id) {
             let voters = tablet.group().status().voters.len() as u64;
             let cursor = progress.cursor.clone();
-            let (call, readers) = match progress.is_comparing {
-                false => (ScrubCall::VerifyFiles(cursor), 1),
+            let (call, readers) = if !progress.is_comparing {
+                (ScrubCall::VerifyFiles(cursor), 1)
+            } else if tablet.is_leader() && voters > 1 {
                 // Every voter reads the slice, and this node reads theirs too.
-                true if tablet.is_leader() && voters > 1 => (ScrubCall::Compare(cursor), voters),
-                true => return self.finish(id).await,
+                (ScrubCall::Compare(cursor), voters)
+            } else {
+                return self.finish(id).await;
             };
             drop(tablet);
             let reply = match self.serve(id, call).await {

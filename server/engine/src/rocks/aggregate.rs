@@ -40,10 +40,12 @@ fn names_few_rows(spec: &ReadSpec) -> bool {
 /// Dashboards repeat queries of a few rows or a window of time. A full pass would evict their data.
 fn read_mode(spec: &ReadSpec, in_memory: bool) -> ReadMode {
     let is_narrow = names_few_rows(spec) || spec.filter.timestamps.from > i64::MIN;
-    match (in_memory, is_narrow) {
-        (true, _) => ReadMode::MemoryOnly,
-        (false, true) => ReadMode::Normal,
-        (false, false) => ReadMode::Bulk,
+    if in_memory {
+        ReadMode::MemoryOnly
+    } else if is_narrow {
+        ReadMode::Normal
+    } else {
+        ReadMode::Bulk
     }
 }
 

@@ -70,10 +70,12 @@ impl Edits {
             );
             !deleted.contains(&entry)
         });
-        Ok(match changed {
-            false => Rewrite::Unchanged,
-            true if column_set.is_empty() => Rewrite::Delete,
-            true => Rewrite::Replace(merger.encode(&column_set)),
+        Ok(if !changed {
+            Rewrite::Unchanged
+        } else if column_set.is_empty() {
+            Rewrite::Delete
+        } else {
+            Rewrite::Replace(merger.encode(&column_set))
         })
     }
 }

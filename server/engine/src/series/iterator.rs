@@ -143,10 +143,12 @@ impl<G: RowFamilyCursor> SeriesIterator<G> {
         if !is_here {
             self.row_family.cursor.seek(row_family.unwrap_or(target))?;
         }
-        match self.enter_row_family(true)? {
-            false => Ok(()),
-            true if self.row_family.prefix[..] >= *target => self.move_to(0, i64::MAX),
-            true => self.seek_in_row_family(target),
+        if !self.enter_row_family(true)? {
+            Ok(())
+        } else if self.row_family.prefix[..] >= *target {
+            self.move_to(0, i64::MAX)
+        } else {
+            self.seek_in_row_family(target)
         }
     }
 

@@ -35,12 +35,12 @@ fn messages(fleet: &Fleet, format: &str) -> impl Iterator<Item = Record> {
             }
         };
         let fields = names.iter().zip(point.values).map(field).collect::<Vec<_>>().join(",");
-        let value = match is_json {
-            true if is_nested => {
-                format!(r#"{{"device":{{"id":"{row}"}},"uplink":{{"time":{micros},"port":2,"data":{{{fields}}}}}}}"#)
-            }
-            true => format!("{{\"row\":\"{row}\",\"time\":{micros},{fields}}}"),
-            false => format!("{row} {fields} {micros}000"),
+        let value = if !is_json {
+            format!("{row} {fields} {micros}000")
+        } else if is_nested {
+            format!(r#"{{"device":{{"id":"{row}"}},"uplink":{{"time":{micros},"port":2,"data":{{{fields}}}}}}}"#)
+        } else {
+            format!("{{\"row\":\"{row}\",\"time\":{micros},{fields}}}")
         };
         Some(Record::new(row, value))
     })

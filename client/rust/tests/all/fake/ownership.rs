@@ -46,13 +46,18 @@ impl State {
             return Ok(());
         };
         let is_passive = current.mode() == v1::ReplicationMode::ActivePassive;
-        let (kind, reason) = match current.owner == self.region {
-            _ if !is_passive && kind == WriteKind::Plain => return Ok(()),
-            _ if epoch > current.epoch => ("UNAVAILABLE", Reason::WritesFenced),
-            false if is_passive => ("FAILED_PRECONDITION", Reason::NotPrimary),
-            false => ("FAILED_PRECONDITION", Reason::NotHome),
-            true if self.ownership.fenced => ("UNAVAILABLE", Reason::WritesFenced),
-            true => return Ok(()),
+        if !is_passive && kind == WriteKind::Plain {
+            return Ok(());
+        }
+        let is_owner = current.owner == self.region;
+        let (kind, reason) = if epoch > current.epoch || (is_owner && self.ownership.fenced) {
+            ("UNAVAILABLE", Reason::WritesFenced)
+        } else if is_owner {
+            return Ok(());
+        } else if is_passive {
+            ("FAILED_PRECONDITION", Reason::NotPrimary)
+        } else {
+            ("FAILED_PRECONDITION", Reason::NotHome)
         };
         let metadata = HashMap::from([
             ("kind".to_owned(), kind.to_owned()),

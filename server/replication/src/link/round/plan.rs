@@ -287,10 +287,12 @@ impl Survey {
             let mut others = self.members.iter().filter(|other| other.name != member.name);
             self.healthy_token(here, member).is_some() && !others.any(|other| self.lacks_data(member, other))
         };
-        match self.resync {
-            true if is_coordinator || is_good() => MemberRole::Source,
-            false if is_coordinator || member.live_peers().next().is_some() => MemberRole::Merging,
-            _ => MemberRole::Joining,
+        if self.resync && (is_coordinator || is_good()) {
+            MemberRole::Source
+        } else if !self.resync && (is_coordinator || member.live_peers().next().is_some()) {
+            MemberRole::Merging
+        } else {
+            MemberRole::Joining
         }
     }
 }

@@ -81,10 +81,12 @@ impl<'a> Regions<'a> {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(View::default()),
                 info => info?,
             };
-            let links = match (info.peers.is_empty(), confirm) {
-                (true, _) => Vec::new(),
-                (false, true) => admin.confirmed_replication_status(table).await?,
-                (false, false) => admin.replication_status(Some(table), false).await?,
+            let links = if info.peers.is_empty() {
+                Vec::new()
+            } else if confirm {
+                admin.confirmed_replication_status(table).await?
+            } else {
+                admin.replication_status(Some(table), false).await?
             };
             Ok(View {
                 table: Some(info),

@@ -238,10 +238,10 @@ fn choose_values(columns: &mut Columns, fields: &Fields, is_long: bool, options:
     let (stored, names, mut notes) = (fields.reader.fields(), &columns.names, Vec::new());
     columns.values.retain(|column| {
         let name = names[column.at].as_str();
-        let is_reading = match is_long {
-            true => is_value_field(name),
-            false if !options.mapping.columns.is_empty() => true,
-            false => column.at < stored.len() && name != PANDAS_INDEX,
+        let is_reading = if is_long {
+            is_value_field(name)
+        } else {
+            !options.mapping.columns.is_empty() || (column.at < stored.len() && name != PANDAS_INDEX)
         };
         let is_expected =
             (is_long && [FAMILY, QUALIFIER].contains(&name)) || (column.at >= stored.len() && name == "date");

@@ -57,10 +57,12 @@ impl Columns {
         let row_fields: Vec<usize> = row.fields().map(|name| find(&names, name)).collect::<Result<_>>()?;
         let is_long = super::is_long(&names);
         let is_reading = |at: &usize| !(time.contains(at) || row_fields.contains(at) || (is_export && *at == 0));
-        let positions = match options.mapping.columns.is_empty() {
-            _ if is_long => Vec::new(),
-            true => (0..names.len()).filter(is_reading).collect(),
-            false => chosen?,
+        let positions = if is_long {
+            Vec::new()
+        } else if options.mapping.columns.is_empty() {
+            (0..names.len()).filter(is_reading).collect()
+        } else {
+            chosen?
         };
         check_unique(&names, positions.iter().copied())?;
         let column = |at: usize| {
