@@ -326,6 +326,7 @@ impl Host {
     }
 
     /// The number of quiescent groups. See [`ConsensusSettings::quiesce_after_ms`].
+    #[cfg(any(test, feature = "testing"))]
     pub fn quiescent_groups(&self) -> usize {
         let groups = self.inner.groups.lock();
         groups.running.values().filter(|group| group.is_quiescent()).count()

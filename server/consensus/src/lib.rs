@@ -65,9 +65,10 @@ pub use group::batch_slots::BatchSlot;
 pub use group::propose::Pending;
 pub use group::status::{LeaderStatus, Leadership};
 pub use host::{Host, HostOptions};
+#[cfg(any(test, feature = "testing"))]
+pub use log::MemoryLog;
 pub use log::{
-    Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, MemoryLog,
-    SystemDisk, Vote,
+    Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, SystemDisk, Vote,
 };
 pub use members::{MemberChange, MemberStep, MemberTarget, Members};
 pub use settings::ConsensusSettings;

@@ -12,7 +12,7 @@
 //! row_cache/  the latest cells of recently read rows              INV-12
 //! series/     the columnar layout for time series                 docs/internals/formats/series-block.md
 //! rocks/      the production engine: one RocksDB per tablet, with node-wide shared resources
-//! memory/     the in-memory engine, for simulation and tests
+//! memory/     the in-memory engine, for simulation and tests (feature `testing`)
 //! mutants     deliberately faulty logic for mutation testing
 //! ```
 //! Writes are encoded by `key`. A read opens an `EntryIterator` (over RocksDB or an in-memory map), and the scanner
@@ -33,6 +33,7 @@ pub mod api;
 pub mod entry_batch;
 mod gc;
 pub mod key;
+#[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod mutants;
 pub mod range_entry;
@@ -46,6 +47,7 @@ pub use api::{
     Maintenance, OnVerified, RangeDigest, RowReader, RowRequest, Verified, WriteBatch, WriteSize,
 };
 pub use entry_batch::{EntryBatch, EntryPage, EntrySpec};
+#[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryEngine;
 pub use read::blocks::{BlockCursor, BlockPosition, BlockRead, BlockSink, VisibleBlock};
 pub use read::fingerprint::{Fingerprint, FingerprintCursor};

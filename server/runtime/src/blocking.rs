@@ -15,6 +15,7 @@ static SINGLE_THREAD: AtomicBool = AtomicBool::new(false);
 const SINGLE_THREAD_CAPACITY: usize = 65_536;
 
 /// Makes this process run blocking work as ordinary tasks. For simulations only: a server would stall.
+#[cfg(any(test, feature = "testing"))]
 pub fn use_single_thread() {
     SINGLE_THREAD.store(true, Ordering::Relaxed);
 }

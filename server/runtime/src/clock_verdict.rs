@@ -253,7 +253,7 @@ impl Clock for CheckedClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::ManualClock;
+    use crate::manual_clock::ManualClock;
 
     #[test]
     fn a_jump_ends_trust() {

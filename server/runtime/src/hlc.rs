@@ -84,7 +84,7 @@ pub struct TooFarAhead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::ManualClock;
+    use crate::manual_clock::ManualClock;
     use proptest::prelude::*;
 
     const START_MS: u64 = 1_700_000_000_000;

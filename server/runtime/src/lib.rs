@@ -3,8 +3,9 @@
 //! Must not depend on cells, storage or protocols: everything here would suit any replicated server.
 //!
 //! ```text
-//! clock     wall and monotonic time, aligned periodic wake-ups, a manual clock for tests, detection of clock jumps
+//! clock     wall and monotonic time, aligned periodic wake-ups, detection of clock jumps
 //! clock_verdict  whether the wall clock is trusted, and the checked times that replace it
+//! manual_clock   a clock that tests advance (feature `testing`)
 //! hlc       hybrid logical clock (R7): strictly increasing commit timestamps
 //! rng       the only source of randomness; one seed reproduces a run
 //! tasks     named tasks with panic reporting
@@ -32,6 +33,8 @@ pub mod disk_calls;
 pub mod failpoint;
 pub mod fs;
 pub mod hlc;
+#[cfg(any(test, feature = "testing"))]
+mod manual_clock;
 pub mod metrics;
 pub mod mutants;
 pub mod rng;
@@ -41,10 +44,12 @@ pub mod yielding;
 
 pub use blocking::spawn_blocking;
 pub use budget::{ByteBudget, OverCapacity, Permit};
-pub use clock::{Clock, ClockAnchor, ManualClock, SharedClock, SystemClock, next_tick, staggered};
+pub use clock::{Clock, ClockAnchor, SharedClock, SystemClock, next_tick, staggered};
 pub use clock_verdict::{ClockState, ClockVerdict, Holdback, PeerClock, TimeKind};
 pub use coverage::{CoverageMark, mark};
 pub use hlc::{HlcClock, TooFarAhead};
+#[cfg(any(test, feature = "testing"))]
+pub use manual_clock::ManualClock;
 pub use metrics::{BUCKETS_SECONDS, Counter, CounterFamily, Gauge, GaugeFamily, Histogram, HistogramFamily, Metrics};
 pub use metrics::{Collector, HeldCounter, TotalFamily};
 pub use rng::RngSource;

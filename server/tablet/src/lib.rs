@@ -102,7 +102,9 @@ pub use peer::write_request_id::{ConditionalRequestId, WriteRequestId};
 pub use read::{ReadEnd, spawn_scan};
 pub use scrub::{FileCursor, FilesVerified};
 pub use settings::TabletSettings;
-pub use storage::factory::{EngineFactory, MemoryFactory, Note, RocksFactory};
+#[cfg(any(test, feature = "testing"))]
+pub use storage::factory::MemoryFactory;
+pub use storage::factory::{EngineFactory, Note, RocksFactory};
 pub use sync::filter::{CopyFilter, CopyOrigin};
 pub use sync::state::{CopyProgress, SyncStatus};
 pub use tablet::backup::{BackupMark, BackupPage, BackupPageRequest, BackupPosition};

@@ -25,6 +25,7 @@ const FEED_COMPACTION_GAP_MICROS: i64 = 30_000_000;
 impl Tablet {
     /// Runs [`Tablet::maintenance_tick`] and then the long tasks that are due. A node with many tablets schedules
     /// them separately.
+    #[cfg(any(test, feature = "testing"))]
     pub async fn maintain(&self) {
         self.maintenance_tick().await;
         self.seal_head_if_due().await;

@@ -6,12 +6,12 @@
 use crate::error::ConsensusError;
 use crate::group::Group;
 use crate::types::GroupStatus;
-use futures::future::BoxFuture;
 use std::time::Duration;
 
 impl Group {
     /// Requests a state machine flush and purges the log as far as the settings allow.
-    pub fn trigger_snapshot(&self) -> BoxFuture<'_, Result<(), ConsensusError>> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn trigger_snapshot(&self) -> futures::future::BoxFuture<'_, Result<(), ConsensusError>> {
         Box::pin(async move {
             let machine = self.inner.machine.clone();
             tidemark_runtime::spawn_blocking(move || machine.request_flush())

@@ -1,7 +1,7 @@
 //! The Raft log store that all groups of a node share: entries, votes and purge positions.
 //!
 //! Two implementations pass one conformance suite: [`FileLog`] (segment files, one writer, group commit) and
-//! [`MemoryLog`] (for tests).
+//! `MemoryLog` (feature `testing`).
 //!
 //! Every implementation guarantees:
 //! - **INV-01** An entry or a vote is durable before its completion reports success.
@@ -16,6 +16,7 @@
 mod disk;
 mod file;
 mod index;
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 mod reclaim;
 pub(crate) mod record;
@@ -30,6 +31,7 @@ mod file_tests;
 
 pub use disk::{LogDisk, LogFile, SystemDisk};
 pub use file::{FileLog, FileLogOptions, LogWriter};
+#[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryLog;
 
 use crate::types::{Entry, LogPosition};

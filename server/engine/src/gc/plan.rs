@@ -137,6 +137,7 @@ impl PlanInput<'_> {
 
 impl Plan {
     /// The plan that finds all garbage apart from expired series cells, whatever it costs.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn exhaustive(input: &PlanInput<'_>) -> Plan {
         let partitions = input.units.keys().filter_map(|unit| Some((unit.family, unit.start?)));
         Plan {

@@ -93,6 +93,7 @@ impl RocksEngine {
 
     /// Runs every task of a large tablet's GC, whatever the size of the tablet and whether or not they are due; for
     /// tests.
+    #[cfg(any(test, feature = "testing"))]
     pub fn collect_as_large(&self, safe_point: GcSafePoint) -> Result<GcReport, EngineError> {
         let _last = self.last_gc.lock();
         self.collect_parts(safe_point, |_, input| Plan::exhaustive(input))

@@ -89,8 +89,10 @@ impl<G: RowFamilyCursor> RowFamilyCursor for &mut G {
 }
 
 /// The cursor of an engine without series data.
+#[cfg(any(test, feature = "testing"))]
 pub(crate) struct NoRowFamilies;
 
+#[cfg(any(test, feature = "testing"))]
 impl RowFamilyCursor for NoRowFamilies {
     fn seek(&mut self, _key: &[u8]) -> Result<(), EngineError> {
         Ok(())

@@ -290,6 +290,7 @@ impl RocksEngine {
     }
 
     /// Moves all heads in memory to disk, where the next flush makes them durable. For tests.
+    #[cfg(any(test, feature = "testing"))]
     pub fn spill_all(&self) -> Result<(), EngineError> {
         self.spill(true)
     }

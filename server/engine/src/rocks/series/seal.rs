@@ -77,6 +77,7 @@ impl RocksEngine {
     }
 
     /// Seals the whole head now, including unfinished time blocks. Blocks the caller; reads and writes continue.
+    #[cfg(any(test, feature = "testing"))]
     pub fn seal_all(&self) -> Result<(), EngineError> {
         if self.series.cycles().count() > 1 {
             self.seal(|| Some(SealPlan::default()), usize::MAX)?;
@@ -85,6 +86,7 @@ impl RocksEngine {
     }
 
     /// Starts or continues a seal, but stops after copying at most one record. For tests of interrupted seals.
+    #[cfg(any(test, feature = "testing"))]
     pub fn seal_partly(&self) -> Result<(), EngineError> {
         self.seal(|| Some(SealPlan::default()), 1).map(drop)
     }

@@ -1,9 +1,11 @@
 //! Engine factories: RocksDB in production, in-memory in tests and simulation.
 
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 mod rocks;
 mod slots;
 
+#[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryFactory;
 pub use rocks::RocksFactory;
 
