@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "tidemark/v1/access.proto",
         "tidemark/v1/dr.proto",
         "tidemark/v1/backup.proto",
+        "tidemark/v1/review.proto",
         "tidemark/internal/v1/internode.proto",
         "tidemark/region/v1/region.proto",
         "tidemark/replication/v1/peer_call.proto",

@@ -2,7 +2,7 @@
 
 use crate::commands::{
     access, aggregate, backup, bench, cert, check_put, cluster, completions, count, delete, digest, dr, export, get,
-    import, increment, node, peer, profile, put, replication, request, scan, table, token,
+    import, increment, node, peer, profile, put, replication, request, review, scan, table, token,
 };
 use crate::context::Global;
 use clap::{Parser, Subcommand};
@@ -23,6 +23,7 @@ Tables    table, digest                      Create, alter and split tables; has
           backup                             Back up and restore
 Regions   peer, replication                  Connect regions, and replicate tables
           dr                                 Switch over, fail over, run a drill
+          review                             Review rows that replication has set aside
 Cluster   cluster, node, request             Check health; manage nodes and requests
           bench                              Measure a cluster
 Security  cert, token, access                Issue credentials, and grant permissions
@@ -82,6 +83,15 @@ Examples:
   tidemark dr switchover telemetry --to west"
     )]
     Dr(dr::Command),
+    /// List, export and clear quarantined rows, late writes and salvaged cells
+    #[command(
+        subcommand,
+        before_help = "\
+Examples:
+  tidemark review list telemetry
+  tidemark review export telemetry --kind salvage --to salvage.csv"
+    )]
+    Review(review::Command),
     /// Back up tables to a directory or an object store, and restore them
     #[command(
         subcommand,

@@ -55,6 +55,7 @@ fn help_begins_with_examples_and_names_every_command() {
         "import",
         "export",
         "replication",
+        "review",
         "peer",
         "cluster",
         "profile",
@@ -81,7 +82,7 @@ fn help_begins_with_examples_and_names_every_command() {
         &["replication", "resync"],
         &["replication", "set"],
         &["replication", "disable"],
-        &["replication", "salvage", "export"],
+        &["review", "export"],
         &["replication", "wait"],
         &["peer", "add"],
         &["cluster", "status"],
@@ -95,7 +96,7 @@ fn help_begins_with_examples_and_names_every_command() {
 
 #[test]
 fn usage_errors_are_reported_before_connecting() {
-    let cases: [(&[&str], &str); 17] = [
+    let cases: [(&[&str], &str); 19] = [
         (&["bogus"], "bogus"),
         (&["table", "create", "t"], "--family"),
         (&["table", "create", "t", "--family", "m:ttl=30"], "not a duration"),
@@ -134,21 +135,33 @@ fn usage_errors_are_reported_before_connecting() {
         (&["table", "alter", "t"], "nothing to change"),
         (&["table", "drop", "t"], "--yes"),
         (
-            &["replication", "quarantine", "discard", "t", "--peer", "west", "--all"],
+            &[
+                "review",
+                "clear",
+                "t",
+                "--kind",
+                "quarantine",
+                "--peer",
+                "west",
+                "--all",
+            ],
             "--accept-loss",
         ),
         (
             &[
-                "replication",
-                "quarantine",
-                "discard",
+                "review",
+                "clear",
                 "t",
+                "--kind",
+                "quarantine",
                 "--peer",
                 "west",
                 "--accept-loss",
             ],
             "--entry",
         ),
+        (&["review", "clear", "t", "--yes"], "--kind"),
+        (&["review", "clear", "t", "--kind", "late", "--all"], "only for"),
         (&["put", "t", "r", "temperature=1"], "FAMILY:QUALIFIER=VALUE"),
         (&["put", "t", "r", "m:q=\\q"], "backslash"),
         (&["scan", "t", "--since", "yesterday"], "not a time"),

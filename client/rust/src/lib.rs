@@ -104,20 +104,22 @@ mod table;
 mod writer;
 
 #[cfg(feature = "admin")]
+pub use admin::review::{
+    ClearReviewRequest, ClearReviewResponse, LateDelete, LateTotals, QuarantinedRecord, ReviewContent, ReviewEntry,
+    ReviewKind, ReviewList,
+};
+#[cfg(feature = "admin")]
 pub use admin::{
     AccessList, DroppedGrants, GrantEffect, GrantInfo, ImportedGrants, NewToken, Permission, Privilege,
     RevokedCertificate, TokenInfo, WhoAmI,
 };
 #[cfg(feature = "admin")]
 pub use admin::{
-    Admin, Compression, DisableOutcome, Discarded, Family, FamilyChange, Layout, LinkOptions, Peer, Quarantine,
-    QuarantineEntry, RecoveredTablet, Recovery, SalvagePage, SalvagedCell, ScrubFinding, ScrubReport, TableChange,
-    TableInfo, TableSpec, Verification, VerifyPage,
+    Admin, Compression, DisableOutcome, Family, FamilyChange, Layout, LinkOptions, Peer, RecoveredTablet, Recovery,
+    ScrubFinding, ScrubReport, TableChange, TableInfo, TableSpec, Verification, VerifyPage,
 };
 #[cfg(feature = "admin")]
 pub use admin::{Failback, FailoverOptions, FailoverOutcome, Ownership, SwitchoverOutcome};
-#[cfg(feature = "admin")]
-pub use admin::{LateChange, LatePage, LateTotals, LateWrite};
 pub use client::Client;
 pub use error::{ClientError, Result};
 pub use model::filter::{CompareOp, Filter};

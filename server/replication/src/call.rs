@@ -145,7 +145,7 @@ where
 
 /// Runs an idempotent request with the current catalog view. If it meets a tablet that has split, it is repeated with
 /// the next view, unless that takes more than a few seconds to arrive.
-pub(crate) async fn across_splits<T, F>(catalog: &Catalog, attempt: impl Fn(Arc<CatalogView>) -> F) -> Result<T>
+pub async fn across_splits<T, F>(catalog: &Catalog, attempt: impl Fn(Arc<CatalogView>) -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {

@@ -23,10 +23,10 @@
 //! | [`batch`] | encoding and compression of shipped records |
 //! | [`ship`] | the sending side: one stream task per tablet and peer |
 //! | [`receive`] | the receiving side: validation, partitioning by tablet, apply |
-//! | [`copy`] | both sides of copying existing rows in a sync round; the salvage list |
+//! | [`copy`] | both sides of copying existing rows in a sync round |
 //! | [`link`] | enabling, resyncing, disabling and pausing links; sync rounds, moves, rollbacks and the mesh |
 //! | [`verify`] | comparing a table with a peer, and repairing it |
-//! | `late` | reads and clears a table's list of late writes |
+//! | `review` | a tablet's pages of late writes and salvaged cells |
 //! | `dr` | switchover, failover and changes of mode |
 //! | `grants` | keeps a table from a peer that is not granted it |
 //! | `peer_wait` | waits until the peers have a write |
@@ -47,7 +47,6 @@ pub mod call;
 pub mod copy;
 mod dr;
 mod grants;
-mod late;
 pub mod link;
 pub mod memory;
 mod mutants;
@@ -55,6 +54,7 @@ mod peer_wait;
 pub mod protocol;
 pub mod receive;
 mod replicator;
+mod review;
 pub mod settings;
 pub mod ship;
 pub mod status;
@@ -63,10 +63,9 @@ pub mod verify;
 
 pub use backlog::DiskSpace;
 pub use call::{PeerCall, PeerReply, TabletCall, TabletReply};
-pub use copy::{SalvagedCells, ShipCopy};
+pub use copy::ShipCopy;
 pub use dr::SwitchoverOutcome;
 pub use dr::status::wire_ownership;
-pub use late::{LateEntry, LateTotals, LateWrites};
 pub use link::admin::{Enabled, LinkOptions, ResyncPlan};
 pub use peer_wait::{PEER_WAIT_MAX, PeerPending, Receipt};
 pub use protocol::{
@@ -74,6 +73,7 @@ pub use protocol::{
     Shipped, TabletAccess,
 };
 pub use replicator::{FailoverOutcome, Replicator, ReplicatorOptions};
+pub use review::{ListEntry, ListPage};
 pub use settings::ReplicationSettings;
 pub use status::lag::Lag;
 pub use status::report::{

@@ -5,13 +5,13 @@ mod copies;
 mod dr_status;
 mod links;
 mod owners;
+mod review;
 
 pub use owners::FailoverOutcome;
 
 use crate::backlog::{BacklogGuard, DiskSpace};
 use crate::call::{PeerCall, PeerReply};
 use crate::copy::copier::Copier;
-use crate::copy::salvage;
 use crate::copy::target::CopyTarget;
 use crate::dr::Owners;
 use crate::grants::Grants;
@@ -413,7 +413,7 @@ impl Inner {
             incoming: self.incoming(),
             rpo: self.receiver.rpo_reports(),
             copies: self.copier.reports(),
-            salvage: salvage::reports(&*self.tablets),
+            salvage: crate::review::reports(&*self.tablets),
             backlogs: self.backlogs.reports(),
             led: leaders.led(),
             writable: if self.can_write.load(Ordering::Relaxed) {

@@ -1,10 +1,10 @@
 //! Serves [`crate::TabletAccess::call`] at the tablet's leader.
 
 use crate::call::{TabletCall, TabletReply};
-use crate::copy::{salvage, target};
+use crate::copy::target;
 use crate::dr::catch_up;
 use crate::link::round::member;
-use crate::{late, peer_wait, verify};
+use crate::{peer_wait, review, verify};
 use tidemark_base::Result;
 use tidemark_tablet::Tablet;
 
@@ -16,10 +16,10 @@ pub async fn serve(tablet: &Tablet, call: TabletCall) -> Result<TabletReply> {
         TabletCall::CopyFilter(request) => target::serve_filter(tablet, request).await.map(Filter),
         TabletCall::Import(request) => target::serve_import(tablet, request).await.map(Done),
         TabletCall::FinishImport(request) => tablet.finish_import(request.round).await.map(Done),
-        TabletCall::Salvage(position) => salvage::serve_page(tablet, position).await.map(Page),
+        TabletCall::Salvage(position) => review::serve_salvage(tablet, position).await.map(Page),
         TabletCall::ClearSalvage(()) => tablet.clear_salvage().await.map(Cleared),
-        TabletCall::LateTotals(()) => late::serve_totals(tablet).await.map(Totals),
-        TabletCall::LateWrites(position) => late::serve_page(tablet, position).await.map(Page),
+        TabletCall::LateTotals(()) => review::serve_late_totals(tablet).await.map(Totals),
+        TabletCall::LateWrites(position) => review::serve_late_writes(tablet, position).await.map(Page),
         TabletCall::ClearLateWrites(count) => tablet.clear_late_writes(count).await.map(Done),
         TabletCall::WaitForPeers(request) => peer_wait::serve(tablet, request).await.map(Wait),
         TabletCall::CatchUp(request) => catch_up::serve(tablet, request).await.map(CaughtUp),

@@ -20,7 +20,7 @@
 //! | [`rpc`] | HTTP/2, memory limits, deadlines, metrics, admission, leader forwarding, error mapping, channels |
 //! | [`data`] | The `Data` service: writes, reads, scans, single-row operations, aggregates, counts, digests |
 //! | [`console`] | The data of the web console, from the same handlers |
-//! | [`admin`] | The `Tables`, `Replication`, `DisasterRecovery`, `Cluster` and `Access` services |
+//! | [`admin`] | The `Tables`, `Replication`, `DisasterRecovery`, `Review`, `Cluster` and `Access` services |
 //! | [`internode`] | Server and clients for the other nodes of this region, including the Raft transport |
 //! | [`region`] | Server and clients for peer regions |
 //!

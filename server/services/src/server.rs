@@ -4,6 +4,7 @@ use crate::admin::access::AccessService;
 use crate::admin::cluster::ClusterService;
 use crate::admin::dr::DrService;
 use crate::admin::replication::ReplicationService;
+use crate::admin::review::ReviewService;
 use crate::admin::tables::TablesService;
 use crate::context::ServiceContext;
 use crate::data::DataService;
@@ -21,6 +22,7 @@ use tidemark_proto::v1::cluster_server::ClusterServer;
 use tidemark_proto::v1::data_server::DataServer;
 use tidemark_proto::v1::disaster_recovery_server::DisasterRecoveryServer;
 use tidemark_proto::v1::replication_server::ReplicationServer;
+use tidemark_proto::v1::review_server::ReviewServer;
 use tidemark_proto::v1::tables_server::TablesServer;
 use tidemark_runtime::CancellationToken;
 use tokio::net::TcpListener;
@@ -101,6 +103,7 @@ async fn routes(
         .add_service(sized!(TablesServer::new(TablesService::new(context.clone()))))
         .add_service(sized!(ReplicationServer::new(ReplicationService::new(context.clone()))))
         .add_service(sized!(DisasterRecoveryServer::new(DrService::new(context.clone()))))
+        .add_service(sized!(ReviewServer::new(ReviewService::new(context.clone()))))
         .add_service(sized!(AccessServer::new(AccessService::new(context.clone()))))
         .add_service(sized!(ClusterServer::new(ClusterService::new(context.clone()))))
         .add_service(sized!(InternodeServer::new(InternodeService::new(
@@ -119,6 +122,7 @@ async fn set_health(health: &HealthReporter, status: ServingStatus) {
         TablesServer::<TablesService>::NAME,
         ReplicationServer::<ReplicationService>::NAME,
         DisasterRecoveryServer::<DrService>::NAME,
+        ReviewServer::<ReviewService>::NAME,
         ClusterServer::<ClusterService>::NAME,
         AccessServer::<AccessService>::NAME,
     ];

@@ -24,6 +24,7 @@ pub(crate) mod put;
 pub(crate) mod recover;
 pub(crate) mod replication;
 pub(crate) mod request;
+pub(crate) mod review;
 pub(crate) mod scan;
 pub(crate) mod table;
 pub(crate) mod token;
@@ -49,6 +50,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Export(command) => export::run(command, &context).await,
         Command::Replication(command) => replication::run(command, &context).await,
         Command::Dr(command) => dr::run(command, &context).await,
+        Command::Review(command) => review::run(command, &context).await,
         Command::Backup(command) => backup::run(command, &context).await,
         Command::Peer(command) => peer::run(command, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,

@@ -15,12 +15,10 @@ use tidemark_proto::v1::{self, LinkStatus};
 mod access;
 mod convert;
 mod dr;
-mod late;
 mod nodes;
-mod quarantine;
 mod recover;
 mod requests;
-mod salvage;
+pub(crate) mod review;
 mod schema;
 mod scrub;
 mod sync;
@@ -32,10 +30,7 @@ pub use access::{
     RevokedCertificate, TokenInfo, WhoAmI,
 };
 pub use dr::{FailoverOptions, FailoverOutcome, SwitchoverOutcome};
-pub use late::{LateChange, LatePage, LateTotals, LateWrite};
-pub use quarantine::{Discarded, Quarantine, QuarantineEntry};
 pub use recover::{RecoveredTablet, Recovery};
-pub use salvage::{SalvagePage, SalvagedCell};
 pub use schema::{Compression, Family, FamilyChange, Layout, TableChange, TableSpec};
 pub use scrub::{ScrubFinding, ScrubReport};
 pub use sync::LinkOptions;

@@ -83,7 +83,7 @@ impl Admin {
     /// Starts to bring back a wiped, rolled-back or expired peer; see [`Admin::wait_for_sync`]. Call it in the region
     /// whose data is intact. An unpinned handle uses the first region.
     ///
-    /// Writes that only the peer has are merged, or go to a salvage list; see [`Admin::read_salvage`].
+    /// Writes that only the peer has are merged, or go to a salvage list; see [`Admin::list_review`].
     pub async fn resync_replication(&self, table: &str, peer: &str, options: LinkOptions) -> Result<ResyncPlan> {
         self.resync(table, peer, options, false).await
     }

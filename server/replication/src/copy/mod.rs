@@ -18,11 +18,9 @@
 //! | `task` | one copy |
 //! | `pacing` | entry batch sizes, retry delays and the estimate of the time left |
 //! | `target` | the receiving side |
-//! | `salvage` | reads and clears a table's salvage list |
 
 pub(crate) mod copier;
 mod pacing;
-pub(crate) mod salvage;
 pub(crate) mod target;
 mod task;
 
@@ -30,7 +28,6 @@ use crate::protocol::{RegionIdentity, ShipCodec};
 use bytes::Bytes;
 use tidemark_base::{Error, Reason, Result, RowRange, TabletId};
 
-pub use salvage::SalvagedCells;
 pub use tidemark_proto::replication::CopyScope;
 
 /// Smaller entry batches are processed on the async thread.
@@ -62,7 +59,7 @@ pub struct ShipCopy {
 }
 
 /// Runs a job whose cost is proportional to `bytes`, on a blocking thread if it is large.
-async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+pub(crate) async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     if bytes <= INLINE_BYTES_MAX {
         return Ok(job());
     }
@@ -70,7 +67,7 @@ async fn compute<T: Send + 'static>(bytes: usize, job: impl FnOnce() -> T + Send
     done.map_err(|error| Error::internal(format!("processing an entry batch failed: {error}")))
 }
 
-fn corrupt_entry_batch(why: impl std::fmt::Display) -> Error {
+pub(crate) fn corrupt_entry_batch(why: impl std::fmt::Display) -> Error {
     Error::invalid(
         Reason::MessageMalformed,
         format!("a copied entry batch is corrupt: {why}"),

@@ -1,14 +1,12 @@
-//! The entry points of [`Replicator`] for copies, the salvage list and late writes.
+//! The entry points of [`Replicator`] for copies.
 
 use super::Replicator;
-use crate::call::{PeerCall, across_splits, call_peer};
-use crate::copy::{SalvagedCells, ShipCopy, salvage};
-use crate::late::{self, LateWrites};
+use crate::call::{PeerCall, call_peer};
+use crate::copy::ShipCopy;
 use crate::protocol::RegionIdentity;
 use crate::receive::receiver::check_peer;
 use crate::status::report::{LinkStatus, NodeReport, StreamState};
 use crate::status::sync::{self, SyncInputs};
-use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
 use tidemark_base::Result;
@@ -39,39 +37,6 @@ impl Replicator {
     pub async fn on_admitted_copy(&self, message: ShipCopy, memory: Permit) -> Result<()> {
         self.check_address()?;
         self.inner.copy_target.on_entry_batch(message, memory).await
-    }
-
-    /// Returns one page of the table's salvage list. The empty token starts the list.
-    pub async fn salvage(&self, table: &str, token: Bytes) -> Result<SalvagedCells> {
-        let inner = &self.inner;
-        let read = |view: std::sync::Arc<CatalogView>| {
-            let token = token.clone();
-            async move { salvage::read(&view, &*inner.tablets, &inner.clock, table, token).await }
-        };
-        across_splits(&inner.catalog, read).await
-    }
-
-    /// Empties the table's salvage list and returns the number of cells. Not atomic across tablets.
-    pub async fn clear_salvage(&self, table: &str) -> Result<u64> {
-        let inner = &self.inner;
-        salvage::clear(&inner.catalog, &*inner.tablets, &inner.clock, table).await
-    }
-
-    /// Returns one page of the table's late writes. The empty token starts the list.
-    pub async fn late_writes(&self, table: &str, token: Bytes) -> Result<LateWrites> {
-        let inner = &self.inner;
-        let read = |view: std::sync::Arc<CatalogView>| {
-            let token = token.clone();
-            async move { late::read(&view, &*inner.tablets, &inner.clock, table, token).await }
-        };
-        across_splits(&inner.catalog, read).await
-    }
-
-    /// Empties the table's list of late writes. Fails with `OPERATION_OUTDATED` unless it is empty or has `expected`
-    /// mutations, with the omitted ones. Not atomic across tablets.
-    pub async fn clear_late_writes(&self, table: &str, expected: u64) -> Result<()> {
-        let inner = &self.inner;
-        late::clear(&inner.catalog, &*inner.tablets, &inner.clock, table, expected).await
     }
 
     /// Serves [`PeerCall::CopyProgress`].

@@ -286,7 +286,7 @@ impl Cause {
             }
             Cause::QuarantineFull(_) | Cause::Quarantined(_) => format!(
                 "the rows are applied automatically when their family reaches {peer}; if this persists, resolve the \
-                 warning of this link, or run in region {peer}: tidemark replication quarantine list {table}"
+                 warning of this link, or run in region {peer}: tidemark review list {table} --kind quarantine"
             ),
             Cause::Rejected(_) => format!("check {peer}'s node logs, and that both regions run compatible releases"),
             Cause::RolledBack { region, intact } => format!(

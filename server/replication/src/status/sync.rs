@@ -197,15 +197,16 @@ fn add_salvage(link: &mut LinkStatus, inputs: &SyncInputs, reports: &[NodeReport
     let late: u64 = of_table().map(|list| list.late).sum();
     if late > 0 {
         link.warn(&format!(
-            "{late} late writes of the old primary arrived after a failover; review them: tidemark dr late-writes {}",
+            "{late} late writes of the old primary arrived after a failover; review them: tidemark review list {} \
+             --kind late",
             link.table
         ));
     }
     link.salvaged_cells = of_table().map(|list| list.cells).sum();
     if link.salvaged_cells > 0 {
         link.warn(&format!(
-            "{} copied cells may have been deleted and were set aside; review them: tidemark replication salvage \
-             export {}",
+            "{} copied cells may have been deleted and were set aside; review them: tidemark review export {} \
+             --kind salvage",
             link.salvaged_cells, link.table
         ));
     }
@@ -348,6 +349,6 @@ mod tests {
         annotate(&mut link, &inputs(false), &[node.clone(), node], None, 0);
         assert_eq!(link.salvaged_cells, 8);
         assert!(link.warning.starts_with("10 late writes"), "{}", link.warning);
-        assert!(link.warning.ends_with("tidemark replication salvage export t"));
+        assert!(link.warning.ends_with("tidemark review export t --kind salvage"));
     }
 }

@@ -290,7 +290,7 @@ impl<'a> Run<'a> {
             let why = format!("region {target} has rows from {origin} in quarantine");
             (
                 why,
-                format!("run in region {target}: tidemark replication quarantine list {table}"),
+                format!("run in region {target}: tidemark review list {table} --kind quarantine"),
             )
         } else if origin == *target {
             let why = format!("the clock of region {target} is behind that of another region");

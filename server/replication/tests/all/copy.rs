@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use tidemark_base::row_entry::RowEntry;
 use tidemark_base::{BatchBuilder, CommitTs, FamilyId, Hlc, Reason};
 use tidemark_catalog::{Command, LinkChange};
-use tidemark_replication::{LinkStatus, ShipCodec, ShipCopy, StreamState};
+use tidemark_proto::replication::ListPosition;
+use tidemark_replication::{LinkStatus, ListPage, ShipCodec, ShipCopy, StreamState};
 use tidemark_runtime::{Clock, RngSource};
 use tidemark_tablet::EntryBatch;
 
@@ -214,9 +215,13 @@ async fn a_row_and_a_value_larger_than_an_entry_batch_are_copied() {
     let entry_batches = wires.wire("east", "west").entry_batches.lock().clone();
     let large = entry_batches.iter().filter(|message| message.chunk_bytes > 320 << 10);
     assert_eq!(large.count(), 1, "only the value exceeds the size of an entry batch");
-    let page = west.replicator.salvage("t", Bytes::new()).await.unwrap();
-    let last = west.replicator.salvage("t", page.next.unwrap()).await.unwrap();
-    assert!(page.cells.is_empty() && last.cells.is_empty() && last.next.is_none());
+    for tablet in west.tablets("t") {
+        let start = ListPosition {
+            tablet: tablet.descriptor().tablet.0,
+            ..ListPosition::default()
+        };
+        assert_eq!(west.replicator.read_salvage(start).await.unwrap(), ListPage::default());
+    }
     east.stop().await;
     west.stop().await;
 }

@@ -9,6 +9,7 @@ use tidemark_base::{
     BatchBuilder, CellRef, CommitTs, FamilyId, Hlc, PackedBatch, Reason, RegionId, RowRange, Scope, TimestampRange,
 };
 use tidemark_catalog::{Command, FamilySpec, RequestId};
+use tidemark_proto::replication::ListPosition;
 use tidemark_replication::verify::DifferenceKind::{self, Changed, Extra, Missing, Rewritten, Unreadable};
 use tidemark_replication::verify::{VerifyPage, VerifyRequest};
 use tidemark_runtime::RngSource;
@@ -373,16 +374,22 @@ async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
     until("east is a standby", || follows_west(&east)).await;
     until_equal(TABLE, &[&east, &west]).await;
 
-    let (mut listed, mut token) = (Vec::new(), Some(Bytes::new()));
-    while let Some(at) = token {
-        let page = west.replicator.late_writes(TABLE, at).await.unwrap();
-        for late in page.entries {
-            let RowEntry::Cell { row, .. } = late.entry else {
-                panic!("not a put")
-            };
-            listed.push((row, late.visible));
+    let mut listed = Vec::new();
+    for tablet in west.tablets(TABLE) {
+        let mut next = Some(ListPosition {
+            tablet: tablet.descriptor().tablet.0,
+            ..ListPosition::default()
+        });
+        while let Some(position) = next {
+            let page = west.replicator.read_late_writes(position).await.unwrap();
+            for late in page.entries {
+                let RowEntry::Cell { row, .. } = late.entry else {
+                    panic!("not a put")
+                };
+                listed.push((row, late.visible));
+            }
+            next = page.next;
         }
-        token = page.next;
     }
     assert_eq!(listed, [(Bytes::from("both"), false), (Bytes::from("only"), true)]);
     let warns = |link: &tidemark_replication::LinkStatus| link.warning.contains("2 late writes");
@@ -390,8 +397,8 @@ async fn after_a_failover_late_writes_are_listed_and_every_epoch_is_compared() {
     let rejected = west.replicator.clear_late_writes(TABLE, 1).await.unwrap_err();
     assert_eq!(rejected.reason(), Reason::OperationOutdated);
     west.replicator.clear_late_writes(TABLE, 2).await.unwrap();
-    let page = west.replicator.late_writes(TABLE, Bytes::new()).await.unwrap();
-    assert_eq!(page.totals.unwrap().count(), 0);
+    let totals = west.replicator.late_totals(&west.view(), TABLE).await.unwrap();
+    assert_eq!(totals.count(), 0);
 
     let page = run(&east, request(None)).await;
     assert_eq!((page.is_equal(), page.totals.cells), (true, 3));

@@ -75,7 +75,7 @@ inspect! { m;
     v1::WriteRequest | v1::CheckAndMutateRequest | v1::ReadModifyWriteRequest => table(&m.table),
     v1::ReadRequest | v1::ScanRequest | v1::AggregateRequest | v1::CountRequest | v1::DigestRequest => table(&m.table),
     v1::WriteStreamRequest => table(m.write.as_ref().map_or("", |write| &write.table)),
-    v1::GetRoutingRequest | v1::ListQuarantineRequest | v1::ReadSalvageRequest => table(&m.table),
+    v1::GetRoutingRequest | v1::ListReviewRequest => table(&m.table),
     v1::WaitForPeerRequest => table(&m.table),
     v1::ReadBackupPageRequest | v1::LoadRequest => table(&m.table),
     v1::GetTableRequest => table(&m.name),
@@ -96,7 +96,6 @@ inspect! { m;
     v1::SplitTableRequest => table(&m.name).action(json!({"split_keys": m.split_at.len()})),
     v1::DropTableRequest => table(&m.name).action(json!({})),
     v1::RenameTableRequest => cluster().action(json!({"id": m.id, "name": m.name})),
-    v1::ClearSalvageRequest => table(&m.table).action(json!({})),
     // These two take thousands of calls. Those that only read are recorded once.
     v1::ScrubTableRequest => table(&m.name).action_if(m.position.is_none(), json!({})),
     v1::VerifyReplicationRequest => table(&m.table).action_if(
@@ -117,18 +116,18 @@ inspect! { m;
     v1::ResyncReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "dry_run": m.dry_run})),
     v1::DisableReplicationRequest => table(&m.table).action(json!({"peer": m.peer, "local_only": m.local_only})),
     v1::PauseReplicationRequest | v1::ResumeReplicationRequest => table(&m.table).action(json!({"peer": m.peer})),
-    v1::DiscardQuarantineRequest => table(&m.table).action(json!({
+    v1::ClearReviewRequest => table(&m.table).action(json!({
+        "kind": m.kind().as_str_name(),
         "peer": m.peer,
         "ids": m.ids,
         "accept_loss": m.accept_loss,
+        "expected": m.expected,
     })),
 
     v1::SwitchoverRequest => table(&m.table).action(json!({"to": m.to, "catch_up_timeout_ms": m.catch_up_timeout_ms})),
     v1::FailoverRequest => table(&m.table).action(json!({"dry_run": m.dry_run, "force": m.force})),
     v1::SetModeRequest => table(&m.table).action(json!({"mode": m.mode().as_str_name()})),
     v1::SetFailbackRequest => table(&m.table).action(json!({"epoch": m.epoch, "drill": m.drill})),
-    v1::ListLateWritesRequest => table(&m.table),
-    v1::ClearLateWritesRequest => table(&m.table).action(json!({ "writes": m.expected })),
     // The handler checks each of its tables.
     v1::DrStatusRequest => cluster(),
 

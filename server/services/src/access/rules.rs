@@ -104,13 +104,14 @@ rules! {
         // Data goes only to a peer that a cluster admin has granted the table (INV-65).
         EnableReplication | ResyncReplication | VerifyReplication => TABLE_ADMIN,
         SetLinkOptions | DisableReplication | PauseReplication | ResumeReplication => TABLE_ADMIN,
-        ListQuarantine | ReadSalvage => on_table(&[READ]),
-        DiscardQuarantine | ClearSalvage => TABLE_ADMIN,
     }
     "tidemark.v1" DisasterRecovery {
-        Switchover | Failover | SetMode | SetFailback | ClearLateWrites => TABLE_ADMIN,
-        ListLateWrites => on_table(&[READ]),
+        Switchover | Failover | SetMode | SetFailback => TABLE_ADMIN,
         DrStatus => inspected(Need::AnyGrant, &[Need::Describe]),
+    }
+    "tidemark.v1" Review {
+        ListReview => on_table(&[READ]),
+        ClearReview => TABLE_ADMIN,
     }
     "tidemark.v1" Cluster {
         Probe => only(Need::Credentials),

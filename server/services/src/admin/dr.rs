@@ -1,7 +1,6 @@
 //! The `DisasterRecovery` service: changes of a table's owner and mode, and whether a failover is safe.
 
 use crate::access::{authorize, authorize_later};
-use crate::admin::late;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::rpc::call::{ADMIN_TIMEOUT, RpcResult, full_scan_timeout, handle};
@@ -143,31 +142,6 @@ impl DisasterRecovery for DrService {
             work,
         )
         .await
-    }
-
-    async fn list_late_writes(
-        &self,
-        request: Request<v1::ListLateWritesRequest>,
-    ) -> RpcResult<v1::ListLateWritesResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(late::list(&self.context, message).await?) };
-        let name = "DisasterRecovery.ListLateWrites";
-        handle(&self.context, name, &metadata, ADMIN_TIMEOUT, work).await
-    }
-
-    async fn clear_late_writes(
-        &self,
-        request: Request<v1::ClearLateWritesRequest>,
-    ) -> RpcResult<v1::ClearLateWritesResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.refresh_catalog(0).await?;
-            let replicator = &self.context.replicator;
-            replicator.clear_late_writes(&message.table, message.expected).await?;
-            Ok(v1::ClearLateWritesResponse {})
-        };
-        let name = "DisasterRecovery.ClearLateWrites";
-        handle(&self.context, name, &metadata, ADMIN_TIMEOUT, work).await
     }
 }
 

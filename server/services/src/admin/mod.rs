@@ -1,18 +1,16 @@
-//! The administrative gRPC services: tables, cluster status, replication, disaster recovery, quarantine and salvage.
+//! The administrative gRPC services: tables, cluster status, replication, disaster recovery and the review list.
 
 pub mod access;
 pub mod cluster;
 pub mod dr;
 mod existing_columns;
 pub mod health;
-mod late;
 pub(crate) mod nodes;
 mod probe;
-pub mod quarantine;
 mod recover;
 pub mod replication;
 mod requests;
-mod salvage;
+pub mod review;
 mod scrub;
 mod split;
 pub mod tables;

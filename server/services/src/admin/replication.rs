@@ -1,8 +1,6 @@
 //! The `Replication` service: manages peer regions through the catalog and table links through the replicator.
 
 use crate::access::{Authorization, authorize};
-use crate::admin::quarantine;
-use crate::admin::salvage;
 use crate::context::ServiceContext;
 use crate::convert;
 use crate::region::client::RegionClients;
@@ -151,29 +149,6 @@ impl Replication for ReplicationService {
         .await
     }
 
-    async fn read_salvage(&self, request: Request<v1::ReadSalvageRequest>) -> RpcResult<v1::ReadSalvageResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { Ok(salvage::read(&self.context, message).await?) };
-        handle(&self.context, "Replication.ReadSalvage", &metadata, ADMIN_TIMEOUT, work).await
-    }
-
-    async fn clear_salvage(&self, request: Request<v1::ClearSalvageRequest>) -> RpcResult<v1::ClearSalvageResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move {
-            self.context.refresh_catalog(0).await?;
-            let cells = self.context.replicator.clear_salvage(&message.table).await?;
-            Ok(v1::ClearSalvageResponse { cells })
-        };
-        handle(
-            &self.context,
-            "Replication.ClearSalvage",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
     async fn disable_replication(
         &self,
         request: Request<v1::DisableReplicationRequest>,
@@ -276,38 +251,6 @@ impl Replication for ReplicationService {
         let work = |_| super::verify::verify(&self.context, message);
         let method = "Replication.VerifyReplication";
         handle(&self.context, method, &metadata, ADMIN_TIMEOUT, work).await
-    }
-
-    async fn list_quarantine(
-        &self,
-        request: Request<v1::ListQuarantineRequest>,
-    ) -> RpcResult<v1::ListQuarantineResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |_| async move { quarantine::list(&self.context, message).await };
-        handle(
-            &self.context,
-            "Replication.ListQuarantine",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
-    }
-
-    async fn discard_quarantine(
-        &self,
-        request: Request<v1::DiscardQuarantineRequest>,
-    ) -> RpcResult<v1::DiscardQuarantineResponse> {
-        let (metadata, message) = authorize(request).await?;
-        let work = |call| async move { quarantine::discard(&self.context, &call, message).await };
-        handle(
-            &self.context,
-            "Replication.DiscardQuarantine",
-            &metadata,
-            ADMIN_TIMEOUT,
-            work,
-        )
-        .await
     }
 }
 

@@ -615,7 +615,15 @@ async fn reflection_and_health_are_served() {
         panic!("a list of services")
     };
     let names: BTreeSet<_> = list.service.into_iter().map(|service| service.name).collect();
-    for name in ["Data", "Tables", "Replication", "DisasterRecovery", "Cluster", "Access"] {
+    for name in [
+        "Data",
+        "Tables",
+        "Replication",
+        "DisasterRecovery",
+        "Review",
+        "Cluster",
+        "Access",
+    ] {
         assert!(names.contains(&format!("tidemark.v1.{name}")), "{names:?}");
     }
     let check = HealthCheckRequest {

@@ -233,6 +233,59 @@ async fn a_node_with_a_full_disk_still_forwards_shipped_batches() {
     assert_eq!(digest(west).await.rows, 1);
 }
 
+/// Reads all pages of the review list of table `t`, which must have only records from east.
+async fn quarantined(node: &Node) -> Vec<v1::QuarantinedRecord> {
+    let mut request = v1::ListReviewRequest {
+        table: "t".into(),
+        ..v1::ListReviewRequest::default()
+    };
+    let mut records = Vec::new();
+    loop {
+        let page = node.review().list_review(request.clone()).await.unwrap().into_inner();
+        assert_eq!(page.late_totals.is_some(), request.page_token.is_empty());
+        for entry in page.entries {
+            assert_eq!(
+                (entry.kind(), entry.origin.as_str()),
+                (v1::ReviewKind::Quarantine, "east")
+            );
+            if let Some(v1::review_entry::Content::Quarantined(record)) = entry.content {
+                records.push(record);
+            }
+        }
+        if page.next_page_token.is_empty() {
+            return records;
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clearing_requires_a_kind_and_never_ignores_a_selection() {
+    let world = World::start_region("east", RegionId(1), 1).await;
+    let node = &world.nodes[0];
+    node.tables().create_table(create("t", &["m"])).await.unwrap();
+    assert!(
+        quarantined(node).await.is_empty(),
+        "a table without peers has an empty list"
+    );
+    for (kind, peer, expected) in [
+        (v1::ReviewKind::Unspecified, "", Err(Reason::RequestInvalid)),
+        (v1::ReviewKind::Salvage, "west", Err(Reason::RequestInvalid)),
+        (v1::ReviewKind::Salvage, "", Ok(0)),
+        (v1::ReviewKind::Late, "", Ok(0)),
+    ] {
+        let request = v1::ClearReviewRequest {
+            table: "t".into(),
+            kind: kind.into(),
+            peer: peer.into(),
+            ..v1::ClearReviewRequest::default()
+        };
+        let cleared = node.review().clear_review(request).await;
+        let entries = cleared.map(|done| done.get_ref().entries);
+        assert_eq!(entries.map_err(|status| from_status(&status).error.reason()), expected);
+    }
+}
+
 /// The result does not depend on which node receives the request or which nodes lead the tablets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
@@ -252,17 +305,9 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     let rows = vec![put("a", "late", "q", 1, "x"), put("z", "late", "q", 1, "y")];
     east.data().write(write("t", rows)).await.unwrap();
 
-    let list = async |node: &Node| {
-        let request = v1::ListQuarantineRequest {
-            table: "t".into(),
-            ..v1::ListQuarantineRequest::default()
-        };
-        let response = node.replication().list_quarantine(request).await.unwrap().into_inner();
-        response.entries
-    };
     let both = async {
         loop {
-            let entries = list(west).await;
+            let entries = quarantined(west).await;
             if entries.iter().map(|entry| entry.rows).sum::<u64>() == 2 {
                 return entries;
             }
@@ -278,7 +323,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     assert_eq!(samples, ["a", "z"]);
     for entry in &entries {
         assert!(entry.cause.contains("FAMILY_NOT_FOUND") && entry.action.contains("tidemark replication status t"));
-        assert_eq!((entry.peer.as_str(), entry.id.split(':').count()), ("east", 4));
+        assert_eq!(entry.id.split(':').count(), 4);
         // The internode RPC that a node without a replica would use.
         let tablet = TabletId(entry.tablet);
         let fetch = || west.context.nodes.quarantine(NodeId(2), tablet, Some(RegionId(1)), 10);
@@ -292,20 +337,22 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     }
 
     let discard = async |node: &Node, ids: &[&str], accept_loss: bool| {
-        let request = v1::DiscardQuarantineRequest {
+        let request = v1::ClearReviewRequest {
             table: "t".into(),
+            kind: v1::ReviewKind::Quarantine.into(),
             peer: "east".into(),
             ids: ids.iter().map(|id| (*id).to_owned()).collect(),
             accept_loss,
+            expected: 0,
         };
-        let response = node.replication().discard_quarantine(request).await;
+        let response = node.review().clear_review(request).await;
         response
             .map(|done| (done.get_ref().entries, done.get_ref().rows))
             .map_err(|status| from_status(&status).error.reason())
     };
     assert_eq!(discard(west, &[], false).await, Err(Reason::WouldLoseData));
     assert_eq!(discard(west, &["1:1:1:1"], true).await, Err(Reason::RequestInvalid));
-    assert_eq!(list(west).await.len(), 2, "rejections discard nothing");
+    assert_eq!(quarantined(west).await.len(), 2, "rejections discard nothing");
     assert_eq!(discard(west, &[&entries[0].id], true).await, Ok((1, 1)));
     assert_eq!(
         discard(&west_world.nodes[1], &[], true).await,
@@ -315,7 +362,7 @@ async fn quarantined_rows_are_listed_and_discarded_through_any_node() {
     assert_eq!(discard(&west_world.nodes[2], &[], true).await, Ok((0, 0)));
     // Followers may lag briefly.
     let gone = async {
-        while !list(west).await.is_empty() {
+        while !quarantined(west).await.is_empty() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };

@@ -101,7 +101,7 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         let east = Tidemark::new(&cluster.world.regions[0].addresses())?;
         let west = Tidemark::new(&cluster.world.regions[1].addresses())?;
         let peer = cluster.world.regions[0].name.clone();
-        let list = ["replication", "quarantine", "list", TABLE, "--output", "json"];
+        let list = ["review", "list", TABLE, "--output", "json"];
         ensure!(
             entries(&west.ok(&list).await?)?.is_empty(),
             "the quarantine must start empty"
@@ -123,10 +123,11 @@ async fn an_operator_lists_and_discards_quarantined_rows() {
         let text = |key: &str| first[key].as_str().unwrap_or_default().to_owned();
         ensure!(text("cause").contains("FAMILY_NOT_FOUND"), "{first}");
         ensure!(text("action").contains("replication status"), "{first}");
-        ensure!(first["sample_rows"][0] == "one" && text("peer") == peer, "{first}");
+        ensure!(first["sample_rows"][0] == "one" && text("origin") == peer, "{first}");
+        ensure!(text("kind") == "quarantine", "{first}");
         ensure!(first["age_ms"].as_u64().is_some_and(|age| age < 3_600_000), "{first}");
 
-        let mut discard = vec!["replication", "quarantine", "discard", TABLE, "--peer", &peer];
+        let mut discard = vec!["review", "clear", TABLE, "--kind", "quarantine", "--peer", &peer];
         let rejected = [&discard[..], &["--all"]].concat();
         west.rejected(&rejected, 2, &["--accept-loss", "permanently lose"])
             .await?;

@@ -4,8 +4,8 @@ use super::{REGIONS, TABLE};
 
 /// Options that take no value.
 const SWITCHES: [&str; 10] = [
+    "--accept-loss",
     "--all",
-    "--clear",
     "--dry-run",
     "--force",
     "--full",

@@ -164,7 +164,7 @@ impl Ledger {
         (self.first_counter, self.first_lock) = (self.counters.len(), self.locks.len());
     }
 
-    /// Takes note of the records of `dr late-writes` or `replication salvage export`.
+    /// Takes note of the records of `review export`.
     pub(super) fn report(&mut self, records: &[Value]) {
         for record in records.iter().filter(|record| record["qualifier"] == READING) {
             let value = &record["value"];

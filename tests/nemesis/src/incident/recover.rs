@@ -251,19 +251,15 @@ impl Run<'_> {
 
     /// Reads the late writes and salvaged cells of a region. Returns the commands that clear the lists with entries.
     pub(super) async fn read_lists(&mut self, region: usize) -> Result<Vec<String>> {
-        let lists = [
-            ("dr late-writes", "dr late-writes --clear"),
-            ("replication salvage export", "replication salvage clear"),
-        ];
         let mut clearing = Vec::new();
-        for (list, clear) in lists.into_iter().filter(|_| self.is_up(region)) {
+        for kind in ["late", "salvage"].into_iter().filter(|_| self.is_up(region)) {
             let output = self
                 .shell
-                .query(region, &format!("{list} {TABLE} --output jsonl"))
+                .query(region, &format!("review export {TABLE} --kind {kind} --output jsonl"))
                 .await?;
             self.shared.ledger.lock().report(&output.records());
             if output.is_ok() && !output.stdout.is_empty() {
-                clearing.push(format!("{clear} {TABLE} --yes"));
+                clearing.push(format!("review clear {TABLE} --kind {kind} --yes"));
             }
         }
         Ok(clearing)

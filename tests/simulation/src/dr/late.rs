@@ -6,7 +6,7 @@ use crate::workload::recorded_cell;
 use std::collections::BTreeSet;
 use tidemark_checkers::history::{Action, Cell, Mutation, Octets, Operation, Outcome};
 use tidemark_checkers::{FinalState, History};
-use tidemark_client::{Admin, ClientError, LateChange, LateWrite};
+use tidemark_client::{Admin, ClearReviewRequest, ClientError, ReviewContent, ReviewEntry, ReviewKind};
 
 /// A forced failover of an active-passive table.
 #[derive(Clone, Copy, Debug)]
@@ -37,21 +37,26 @@ pub(super) async fn review(
 }
 
 /// Once the list has been read, clearing it is repeated for as long as it fails.
-async fn read_and_clear(admin: &Admin) -> Result<Vec<LateWrite>, ClientError> {
-    let mut page = admin.late_writes(TABLE, None).await?;
-    let (totals, mut writes) = (page.totals.unwrap_or_default(), page.writes);
-    while page.next.is_some() {
-        page = admin.late_writes(TABLE, page.next).await?;
-        writes.extend(page.writes);
+async fn read_and_clear(admin: &Admin) -> Result<Vec<ReviewEntry>, ClientError> {
+    let mut list = admin.list_review(TABLE, Some(ReviewKind::Late), None).await?;
+    let (totals, mut writes) = (list.late_totals(), Vec::new());
+    while let Some(write) = list.next_entry().await? {
+        writes.push(write);
     }
-    while totals.listed > 0 && admin.clear_late_writes(TABLE, totals).await.is_err() {
+    let clear = ClearReviewRequest {
+        table: TABLE.to_owned(),
+        kind: ReviewKind::Late.into(),
+        expected: totals.listed + totals.omitted,
+        ..ClearReviewRequest::default()
+    };
+    while totals.listed > 0 && admin.clear_review(clear.clone()).await.is_err() {
         tokio::time::sleep(crate::audit::PAUSE).await;
     }
     Ok(writes)
 }
 
 fn check(
-    writes: &[LateWrite],
+    writes: &[ReviewEntry],
     history: &History,
     state: &FinalState,
     promotion: Option<Promotion>,
@@ -59,10 +64,10 @@ fn check(
     let mut listed = BTreeSet::new();
     for write in writes {
         let promotion = promotion.ok_or_else(|| format!("{write:?} is listed without a promotion"))?;
-        let LateChange::Put { cell, visible } = &write.change else {
+        let Some(ReviewContent::Cell(cell)) = write.content.clone() else {
             continue;
         };
-        let (row, cell) = (Octets::from(&write.row), recorded_cell(cell));
+        let (row, cell) = (Octets::from(&write.row), recorded_cell(&cell.into()));
         let is_late = history.decided.iter().any(|decided| {
             (&decided.region, &decided.row) == (&write.origin, &row)
                 && decided.commit_ts.epoch < promotion.epoch
@@ -70,7 +75,7 @@ fn check(
         });
         let mut rows = state.tables.iter().flat_map(|table| &table.rows);
         let is_visible = rows.any(|seen| seen.row == row && seen.cells.contains(&cell));
-        if !is_late || is_visible != *visible || !listed.insert((row, cell)) {
+        if !is_late || is_visible != write.visible || !listed.insert((row, cell)) {
             return Err(format!(
                 "{write:?} is listed twice, or late: {is_late}, visible: {is_visible}"
             ));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidemark_checkers::checks::resync::{self, Loss, Recovery};
 use tidemark_checkers::history::{FORMAT, Family, Nanos, Record, Run, Table, Watermark};
 use tidemark_checkers::{History, Plan, Recorder};
-use tidemark_client::{Client, ClientError, LinkStatus};
+use tidemark_client::{Client, ClientError, LinkStatus, ReviewContent, ReviewKind};
 
 pub(super) const VERIFIED_LIVE: &str = "regions verified under live writes";
 const SEEN_INCOMPLETE: &str = "region reported incomplete";
@@ -207,20 +207,17 @@ impl Ledger {
     }
 
     async fn read_salvage(&self, client: &Client) -> Result<(), ClientError> {
-        let mut token = None;
-        loop {
-            let page = client.admin().read_salvage(TABLE, token).await?;
-            let all = &mut self.state.borrow_mut().recovery.salvaged;
-            for salvaged in &page.cells {
-                let entry = ((&salvaged.row).into(), recorded_cell(&salvaged.cell));
+        let admin = client.admin();
+        let mut list = admin.list_review(TABLE, Some(ReviewKind::Salvage), None).await?;
+        while let Some(salvaged) = list.next_entry().await? {
+            if let Some(ReviewContent::Cell(cell)) = salvaged.content {
+                let entry = ((&salvaged.row).into(), recorded_cell(&cell.into()));
+                let all = &mut self.state.borrow_mut().recovery.salvaged;
                 if !all.contains(&entry) {
                     all.push(entry);
                 }
             }
-            token = page.next;
-            if token.is_none() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 }

@@ -167,7 +167,7 @@ pub(crate) async fn await_healthy(seed: u64, clients: &[Client], control: &Contr
     let is_skewed = !Shape::of(seed).skew.is_zero();
     let remains = |problem: &Finding| match problem.kind.as_str() {
         "CLOCK_OFFSET" => is_skewed,
-        "LINK_DEGRADED" => ["replication salvage export synced", "dr late-writes"]
+        "LINK_DEGRADED" => ["review export synced --kind salvage", "--kind late"]
             .iter()
             .any(|step| problem.message.contains(step)),
         _ => false,

@@ -3,7 +3,6 @@
 mod drill;
 mod failback;
 mod failover;
-mod late_writes;
 mod mode;
 mod status;
 mod switchover;
@@ -11,6 +10,7 @@ mod tables;
 
 pub(crate) use mode::Mode;
 
+use crate::commands::review::list::{List, list};
 use crate::context::Context;
 use crate::failure::Result;
 use clap::Subcommand;
@@ -22,7 +22,11 @@ pub(crate) enum Command {
     Switchover(switchover::Switchover),
     Failover(failover::Failover),
     Failback(failback::Failback),
-    LateWrites(late_writes::LateWrites),
+    /// Short for `tidemark review list TABLE --kind late`
+    #[command(hide = true)]
+    LateWrites {
+        table: String,
+    },
     Drill(drill::Drill),
     Mode(mode::SetMode),
 }
@@ -33,7 +37,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Switchover(switchover) => switchover::run(switchover, context).await,
         Command::Failover(failover) => failover::run(failover, context).await,
         Command::Failback(failback) => failback::run(failback, context).await,
-        Command::LateWrites(late) => late_writes::run(late, context).await,
+        Command::LateWrites { table } => list(List::late_writes(table), context).await,
         Command::Drill(drill) => drill::run(drill, context).await,
         Command::Mode(mode) => mode::run(mode, context).await,
     }

@@ -3,8 +3,6 @@
 mod all;
 mod disable;
 mod progress;
-mod quarantine;
-mod salvage;
 mod sync;
 mod verify;
 
@@ -57,18 +55,6 @@ pub(crate) enum Command {
     Status(Status),
     Wait(Wait),
     Verify(verify::Verify),
-    /// List or discard replicated rows that this region cannot apply
-    #[command(
-        subcommand,
-        before_help = "Examples:\n  tidemark replication quarantine list telemetry"
-    )]
-    Quarantine(quarantine::Command),
-    /// Export or clear the cells that a resync could not order against purged deletes
-    #[command(
-        subcommand,
-        before_help = "Examples:\n  tidemark replication salvage export telemetry --to salvage.csv"
-    )]
-    Salvage(salvage::Command),
 }
 
 /// The arguments that identify a replication link.
@@ -128,8 +114,6 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<()> {
         Command::Status(status) => show(status, context).await,
         Command::Wait(wait) => wait_for_tables(wait, context).await,
         Command::Verify(verify) => verify::run(verify, context).await,
-        Command::Quarantine(command) => quarantine::run(command, context).await,
-        Command::Salvage(command) => salvage::run(command, context).await,
     }
 }
 

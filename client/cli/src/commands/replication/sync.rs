@@ -1,8 +1,9 @@
 //! `tidemark replication enable`, `resync` and `set`: start a sync round, follow its copy and report the salvage.
 
 use super::progress::CopyDisplay;
-use super::{Link, print_warnings, resolve_peer, salvage};
+use super::{Link, print_warnings, resolve_peer};
 use crate::commands::dr::Mode;
+use crate::commands::review::clear::count_salvaged;
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
@@ -197,7 +198,7 @@ async fn follow(admin: &Admin, table: &str, peer: &str, context: &Context) -> Re
 async fn report_salvage(admin: &Admin, link: &LinkStatus, context: &Context) -> Option<u64> {
     let table = &link.table;
     let report = |region: &str, option: &str, cells: Option<u64>| {
-        let export = format!("tidemark{option} replication salvage export {table}");
+        let export = format!("tidemark{option} review export {table} --kind salvage");
         match cells {
             Some(0) => {}
             Some(cells) => eprintln!("the salvage list of {region} has {cells} cells; export them: {export}"),
@@ -222,7 +223,7 @@ async fn salvaged_cells(admin: &Admin, link: &LinkStatus) -> Option<u64> {
     if link.is_shipping() {
         return Some(link.salvaged_cells);
     }
-    salvage::count(admin, &link.table).await.ok()
+    count_salvaged(admin, &link.table).await.ok()
 }
 
 async fn salvaged_at(peer: &Peer, table: &str, context: &Context) -> Option<u64> {

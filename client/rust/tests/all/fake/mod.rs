@@ -849,18 +849,6 @@ impl v1::replication_server::Replication for Node {
     ) -> Result<Response<v1::SetLinkOptionsResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
-    async fn read_salvage(
-        &self,
-        _: Request<v1::ReadSalvageRequest>,
-    ) -> Result<Response<v1::ReadSalvageResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake"))
-    }
-    async fn clear_salvage(
-        &self,
-        _: Request<v1::ClearSalvageRequest>,
-    ) -> Result<Response<v1::ClearSalvageResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake"))
-    }
     async fn disable_replication(
         &self,
         _: Request<v1::DisableReplicationRequest>,
@@ -883,19 +871,6 @@ impl v1::replication_server::Replication for Node {
         &self,
         _: Request<v1::VerifyReplicationRequest>,
     ) -> Result<Response<v1::VerifyReplicationResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake"))
-    }
-
-    async fn list_quarantine(
-        &self,
-        _: Request<v1::ListQuarantineRequest>,
-    ) -> Result<Response<v1::ListQuarantineResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake"))
-    }
-    async fn discard_quarantine(
-        &self,
-        _: Request<v1::DiscardQuarantineRequest>,
-    ) -> Result<Response<v1::DiscardQuarantineResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 }

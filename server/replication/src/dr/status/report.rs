@@ -74,8 +74,8 @@ pub(super) fn link_facts(here: &str, link: &LinkStatus, started_ms: u64) -> Link
     }
     if link.rows_quarantined > 0 {
         problems.push(format!(
-            "{} row mutations of {peer} are in quarantine in {here}; run there: tidemark replication quarantine \
-             list {table}",
+            "{} row mutations of {peer} are in quarantine in {here}; run there: tidemark review list {table} \
+             --kind quarantine",
             link.rows_quarantined
         ));
     }

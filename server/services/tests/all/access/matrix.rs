@@ -77,17 +77,17 @@ const EXPECTED: &[(&str, &str, &[&[Role]])] = &[
     ),
     (
         "Replication",
-        "PauseReplication ResumeReplication SetLinkOptions DiscardQuarantine ClearSalvage",
+        "PauseReplication ResumeReplication SetLinkOptions",
         TABLE_ADMINS,
     ),
-    ("Replication", "ListQuarantine ReadSalvage", READERS),
     (
         "DisasterRecovery",
-        "Switchover Failover SetMode SetFailback ClearLateWrites",
+        "Switchover Failover SetMode SetFailback",
         TABLE_ADMINS,
     ),
-    ("DisasterRecovery", "ListLateWrites", READERS),
     ("DisasterRecovery", "DrStatus", &[ADMINS, TABLE_USERS]),
+    ("Review", "ListReview", READERS),
+    ("Review", "ClearReview", TABLE_ADMINS),
     ("Cluster", "Probe", AUTHENTICATED),
     (
         "Cluster",

@@ -22,6 +22,7 @@ use tidemark_proto::Dialer;
 use tidemark_proto::v1::cluster_client::ClusterClient;
 use tidemark_proto::v1::data_client::DataClient;
 use tidemark_proto::v1::replication_client::ReplicationClient;
+use tidemark_proto::v1::review_client::ReviewClient;
 use tidemark_proto::v1::tables_client::TablesClient;
 use tidemark_replication::{NodeReport, ReplicationSettings, Replicator, ReplicatorOptions, TabletAccess};
 use tidemark_replication::{TabletCall, TabletReply, tablet_call};
@@ -374,6 +375,11 @@ impl Node {
     /// A client for the `Replication` service.
     pub fn replication(&self) -> ReplicationClient<Channel> {
         ReplicationClient::new(self.channel())
+    }
+
+    /// A client for the `Review` service.
+    pub fn review(&self) -> ReviewClient<Channel> {
+        ReviewClient::new(self.channel())
     }
 
     /// A client for the `Cluster` service.

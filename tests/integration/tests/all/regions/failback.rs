@@ -91,7 +91,7 @@ async fn an_intact_region_gets_back_only_its_own_tables_once_the_late_writes_are
         ensure!(record["late_writes"] == 3 && record["resynced"] == false, "{record}");
         let saved = std::fs::read_to_string(record["late_writes_files"][0].as_str().context("no file")?)?;
         ensure!(saved.matches("\"late-").count() == 3, "{saved}");
-        ensure!(west.ok(&["dr", "late-writes", TABLE]).await?.is_empty());
+        ensure!(west.ok(&["review", "list", TABLE, "--kind", "late"]).await?.is_empty());
         let (owner, info) = describe(&cluster, EAST, TABLE).await?;
         ensure!(owner == "east" && info.rpo_throttle, "{info:?}");
         expect_rows(&cluster.table(EAST), "", 12).await?;

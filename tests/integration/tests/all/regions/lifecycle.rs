@@ -272,7 +272,7 @@ async fn a_rolled_back_region_is_resynced_without_reviving_deleted_rows() {
         }
         let mut exported = String::new();
         for region in [EAST, WEST] {
-            exported += &run(&cluster, region, "replication salvage export T --output jsonl").await?;
+            exported += &run(&cluster, region, "review export T --kind salvage --output jsonl").await?;
         }
         let are_deleted = exported.lines().all(|line| line.contains("\"deleted-"));
         ensure!(
@@ -314,7 +314,7 @@ async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
             expect_rows(&cluster.table(WEST), prefix, rows).await?;
         }
 
-        let exported = run(&cluster, EAST, "replication salvage export T").await?;
+        let exported = run(&cluster, EAST, "review export T --kind salvage").await?;
         let lines: Vec<&str> = exported.lines().collect();
         let expected = "deleted-unseen,n,level,1970-01-01T00:00:07Z,2.5,west,20";
         let record = lines.iter().find(|line| line.starts_with(expected));
@@ -327,11 +327,11 @@ async fn a_disabled_link_is_resynced_and_its_salvage_can_be_imported() {
         let restored = cluster.table(WEST).get("deleted-unseen").await?;
         ensure!(restored.and_then(|row| row.float64("n", "level")) == Some(2.5));
 
-        let clear = "replication salvage clear T";
+        let clear = "review clear T --kind salvage";
         cluster.cli(EAST)?.rejected(&arguments(clear), 2, &["--yes"]).await?;
         run(&cluster, EAST, &format!("{clear} --yes")).await?;
         ensure!(
-            run(&cluster, EAST, "replication salvage export T")
+            run(&cluster, EAST, "review export T --kind salvage")
                 .await?
                 .lines()
                 .count()

@@ -58,7 +58,8 @@ async fn late_writes_of_the_old_primary_lose_and_are_listed() {
         for region in [EAST, WEST] {
             expect_value(&cluster.table(region), "counter", Some("1000")).await?;
         }
-        let listed = west.ok(&["dr", "late-writes", TABLE]).await?;
+        let listed = west.ok(&["review", "list", TABLE, "--kind", "late"]).await?;
+        ensure!(west.ok(&["dr", "late-writes", TABLE]).await?.contains("only-east"));
         let others = listed.lines().filter(|line| !line.contains("counter")).count();
         ensure!(
             others == 3 && listed.contains("only-east") && listed.contains("counter"),

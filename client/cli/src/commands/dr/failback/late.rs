@@ -1,14 +1,14 @@
 //! Saves a region's list of late writes to a file, and only then clears it.
 
-use crate::commands::dr::late_writes::{COLUMNS, record};
+use crate::commands::review::list::omitted;
+use crate::commands::review::record::{LATE_COLUMNS, record};
 use crate::failure::{Failure, Result};
 use crate::output::{OutputFormat, Printer, say};
-use crate::syntax::time::format_time;
 use serde_json::Value;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
-use tidemark_client::{Admin, LatePage, LateTotals, Reason};
+use tidemark_client::{Admin, ClearReviewRequest, Reason, ReviewKind, ReviewList};
 
 /// How often a list is saved if it changes before it is cleared.
 const ATTEMPTS_MAX: u32 = 3;
@@ -29,13 +29,13 @@ pub(super) async fn save_and_clear(
 ) -> Result<()> {
     let mut attempts = 1;
     loop {
-        let first = admin.late_writes(table, None).await?;
-        let totals = first.totals.unwrap_or_default();
+        let list = admin.list_review(table, Some(ReviewKind::Late), None).await?;
+        let totals = list.late_totals();
         let count = totals.listed + totals.omitted;
         if count == 0 {
             return Ok(());
         }
-        let path = save(admin, region, table, first, directory).await.map_err(|failure| {
+        let path = save(region, table, list, directory).await.map_err(|failure| {
             let failure = failure.context(&format!("saving the late writes in {}", directory.display()));
             failure.hint(format!("tidemark dr failback {table} --late-writes DIR"))
         })?;
@@ -44,13 +44,19 @@ pub(super) async fn save_and_clear(
             "{table}: saved {} late writes of the list in {region} to {path}",
             totals.listed
         ));
-        if totals.omitted > 0 {
-            say(format_args!("warning: {table}: {}", omitted(totals)));
+        if let Some(omitted) = omitted(totals) {
+            say(format_args!("warning: {table}: {omitted}"));
         }
         saved.files.push(path);
         // The server clears only a list that still has the size that was saved.
-        match admin.clear_late_writes(table, totals).await {
-            Ok(()) => {
+        let clear = ClearReviewRequest {
+            table: table.to_owned(),
+            kind: ReviewKind::Late.into(),
+            expected: count,
+            ..ClearReviewRequest::default()
+        };
+        match admin.clear_review(clear).await {
+            Ok(_) => {
                 saved.writes += count;
                 return Ok(());
             }
@@ -62,24 +68,22 @@ pub(super) async fn save_and_clear(
 
 /// Writes a new file, and returns its path once it would survive a crash. It never replaces a file: after an
 /// interrupted clear, the earlier one has writes that the list no longer has.
-async fn save(admin: &Admin, region: &str, table: &str, mut page: LatePage, directory: &Path) -> Result<PathBuf> {
+async fn save(region: &str, table: &str, mut list: ReviewList, directory: &Path) -> Result<PathBuf> {
     std::fs::create_dir_all(directory)?;
     let directory = std::fs::canonicalize(directory)?;
-    let (draft, totals) = (NamedTempFile::new_in(&directory)?, page.totals.unwrap_or_default());
-    let columns = COLUMNS.map(str::to_owned).to_vec();
+    let draft = NamedTempFile::new_in(&directory)?;
+    let columns = LATE_COLUMNS.map(str::to_owned).to_vec();
     let mut printer = Printer::new(OutputFormat::Jsonl, columns, BufWriter::new(draft.as_file()))?;
-    loop {
-        (page.writes.into_iter()).try_for_each(|write| printer.push(record(write)))?;
-        let Some(token) = page.next else { break };
-        page = admin.late_writes(table, Some(token)).await?;
+    while let Some(entry) = list.next_entry().await? {
+        printer.push(record(entry, &LATE_COLUMNS))?;
     }
-    if totals.omitted > 0 {
+    if let Some(omitted) = omitted(list.late_totals()) {
         let field = |column| match column {
             "operation" => "omitted".into(),
-            "scope" => omitted(totals).into(),
+            "scope" => omitted.as_str().into(),
             _ => Value::Null,
         };
-        printer.push(COLUMNS.map(field).to_vec())?;
+        printer.push(LATE_COLUMNS.map(field).to_vec())?;
     }
     printer.finish()?;
     draft.as_file().sync_all()?;
@@ -96,13 +100,4 @@ async fn save(admin: &Admin, region: &str, table: &str, mut page: LatePage, dire
         }
     }
     Ok(path)
-}
-
-fn omitted(totals: LateTotals) -> String {
-    let (from, through) = (
-        format_time(totals.omitted_from_micros),
-        format_time(totals.omitted_through_micros),
-    );
-    let count = totals.omitted;
-    format!("{count} more late writes were applied after the list was full; committed between {from} and {through}")
 }

@@ -376,10 +376,10 @@ impl<'a> Job<'a> {
             if cells > 0 {
                 let peer = self.regions.peer(region);
                 let flags = peer.map(|peer| format!(" {}", self.regions.context.peer_flags(&peer)));
-                let export = format!("tidemark{} replication salvage export", flags.unwrap_or_default());
+                let export = format!("tidemark{} review export", flags.unwrap_or_default());
                 let table = &self.task.table;
                 self.say(format_args!(
-                    "the salvage list of {region} has {cells} cells; run: {export} {table}"
+                    "the salvage list of {region} has {cells} cells; run: {export} {table} --kind salvage"
                 ));
             }
             self.outcome.salvaged_cells += cells;

@@ -1,87 +1,66 @@
-//! Lists and discards the quarantined records of a table, across all of its tablets.
+//! Reads and discards quarantined records.
 //!
 //! ```text
-//! list     every tablet, in row order: the local replica, else the leader's, else any other
+//! read     one tablet: the local replica, else the leader's, else any other
 //! discard  every tablet named by an entry ID (no IDs: every tablet), at its leader, one log entry each
 //! ```
 //! Discarding is not atomic across tablets. It is safe to retry: entries that are already gone are skipped.
 
+use super::entries::micros;
 use crate::context::{ServiceContext, TableView};
 use crate::rpc::call::Call;
 use crate::rpc::errors::Failure;
 use crate::rpc::forward::leader_of;
-use futures::future::join_all;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidemark_base::{Error, ErrorKind, NodeId, Reason, RegionId, Result, TabletId};
-use tidemark_proto::v1;
+use tidemark_catalog::CatalogView;
+use tidemark_proto::v1::{self, ReviewKind, review_entry::Content};
 use tidemark_tablet::{Discarded, QuarantineEntry, QuarantinePage, StreamId};
 
 /// Maximum number of entries in one request or response.
 const ENTRIES_MAX: usize = 1_000;
-/// Number of entries listed if the request sets no limit.
-const ENTRIES_DEFAULT: usize = 100;
-/// Number of tablets queried concurrently.
-const TABLET_CONCURRENCY: usize = 8;
 /// Delay between attempts to reach a tablet's leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of retries to reach a leader: 3 s in total, enough for several elections.
 const RETRIES_MAX: u32 = 30;
 
-/// A tablet and the nodes that hold its replicas.
-type Placement = (TabletId, Vec<NodeId>);
-
-/// Handles `ListQuarantine`.
-pub async fn list(
+/// Adds the quarantined records of one tablet to the response.
+pub(super) async fn read(
     context: &ServiceContext,
-    request: v1::ListQuarantineRequest,
-) -> std::result::Result<v1::ListQuarantineResponse, Failure> {
-    let limit = match request.limit as usize {
-        0 => ENTRIES_DEFAULT,
-        limit if limit <= ENTRIES_MAX => limit,
-        limit => {
-            let message = format!("limit {limit} exceeds the maximum of {ENTRIES_MAX} entries");
-            return Err(Error::invalid(Reason::RequestTooLarge, message).into());
-        }
+    view: &CatalogView,
+    request: &v1::ListReviewRequest,
+    tablet: TabletId,
+    response: &mut v1::ListReviewResponse,
+) -> Result<()> {
+    let peers = peers_of(view, &request.table, &request.peer)?;
+    let Some(first) = peers.keys().next().copied() else {
+        return Ok(());
     };
-    let (tablets, peers) = tablets_and_peers(context, &request.table, &request.peer).await?;
-    let region = (!request.peer.is_empty())
-        .then(|| peers.keys().next().copied())
-        .flatten();
-    let mut response = v1::ListQuarantineResponse::default();
-    for chunk in tablets.chunks(TABLET_CONCURRENCY) {
-        let pages = join_all(chunk.iter().map(|placement| page(context, placement, region, limit))).await;
-        for ((tablet, _), page) in chunk.iter().zip(pages) {
-            let page = page?;
-            response.more |= page.more;
-            let known = page.entries.iter().filter_map(|entry| {
-                let peer = peers.get(&entry.stream.region)?;
-                Some(wire_entry(context, &request.table, peer, *tablet, entry))
-            });
-            response.entries.extend(known);
-        }
-        if response.entries.len() > limit {
-            break;
-        }
-    }
-    response.more |= response.entries.len() > limit;
-    response.entries.truncate(limit);
-    Ok(response)
+    let region = (!request.peer.is_empty()).then_some(first);
+    let page = page(context, view, tablet, region).await?;
+    response.truncated |= page.more;
+    response.entries.extend(page.entries.iter().filter_map(|entry| {
+        let peer = peers.get(&entry.stream.region)?;
+        Some(wire_entry(context, &request.table, peer, tablet, entry))
+    }));
+    Ok(())
 }
 
-/// Handles `DiscardQuarantine`: discards the given entries, or all of the peer's if none is given.
-pub async fn discard(
+/// Discards the given entries, or all of the peer's if none is given.
+pub(super) async fn discard(
     context: &ServiceContext,
     call: &Call,
-    request: v1::DiscardQuarantineRequest,
-) -> std::result::Result<v1::DiscardQuarantineResponse, Failure> {
+    request: v1::ClearReviewRequest,
+) -> std::result::Result<v1::ClearReviewResponse, Failure> {
     let (table, peer) = (&request.table, &request.peer);
     if !request.accept_loss {
         let message = "discarded rows are permanently lost in this region: the peer does not resend them";
         return Err(
             Error::new(ErrorKind::FailedPrecondition, Reason::WouldLoseData, message)
                 .object(format!("table {table}"))
-                .action("review them with tidemark replication quarantine list, then retry with --accept-loss")
+                .action("check them with tidemark review list, then retry with --accept-loss")
                 .into(),
         );
     }
@@ -95,19 +74,18 @@ pub async fn discard(
         );
         return Err(Error::invalid(Reason::RequestTooLarge, message).into());
     }
-    let (tablets, peers) = tablets_and_peers(context, table, peer).await?;
-    let region = *peers.keys().next().ok_or_else(|| not_linked(table, peer))?;
+    let (tablets, region) = tablets_and_peer(context, table, peer).await?;
     let named = record_ids_by_tablet(&request.ids, region)?;
-    if let Some(foreign_id) = named.keys().find(|id| tablets.iter().all(|(tablet, _)| tablet != *id)) {
+    if let Some(foreign_id) = named.keys().find(|id| !tablets.contains(id)) {
         let message = format!("{foreign_id} does not belong to table {table}, or has split");
         return Err(Error::invalid(Reason::RequestInvalid, message)
-            .action("use the IDs from: tidemark replication quarantine list")
+            .action("use the IDs from: tidemark review list TABLE --kind quarantine")
             .into());
     }
     let mut total = Discarded::default();
-    for (tablet, _) in tablets
+    for tablet in tablets
         .iter()
-        .filter(|(tablet, _)| named.is_empty() || named.contains_key(tablet))
+        .filter(|tablet| named.is_empty() || named.contains_key(*tablet))
     {
         let record_ids = named.get(tablet).map_or(&[][..], Vec::as_slice);
         let mut pending = vec![*tablet];
@@ -130,33 +108,32 @@ pub async fn discard(
             }
         }
     }
-    Ok(v1::DiscardQuarantineResponse {
+    Ok(v1::ClearReviewResponse {
         entries: total.entries,
         rows: total.rows,
         bytes: total.bytes,
     })
 }
 
-/// Returns a table's tablets and its peers by region ID. A non-empty `peer` selects only that peer.
-async fn tablets_and_peers(
+/// Returns a table's tablets, and the region ID of `peer` or, if that is empty, of any peer.
+pub(super) async fn tablets_and_peer(
     context: &ServiceContext,
     table: &str,
     peer: &str,
-) -> std::result::Result<(Vec<Placement>, BTreeMap<RegionId, String>), Failure> {
-    let find = |view: &TableView| {
-        let record = view.view.table_or_error(table)?;
-        let links = record.links.iter().filter(|(name, _)| peer.is_empty() || *name == peer);
-        let peers: BTreeMap<RegionId, String> = links.map(|(name, link)| (link.peer, name.clone())).collect();
-        if peers.is_empty() {
-            return Err(not_linked(table, peer).into());
-        }
-        let tablets = view.view.tablets_of(view.id);
-        Ok((
-            tablets.map(|t| (t.id, t.hosts().into_iter().collect())).collect(),
-            peers,
-        ))
+) -> std::result::Result<(Vec<TabletId>, RegionId), Failure> {
+    let find = |view: &TableView| -> std::result::Result<(Vec<TabletId>, RegionId), Failure> {
+        let region = peers_of(&view.view, table, peer)?.into_keys().next();
+        let tablets = view.view.tablets_of(view.id).map(|tablet| tablet.id).collect();
+        Ok((tablets, region.ok_or_else(|| not_linked(table, peer))?))
     };
     context.with_table(table, find).await
+}
+
+/// The names of a table's peers. A non-empty `peer` selects only that peer.
+fn peers_of(view: &CatalogView, table: &str, peer: &str) -> Result<BTreeMap<RegionId, String>> {
+    let links = view.table_or_error(table)?.links.iter();
+    let selected = links.filter(|(name, _)| peer.is_empty() || *name == peer);
+    Ok(selected.map(|(name, link)| (link.peer, name.clone())).collect())
 }
 
 fn not_linked(table: &str, peer: &str) -> Error {
@@ -177,24 +154,19 @@ fn not_linked(table: &str, peer: &str) -> Error {
 /// Reads one tablet's quarantine from the local replica if there is one, else from the leader, else from any replica.
 async fn page(
     context: &ServiceContext,
-    (tablet, replicas): &Placement,
+    view: &CatalogView,
+    tablet: TabletId,
     region: Option<RegionId>,
-    limit: usize,
 ) -> Result<QuarantinePage> {
-    if let Some(replica) = context
-        .tablets
-        .get(*tablet)
-        .filter(|replica| replica.group().is_voter())
-    {
-        return replica.quarantine(region, limit).await;
+    if let Some(replica) = context.tablets.get(tablet).filter(|replica| replica.group().is_voter()) {
+        return replica.quarantine(region, ENTRIES_MAX).await;
     }
-    let leader = leader_of(context, *tablet);
+    let leader = leader_of(context, tablet);
+    let replicas = view.tablets.get(&tablet).into_iter().flat_map(|record| record.hosts());
+    let others: Vec<NodeId> = replicas.filter(|node| Some(*node) != leader).collect();
     let mut last = Error::unavailable(Reason::NoQuorum, format!("no known replica of {tablet}"), RETRY_DELAY);
-    for node in leader
-        .into_iter()
-        .chain(replicas.iter().copied().filter(|node| Some(*node) != leader))
-    {
-        match context.nodes.quarantine(node, *tablet, region, limit).await {
+    for node in leader.into_iter().chain(others) {
+        match context.nodes.quarantine(node, tablet, region, ENTRIES_MAX).await {
             Ok(page) => return Ok(page),
             Err(error) => last = error,
         }
@@ -264,7 +236,7 @@ fn partial_discard_error(error: Error, done: Discarded) -> Error {
     );
     Error::new(ErrorKind::UnknownOutcome, Reason::PartiallyApplied, message)
         .object(error.object_name())
-        .action("check what remains with tidemark replication quarantine list, then retry")
+        .action("check what remains with tidemark review list TABLE --kind quarantine, then retry")
 }
 
 fn wire_entry(
@@ -273,11 +245,11 @@ fn wire_entry(
     peer: &str,
     tablet: TabletId,
     entry: &QuarantineEntry,
-) -> v1::QuarantineEntry {
+) -> v1::ReviewEntry {
     let id = id_of(tablet, entry.stream, entry.seq);
     let oldest_ms = entry.oldest_hlc.ms();
     let discard_command =
-        format!("tidemark replication quarantine discard {table} --peer {peer} --entry {id} --accept-loss");
+        format!("tidemark review clear {table} --kind quarantine --peer {peer} --entry {id} --accept-loss");
     let action = if entry.unreadable {
         format!(
             "the record can never be applied; the log of {peer} describes the corruption. To discard it: \
@@ -289,12 +261,10 @@ fn wire_entry(
              tidemark replication status {table}. To discard them: {discard_command}"
         )
     };
-    v1::QuarantineEntry {
-        peer: peer.to_owned(),
+    let record = v1::QuarantinedRecord {
         tablet: tablet.0,
         cause: entry.cause.clone(),
         action,
-        oldest_micros: i64::try_from(oldest_ms.saturating_mul(1_000)).unwrap_or(i64::MAX),
         // The age is unknown for an undecodable record that is the first of its stream.
         age_ms: match oldest_ms {
             0 => 0,
@@ -304,6 +274,14 @@ fn wire_entry(
         bytes: entry.bytes,
         sample_rows: entry.sample_rows.clone(),
         id,
+    };
+    v1::ReviewEntry {
+        kind: ReviewKind::Quarantine.into(),
+        origin: peer.to_owned(),
+        committed_micros: micros(oldest_ms),
+        row: Bytes::new(),
+        content: Some(Content::Quarantined(record)),
+        visible: false,
     }
 }
 
@@ -329,7 +307,7 @@ fn record_ids_by_tablet(ids: &[String], region: RegionId) -> Result<BTreeMap<Tab
             let truncated: String = id.chars().take(64).collect();
             let message = format!("{truncated:?} is not an entry ID of this peer");
             return Err(Error::invalid(Reason::RequestInvalid, message)
-                .action("use the IDs from: tidemark replication quarantine list"));
+                .action("use the IDs from: tidemark review list TABLE --kind quarantine"));
         };
         record_ids.entry(tablet).or_default().push((stream, seq));
     }

@@ -1,0 +1,174 @@
+//! `tidemark review list` and `export`: print the review list, or save it to a file.
+
+use super::record::{Kind, export_columns, list_columns, record};
+use crate::commands::export::{format_of, write_file};
+use crate::context::Context;
+use crate::failure::Result;
+use crate::output::{OutputFormat, Printer, say};
+use crate::syntax::time::format_time;
+use clap::Args;
+use std::io::{BufWriter, Write, stdout};
+use std::path::PathBuf;
+use tidemark_client::{LateTotals, ReviewKind, ReviewList};
+
+/// The arguments that select entries.
+#[derive(Debug, Args)]
+struct Selection {
+    /// Table name
+    table: String,
+    /// Only entries of this kind [default: all kinds]
+    #[arg(long, value_enum)]
+    kind: Option<Kind>,
+    /// Only entries that this region wrote [default: all regions]
+    #[arg(long)]
+    peer: Option<String>,
+}
+
+/// List this region's entries, each with its kind, its cause and the suggested action
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark review list telemetry
+  tidemark review list telemetry --kind quarantine --peer west --output json",
+    after_help = "\
+Quarantined rows are in the region that received them, and are replayed automatically once they can be applied. Late \
+writes are in the region that took over; `visible` says whether a read returns the cell now, and `scope` limits a \
+delete. Salvaged cells can be in any region."
+)]
+pub(crate) struct List {
+    #[command(flatten)]
+    selection: Selection,
+    /// Maximum number of entries to show [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+}
+
+/// Export this region's entries as CSV or JSON lines
+#[derive(Debug, Args)]
+#[command(
+    before_help = "\
+Examples:
+  tidemark review export telemetry --to review.jsonl
+  tidemark review export telemetry --kind salvage --to salvage.csv",
+    after_help = "\
+Only an export with --kind salvage can be imported. To restore its cells, remove the records that should stay deleted \
+and run: tidemark import FILE --table TABLE"
+)]
+pub(crate) struct Export {
+    #[command(flatten)]
+    selection: Selection,
+    /// Write to this file instead of stdout. A name ending in .jsonl or .ndjson selects JSON lines; .gz adds gzip
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+}
+
+impl List {
+    /// `review list TABLE --kind late`.
+    pub(crate) fn late_writes(table: String) -> List {
+        let (kind, peer) = (Some(Kind::Late), None);
+        let selection = Selection { table, kind, peer };
+        List { selection, limit: None }
+    }
+}
+
+impl Selection {
+    async fn open(&self, context: &Context) -> Result<ReviewList> {
+        let (admin, kind) = (context.admin().await?, self.kind.map(ReviewKind::from));
+        Ok(admin.list_review(&self.table, kind, self.peer.as_deref()).await?)
+    }
+}
+
+pub(crate) async fn list(List { selection, limit }: List, context: &Context) -> Result<()> {
+    let mut entries = selection.open(context).await?;
+    let columns = list_columns(selection.kind, context.format);
+    let printed = print(&mut entries, limit, context.format, &columns, stdout()).await?;
+    say(summary(printed, "listed", selection.kind));
+    if entries.next_entry().await?.is_some() {
+        say("more entries exist; raise --limit to show them");
+    }
+    warn_if_incomplete(&entries);
+    Ok(())
+}
+
+pub(super) async fn export(Export { selection, to }: Export, context: &Context) -> Result<()> {
+    let (named, gzip) = to.as_deref().map_or((OutputFormat::Csv, false), format_of);
+    let format = context.global.output.unwrap_or(named);
+    let columns = export_columns(selection.kind, format);
+    let (mut entries, mut printed) = (selection.open(context).await?, 0);
+    let mut write = async |out: &mut dyn Write| -> Result<()> {
+        printed = print(&mut entries, None, format, &columns, out).await?;
+        Ok(())
+    };
+    match &to {
+        Some(path) => write_file(path, gzip, write).await?,
+        None => write(&mut stdout()).await?,
+    }
+    say(summary(printed, "exported", selection.kind));
+    warn_if_incomplete(&entries);
+    Ok(())
+}
+
+/// Prints up to `limit` entries, and returns their number.
+async fn print(
+    entries: &mut ReviewList,
+    limit: Option<u64>,
+    format: OutputFormat,
+    columns: &[&str],
+    out: impl Write,
+) -> Result<u64> {
+    let names = columns.iter().map(|name| (*name).to_owned()).collect();
+    let (mut printer, mut printed) = (Printer::new(format, names, BufWriter::new(out))?, 0);
+    while limit != Some(printed) {
+        let Some(entry) = entries.next_entry().await? else {
+            break;
+        };
+        printer.push(record(entry, columns))?;
+        printed += 1;
+    }
+    printer.finish()?;
+    Ok(printed)
+}
+
+fn summary(printed: u64, verb: &str, kind: Option<Kind>) -> String {
+    match (printed, kind) {
+        (0, Some(Kind::Late)) => {
+            "no late writes have arrived in this region; the old primary sends them when it returns".to_owned()
+        }
+        _ => format!("{verb} {printed} entries; each region has its own list"),
+    }
+}
+
+fn warn_if_incomplete(entries: &ReviewList) {
+    if let Some(omitted) = omitted(entries.late_totals()) {
+        say(format_args!("warning: the list is incomplete: {omitted}"));
+    }
+    if entries.is_truncated() {
+        say("warning: the list is incomplete: a tablet has more quarantined records than it lists at a time");
+    }
+}
+
+/// Describes the late writes that were not listed, if there are any.
+pub(crate) fn omitted(totals: LateTotals) -> Option<String> {
+    (totals.omitted > 0).then(|| {
+        format!(
+            "{} more late writes were applied after the list was full; committed between {} and {}",
+            totals.omitted,
+            format_time(totals.omitted_from_micros),
+            format_time(totals.omitted_through_micros),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_list_is_reported_as_incomplete() {
+        let mut totals = LateTotals::default();
+        assert_eq!(omitted(totals), None);
+        totals.omitted = 7;
+        assert!(omitted(totals).unwrap().starts_with("7 more late writes"));
+    }
+}
