@@ -24,7 +24,7 @@
 //! | [`process`], [`spin`] | child processes, and busy loops that keep virtual CPUs awake |
 //! | [`http_client`] | a minimal HTTP client |
 //! | [`options`], [`run`] | the command line, and the main loop |
-//! | [`report`], [`chart`] | the results as tables, JSON and SVG |
+//! | [`report`], [`chart`], [`statistics`] | the results as tables, JSON and SVG |
 
 pub mod chart;
 pub mod dataset;
@@ -40,4 +40,5 @@ pub mod query;
 pub mod report;
 pub mod run;
 pub mod spin;
+pub mod statistics;
 pub mod stores;

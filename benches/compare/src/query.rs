@@ -5,7 +5,7 @@
 
 use crate::dataset::{CPU_INTERVAL, CPU_START, Dataset};
 use crate::oracle::{Digest, Oracle};
-use crate::report::median;
+use crate::statistics::median;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

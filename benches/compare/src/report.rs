@@ -3,6 +3,7 @@
 use crate::dataset::Dataset;
 use crate::options::Options;
 use crate::query::Outcome;
+use crate::statistics::median;
 use crate::stores::StoreInfo;
 use serde::{Deserialize, Serialize};
 
@@ -267,17 +268,6 @@ pub fn number(value: Option<f64>) -> String {
     }
 }
 
-/// The median; `None` if there are no numbers.
-pub fn median(mut numbers: Vec<f64>) -> Option<f64> {
-    numbers.sort_by(f64::total_cmp);
-    let half = numbers.len() / 2;
-    match numbers.len() {
-        0 => None,
-        n if n % 2 == 1 => Some(numbers[half]),
-        _ => Some((numbers[half - 1] + numbers[half]) / 2.0),
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -304,13 +294,6 @@ pub(crate) mod tests {
             });
         }
         report
-    }
-
-    #[test]
-    fn the_median_is_the_middle_one() {
-        assert_eq!(median(vec![]), None);
-        assert_eq!(median(vec![3.0, 1.0, 2.0]), Some(2.0));
-        assert_eq!(median(vec![4.0, 1.0]), Some(2.5));
     }
 
     #[test]

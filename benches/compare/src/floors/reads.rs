@@ -10,7 +10,7 @@ use std::time::Instant;
 use tidemark_bench::fleet::{self, HOUR};
 use tidemark_bench::table::FAMILY;
 use tidemark_client::{Filter, RowRange, ScanRequest, TimestampRange};
-use tidemark_compare::report::median;
+use tidemark_compare::statistics::median;
 
 impl Run<'_> {
     /// Each read follows a restart, which empties the node's caches.

@@ -9,7 +9,6 @@ mod read;
 mod scan;
 mod ycsb;
 
-pub use fleet::Moment;
 pub use ingest::mutation;
 
 use crate::drive::{Measured, RunLimits, Worker, drive};

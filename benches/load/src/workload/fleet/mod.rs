@@ -12,14 +12,12 @@ mod shape;
 mod timeline;
 mod workers;
 
-pub use monitor::Moment;
-
 use super::ingest::{Api, WritePath};
 use super::{Target, lag, options_of, seconds, settled_report};
 use crate::drive::{Measured, RunLimits, drive_quietly};
 use crate::fleet::Fleet;
 use crate::meter::Meter;
-use crate::report::{Report, round};
+use crate::report::{Moment, Report, round};
 use crate::rng::SplitMix64;
 use crate::schedule::Rate;
 use crate::table::{self, FAMILY};

@@ -3,10 +3,10 @@
 use super::timeline::METRICS;
 use super::workers::Progress;
 use crate::meter::Meter;
+use crate::report::Moment;
 use crate::table;
 use crate::workload::lag;
 use anyhow::{Context, Result};
-use serde::Serialize;
 use std::time::Duration;
 use tidemark_client::{Client, Timestamp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,51 +16,6 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 const SCRAPE_BYTES_MAX: u64 = 16 << 20;
 /// The fewest measurements in each of the two periods that a verdict compares.
 const PERIOD_MEASUREMENTS_MIN: usize = 3;
-
-/// The state of a run at one moment. A quantity is `None` if it could not be measured.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Moment {
-    /// Since the start of the run.
-    pub seconds: f64,
-    /// Samples acknowledged so far.
-    pub samples: u64,
-    /// Age of the oldest point that is due and not acknowledged.
-    pub behind_seconds: f64,
-    /// CPU time of the client and the servers so far.
-    pub cpu_seconds: Option<f64>,
-    /// Resident memory of all servers.
-    pub rss_mb: Option<f64>,
-    /// Size of one copy of the table.
-    pub disk_mb: Option<f64>,
-    /// Replication lag.
-    pub lag_seconds: Option<f64>,
-    /// Bytes that compactions have yet to rewrite, over all nodes.
-    pub compaction_debt_mb: Option<f64>,
-    /// Bytes that wait to be sealed, over all nodes.
-    pub unsealed_mb: Option<f64>,
-    /// Seals since the nodes started, over all replicas.
-    pub seals: Option<f64>,
-}
-
-impl Moment {
-    /// A progress line.
-    pub(super) fn line(&self) -> String {
-        let optional = [
-            ("disk MB", self.disk_mb),
-            ("RSS MB", self.rss_mb),
-            ("lag s", self.lag_seconds),
-            ("debt MB", self.compaction_debt_mb),
-            ("unsealed MB", self.unsealed_mb),
-            ("seals", self.seals),
-        ];
-        let known = optional.map(|(name, value)| value.map_or(String::new(), |value| format!("  {name} {value:.1}")));
-        let (seconds, samples, behind) = (self.seconds, self.samples, self.behind_seconds);
-        format!(
-            "fleet: {seconds:>5.0} s  samples {samples}  behind s {behind:.1}{}",
-            known.concat()
-        )
-    }
-}
 
 /// Where the measurements come from.
 pub(super) struct Monitor<'a> {
