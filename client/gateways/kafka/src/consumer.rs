@@ -1,8 +1,8 @@
 //! The poll loop of a run, and the callbacks of librdkafka, which are called from within a poll.
 
-use crate::failure::Failure;
+use crate::client_log::Log;
+use crate::failure::{Failure, Positions, is_corrupt};
 use crate::metrics::Metrics;
-use crate::peek::Positions;
 use crate::pipeline::Pipeline;
 use crate::topics::{self, REQUEST_TIMEOUT, TopicIds};
 use parking_lot::Mutex;
@@ -101,14 +101,6 @@ fn poll(
         }
         tick_at = Instant::now() + TICK;
     }
-}
-
-pub(crate) fn is_corrupt(error: &KafkaError) -> bool {
-    use RDKafkaErrorCode::{BadCompression, BadMessage, InvalidMessage, NotImplemented};
-    matches!(
-        error,
-        KafkaError::MessageConsumption(BadCompression | BadMessage | InvalidMessage | NotImplemented)
-    )
 }
 
 fn read_failure(consumer: &BaseConsumer<Member>, error: &KafkaError) -> Failure {
@@ -306,27 +298,4 @@ impl ClientContext for Member {
             self.metrics.record_progress();
         }
     }
-}
-
-/// Passes the messages of librdkafka to the log.
-pub(crate) struct Log;
-
-impl ConsumerContext for Log {}
-
-impl ClientContext for Log {
-    fn log(&self, _: RDKafkaLogLevel, facility: &str, text: &str) {
-        // The consumer and the producer share their properties, and a failed connection is also reported as an error.
-        let is_foreign = facility == "CONFWARN" && text.contains("will be ignored by this");
-        if !is_foreign && facility != "FAIL" {
-            tracing::warn!("Kafka: {facility} {text}");
-        }
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        if !matches!(error, KafkaError::Global(RDKafkaErrorCode::PartitionEOF)) {
-            tracing::warn!("Kafka: {reason} ({error})");
-        }
-    }
-
-    fn stats_raw(&self, _: &[u8]) {}
 }

@@ -1,6 +1,6 @@
 //! Sends the messages that cannot be stored to the dead-letter topic.
 
-use crate::consumer::Log;
+use crate::client_log::Log;
 use crate::failure::Failure;
 use crate::metrics::Metrics;
 use crate::topics;

@@ -1,7 +1,12 @@
 //! Why a run ends.
 
-use crate::peek::Positions;
+use rdkafka::Offset;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use std::collections::BTreeMap;
 use tidemark_client::{ClientError, ErrorKind, Reason};
+
+/// Offsets by topic and partition.
+pub(crate) type Positions = BTreeMap<(String, i32), Offset>;
 
 /// What ended a run, with the cause for the log.
 #[derive(Debug)]
@@ -57,5 +62,14 @@ pub(crate) fn is_bad_reading(reason: Reason) -> bool {
             | Reason::TypeMismatch
             | Reason::RowInvalid
             | Reason::RowTooLarge
+    )
+}
+
+/// Whether a read failed because a batch is corrupt or has an unknown format.
+pub(crate) fn is_corrupt(error: &KafkaError) -> bool {
+    use RDKafkaErrorCode::{BadCompression, BadMessage, InvalidMessage, NotImplemented};
+    matches!(
+        error,
+        KafkaError::MessageConsumption(BadCompression | BadMessage | InvalidMessage | NotImplemented)
     )
 }

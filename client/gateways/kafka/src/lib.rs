@@ -18,10 +18,11 @@
 //! | `peek` | Reads outside the group: `--dry-run`, and the search for a corrupt batch |
 //! | `chunk`, `dead_letters` | Maps and writes messages, and sets aside those that cannot be stored |
 //! | `ledger` | Decides which offsets may be committed |
-//! | `failure`, `metrics` | Why a run ends, and what is exported |
+//! | `failure`, `metrics`, `client_log` | Why a run ends, and what is exported and logged |
 
 mod arguments;
 mod chunk;
+mod client_log;
 mod consumer;
 mod dead_letters;
 mod decoder;

@@ -1,8 +1,8 @@
 //! Reads partitions without joining the group or committing: for `--dry-run`, and to find a corrupt batch.
 
 use crate::arguments::Arguments;
-use crate::consumer::{Log, is_corrupt};
-use crate::failure::Failure;
+use crate::client_log::Log;
+use crate::failure::{Failure, Positions, is_corrupt};
 use crate::reader::MessageReader;
 use crate::topics::{self, REQUEST_TIMEOUT};
 use anyhow::{Result, anyhow, ensure};
@@ -10,7 +10,6 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
 use serde_json::json;
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,9 +19,6 @@ use tidemark_mapping::Point;
 /// How long to wait for the next message of a partition that has one.
 const WAIT: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(25);
-
-/// Offsets by topic and partition.
-pub(crate) type Positions = BTreeMap<(String, i32), Offset>;
 
 fn connect(config: &ClientConfig) -> KafkaResult<BaseConsumer<Log>> {
     let mut config = config.clone();
