@@ -3,8 +3,7 @@
 //! All integers are little endian and fixed width. Decoding uses the bounds-checked [`Reader`] of the base crate. A
 //! decoder that keeps a payload takes it with `Bytes::slice_ref`, which does not copy.
 
-use crate::log::Vote;
-use crate::types::{LogPosition, Payload};
+use crate::types::{LogPosition, Payload, Vote};
 use bytes::Bytes;
 use tidemark_base::NodeId;
 use tidemark_base::codec::{Malformed, Reader};

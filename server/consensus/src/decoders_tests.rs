@@ -4,11 +4,10 @@ use super::*;
 use crate::adapter::network::{Connection, Network};
 use crate::adapter::types::{Membership, Types};
 use crate::group::liveness::NodeLiveness;
-use crate::log::Vote;
 use crate::read::vote_check::{LeaderClaim, Quorum, VoteChecker};
 use crate::snapshot::{SnapshotDir, SnapshotFiles};
 use crate::transport::{MessageKind, RaftMessage, Transport, TransportError};
-use crate::types::{Entry, Payload};
+use crate::types::{Entry, Payload, Vote};
 use futures::future::{BoxFuture, FutureExt, ready};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,

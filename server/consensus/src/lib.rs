@@ -68,7 +68,7 @@ pub use host::{Host, HostOptions};
 #[cfg(any(test, feature = "testing"))]
 pub use log::MemoryLog;
 pub use log::{
-    Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, SystemDisk, Vote,
+    Completion, FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogState, LogStore, LogWriter, SystemDisk,
 };
 pub use members::{MemberChange, MemberStep, MemberTarget, Members};
 pub use settings::ConsensusSettings;
@@ -76,4 +76,4 @@ pub use state_machine::{
     ApplyError, CheckpointError, CheckpointVerifier, CheckpointWriter, StateMachine, StateMachineFault, VerifyError,
 };
 pub use transport::{MessageKind, RaftMessage, Transport, TransportError};
-pub use types::{AppliedState, Entry, GroupStatus, LogPosition, Payload, Proposed, Role};
+pub use types::{AppliedState, Entry, GroupStatus, LogPosition, Payload, Proposed, Role, Vote};

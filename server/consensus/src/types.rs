@@ -1,4 +1,4 @@
-//! Public data types: log positions, entries, applied state, roles and group status.
+//! Public data types: log positions, votes, entries, applied state, roles and group status.
 //!
 //! None of them depends on openraft. Positions and applied states have a compact binary encoding, which state machines
 //! store verbatim next to their own data:
@@ -53,6 +53,27 @@ impl LogPosition {
 impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.term, self.leader, self.index)
+    }
+}
+
+/// A replica's persistent Raft vote: its term and the node that it voted for or follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Vote {
+    /// The term.
+    pub term: u64,
+    /// The candidate voted for, or the leader.
+    pub node: NodeId,
+    /// A quorum granted the vote, so `node` is the leader.
+    pub committed: bool,
+}
+
+impl Vote {
+    /// The same promise, without the claim that `node` leads.
+    pub(crate) fn uncommitted(self) -> Vote {
+        Vote {
+            committed: false,
+            ..self
+        }
     }
 }
 

@@ -14,8 +14,7 @@
 use crate::codec;
 use crate::error::ConsensusError;
 use crate::group::admission::Admitted;
-use crate::log::Vote;
-use crate::types::{Entry, LogPosition, Payload};
+use crate::types::{Entry, LogPosition, Payload, Vote};
 use bytes::Bytes;
 use openraft::impls::{BoxedErrorSource, InlineBatch, leader_id_adv};
 use openraft::vote::RaftLeaderId;

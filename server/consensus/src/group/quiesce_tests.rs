@@ -3,8 +3,8 @@
 use super::*;
 use crate::adapter::types::raft_vote;
 use crate::group::liveness::{is_heartbeat, tick_interval};
-use crate::log::Vote;
 use crate::settings::ConsensusSettings;
+use crate::types::Vote;
 
 fn sender(epoch: u64) -> NodeEpoch {
     NodeEpoch { node: NodeId(3), epoch }

@@ -1,7 +1,7 @@
 //! Conformance suite for [`LogStore`], run against both implementations. A subject can be reopened as after a crash.
 
-use super::{Completion, FileLog, FileLogOptions, LogError, LogState, LogStore, MemoryLog, Vote};
-use crate::types::{Entry, LogPosition, Payload};
+use super::{Completion, FileLog, FileLogOptions, LogError, LogState, LogStore, MemoryLog};
+use crate::types::{Entry, LogPosition, Payload, Vote};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proptest::prelude::*;

@@ -1,9 +1,9 @@
 //! Tests specific to the on-disk log: torn writes, corruption, failed syncs, a full disk, and segment reclamation.
 
 use super::conformance_tests::{append, at, entries, save_vote, waiter};
-use super::{FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogStore, SystemDisk, Vote};
+use super::{FileLog, FileLogOptions, LogDisk, LogError, LogFile, LogStore, SystemDisk};
 use crate::testing::FaultyDisk;
-use crate::types::{Entry, LogPosition, Payload};
+use crate::types::{Entry, LogPosition, Payload, Vote};
 use bytes::Bytes;
 use std::fs;
 use std::io;

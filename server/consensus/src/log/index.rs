@@ -4,9 +4,9 @@
 //! disk.
 
 use super::segment::Segment;
-use super::{LogError, LogState, Vote};
+use super::{LogError, LogState};
 use crate::codec;
-use crate::types::{Entry, LogPosition};
+use crate::types::{Entry, LogPosition, Vote};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;

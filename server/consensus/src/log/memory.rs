@@ -1,9 +1,9 @@
 //! [`MemoryLog`], an in-memory log store with explicit sync and crash, for tests.
 
 use super::index::GroupIndex;
-use super::{Completion, LogError, LogState, LogStore, Vote};
+use super::{Completion, LogError, LogState, LogStore};
 use crate::codec;
-use crate::types::{Entry, LogPosition};
+use crate::types::{Entry, LogPosition, Vote};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

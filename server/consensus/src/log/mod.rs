@@ -34,34 +34,13 @@ pub use file::{FileLog, FileLogOptions, LogWriter};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryLog;
 
-use crate::types::{Entry, LogPosition};
+use crate::types::{Entry, LogPosition, Vote};
 use std::sync::Arc;
-use tidemark_base::{GroupId, NodeId};
+use tidemark_base::GroupId;
 use tokio::sync::Semaphore;
 
 /// The minimum queue size of a store, in KiB. An append never requests more permits than this.
 pub(crate) const ADMISSION_KIB_MAX: u32 = 32 << 10;
-
-/// A replica's persistent Raft vote: its term and the node that it voted for or follows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Vote {
-    /// The term.
-    pub term: u64,
-    /// The candidate voted for, or the leader.
-    pub node: NodeId,
-    /// A quorum granted the vote, so `node` is the leader.
-    pub committed: bool,
-}
-
-impl Vote {
-    /// The same promise, without the claim that `node` leads.
-    pub(crate) fn uncommitted(self) -> Vote {
-        Vote {
-            committed: false,
-            ..self
-        }
-    }
-}
 
 /// An error of the log store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -30,10 +30,9 @@
 //! 22 00 00 00  |  crc32c  |  01  05 00 00 00 00 00 00 00  02 00 00 00 00 00 00 00  03 00 … 00  04 00 … 00  00
 //! ```
 
-use super::Vote;
 use crate::codec;
 use crate::mutants::trust_short_body;
-use crate::types::{Entry, LogPosition, Payload};
+use crate::types::{Entry, LogPosition, Payload, Vote};
 use bytes::Bytes;
 use tidemark_base::GroupId;
 use tidemark_base::codec::{Malformed, Reader};

@@ -10,14 +10,14 @@
 //! sync, or the sync failed. The page cache still serves it, and a later sync skips pages whose writeback failed (which
 //! is how PostgreSQL lost data until 2018). So recovery rewrites and syncs that frame before it is used.
 
+use super::LogError;
 use super::disk::LogFile;
 use super::file::FileLogOptions;
 use super::index::{EntryLocation, GroupIndex, Slot};
 use super::record::{self, FRAME_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES};
 use super::segment::{Segment, segment_number};
-use super::{LogError, Vote};
 use crate::codec;
-use crate::types::{Entry, LogPosition, Payload};
+use crate::types::{Entry, LogPosition, Payload, Vote};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};

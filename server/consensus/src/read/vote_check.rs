@@ -272,8 +272,9 @@ pub(crate) fn handle(log: &dyn LogStore, body: Bytes) -> Result<Bytes, Malformed
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::{MemoryLog, Vote};
+    use crate::log::MemoryLog;
     use crate::transport::TransportError;
+    use crate::types::Vote;
     use futures::future::BoxFuture;
 
     fn claim(group: u64, term: u64, leader: u64) -> LeaderClaim {

@@ -22,11 +22,10 @@ pub(crate) mod reservation;
 pub(crate) mod send;
 
 use crate::codec;
-use crate::log::Vote;
 use crate::metrics::ConsensusMetrics;
 use crate::snapshot::reservation::Reservations;
 use crate::transport::TransportError;
-use crate::types::AppliedState;
+use crate::types::{AppliedState, Vote};
 use bytes::Bytes;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,8 @@
 //! Tests of the receiving side: reordering, resumption, reservations and invalid messages.
 
 use super::*;
-use crate::log::Vote;
 use crate::snapshot::{FileEntry, encode_begin, encode_chunk, encode_offer, is_safe_name};
-use crate::types::{AppliedState, LogPosition};
+use crate::types::{AppliedState, LogPosition, Vote};
 use proptest::prelude::*;
 
 const VOTE: Vote = Vote {

@@ -257,8 +257,7 @@ pub(crate) fn decode_transfer_ack(body: Bytes) -> Result<TransferLeaderResponse<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::Vote;
-    use crate::types::{LogPosition, Payload};
+    use crate::types::{LogPosition, Payload, Vote};
     use proptest::prelude::*;
     use tidemark_base::NodeId;
 
