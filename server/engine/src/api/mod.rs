@@ -13,141 +13,24 @@
 //! State records (applied index, membership, schema, replication cursors, request IDs, quarantine) become
 //! durable atomically with the row entries.
 
+pub(crate) mod cursor;
+pub(crate) mod error;
 mod feed;
 mod maintenance;
 mod rows;
+pub(crate) mod write_batch;
 
+pub use cursor::{CancelCheck, CellCursor, CellVisitor, RangeDigest};
+pub use error::EngineError;
 pub use feed::{Feed, FeedRecord};
 pub use maintenance::{GcReport, GcSafePoint, Maintenance, OnVerified, Verified};
 pub use rows::{Access, RowReader};
+pub use write_batch::{WriteBatch, WriteSize};
 
-use crate::entry_batch::EntryBatch;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
-use tidemark_base::{CellRef, CommitTs, FamilyId, PointRef, RowRange, TableSchema, TombstoneRef, VersionLimit};
-
-/// Why an engine call failed.
-#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
-pub enum EngineError {
-    /// The request can never succeed, for example because a limit is exceeded.
-    #[error("{0}")]
-    Invalid(String),
-    /// A regular expression does not compile, or is too complex for the cells.
-    #[error("{0}")]
-    Pattern(String),
-    /// A numeric filter met a value of an untyped column that is not decimal text. Not a fault: every replica fails at
-    /// the same cell.
-    #[error("{0}")]
-    NotANumber(String),
-    /// A row has more tombstones than this number, which is all that the node's reads may hold in memory.
-    #[error("a row has over {0} tombstones, more than a read may hold in this node's memory")]
-    TooManyTombstones(usize),
-    /// The same memory is taken by other reads.
-    #[error("other reads of rows with many tombstones hold this node's memory for them")]
-    TombstoneMemoryBusy,
-    /// A file fails its checksum, is missing or cannot be read. Other replicas are not affected. The message names the
-    /// tablet's directory and, if known, the file.
-    #[error("corruption: {0}")]
-    Corruption(String),
-    /// Data with a valid checksum is malformed or violates R5. Every replica may hold the same data.
-    #[error("invalid stored data: {0}")]
-    Inconsistent(String),
-    /// The disk is full; nothing was written.
-    #[error("no space left: {0}")]
-    NoSpace(String),
-    /// The outcome of this or an earlier write is unknown. The engine must be closed and reopened.
-    #[error("poisoned: {0}")]
-    Poisoned(String),
-    /// Any other I/O failure while reading or opening.
-    #[error("I/O: {0}")]
-    Io(String),
-    /// [`Access::InMemory`] would have to block or do too much work. Not a fault: retry with [`Access::Blocking`].
-    #[error("not in memory: {0}")]
-    NotInMemory(String),
-    /// The operation was cancelled by its [`CancelCheck`] or by [`Engine::cancel_background_work`].
-    #[error("operation cancelled")]
-    Cancelled,
-}
-
-/// The size of a write batch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WriteSize {
-    /// Number of cells, tombstones and limit entries.
-    pub entries: usize,
-    /// Bytes, as encoded for storage.
-    pub bytes: usize,
-}
-
-/// An order-independent digest of the visible cells in a range (R25). Digests of disjoint ranges add up to the digest
-/// of their union.
-///
-/// `content_hash` covers (row, family ID, qualifier, timestamp, value). It omits the commit timestamp so that an oracle
-/// that knows only values can compute it; `commit_ts_hash` includes it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RangeDigest {
-    /// Rows with at least one visible cell.
-    pub rows: u64,
-    /// Visible cells.
-    pub cells: u64,
-    /// Wrapping sum of XXH3-128 over each visible cell without its commit timestamp.
-    pub content_hash: u128,
-    /// Wrapping sum of XXH3-128 over each visible cell with its commit timestamp.
-    pub commit_ts_hash: u128,
-}
-
-impl RangeDigest {
-    /// Adds the digest of a disjoint range.
-    pub fn add(&mut self, other: RangeDigest) {
-        self.rows += other.rows;
-        self.cells += other.cells;
-        self.content_hash = self.content_hash.wrapping_add(other.content_hash);
-        self.commit_ts_hash = self.commit_ts_hash.wrapping_add(other.commit_ts_hash);
-    }
-}
-
-/// One atomic write. Dropping it without [`WriteBatch::commit`] writes nothing.
-pub trait WriteBatch: Send {
-    /// Adds a cell. This is a blind write, and idempotent.
-    fn put_cell(&mut self, cell: CellRef<'_>);
-    /// Adds each cell of a point.
-    fn put_point(&mut self, row: &[u8], commit_ts: CommitTs, point: PointRef<'_>) {
-        point.cells(row, commit_ts).for_each(|cell| self.put_cell(cell));
-    }
-    /// Adds a tombstone.
-    fn put_tombstone(&mut self, tombstone: TombstoneRef<'_>);
-    /// Adds a limit entry (R11). Idempotent. It is kept even if its family is unknown. A limit is at least 1.
-    fn put_limit(&mut self, limit: &VersionLimit);
-    /// Adds the entries of an entry batch, except those of dropped families. Idempotent. The entry batch must have
-    /// passed [`EntryBatch::validate`] on some node; a block that is found to be invalid fails the commit.
-    fn import(&mut self, entry_batch: &EntryBatch);
-    /// Appends a feed record. The caller assigns sequence numbers without gaps.
-    fn put_feed(&mut self, seq: u64, bytes: &[u8]);
-    /// Deletes the feed records below `below_seq`.
-    fn trim_feed(&mut self, below_seq: u64);
-    /// Writes a state record.
-    fn put_state(&mut self, key: &[u8], value: &[u8]);
-    /// Removes a state record.
-    fn delete_state(&mut self, key: &[u8]);
-    /// The size of the batch so far.
-    fn size(&self) -> WriteSize;
-    /// Makes the batch visible atomically. It is durable only after a later flush: the Raft log is the WAL.
-    fn commit(self: Box<Self>) -> Result<(), EngineError>;
-}
-
-/// A lending iterator over visible cells: the result of [`CellCursor::cell`] is valid until the next advance.
-pub trait CellCursor: Send {
-    /// Moves to the next visible cell that passes the filter. Returns false at the end or at the row limit.
-    fn advance(&mut self) -> Result<bool, EngineError>;
-    /// The current cell. Call this only after `advance` returned true.
-    fn cell(&self) -> CellRef<'_>;
-    /// True if the current cell is the first one returned for its row.
-    fn is_row_start(&self) -> bool;
-    /// The versions of the current column that have counted towards `latest`, including the current cell.
-    fn column_versions(&self) -> u32;
-    /// Approximate bytes of storage visited so far. Callers use it to bound scans that match few cells.
-    fn visited_bytes(&self) -> u64;
-}
+use tidemark_base::{CommitTs, FamilyId, RowRange, TableSchema, VersionLimit};
 
 /// A request for the latest cells of one row.
 #[derive(Clone, Copy, Debug)]
@@ -170,13 +53,6 @@ pub const DURABLE_KEY_BYTES_MAX: usize = 8;
 pub(crate) fn is_durable_key(key: &[u8]) -> bool {
     key.len() <= DURABLE_KEY_BYTES_MAX
 }
-
-/// Receives each cell and the bytes visited so far. Returns false to stop the read.
-pub type CellVisitor<'a> = &'a mut dyn FnMut(&CellRef<'_>, u64) -> bool;
-
-/// Polled at every step of a long scan; returns true to continue. Once it returns false, the scan fails with
-/// [`EngineError::Cancelled`]. It should cost about a hundredth of a step.
-pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 
 /// One tablet's storage: its writes, state records and durability. Calls are synchronous, and there is one writer.
 pub trait Engine: RowReader + Feed + Maintenance + Send + Sync {

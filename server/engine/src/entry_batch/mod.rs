@@ -25,7 +25,7 @@ pub use cursor::narrowed_cursor;
 pub use read::{EntryPage, EntrySpec};
 pub(crate) use record::Record;
 
-use crate::api::WriteBatch;
+use crate::api::write_batch::WriteBatch;
 use crate::range_entry::RangeTombstone;
 use crate::series::transfer::BlockReader;
 use builder::EntryBatchBuilder;

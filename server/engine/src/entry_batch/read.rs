@@ -11,7 +11,8 @@
 use super::EntryBatch;
 use super::builder::EntryBatchBuilder;
 use super::cursor::Cursor;
-use crate::api::{CancelCheck, EngineError};
+use crate::api::cursor::CancelCheck;
+use crate::api::error::EngineError;
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT};
 use crate::range_entry::{RangeEntries, limit_key};
 use crate::read::iterator::EntryIterator;

@@ -6,15 +6,16 @@
 //! too large for that, or affected by other entries (`walk`)    single cells
 //! ```
 
-use crate::api::{CellCursor, EngineError};
+use crate::api::cursor::CellCursor;
+use crate::api::error::EngineError;
 use crate::read::iterator::EntryIterator;
 use crate::read::plan::Plan;
 use crate::read::scanner::conflict_message;
 use crate::read::walk::{Inside, Needs, Next, Source, TimeBlock, Visitor, Walk};
 use crate::series::aggregate::BlockError;
 use crate::series::cursor::RowFamilyCursor;
+use crate::series::joined::for_each_value;
 use crate::series::limits::CELLS_MAX;
-use crate::series::merge_operator::for_each_value;
 use crate::series::row_family::TimeWindow;
 use crate::series::transfer::{BlockCutter, DecodedColumn, Summary};
 use crate::series::{is_block, segments_as_blocks};

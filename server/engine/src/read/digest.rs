@@ -1,6 +1,7 @@
 //! Reduces the visible cells of a cursor to a range digest (R25) or to aggregates.
 
-use crate::api::{CellCursor, EngineError, RangeDigest};
+use crate::api::cursor::{CellCursor, RangeDigest};
+use crate::api::error::EngineError;
 use tidemark_base::CellRef;
 use tidemark_base::aggregate::Accumulator;
 use xxhash_rust::xxh3::xxh3_128;

@@ -8,7 +8,9 @@
 //! A piece is whole rows, up to the first with which it has its size. A row that is too large for that is read in the
 //! order of a scan, in pieces of its own. Equal data thus gives equal pieces.
 
-use crate::api::{Access, CancelCheck, CellCursor, Engine, EngineError};
+use crate::api::cursor::{CancelCheck, CellCursor};
+use crate::api::error::EngineError;
+use crate::api::{Access, Engine};
 use crate::read::blocks::{BlockCursor, BlockRead, BlockSink, VisibleBlock};
 use crate::read::walk::is_series;
 use crate::series::transfer::Cells;

@@ -1,6 +1,6 @@
 //! Scans of the stored entries that ignore visibility: a dump, one column, family presence, the median row.
 
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT, unescaped};
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};

@@ -2,7 +2,8 @@
 //!
 //! It is implemented over RocksDB, over an in-memory map and over series records.
 
-use crate::api::{CancelCheck, EngineError};
+use crate::api::cursor::CancelCheck;
+use crate::api::error::EngineError;
 use crate::read::selection::Selection;
 use crate::read::values::Comparison;
 use tidemark_base::{CommitTs, FamilyId};

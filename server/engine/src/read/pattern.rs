@@ -5,7 +5,7 @@
 //! a match fails once the states that it has built keep overflowing their cache. Unicode mode is not offered, because
 //! folding the case of its classes takes seconds.
 
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use parking_lot::Mutex;
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson;

@@ -1,6 +1,6 @@
 //! Compiles a read filter into a plan: sorted families, compiled regular expressions and seek hints.
 
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::read::pattern::Pattern;
 use crate::read::values::Values;
 use bytes::Bytes;

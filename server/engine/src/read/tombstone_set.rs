@@ -4,7 +4,7 @@
 //! so the tombstones that cover a timestamp are those on the path from its leaf to the root. It is built on the first
 //! lookup, which follows the last tombstone in key order, and serves all columns below its level.
 
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use std::cell::OnceCell;
 use tidemark_base::{CommitTs, TimestampRange};
 use tidemark_runtime::{ByteBudget, Permit};

@@ -1,6 +1,6 @@
 //! Evaluates the value filter of a read by the type of each column (ADR 24).
 
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::read::pattern::Pattern;
 use tidemark_base::aggregate::Decoding;
 use tidemark_base::read::{CompareOp, ValueFilter};

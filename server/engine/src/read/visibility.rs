@@ -2,7 +2,7 @@
 //!
 //! The scanner and the GC policy share it. Expiry is left to them, because it does not depend on other entries.
 
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::key::Level;
 use crate::range_entry::RangeEntries;
 use crate::read::replay::{Limit, Outcome, Replay};

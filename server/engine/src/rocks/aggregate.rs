@@ -4,8 +4,9 @@
 
 use super::db::RocksEngine;
 use super::iterator::CellIterator;
-use super::read::{ReadMode, ReadView, needed_times, windows};
+use super::read::{needed_times, windows};
 use super::series::RocksRowFamilies;
+use super::view::{ReadMode, ReadView};
 use crate::api::{CancelCheck, CellCursor, EngineError};
 use crate::key;
 use crate::read::digest::aggregate_cursor;

@@ -20,6 +20,7 @@
 use super::error;
 use super::feed::FeedMeter;
 use super::filter::FilterState;
+use super::series::state::SeriesState;
 use super::shared::{ENTRY_CF_COUNT, ENTRY_CFS, FEED, RocksShared, STATE};
 use crate::api::EngineError;
 use crate::gc::sweep::Edit;
@@ -86,7 +87,7 @@ pub struct RocksEngine {
     pub(super) sweeping: Mutex<u64>,
     /// The greatest ID that was settled since opening. The lock is held only to copy it.
     pub(super) settled: Mutex<Option<u64>>,
-    pub(super) series: super::series::SeriesState,
+    pub(super) series: SeriesState,
     pub(super) extent: Mutex<super::narrow::Extent>,
     pub(super) poisoned: Mutex<Option<String>>,
     /// See [`crate::Engine::take_corruption`].

@@ -16,8 +16,8 @@ use super::batch::{RocksBatch, state_key};
 use super::db::RocksEngine;
 use super::error::io;
 use super::filter::Flushed;
-use super::read::ReadMode;
 use super::series::TabletIterator;
+use super::view::ReadMode;
 use crate::api::{
     Access, CancelCheck, CellCursor, CellVisitor, Engine, EngineError, Feed, FeedRecord, GcReport, GcSafePoint,
     Maintenance, OnVerified, RowReader, RowRequest, WriteBatch, is_durable_key,

@@ -2,7 +2,7 @@
 
 use super::aggregate::WalkScope;
 use super::db::RocksEngine;
-use super::read::ReadMode;
+use super::view::ReadMode;
 use crate::api::{CellCursor, EngineError};
 use crate::gc::target::Target;
 use crate::read::plan::Plan;

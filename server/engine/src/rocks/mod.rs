@@ -9,6 +9,7 @@
 //! engine     the Engine implementation, flushes and durable state
 //! batch      atomic writes
 //! read       iterator snapshots, scanners and entry reads
+//! view       the bounds of a read, and its use of disk and cache
 //! iterator   merges the entry column families in key order
 //! watched    shows the watchdog which reads wait for the disk
 //! aggregate  opens walks, and aggregates directly on series columns
@@ -44,6 +45,7 @@ mod shared;
 mod stats;
 mod sweeper;
 mod verify;
+mod view;
 mod watched;
 
 pub use db::RocksEngine;

@@ -16,7 +16,7 @@
 
 use super::error;
 use super::filter::{FilterFactory, FilterState};
-use super::series;
+use super::series::options::column_families;
 use crate::api::EngineError;
 use crate::row_cache::RowCacheBudget;
 use parking_lot::{Condvar, Mutex};
@@ -268,7 +268,7 @@ impl RocksShared {
             change(&mut blocks);
             self.column_family(self.settings.memtable_bytes, blocks, compression)
         };
-        all.extend(series::column_families(series, filter)?);
+        all.extend(column_families(series, filter)?);
         Ok(all)
     }
 

@@ -11,11 +11,11 @@
 
 use super::block::for_each_segment;
 use super::decoded::Decoded;
-use super::merge_operator::{for_each_value, is_points};
+use super::joined::{for_each_value, is_points};
 use super::point::{Points, RawPoint};
 use super::regular::RegularPoints;
 use super::{Arena, ColumnRef, ColumnSet, DecodeScratch, InlineValue, Segment};
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::read::plan::{Column, Plan};
 use crate::read::scanner::conflict_message;
 use crate::read::values::Comparison;

@@ -8,8 +8,8 @@
 
 use super::columns::ColumnSet;
 use super::encoding::values::DecodeScratch;
+use super::joined::{for_each_value, is_points};
 use super::limits::{CELLS_MAX, POINTS_MAX, SEGMENT_VALUES_BYTES};
-use super::merge_operator::{for_each_value, is_points};
 use super::point::{Points, RawPoint};
 use super::regular::RegularPoints;
 use super::segment::{self, Scratch, Segment};

@@ -7,10 +7,10 @@
 //! Oversized cells are stored as ordinary cell records instead.
 
 use super::block::Merger;
-use super::columns::{ColumnSet, Point};
+use super::columns::ColumnSet;
 use super::journal::Write;
 use super::merge_operator::PACKED_POINTS_MIN;
-use super::point::PointBuilder;
+use super::point::{Point, PointBuilder};
 use super::record_key::time_block;
 use crate::key;
 use tidemark_base::codec::same_name;

@@ -1,7 +1,7 @@
 //! [`ColumnList`]: the qualifiers of one row and family, each with the span of the time blocks that may hold it.
 
 use super::block::{self, BLOCK};
-use super::merge_operator::for_each_value;
+use super::joined::for_each_value;
 use super::point::Points;
 use hashbrown::HashMap;
 use tidemark_base::codec::{Malformed, same_name};

@@ -15,24 +15,14 @@
 use super::block::{self, BLOCK};
 use super::encoding::values::DecodeScratch;
 use super::inline_value::{Arena, InlineValue};
-use super::merge_operator::for_each_value;
-use super::point::{Points, RawPoint};
+use super::joined::for_each_value;
+use super::point::{Point, Points, RawPoint};
 use super::regular::RegularPoints;
 use super::segment::{ColumnRef, Segment};
 use hashbrown::HashMap;
 use std::cmp::Ordering;
-use tidemark_base::CommitTs;
 use tidemark_base::codec::{Malformed, same_name};
 use xxhash_rust::xxh3::xxh3_64;
-
-/// One row of the point table that columns index into.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Point {
-    /// The cell timestamp in microseconds.
-    pub timestamp: i64,
-    /// The commit timestamp.
-    pub commit_ts: CommitTs,
-}
 
 /// The entries of one column.
 #[derive(Clone, Debug, Default)]

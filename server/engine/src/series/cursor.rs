@@ -5,7 +5,7 @@
 //! other.
 
 use super::directory::DirectoryEntry;
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use std::ops::RangeInclusive;
 use tidemark_base::Hlc;
 

@@ -14,8 +14,8 @@
 //! after its partition. Old counts are moved up and added, by at most half of their age, so an entry has about 15.
 
 use super::block::{for_each_segment, is_block};
+use super::joined::for_each_value;
 use super::limits::QUALIFIER_BYTES_MAX;
-use super::merge_operator::for_each_value;
 use super::point::Points;
 use std::ops::Range;
 use tidemark_base::codec::{Malformed, Reader, put_slice, put_varint};

@@ -12,7 +12,7 @@ use super::columns::digest;
 use super::cursor::RowFamilyCursor;
 use super::record_key::{FAMILY_BYTES, KIND_COLUMN, push_column, push_coordinate};
 use super::row_family::{BufferLimits, Failure, RowFamilyReader, TimeWindow};
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::key::{self, VALUE_LIVE};
 use crate::read::iterator::{EntryIterator, Placement};
 use crate::read::selection::{Rows, Selection};

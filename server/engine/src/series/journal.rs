@@ -33,7 +33,7 @@ impl<'a> Write<'a> {
     }
 
     pub(crate) fn is_point(&self) -> bool {
-        super::merge_operator::is_points(self.header)
+        super::joined::is_points(self.header)
     }
 }
 

@@ -1,21 +1,13 @@
 //! The merge operator of the head. It concatenates, and never decodes a block.
 //!
-//! ```text
-//! joined := 0x03 | (length u32 | points or block)*
-//! ```
-//! Consecutive points with the same header share it.
-//!
 //! A spill, flush or compaction packs the raw points of a record into a block once there are many, so that frequent
 //! writers do not fill the head. A read never packs, which would cost five times as much as the read itself. RocksDB
 //! calls the operator on the reading thread, so a thread-local flag selects the mode.
 
 use super::block::Merger;
-use super::point::{POINT, Points};
+use super::joined::{for_each_value, is_points, join, raw_points};
 use std::cell::{Cell, RefCell};
-use tidemark_base::codec::{Malformed, Reader};
-
-/// First byte of a joined value.
-pub(super) const JOINED: u8 = 3;
+use tidemark_base::codec::Malformed;
 
 /// More than a device that reports once a minute writes to an hourly block, so that its points are encoded only once.
 pub(super) const PACKED_POINTS_MIN: usize = 64;
@@ -79,49 +71,6 @@ fn pack(joined: Vec<u8>) -> Result<Vec<u8>, Malformed> {
     }
 }
 
-/// The values as one joined value. Each is below 4 GiB, like all RocksDB values.
-fn join<'a>(values: impl Iterator<Item = &'a [u8]> + Clone) -> Result<Vec<u8>, Malformed> {
-    let mut out = Vec::with_capacity(1 + values.clone().map(|value| value.len() + 4).sum::<usize>());
-    out.push(JOINED);
-    let (mut last_header, mut last_at) = (None, 0);
-    for value in values {
-        for_each_value(value, |value| {
-            let points = is_points(value).then(|| Points::parse(value)).transpose()?;
-            match points.filter(|points| Some(points.header) == last_header) {
-                Some(points) => out.extend_from_slice(points.body),
-                None => {
-                    (last_header, last_at) = (points.map(|points| points.header), out.len());
-                    out.extend([0; 4]);
-                    out.extend_from_slice(value);
-                }
-            }
-            let length = (out.len() - last_at - 4) as u32;
-            out[last_at..last_at + 4].copy_from_slice(&length.to_le_bytes());
-            Ok(())
-        })?;
-    }
-    Ok(out)
-}
-
-/// True if the value is raw points with one header.
-pub(crate) fn is_points(value: &[u8]) -> bool {
-    value.first() == Some(&POINT)
-}
-
-/// The number of points in a value that are not in a block.
-pub(crate) fn raw_points(value: &[u8]) -> Result<usize, Malformed> {
-    let mut count = 0;
-    for_each_value(value, |value| {
-        count += if is_points(value) {
-            Points::parse(value)?.len()
-        } else {
-            0
-        };
-        Ok(())
-    })?;
-    Ok(count)
-}
-
 /// The number of points in a value. It decodes none.
 pub(crate) fn count_points(value: &[u8]) -> Result<u64, Malformed> {
     let mut count = raw_points(value)?;
@@ -138,26 +87,11 @@ pub(crate) fn count_points(value: &[u8]) -> Result<u64, Malformed> {
     Ok(count as u64)
 }
 
-/// Calls `each` for the blocks and the runs of points in a value, which may be joined.
-pub(crate) fn for_each_value<'a>(
-    value: &'a [u8],
-    mut each: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
-) -> Result<(), Malformed> {
-    let Some((&JOINED, joined)) = value.split_first() else {
-        return each(value);
-    };
-    let mut r = Reader::new(joined);
-    while !r.is_empty() {
-        let length = r.u32()? as usize;
-        each(r.take(length)?)?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::series::PointBuilder;
+    use crate::series::joined::JOINED;
     use tidemark_base::CommitTs;
 
     fn parts(value: &[u8]) -> Vec<Vec<u8>> {

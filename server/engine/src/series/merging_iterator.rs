@@ -1,7 +1,7 @@
 //! A two-way merging iterator that combines cell records and series records in key order.
 
 use super::record_key::row_family_len;
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, Placement};
 use crate::read::selection::Selection;

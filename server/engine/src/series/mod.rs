@@ -13,6 +13,7 @@
 //!
 //! format    point             the cells that one row mutation writes
 //!           block, segment    packed columns with a checksum; Merger
+//!           joined            several points and blocks in one value
 //!           summary           the statistics of a long numeric column
 //!           encoding/         codecs for integers, floats and text
 //!           record_key        record keys and time blocks
@@ -70,6 +71,7 @@ pub(crate) mod gc;
 pub(crate) mod head;
 mod inline_value;
 pub(crate) mod iterator;
+pub(crate) mod joined;
 pub(crate) mod journal;
 pub mod limits;
 pub(crate) mod merge_operator;
@@ -90,9 +92,9 @@ pub(crate) mod transfer;
 
 pub use block::{Encoder, Merger, for_each_segment};
 pub(crate) use block::{is_block, segments_as_blocks};
-pub use columns::{Column, ColumnSet, Point, digest};
+pub use columns::{Column, ColumnSet, digest};
 pub use encoding::fixed::ByteOrder;
 pub use encoding::values::DecodeScratch;
 pub use inline_value::{Arena, InlineValue};
-pub use point::{PointBuilder, Points};
+pub use point::{Point, PointBuilder, Points};
 pub use segment::{ColumnRef, Segment};

@@ -1,7 +1,7 @@
 //! Detects overwritten cells in a time block. In appended data that takes only the timestamps.
 
 use super::block::{Merger, for_each_segment, is_block};
-use super::merge_operator::for_each_value;
+use super::joined::for_each_value;
 use super::point::{Points, RawPoint};
 use tidemark_base::TimestampRange;
 use tidemark_base::codec::Malformed;

@@ -1,7 +1,7 @@
 //! [`Parts`]: a buffer for the stored values of time blocks.
 
 use super::block::for_each_segment;
-use super::merge_operator::{for_each_value, is_points};
+use super::joined::{for_each_value, is_points};
 use super::point::{Points, RawPoint};
 use std::ops::Range;
 use tidemark_base::codec::Malformed;

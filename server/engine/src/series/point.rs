@@ -10,7 +10,6 @@
 //! further one is added by appending it, and a column is at the same offset in each. Points never leave a tablet, so
 //! they rely on RocksDB's checksums.
 
-use super::columns::Point;
 use super::limits::{QUALIFIER_BYTES_MAX, VALUE_BYTES_MAX};
 use std::ops::Range;
 use tidemark_base::CommitTs;
@@ -21,6 +20,15 @@ use tidemark_base::commit_ts::COMMIT_TS_BYTES;
 pub(super) const POINT: u8 = 1;
 /// The bytes of a point before its values.
 const TIMES_BYTES: usize = 8 + COMMIT_TS_BYTES;
+
+/// The times of a point: one row of the point table that columns index into.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Point {
+    /// The cell timestamp in microseconds.
+    pub timestamp: i64,
+    /// The commit timestamp.
+    pub commit_ts: CommitTs,
+}
 
 /// Encodes one point.
 #[derive(Debug, Default)]

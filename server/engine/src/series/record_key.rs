@@ -9,7 +9,7 @@
 //! `start` is the first timestamp of the time block, encoded so that the newest sorts first. `partition` is the first
 //! timestamp of a run of [`BLOCKS_PER_PARTITION`] time blocks, and sorts oldest first.
 
-use super::columns::Point;
+use super::point::Point;
 use crate::key::{self, EntryKind};
 use tidemark_base::FamilyId;
 use tidemark_base::codec::Malformed;

@@ -18,7 +18,7 @@ use super::merge_operator::count_points;
 use super::parts::{Parts, newest_points};
 use super::record_key::family_of;
 use super::summary;
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::range_entry::RangeEntries;
 use crate::read::plan;
 use crate::read::selection::Selection;

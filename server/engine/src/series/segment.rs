@@ -14,11 +14,12 @@
 //! A stored segment is normalised (see `columns`) and bounded (see `limits`). The directory entries are contiguous, so
 //! one column can be located without reading the data of the others.
 
-use super::columns::{Column, Point};
+use super::columns::Column;
 use super::encoding::values::{self, Coding, DecodeScratch};
 use super::encoding::{fixed::ByteOrder, ints};
 use super::inline_value::{Arena, InlineValue};
 use super::limits::{CELLS_MAX, POINTS_MAX, QUALIFIER_BYTES_MAX};
+use super::point::Point;
 use super::summary::{self, StoredSummary};
 use std::ops::Range;
 use tidemark_base::aggregate::{Decoding, Number, Summary};

@@ -2,11 +2,11 @@
 //! import.
 
 use super::block::{Merger, for_each_segment, is_block, segments_as_blocks, with_commit_ts};
-use super::columns::{ColumnSet, Point};
+use super::columns::ColumnSet;
 use super::encoding::values::DecodeScratch;
 use super::inline_value::{Arena, InlineValue};
-use super::merge_operator::for_each_value;
-use super::point::{Points, RawPoint};
+use super::joined::for_each_value;
+use super::point::{Point, Points, RawPoint};
 use super::record_key::time_block;
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Decides which cells of a column are visible: conflict resolution, tombstones, version limits, expiry and filters.
 
 use super::{Run, Scanner, Step};
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::key;
 use crate::read::iterator::{EntryIterator, skip_to};
 use crate::read::replay::Outcome;

@@ -16,7 +16,8 @@ mod position;
 
 pub(crate) use coordinate::conflict_message;
 
-use crate::api::{CellCursor, EngineError};
+use crate::api::cursor::CellCursor;
+use crate::api::error::EngineError;
 use crate::key::{self, EntryKind, Level, QUALIFIER_AT, Tail};
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{EntryIterator, SeekHeuristic, skip_to};

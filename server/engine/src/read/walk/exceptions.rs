@@ -7,7 +7,7 @@
 //! ```
 
 use super::Walk;
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::key::{self, EntryKind};
 use crate::read::iterator::{EntryIterator, skip_to};
 use crate::series::cursor::{RowFamilyCursor, Tier};

@@ -14,7 +14,8 @@ mod position;
 
 pub(crate) use position::Inside;
 
-use crate::api::{CancelCheck, CellCursor, EngineError};
+use crate::api::cursor::{CancelCheck, CellCursor};
+use crate::api::error::EngineError;
 use crate::key;
 use crate::range_entry::RangeEntries;
 use crate::read::iterator::{Cancellable, EntryIterator, SeekHeuristic, skip_to};

@@ -9,7 +9,7 @@
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::PARTITION_PREFIX;
-use crate::rocks::read::ReadMode;
+use crate::rocks::view::ReadMode;
 use crate::series::directory::DirectoryEntry;
 use crate::series::journal::{Write, Writes, for_each_write};
 use crate::series::limits::BLOCK_BYTES_TARGET;

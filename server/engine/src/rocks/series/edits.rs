@@ -5,7 +5,7 @@ use crate::api::EngineError;
 use crate::gc::sweep::Edit;
 use crate::read::iterator::Placement;
 use crate::rocks::RocksEngine;
-use crate::rocks::read::{ReadMode, ReadView};
+use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::Merger;
 use crate::series::gc::{Edits, Rewrite};
 use crate::series::merge_operator::ReadModeGuard;

@@ -5,7 +5,7 @@ use crate::api::EngineError;
 use crate::gc::policy::OFFSET_MICROS;
 use crate::key;
 use crate::rocks::RocksEngine;
-use crate::rocks::read::{ReadMode, ReadView};
+use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::overwrites::OverwriteDetector;
 use crate::series::record_key::{

@@ -11,10 +11,11 @@
 //! that it then makes durable never gets ahead of the series data. A spill only copies, like a seal (INV-69).
 
 use super::keys::Keys;
+use super::state::Journaled;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::rocks::db::HEAD_TIMES_KEYS;
-use crate::rocks::read::{ReadMode, ReadView};
+use crate::rocks::view::{ReadMode, ReadView};
 use crate::series::head::{HeadCursor, MemoryHead};
 use crate::series::journal::Write;
 use crate::series::merge_operator::merge_values;
@@ -33,9 +34,6 @@ const SLICE_BYTES: usize = 256 << 10;
 /// A spill flushes whenever it has filled this fraction of the memtable budget, or at least this many bytes.
 const SPILL_FLUSH_DIVISOR: u64 = 6;
 const SPILL_FLUSH_BYTES_MIN: u64 = 4 << 20;
-
-/// A head in memory, with the keys of its journal entries. Those of the open head end at `u64::MAX`.
-pub(super) type Journaled = (Arc<MemoryHead>, Range<u64>);
 
 /// A cursor over a cycle on disk or over a head in memory.
 pub(super) enum Head<'a> {

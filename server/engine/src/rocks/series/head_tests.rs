@@ -1,8 +1,8 @@
 //! Tests of the head in memory: the journal, spills under memory pressure, and what bypasses it.
 use crate::api::RowReader;
 
-use crate::rocks::read::{ReadMode, ReadView};
 use crate::rocks::series::tests::{commit_ts, devices, open, put, put_rows, records, schema, visible};
+use crate::rocks::view::{ReadMode, ReadView};
 use crate::rocks::{RocksEngine, RocksSettings, RocksShared};
 use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::{Engine, EntrySpec};

@@ -12,6 +12,7 @@
 //! seal             closes, copies and deletes a cycle          blocks     adds blocks and what describes them
 //! edits            rewrites parts for a GC sweep               tablet_iterator   both layouts in key order
 //! expiry           drops and examines whole partitions         small_files       merges what an import leaves
+//! state            the cycles, heads and locks in memory
 //! ```
 //! [`crate::series::record_key`] describes the keys.
 
@@ -20,34 +21,28 @@ mod edits;
 mod expiry;
 mod head;
 mod keys;
-mod options;
+pub(super) mod options;
 mod row_families;
 mod seal;
 mod small_files;
+pub(super) mod state;
 mod tablet_iterator;
 #[cfg(test)]
 mod tests;
 
 pub(super) use edits::EditBatch;
-pub(super) use options::column_families;
 pub(super) use row_families::RocksRowFamilies;
 pub(super) use tablet_iterator::TabletIterator;
 
 use super::db::{CYCLES_KEY, RocksEngine};
-use super::read::{ReadMode, ReadView};
 use super::shared::SERIES_CF_INDEX;
+use super::view::{ReadMode, ReadView};
 use crate::api::EngineError;
 use crate::series::record_key::{RECORD_TAIL_BYTES, head_key, parse_partition, partition_prefix};
-use crate::series::seal_policy::HeadLoad;
-use crate::series::time_spans::TimeSpans;
-use arc_swap::ArcSwap;
 use keys::Keys;
-use parking_lot::Mutex;
 use rocksdb::ColumnFamily;
-use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use tidemark_base::FamilyId;
 use tidemark_runtime::{CoverageMark, mark, mutant};
 
@@ -59,49 +54,6 @@ const DIRECTORY: &str = "series.directory";
 
 /// The most partitions that are remembered for size estimates.
 const PARTITIONS_CACHED_MAX: usize = 256;
-
-/// The in-memory state of a tablet's series data.
-#[derive(Default)]
-pub(super) struct SeriesState {
-    /// The oldest live cycle. A cycle is the head on disk from one seal to the next. This changes under the snapshot
-    /// guard and `editing`.
-    oldest: AtomicU64,
-    /// The cycle that takes spills: `oldest`, or the next during a seal. It changes under `editing`.
-    open: AtomicU64,
-    /// The timestamps that the even and the odd live cycle may hold (INV-109). They change under `editing`.
-    head_times: [Mutex<TimeSpans>; 2],
-    /// The heads in memory, oldest first. The last one is open. They change under the writer lock and snapshot guard.
-    heads: ArcSwap<Vec<head::Journaled>>,
-    /// The key of the next journal entry. It changes under the writer lock.
-    journal_end: AtomicU64,
-    /// The heads whose journal entries start before this belong to the closed cycle.
-    sealed_journal_end: AtomicU64,
-    /// Serialises spills. Taken before `editing`.
-    spilling: Mutex<()>,
-    pub(super) load: Mutex<HeadLoad>,
-    /// Serialises seals. Taken before all other locks.
-    sealing: Mutex<()>,
-    /// Counts the commits that may have added blocks. It changes under `editing`.
-    imports: AtomicU64,
-    /// Held from reading stored parts to writing what follows from them: by a slice of a seal or spill, an import, a
-    /// batch of GC edits or expiry. Taken after `sealing` and `sweeping`, and before the writer lock.
-    pub(super) editing: Mutex<()>,
-    /// See [`crate::Maintenance::next_expiry_micros`].
-    next_expiry_micros: AtomicI64,
-    /// The part of the closed cycle that has not been copied yet.
-    closed_bytes: AtomicU64,
-    /// The first partitions as of the last seal. Only a hint.
-    partitions: ArcSwap<Vec<(FamilyId, i64)>>,
-    purged: Mutex<BTreeSet<FamilyId>>,
-    small_files: Mutex<small_files::LastLook>,
-}
-
-impl SeriesState {
-    /// The live cycles of the head: one, or two during a seal.
-    pub(super) fn cycles(&self) -> RangeInclusive<u64> {
-        self.oldest.load(Ordering::Acquire)..=self.open.load(Ordering::Acquire)
-    }
-}
 
 impl RocksEngine {
     /// Loads the cycles, and notes whether there is any series data.

@@ -9,7 +9,7 @@ use super::head::{Head, memory_cursor};
 use super::keys::Keys;
 use crate::api::{CancelCheck, EngineError};
 use crate::rocks::RocksEngine;
-use crate::rocks::read::ReadView;
+use crate::rocks::view::ReadView;
 use crate::series::cursor::{RowFamilyCursor, Tier};
 use crate::series::directory::DirectoryEntry;
 use crate::series::record_key::{

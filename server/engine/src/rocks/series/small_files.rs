@@ -10,6 +10,7 @@
 //! ```
 
 use super::BLOCKS;
+use super::state::LastLook;
 use crate::api::EngineError;
 use crate::rocks::RocksEngine;
 use crate::series::record_key::PARTITION_PREFIX_BYTES;
@@ -19,15 +20,6 @@ use rocksdb::properties::CURRENT_SUPER_VERSION_NUMBER;
 /// A quarter of the size at which compaction ends a file.
 const SMALL_FILE_BYTES: usize = 8 << 20;
 const RUN_FILES_MIN: usize = 8;
-
-/// What the last call has seen.
-#[derive(Default)]
-pub(super) struct LastLook {
-    /// RocksDB's number for the set of files.
-    version: u64,
-    /// No level had a run.
-    is_merged: bool,
-}
 
 /// A file whose keys all belong to one partition.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! [`HeadCursor`]: visits one snapshot of a [`MemoryHead`] in the order of record keys.
 
 use super::{Content, MemoryHead};
-use crate::api::EngineError;
+use crate::api::error::EngineError;
 use crate::series::record_key::{RECORD_TAIL_BYTES, record_tail};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
